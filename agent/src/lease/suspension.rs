@@ -1,9 +1,12 @@
-//! Enables suspension, and prepares the lease for a planned restart of the agent.
+//! Lets the primary's server survive a short gap in its lease, such as during a planned restart of the agent.
 //!
-//! The lease is the primary's time-limited permission to accept writes. When it expires, a separate process, the guard,
+//! The lease is the primary's time-limited permission to accept writes. The agent renews it with the voters, each of
+//! which promises to support no other primary for a while. When the lease expires, a separate process, the guard,
 //! normally kills the server. With suspension, the guard freezes the server instead, so that it can resume with its
-//! sessions. The kernel lease is a packet filter that blocks the server's traffic without a lease. See "Suspension" in
-//! `docs/safety.md`.
+//! sessions.
+//!
+//! Suspension requires the kernel lease (`shared.kernel`), a packet filter that blocks the server's traffic while there
+//! is no lease. See "Suspension" in `docs/safety.md`.
 
 use super::clock;
 use super::shared::Lease;
@@ -24,34 +27,41 @@ impl Lease {
         }
     }
 
-    /// Asks the guard to suspend the server, and the voters to wait, if the next agent is late.
+    /// Prepares for the case that the restarted agent is too late to renew the lease: asks the guard to freeze the
+    /// server rather than kill it, and the voters to wait. Does nothing without the kernel lease or a valid lease.
     pub async fn prepare_restart(&self) {
-        let (Some(kernel), true) = (&self.shared.kernel, self.status().valid()) else {
+        let (Some(kernel_lease), true) = (&self.shared.kernel, self.status().valid()) else {
             return;
         };
         let restart_deadline = {
             let mut lease_state = self.shared.lock();
-            let limit = RESTART_TIMEOUT
+            // Ask for at least one promise plus one renewal interval, but never for longer than the server may stay
+            // frozen.
+            let restart_wait = RESTART_TIMEOUT
                 .max(lease_state.timing.promise() + lease_state.timing.renew())
                 .min(lease_state.suspension);
-            if !lease_state.may_suspend || limit <= lease_state.timing.promise() {
+            // A wait no longer than the voters' ordinary promise would gain nothing.
+            if !lease_state.may_suspend || restart_wait <= lease_state.timing.promise() {
                 return;
             }
-            *lease_state.restart_by.insert(clock::read().plus(limit))
+            *lease_state.restart_by.insert(clock::read().plus(restart_wait))
         };
         self.wake();
-        // Wait until the guard has agreed to freeze the server, the packet filter keeps its connections, and a renewal
-        // has announced the restart to the voters.
+        // The preparation needs the agreement of the guard, the packet filter and the voters.
         let prepared = async {
+            // `kill_at` is set once the guard has agreed to freeze the server and postpone the kill.
             while self.status().kill_at.is_none() {
                 tokio::time::sleep(POLL).await;
             }
             let renewed = self.status().renewed;
+            // Renew at once, because the renewal announces the restart to the voters.
             self.shared.lock().next_renewal = clock::read();
             self.wake();
-            kernel
-                .wait_until_applied(kernel.keep_connections(keep_until(restart_deadline)))
+            // Have the packet filter keep the server's connections during the suspension instead of resetting them.
+            kernel_lease
+                .wait_until_applied(kernel_lease.keep_connections(keep_until(restart_deadline)))
                 .await;
+            // `renewed` changes once a majority of the voters has acknowledged a renewal.
             while self.status().renewed == renewed {
                 tokio::time::sleep(POLL).await;
             }

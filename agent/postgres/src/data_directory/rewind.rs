@@ -21,6 +21,7 @@ use agent_core::view::Upstream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+/// Describes the operation in error messages.
 const ACTION: &str = "rewind the data directory";
 const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long crash recovery may write nothing. It can spend a long time reading pages into shared buffers.
@@ -62,6 +63,7 @@ impl Rewinder<'_> {
                 why,
             });
         }
+        // `pg_rewind` needs a cleanly stopped server, so finish any crash recovery first.
         if !records_shutdown(&self.instance.data_directory().existing_control()?) {
             self.recover_and_stop().await?;
         }
@@ -69,6 +71,7 @@ impl Rewinder<'_> {
             // The logging collector may outlive a server that has just stopped.
             self.instance.lifecycle().wait_exit(SQL_TIMEOUT).await?;
         }
+        // Keep servers and other jobs away from the data directory until this function returns.
         let _claim = self.instance.data_directory().claim(ACTION, "rewind")?;
         let control = self.instance.data_directory().existing_control()?;
         let source = self
@@ -80,11 +83,12 @@ impl Rewinder<'_> {
             .instance
             .wal_files()
             .history(control.file.newest_timeline())?;
-        let end = self.end_of_wal(&control)?;
+        let wal_end = self.end_of_wal(&control)?;
         let fork = fork_point(&local_history, &source.history).ok_or_else(|| PgError::Unrelated {
             path: self.config.data_dir.clone(),
         })?;
-        if end <= fork.lsn {
+        // Without WAL after the fork, the histories have not diverged.
+        if wal_end <= fork.lsn {
             return Ok(RewindReport {
                 rewound: false,
                 fork,
@@ -95,7 +99,7 @@ impl Rewinder<'_> {
         let task = tokio::task::spawn_blocking(move || {
             instance
                 .rewinder()
-                .save_diverged_wal(&local_history, fork, end, control.segment_size)
+                .save_diverged_wal(&local_history, fork, wal_end, control.segment_size)
         });
         let diverged_wal = task.await.map_err(|error| PgError::Process {
             action: "copy the diverged WAL".to_owned(),
@@ -109,6 +113,8 @@ impl Rewinder<'_> {
         })
     }
 
+    /// Runs `pg_rewind` while the marker file exists. The node's own configuration files and certificates (its "node
+    /// files") are saved before and put back afterward.
     async fn run_rewind(self, from: &Upstream) -> Result<(), PgError> {
         let data_dir = &self.config.data_dir;
         self.instance.data_directory().save_node_files(data_dir)?;
@@ -120,8 +126,8 @@ impl Rewinder<'_> {
             Some(&self.instance.sessions().database()),
         )?;
         let marker = self.config.state_dir.join(MARKER_FILE);
-        let note = format!("{}\n", data_dir.display());
-        durable_file::write_private(&marker, &note)?;
+        let marker_content = format!("{}\n", data_dir.display());
+        durable_file::write_private(&marker, &marker_content)?;
         let mut program = Program::new("pg_rewind")
             .arg("--target-pgdata")
             .arg(data_dir)
@@ -143,6 +149,7 @@ impl Rewinder<'_> {
             })
             .await;
         if let Err(error) = result {
+            // After the first change the marker must stay. Before it, the directory is intact and the marker can go.
             if began_changing_files {
                 return Err(error);
             }
@@ -173,6 +180,7 @@ impl Rewinder<'_> {
             .last_operator_settings()
             .parameters
             .remove("restore_command");
+        // Prefer pgctl's own command, in the variant that fails if a file is missing (`exact`), to the operator's.
         let command = match (&self.config.wal_commands, &operator_command) {
             (Some(commands), _) => &commands.exact,
             (None, Some(command)) if !command.trim().is_empty() => command,
@@ -202,6 +210,7 @@ impl Rewinder<'_> {
                 ..conf
             });
         self.instance.lifecycle().start(&conf).await?;
+        // `standby_wal_end` succeeds only once the server has read all its WAL. Give up if the server exits first.
         let recovery = async {
             while self.instance.observer().standby_wal_end().await.is_err() {
                 if self.instance.process().pid().is_none() {
@@ -220,6 +229,8 @@ impl Rewinder<'_> {
             .lifecycle()
             .while_writing("complete crash recovery", RECOVERY_STALL, Box::pin(recovery))
             .await;
+        // A server that has exited needs no stop. Otherwise stop it even if recovery stalled, allowing a minute for the
+        // request and another for the exit.
         if matches!(recovered, Err(PgError::StartFailed { .. })) {
             return recovered;
         }
@@ -233,6 +244,8 @@ impl Rewinder<'_> {
 
     /// Returns the end of this stopped server's WAL.
     fn end_of_wal(self, control: &ControlData) -> Result<Lsn, PgError> {
+        // A cleanly stopped primary ends with its shutdown checkpoint. For a standby, the control file has the
+        // position.
         if control.file.state == ControlState::ShutDown {
             return Ok(wal_files::end_of_checkpoint(&self.config.data_dir, control)?.lsn);
         }
@@ -244,7 +257,7 @@ impl Rewinder<'_> {
         self,
         local_history: &TimelineHistory,
         fork: Position,
-        end: Lsn,
+        wal_end: Lsn,
         segment_size: u64,
     ) -> Result<PathBuf, PgError> {
         let root = self.config.sibling_path(".diverged");
@@ -255,6 +268,7 @@ impl Rewinder<'_> {
         let target_dir = unused_path(&root.join(utc_stamp(agent_ports::wall_time::now())));
         durable_file::ensure_dir(&target_dir, 0o700)?;
         let wal_dir = wal_files::pg_wal_dir(&self.config.data_dir);
+        // Copy from the start of the segment that contains the fork, and only on this server's own timelines.
         let fork_segment_start = fork.lsn.0 - fork.lsn.0 % segment_size;
         let is_own_timeline_since_fork =
             |timeline: TimelineId| timeline >= fork.timeline && local_history.end_of(timeline).is_some();
@@ -266,16 +280,17 @@ impl Rewinder<'_> {
             let segment = name
                 .to_str()
                 .and_then(|name| wal_files::parse_segment_name(name, segment_size));
-            let wanted = segment.is_some_and(|(timeline, start)| {
-                is_own_timeline_since_fork(timeline) && start.0 >= fork_segment_start && start < end
+            let is_diverged_segment = segment.is_some_and(|(timeline, start)| {
+                is_own_timeline_since_fork(timeline) && start.0 >= fork_segment_start && start < wal_end
             });
             let is_history_file = name.to_str().is_some_and(|name| name.ends_with(".history"));
-            if (wanted || is_history_file)
+            if (is_diverged_segment || is_history_file)
                 && let Some(file) = Handle::open(&wal_dir, Path::new(&name))?
             {
                 copy_durably(&file.path(), &target_dir.join(&name))?;
             }
         }
+        // Make the new directory entries durable.
         durable_file::sync_parent(&target_dir.join("."))?;
         durable_file::sync_parent(&target_dir)?;
         Ok(target_dir)

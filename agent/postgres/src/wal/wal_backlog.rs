@@ -48,19 +48,21 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// Returns whether the agent may archive the segment that ends at `end`. `always` means that `archive_mode` is
-    /// `always`, so every running server archives every segment itself.
+    /// Returns whether the agent may archive the segment of `timeline` that ends at `end`. `mode_is_always` means that
+    /// `archive_mode` is `always`, so every running server archives every segment itself.
     fn includes(&self, timeline: TimelineId, end: Lsn, mode_is_always: bool) -> bool {
+        // Whether the volume is full and archiving this segment lets it be removed. False if the option is `None`.
         let frees_space = Some(end) <= self.removable_before;
-        // Archive only segments that this node wrote. `pg_rewind` copies the new primary's status files, and archiving
-        // one of its segments twice could block its archiver forever.
+        // With `always`, step in only to free space. Otherwise archive only segments that this node wrote: `pg_rewind`
+        // copies the new primary's status files, and archiving one of its segments twice could block its archiver
+        // forever.
         let responsible = if mode_is_always {
             frees_space
         } else {
             self.own_timelines.contains(&timeline)
         };
-        // Skip WAL after the fork. Without a primary, the next fork is unknown, but it cannot precede WAL that the
-        // running members have.
+        // Skip WAL after the fork, where the primary's history leaves `timeline`. Without a primary, the next fork is
+        // unknown. It cannot precede WAL that the running members have, so segments that free space are still safe.
         responsible
             && self
                 .history
@@ -121,6 +123,7 @@ pub(crate) fn file_settings(data_dir: &Path) -> BTreeMap<String, String> {
 /// Whether a restartpoint could recycle a segment that the agent is archiving. Unless `archive_mode` is `always`, a
 /// standby ignores `.ready` files, and its WAL receiver then overwrites the file that the command has open.
 pub(crate) fn has_unprotected_backlog(data_dir: &Path) -> bool {
+    // A segment's name has 24 characters, which distinguishes it from history and backup label files.
     let is_waiting = |name: &String| {
         name.strip_suffix(".ready")
             .is_some_and(|segment| segment.len() == 24)
@@ -171,6 +174,7 @@ impl WalArchiver<'_> {
             _ => return Ok(()),
         };
         let command = setting("archive_command");
+        // There is nothing to run without a command, or if the server archives through a library.
         if command.is_empty() || !setting("archive_library").is_empty() {
             return Ok(());
         }
@@ -191,6 +195,8 @@ impl WalArchiver<'_> {
         failures.into_iter().next().map_or(Ok(()), Err)
     }
 
+    /// Archives one segment and renames its status file from `.ready` to `.done`, unless that is no longer needed or
+    /// safe.
     async fn archive_segment(
         self,
         command: &str,
@@ -205,14 +211,15 @@ impl WalArchiver<'_> {
         ];
         // Check again that no archiver is running, that no job is changing the data directory, and that the segment
         // still waits.
-        let due = self.instance.run_blocking(move |instance| {
+        let may_archive = self.instance.run_blocking(move |instance| {
+            // A running primary has an archiver. A running standby has one only with `archive_mode = always`.
             let has_archiver = instance.process().pid().is_some()
                 && (mode_is_always || !instance.data_dir().join(STANDBY_SIGNAL).exists());
             Ok(!has_archiver
                 && instance.data_directory().job().is_none()
                 && required.iter().all(|path| path.exists()))
         });
-        if !due.await? {
+        if !may_archive.await? {
             return Ok(());
         }
         self.run_archive_command(command, &segment.name).await?;
@@ -252,16 +259,16 @@ impl WalArchiver<'_> {
             .run_blocking(move |_| Ok(command.spawn()))
             .await?
             .map_err(failed)?;
-        let mut group = KillOnDrop(child.id());
-        // pg_rewind truncates and rewrites segments in place.
-        let rewinding = async {
+        let mut kill_on_drop = KillOnDrop(child.id());
+        // Abandon the command as soon as a rewind starts, because `pg_rewind` truncates and rewrites segments in place.
+        let rewind_started = async {
             while self.instance.data_directory().job() != Some("rewind") {
                 tokio::time::sleep(POLL).await;
             }
         };
         let finished = tokio::select! {
             finished = tokio::time::timeout(COMMAND_TIMEOUT, child.wait_with_output()) => finished,
-            () = rewinding => return Err(failed(io::Error::other("interrupted by a rewind"))),
+            () = rewind_started => return Err(failed(io::Error::other("interrupted by a rewind"))),
         };
         let Ok(output) = finished else {
             return Err(PgError::Deadline {
@@ -271,7 +278,8 @@ impl WalArchiver<'_> {
             });
         };
         let output = output.map_err(failed)?;
-        group.0.take();
+        // The command has exited, so its process group must not be killed.
+        kill_on_drop.0.take();
         if output.status.success() {
             return Ok(());
         }
@@ -310,6 +318,8 @@ mod tests {
 
     #[test]
     fn only_own_segments_before_the_fork_are_archived() {
+        // The new primary's timeline 9 forked from this node's timeline 5 at LSN 0/30. The last argument of `includes`
+        // is `mode_is_always`.
         let (own, next) = (TimelineId(5), TimelineId(9));
         let mut backlog = Backlog {
             history: TimelineHistory::parse(next, "5\t0/30\tx\n"),

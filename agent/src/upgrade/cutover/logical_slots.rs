@@ -24,15 +24,18 @@ struct SourceSlot {
     is_active: bool,
 }
 
-/// Recreates the logical slots on the target, and waits for their consumers to confirm all earlier commits.
+/// Recreates the logical slots of `pair.from` on the target `pair.to`, and waits for their consumers to confirm all
+/// earlier commits. The resulting slots are recorded in `pair.consumers`.
 ///
 /// Inactive slots count too, because a consumer that is briefly away, or that polls, looks the same as one that is gone
 /// for good.
 pub(in crate::upgrade) async fn migrate_logical_slots(pair: &mut DatabasePair) -> Result<(), UpgradeError> {
+    // Holds the name of each temporary slot on the target, with the source slot that it will replace.
     let mut pending = Vec::new();
     for slot in consumer_slots(&pair.from).await? {
         match slot_start_lsn(&pair.to, &slot.name).await? {
-            // The consumer has not followed the clients to this cluster, so it continues with its existing slot.
+            // The target already has this slot, and nobody uses it on the source. The consumer never followed the
+            // clients to the source, so it continues with its existing slot on the target.
             Some(start_lsn) if !slot.is_active => pair.consumers.push(ConsumerSlot {
                 slot: slot.name,
                 start_lsn,
@@ -83,7 +86,8 @@ async fn slot_start_lsn(session: &Session, slot: &str) -> Result<Option<String>,
     query_text(session, "check a consumer's logical replication slot", &sql).await
 }
 
-/// Creates a temporary slot with the plugin of `source`, and returns its name.
+/// Creates a temporary slot with the plugin of `source`, and returns its name. `number` makes the name unique within
+/// the session.
 async fn create_temporary_slot(
     session: &Session,
     number: usize,

@@ -1,5 +1,9 @@
-//! Analyzes `ATTACH PARTITION` and `DETACH PARTITION` for the DDL linter. `H56` and `H58` are lint rule IDs (see
-//! `docs/ddl-rules.md`).
+//! Analyzes `ATTACH PARTITION` and `DETACH PARTITION` for the DDL linter.
+//!
+//! The analysis records which relations a statement locks and scans, and reports two lint rules (see
+//! `docs/ddl-rules.md`): `H56` for an attach that scans a table while blocking it, and `H58` for a detach that blocks
+//! queries or cannot run concurrently. The returned `Effect` concerns the parent table; `Effect::brief` means that it
+//! is locked but neither scanned nor rewritten.
 
 use super::Analyzer;
 use super::alter::Effect;
@@ -16,47 +20,53 @@ impl Analyzer<'_> {
     pub(super) fn attach(&mut self, table: &Name, child: &Name, bound: &str) -> Effect {
         let child = self.catalog.resolve(child);
         self.lock(&child, AccessExclusive);
-        let default = self
+        let default_partition = self
             .catalog
             .default_partition(table)
-            .filter(|default| *default != child);
+            .filter(|default_partition| *default_partition != child);
         let key = self.partition_key(table);
         let parsed_bound = Bound::parse(bound);
         let single_key = key.first().filter(|_| key.len() == 1);
-        // The key may be an expression rather than a column.
+
+        // Express the bound as two SQL conditions: `within` for the new partition, and `outside` for the default
+        // partition. This requires a single key that is a column rather than an expression.
         let bound_conditions = single_key
             .filter(|key| self.catalog.column(table, key).is_some())
             .and_then(|key| BoundConditions::from_bound(bound, key));
-        let has_check = |checks: &[&Expr], condition: fn(&BoundConditions) -> &str| {
+        // Whether one of `checks` is the very condition, `within` or `outside`, that the second argument selects.
+        let has_matching_check = |checks: &[&Expr], condition: fn(&BoundConditions) -> &str| {
             bound_conditions.as_ref().is_some_and(|bound_conditions| {
                 checks
                     .iter()
                     .any(|check| same_condition(&check.sql, condition(bound_conditions)))
             })
         };
-        // Decide which of the two scans the existing CHECK constraints avoid.
+        // The new partition needs no scan if its CHECK constraints prove that all its rows are inside the bound.
         let bound_is_implied =
             single_key.zip(parsed_bound.as_ref()).is_some_and(|(key, bound)| {
                 let entry = self.catalog.table(&child);
                 let not_null = entry.is_some_and(|entry| entry.is_not_null(key));
                 bound.is_implied(key, self.type_of(&child, key), not_null, &self.checks(&child))
-            }) || has_check(&self.checks(&child), |bound_conditions| &bound_conditions.within);
-        let default_scanned = default.as_ref().is_some_and(|default| {
-            let checks = self.checks(default);
-            let excluded = single_key
-                .zip(parsed_bound.as_ref())
-                .is_some_and(|(key, bound)| bound.is_excluded(key, self.type_of(default, key), &checks));
-            !(excluded || has_check(&checks, |bound_conditions| &bound_conditions.outside))
+            }) || has_matching_check(&self.checks(&child), |bound_conditions| &bound_conditions.within);
+        // The default partition is scanned unless its CHECK constraints prove that it has no row inside the bound.
+        let default_scanned = default_partition.as_ref().is_some_and(|default_partition| {
+            let checks = self.checks(default_partition);
+            let excluded = single_key.zip(parsed_bound.as_ref()).is_some_and(|(key, bound)| {
+                bound.is_excluded(key, self.type_of(default_partition, key), &checks)
+            });
+            !(excluded || has_matching_check(&checks, |bound_conditions| &bound_conditions.outside))
         });
-        if let Some(default) = &default {
-            self.lock(default, AccessExclusive);
+        if let Some(default_partition) = &default_partition {
+            self.lock(default_partition, AccessExclusive);
             if default_scanned {
-                self.scan(default);
+                self.scan(default_partition);
             }
         }
-        let is_default = bound.trim().eq_ignore_ascii_case("default");
-        let child_scanned = !(bound_is_implied || is_default && self.catalog.descendants(table).is_empty());
-        // Report the remaining scans, and suggest CHECK constraints that avoid them.
+        // A default partition without siblings accepts every row, so attaching it needs no scan either.
+        let attaches_as_default = bound.trim().eq_ignore_ascii_case("default");
+        let child_scanned =
+            !(bound_is_implied || attaches_as_default && self.catalog.descendants(table).is_empty());
+        // Report the remaining scans. Scanning a table that this file created (`is_new`) blocks nobody.
         if !self.catalog.is_new(&child) && child_scanned || default_scanned {
             if child_scanned {
                 self.scan(&child);
@@ -85,19 +95,20 @@ impl Analyzer<'_> {
                     " (No existing CHECK constraint was found to imply the bound; `pgctl ddl plan` verifies this on a server.)"
                 }
             );
-            let safe = bound_conditions.map_or_else(String::new, |bound_conditions| {
+            // Suggest SQL that avoids the scans with CHECK constraints. It is empty if the bound has no conditions.
+            let safe_sql = bound_conditions.map_or_else(String::new, |bound_conditions| {
                 let mut conditions = Vec::new();
                 if child_scanned {
                     conditions.push((&child, bound_conditions.within));
                 }
-                if let Some(default) = default.as_ref().filter(|_| default_scanned) {
-                    conditions.push((default, bound_conditions.outside));
+                if let Some(default_partition) = default_partition.as_ref().filter(|_| default_scanned) {
+                    conditions.push((default_partition, bound_conditions.outside));
                 }
                 self.attach_with_checks(table, &child, bound, &conditions)
                     .join("\n")
             });
             if default_scanned || !self.catalog.is_new(&child) {
-                self.danger(table, "H56", message, safe);
+                self.danger(table, "H56", message, safe_sql);
             }
         }
         Effect::brief(ShareUpdateExclusive)
@@ -133,13 +144,14 @@ impl Analyzer<'_> {
             .table(table)
             .and_then(|entry| entry.partition_by.clone())
             .unwrap_or_default();
-        let inner = clause
+        let key_list = clause
             .split_once('(')
             .map(|(_, rest)| rest.trim_end_matches(')'))
             .unwrap_or_default();
-        inner
+        key_list
             .split(',')
             .map(|key| {
+                // A key that is an identifier yields the column's name. An expression is kept as text.
                 let (key, name) = (key.trim(), identifier::fold(key.trim()));
                 if identifier::is_identifier_for(key, &name) {
                     name
@@ -169,6 +181,7 @@ impl Analyzer<'_> {
     }
 
     /// Analyzes detaching `child` from `table`, and suggests `CONCURRENTLY` where the server supports it.
+    /// `concurrently` and `finalize` state whether the statement has those keywords.
     pub(super) fn detach(
         &mut self,
         table: &Name,
@@ -182,6 +195,7 @@ impl Analyzer<'_> {
         let supports_concurrently = default.is_none() && self.context.version >= 14;
         let plain_detach =
             format!("SET lock_timeout = '100ms';\nALTER TABLE {table} DETACH PARTITION {child};");
+        // These forms do not block queries on the parent. Report them only where they would fail.
         if concurrently || finalize {
             self.lock(&child, AccessExclusive);
             if concurrently && !supports_concurrently {
@@ -204,6 +218,7 @@ impl Analyzer<'_> {
         if let Some(default) = &default {
             self.lock(default, AccessExclusive);
         }
+        // The plain form blocks queries. Suggest `CONCURRENTLY` if possible, and otherwise a short lock timeout.
         let mut message = format!(
             "The statement needs ACCESS EXCLUSIVE locks on {table} and {child}, and queries on all partitions queue behind it \
              while it waits for running queries."
@@ -220,6 +235,7 @@ impl Analyzer<'_> {
             ..SafeSql::default()
         };
         self.danger(table, "H58", message, self.statements(table, &recipe).join("\n"));
+        // An automatic fix must also work on `fix_version`, the oldest major version that has to accept it.
         let replacement = if self.context.fix_version >= 14 {
             Replacement::SafeSql(recipe)
         } else {

@@ -1,5 +1,9 @@
 //! Applies renames to the catalog, the DDL linter's in-memory model of the schema. Every reference to the old name must
 //! be updated, or later statements would be analyzed against stale dependencies.
+//!
+//! `links.referrers(link, name)` lists the relations that refer to `name` in the given way, for example as its indexes.
+//! A constraint is held both in parsed form (`kind`) and as SQL text (`body`), and both are updated. The `parent` of a
+//! foreign key is the table that it references.
 
 use super::references::Link;
 use super::{Catalog, Table};
@@ -7,6 +11,7 @@ use crate::model::{Constraint, ConstraintKind, Expr, Name, rename_identifier};
 
 impl Catalog {
     pub(super) fn rename_table(&mut self, from: &Name, to: &Name) {
+        // Update the child tables, foreign keys and views that refer to the table.
         for link in [Link::Child, Link::ForeignKey, Link::View] {
             let others: Vec<Name> = self.links.referrers(link, from).cloned().collect();
             for other in others {
@@ -32,6 +37,7 @@ impl Catalog {
         if let Some(publication) = self.published.remove(from) {
             self.published.insert(to.clone(), publication);
         }
+        // Finally move the table itself, which may have a foreign key to itself.
         if let Some(mut table) = self.take_table(from) {
             retarget_references(&mut table, from, to);
             self.put_table(to.clone(), table);
@@ -40,9 +46,9 @@ impl Catalog {
 
     /// Renames a column in the table and its descendants, in their indexes, and in the foreign keys that reference it.
     pub(super) fn rename_column(&mut self, table: &Name, from: &str, to: &str) {
-        let mut tree = self.descendants(table);
-        tree.push(table.clone());
-        for name in tree {
+        let mut table_and_descendants = self.descendants(table);
+        table_and_descendants.push(table.clone());
+        for name in table_and_descendants {
             self.update_table(&name, |entry| {
                 for column in &mut entry.columns {
                     if column.name == from {
@@ -68,8 +74,9 @@ impl Catalog {
                 index.definition = rename_identifier(&index.definition, from, to);
             }
         }
-        let others: Vec<Name> = self.links.referrers(Link::ForeignKey, table).cloned().collect();
-        for other in others {
+        // Update the foreign keys that reference the column.
+        let referencing_tables: Vec<Name> = self.links.referrers(Link::ForeignKey, table).cloned().collect();
+        for other in referencing_tables {
             self.update_table(&other, |entry| {
                 for constraint in &mut entry.constraints {
                     if let ConstraintKind::ForeignKey {
@@ -81,6 +88,7 @@ impl Catalog {
                         && parent_columns.iter().any(|column| column == from)
                     {
                         rename_in_names(parent_columns.iter_mut(), from, to);
+                        // Only the SQL after `REFERENCES` names columns of the referenced table.
                         let (head, tail) = constraint.body.split_at(
                             constraint
                                 .body
@@ -144,6 +152,7 @@ fn retarget_references(table: &mut Table, from: &Name, to: &Name) {
             name.clone_from(to);
         }
     }
+    // `body.words` is the set of lowercase words in the relation's defining SQL.
     if table.body.words.remove(&from.name.to_lowercase()) {
         table.body.words.insert(to.name.to_lowercase());
     }
@@ -156,13 +165,18 @@ fn retarget_references(table: &mut Table, from: &Name, to: &Name) {
             && parent == from
         {
             parent.clone_from(to);
-            if let Some(at) = constraint.body.to_ascii_lowercase().find("references") {
-                let keyword_end = at + "references".len();
+            // In the SQL text, replace the table name that follows `REFERENCES`.
+            if let Some(keyword_start) = constraint.body.to_ascii_lowercase().find("references") {
+                let keyword_end = keyword_start + "references".len();
                 let rest = constraint.body[keyword_end..].trim_start();
-                let end = rest
+                let table_name_end = rest
                     .find(|c: char| c.is_whitespace() || c == '(')
                     .unwrap_or(rest.len());
-                constraint.body = format!("{} {to}{}", &constraint.body[..keyword_end], &rest[end..]);
+                constraint.body = format!(
+                    "{} {to}{}",
+                    &constraint.body[..keyword_end],
+                    &rest[table_name_end..]
+                );
             }
         }
     }

@@ -30,12 +30,13 @@ pub fn watch(
     if state == State::Expanding || tables.is_empty() {
         return Vec::new();
     }
+    // Divide the time evenly among the steps, but make none shorter than the minimum or longer than the total.
     let step_seconds = seconds
         .div_ceil(MAX_WATCH_STEPS)
         .max(MIN_WATCH_SECONDS)
         .min(seconds.max(1));
     // These become the SQL rows `pair(base, version)`: a table or partition, and the view of the new version.
-    let pairs: Vec<String> = tables
+    let table_view_pairs: Vec<String> = tables
         .iter()
         .flat_map(|(table, _)| {
             // A query that names a partition locks only that partition.
@@ -49,6 +50,8 @@ pub fn watch(
             })
         })
         .collect();
+    // `condition` selects the locks `l` that show use of the version to be removed. For the old version, that is a lock
+    // on a table by a session without a lock on its view. For the new version, it is a lock on the view.
     let (removed_version, condition) = match keep {
         Keep::New => (
             "old",
@@ -56,12 +59,17 @@ pub fn watch(
         ),
         Keep::Old | Keep::Tables => ("new", "l.relation = pair.version"),
     };
+    // `Keep::Tables` only drops the views of an already contracted version, and has no check for recorded writes.
     let write_check = if keep == Keep::Tables {
         String::new()
     } else {
         recent_write_check(expansion, removed_version, step_seconds)
     };
-    // Read `pg_locks` once per poll. With two reads, a session could appear to hold the table lock without the view
+    // The block loops until the step's time is up. Each round checks for recent writes, raises an error if another
+    // session holds a lock that matches `condition`, and sleeps for 0.1 s.
+    //
+    // It reads `pg_locks` once per round, into `held`.
+    // With two reads, a session could appear to hold the table lock without the view
     // lock. ROW SHARE locks are ignored, because foreign key checks from other tables take them.
     let sql = pg_quote::do_block(&format!(
         "DECLARE ends timestamptz := clock_timestamp() + interval '{step_seconds} seconds'; found text; BEGIN LOOP \
@@ -72,19 +80,23 @@ pub fn watch(
          pg_backend_pid() AND a.usesysid IS NOT NULL AND coalesce(a.application_name, '') NOT IN ({IGNORED_APPLICATIONS}) LIMIT 1; IF found IS NOT NULL \
          THEN RAISE EXCEPTION 'the {removed_version} version is in use: %', found USING HINT = 'Switch the application to the other version and run pgctl ddl resume, or run pgctl ddl abort, which changes nothing.'; END IF; EXIT WHEN clock_timestamp() >= ends; PERFORM \
          pg_sleep(0.1); END LOOP; END",
-        pairs.join(", ")
+        table_view_pairs.join(", ")
     ));
-    let count = seconds.div_ceil(step_seconds);
-    (0..count)
+    // All steps run the same block. They declare no locks (the empty list) and have nothing to undo.
+    let step_count = seconds.div_ceil(step_seconds);
+    (0..step_count)
         .map(|_| transaction(vec![sql.clone()], Vec::new(), vec![NO_UNDO.to_owned()]))
         .collect()
 }
 
-/// Returns PL/pgSQL that raises an error if the given version was written to within the last `seconds`.
+/// Returns PL/pgSQL that raises an error if `removed_version` (`"old"` or `"new"`) was written to within the last
+/// `seconds`. The result is empty if no table has a shadow column, the added column that holds a changed column's
+/// values in the new type.
 pub fn recent_write_check(expansion: &Expansion, removed_version: &str, seconds: u64) -> String {
     if !expansion.tables.iter().any(Table::has_shadows) {
         return String::new();
     }
+    // The marker is a sequence in which the triggers store the Unix time of the last write.
     let marker = literal(&expansion.usage_marker(removed_version));
     format!(
         "IF to_regclass({marker}) IS NOT NULL AND coalesce(pg_sequence_last_value(to_regclass({marker})), 0) >= \

@@ -1,10 +1,12 @@
-//! The state machine of the guard: a separate process that kills or freezes the primary's server when its lease (the
-//! time-limited permission to be primary) expires, even if the agent is hung.
+//! The state machine of the guard: a separate process that stops the primary's server when its lease (the time-limited
+//! permission to be primary) expires, even if the agent is hung.
 //!
-//! An *epoch* is one term of a primary. The guard is *armed* while it watches a deadline. Freezing pauses the server's
-//! processes, so that they can be thawed with their sessions intact if the lease is renewed in time. A `ClockReading`
-//! holds the values of two system clocks, and a deadline has passed when either reaches it. See "The guard" and
-//! "Suspension" in `docs/safety.md`.
+//! The agent *arms* the guard with a deadline for its epoch (one term of a primary), and moves that deadline with each
+//! renewal. When the deadline passes, the guard kills the server. If the agent has *deferred* the kill, the guard first
+//! only freezes the server's processes. A renewal before `kill_at` then thaws them with their sessions intact.
+//!
+//! A `ClockReading` holds the values of two system clocks, and a deadline has passed when either reaches it
+//! (`any_reached`). See "The guard" and "Suspension" in `docs/safety.md`.
 
 use crate::ids::Epoch;
 use crate::time::ClockReading;
@@ -26,20 +28,22 @@ pub struct GuardState {
 }
 
 impl GuardState {
-    /// Sets the deadline of `epoch` to `until`, and returns whether a frozen server may be thawed. The caller must read
+    /// Sets the deadline of `epoch`, and returns whether a frozen server may be thawed. The caller must read
     /// `now` after the request arrived. [`GuardState::armed`] shows whether the request was accepted.
     ///
     /// An expired deadline can be replaced only while the kill is deferred, and only a deadline in the future thaws the
     /// server.
-    pub fn arm(&mut self, epoch: Epoch, until: ClockReading, now: ClockReading) -> bool {
-        let newer = epoch > self.fenced && self.armed.is_none_or(|(armed, _)| epoch >= armed);
-        if !newer || self.kill_due(now).is_some() {
+    pub fn arm(&mut self, epoch: Epoch, deadline: ClockReading, now: ClockReading) -> bool {
+        // Ignore an epoch whose server has stopped, and one that is older than the guarded epoch.
+        let is_current_epoch = epoch > self.fenced && self.armed.is_none_or(|(armed, _)| epoch >= armed);
+        if !is_current_epoch || self.kill_due(now).is_some() {
             return false;
         }
         // An earlier guard may have left the server frozen.
         let may_be_frozen = self.is_frozen || self.armed.is_none();
-        self.armed = Some((epoch, until));
-        let thaws = may_be_frozen && !now.any_reached(until);
+        self.armed = Some((epoch, deadline));
+        let thaws = may_be_frozen && !now.any_reached(deadline);
+        // A server that is thawed no longer counts as frozen.
         self.is_frozen &= !thaws;
         thaws
     }
@@ -61,13 +65,14 @@ impl GuardState {
     /// yet.
     #[must_use]
     pub fn must_freeze(&self, now: ClockReading) -> bool {
-        let has_expired = self.armed.is_some_and(|(_, until)| now.any_reached(until));
+        let has_expired = self.armed.is_some_and(|(_, deadline)| now.any_reached(deadline));
         has_expired && self.is_deferred(now) && !self.is_frozen
     }
 
     /// Records the outcome of freezing. A server that could not be frozen is killed.
     pub fn record_freeze(&mut self, succeeded: bool) {
         self.is_frozen = succeeded;
+        // A failure cancels the deferral, which makes the kill due.
         self.kill_at = self.kill_at.filter(|_| succeeded);
     }
 
@@ -80,6 +85,7 @@ impl GuardState {
     pub fn record_stop(&mut self, epoch: Epoch) {
         self.fenced = self.fenced.max(epoch);
         self.armed = self.armed.filter(|(armed, _)| *armed > epoch);
+        // With no server left to guard, clear the frozen flag and the deferral.
         if self.armed.is_none() {
             self.record_freeze(false);
         }
@@ -100,15 +106,17 @@ impl GuardState {
     /// Returns the epoch whose server must be killed now, if any.
     #[must_use]
     pub fn kill_due(&self, now: ClockReading) -> Option<Epoch> {
-        let (epoch, until) = self.armed?;
-        (now.any_reached(until) && !self.is_deferred(now)).then_some(epoch)
+        let (epoch, deadline) = self.armed?;
+        (now.any_reached(deadline) && !self.is_deferred(now)).then_some(epoch)
     }
 
     /// Returns the time until the guard must freeze or kill the server; `None` while it is not armed.
     #[must_use]
     pub fn time_until_action(&self, now: ClockReading) -> Option<Duration> {
-        let next = self.kill_at.filter(|_| self.is_frozen);
-        self.armed.map(|(_, until)| now.until_any(next.unwrap_or(until)))
+        // For a frozen server, the next action is the kill. Otherwise the guard acts at the lease's deadline.
+        let deferred_kill_at = self.kill_at.filter(|_| self.is_frozen);
+        self.armed
+            .map(|(_, deadline)| now.until_any(deferred_kill_at.unwrap_or(deadline)))
     }
 }
 

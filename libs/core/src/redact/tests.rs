@@ -1,7 +1,11 @@
 //! Tests that secrets are redacted from all output, and that placeholders are restored correctly.
 //!
-//! A placeholder such as `<redacted:1.2>` stands for the secret in entry 2 of a setting, as of settings version 1. When
-//! a client sends it back, the stored secret is put in its place.
+//! The functions under test are named after what they redact: `setting` a setting's value, `json` a serialized request
+//! (in place), `record` a stored event, and likewise `sql`, `server_log` and `schema_dump`. They replace a secret with
+//! `MASK`.
+//!
+//! `RedactedSettings::show` uses numbered placeholders instead. `<redacted:1.2>` stands for the secret in entry 2 of a
+//! setting, as of settings version 1. When a client sends it back, the stored secret is put in its place.
 
 use super::*;
 use crate::cluster::Settings;
@@ -76,6 +80,7 @@ fn secrets_are_hidden_and_survive_round_trip() {
     for (key, value) in SECRET_SETTINGS {
         let settings = version(1, key, value);
         let view = RedactedSettings::new([&settings]);
+        // Pass the value through each kind of output. None of them may contain the secret.
         let redacted = view.show(1, key, value);
         let mut request = serde_json::json!([{ "key": key, "value": value }, settings]);
         json(&mut request);
@@ -94,6 +99,7 @@ fn secrets_are_hidden_and_survive_round_trip() {
             settings.postgres
         );
         assert!(!all.contains("MARKER"), "{all}");
+        // Both the numbered placeholder and the plain mask are restored to the original value.
         assert_eq!(restored(&view, key, &redacted).as_deref(), Some(value));
         assert_eq!(restored(&view, key, &setting(key, value)).as_deref(), Some(value));
     }
@@ -122,6 +128,9 @@ fn ordinary_values_are_not_redacted() {
 fn placeholders_follow_reordering_and_rollback_but_cannot_be_moved() {
     let entry = |password: &str| format!("host all all all ldap ldapserver=a ldapbindpasswd={password}");
     let pair = |first: &str, second: &str| format!("{}\n{}", entry(first), entry(second));
+
+    // Version 1 has the passwords a and b, and version 2 has b and c. The placeholder of b keeps referring to
+    // version 1, although its entry has moved.
     let view = RedactedSettings::new([
         &version(1, HBA, &pair("a", "b")),
         &version(2, HBA, &pair("b", "c")),
@@ -130,10 +139,12 @@ fn placeholders_follow_reordering_and_rollback_but_cannot_be_moved() {
         view.show(2, HBA, &pair("b", "c")),
         pair("<redacted:1.2>", "<redacted:2.2>")
     );
+    // A client may reorder entries, and bring back one from an older version.
     assert_eq!(
         restored(&view, HBA, &pair("<redacted:2.2>", "<redacted:1.1>")),
         Some(pair("c", "a"))
     );
+    // A client may also change which connections an entry matches.
     let redacted = entry("<redacted:2.2>");
     let narrow = |entry: &str| entry.replace("host all", "hostssl shop");
     assert_eq!(
@@ -151,6 +162,7 @@ fn placeholders_follow_reordering_and_rollback_but_cannot_be_moved() {
     ] {
         assert_eq!(restored(&view, HBA, &edited), None, "{edited}");
     }
+    // A placeholder cannot be moved to another setting.
     assert_eq!(restored(&view, "postgres.ident", &redacted), None);
 }
 
@@ -161,6 +173,7 @@ fn schema_dump_redacts_only_credentials() {
         CREATE SERVER s FOREIGN DATA WRAPPER w OPTIONS (host 'a', fetch_size '10');\n\
         CREATE SUBSCRIPTION s CONNECTION 'a'';b' PUBLICATION p;\n\
         CREATE TABLE t (password text DEFAULT 'none');\n";
+    // Only the user mapping's password and the subscription's connection string, both `a'';b`, are masked.
     assert_eq!(schema_dump(dump), dump.replace("a'';b", MASK));
 }
 

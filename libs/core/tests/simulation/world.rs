@@ -1,8 +1,10 @@
 //! The state of one simulation run: the nodes with their agents and servers, and the event queue.
 //!
-//! The other modules add methods to `World`. They identify a node by its index in `World::nodes`, so index 0 is `n1`.
-//! The messages and timers that this module dispatches are described in `event.rs`, and the fields of a node in
-//! `node.rs`.
+//! A run takes events from the queue in order of simulated time, and passes each to its handler, which may schedule
+//! more. Times are in microseconds. All randomness comes from the seed, so a run can be repeated exactly.
+//!
+//! The other modules add the handlers as methods of `World`. They identify a node by its index in `World::nodes`, so
+//! index 0 is `n1`. The messages and timers are described in `event.rs`, and the fields of a node in `node.rs`.
 
 use crate::checks::Checks;
 use crate::clock::{Clock, MS, Time};
@@ -100,11 +102,17 @@ pub const REPORT_INTERVAL: Time = 250 * MS;
 /// minute.
 pub const CONVERGENCE_TIMEOUT: Time = 150_000 * MS;
 
+/// The constants of the FNV-1a hash, on which the hash of a run is based.
+const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
+
 impl World {
+    /// Creates a run whose plan (its nodes, settings and fault rates) is drawn from `seed`.
     pub fn new(seed: u64, mutant: Option<Mutant>, verbose: bool) -> World {
         let mut rng = Rng::new(seed);
         let mut plan = Plan::draw(&mut rng, mutant);
         if mutant.is_none() {
+            // Only runs without a mutant get tags, replay lag and the agents' other tasks.
             plan.extend(seed);
         }
         World::with_plan(plan, rng, mutant, verbose)
@@ -112,6 +120,7 @@ impl World {
 
     pub fn with_plan(plan: Plan, mut rng: Rng, mutant: Option<Mutant>, verbose: bool) -> World {
         let count = plan.kinds.len();
+        // The last `plan.voters` nodes are the initial voters.
         let voters: BTreeSet<NodeId> = (0..count).rev().take(plan.voters).map(id).collect();
         let nodes = (0..count)
             .map(|node| Node {
@@ -166,7 +175,7 @@ impl World {
             convergence_deadline: 0,
             done: false,
             events: 0,
-            hash: 0xcbf2_9ce4_8422_2325,
+            hash: FNV_OFFSET_BASIS,
             verbose,
             plan,
         }
@@ -188,8 +197,8 @@ impl World {
     /// Runs until the cluster has converged after the last fault, or an invariant is violated.
     pub fn run(mut self) -> Outcome {
         self.boot();
-        let first = self.plan.faults_from + self.rng.below(2_000) * MS;
-        self.after(first, Event::Fault(FaultEvent::Next));
+        let first_fault_at = self.plan.faults_from + self.rng.below(2_000) * MS;
+        self.after(first_fault_at, Event::Fault(FaultEvent::Next));
         self.after(self.plan.faults_until, Event::Fault(FaultEvent::HealAll));
         self.plan_upgrades();
         self.convergence_deadline = self.plan.faults_until + CONVERGENCE_TIMEOUT;
@@ -205,6 +214,7 @@ impl World {
         }
     }
 
+    /// Processes events until the run is done, a check is violated, or a `Yield` event returns control to the test.
     pub fn run_events(&mut self) {
         while let Some((at, event)) = self.queue.pop() {
             self.now = at;
@@ -288,12 +298,14 @@ impl World {
     /// Sends a message, either over the network or to the same node.
     pub fn send(&mut self, from: usize, to: usize, msg: Msg) {
         if from == to {
+            // A message to the same node takes 20 microseconds and is never lost.
             self.after(20, Event::Deliver { from, to, msg });
             return;
         }
         let mut delay = self.net.delay(&mut self.rng);
-        // A request needs a connection in both directions, a datagram only in one.
-        let (open, loss) = if matches!(msg, Msg::Renew { .. } | Msg::Renewed { .. }) {
+        // Lease renewals and their replies are datagrams, which need the link in only one direction. Other messages
+        // need a connection in both directions, and are lost at a quarter of the rate.
+        let (is_reachable, loss_permille) = if matches!(msg, Msg::Renew { .. } | Msg::Renewed { .. }) {
             let policy = self.net.datagrams(from, to);
             if let DatagramPolicy::Delay(by) = policy {
                 delay += by;
@@ -305,7 +317,7 @@ impl World {
         } else {
             (self.net.is_connected(from, to), self.net.loss / 4)
         };
-        if open && self.can_address(from, to, &msg) && !self.rng.chance(loss) {
+        if is_reachable && self.can_address(from, to, &msg) && !self.rng.chance(loss_permille) {
             self.after(delay, Event::Deliver { from, to, msg });
         }
     }
@@ -316,6 +328,7 @@ impl World {
         }
     }
 
+    /// Passes an event to its handler, or holds it back if its recipient is frozen.
     fn dispatch(&mut self, event: Event) {
         // A frozen agent, machine or server gets its events only when it resumes.
         match &event {
@@ -331,6 +344,7 @@ impl World {
             Event::Wal { to, .. } | Event::Flushed { to, .. } if self.nodes[*to].host_frozen => {
                 return self.nodes[*to].deferred_events.push(event);
             }
+            // `halted` is set while the guard has frozen the server, and collects its events.
             Event::Server { node, .. } | Event::Wal { to: node, .. } | Event::Flushed { to: node, .. } => {
                 if let Some(held) = &mut self.nodes[*node].halted {
                     return held.push(event);
@@ -338,6 +352,7 @@ impl World {
             }
             _ => {}
         }
+        // The offsets 1, 101 and 201 make a node's messages, timers and server steps hash differently.
         match event {
             Event::Deliver { from, to, msg } => {
                 self.mix_hash(to as u64 + 1);
@@ -392,6 +407,7 @@ impl World {
         }
     }
 
+    /// Handles a message that has arrived at the agent of node `to`.
     fn receive(&mut self, from: usize, to: usize, msg: Msg) {
         if matches!(msg, Msg::Renew { .. } | Msg::Renewed { .. }) {
             self.net.learn_address(to, from);
@@ -517,6 +533,7 @@ impl World {
         self.coordinate_soon(node);
     }
 
+    /// Schedules an iteration of the coordinator, if `node` believes that it is the Raft leader and none is pending.
     pub fn coordinate_soon(&mut self, node: usize) {
         if !self.believes_is_leader(node) {
             return;
@@ -530,13 +547,12 @@ impl World {
         }
     }
 
-    /// Mixes `value` into the hash of the run. The constants, here and at its initialization, are those of FNV-1a.
+    /// Mixes `value` into the hash of the run.
     pub fn mix_hash(&mut self, value: u64) {
-        self.hash = (self.hash ^ value)
-            .wrapping_mul(0x0000_0100_0000_01b3)
-            .rotate_left(17);
+        self.hash = (self.hash ^ value).wrapping_mul(FNV_PRIME).rotate_left(17);
     }
 
+    /// In a verbose run, prints a line with the simulated time in milliseconds.
     pub fn trace(&self, text: impl FnOnce() -> String) {
         if self.verbose {
             eprintln!("{:>10.3} {}", self.now as f64 / 1_000.0, text());

@@ -1,9 +1,13 @@
 //! Tests upgrades with `pg_upgrade`, which builds the new cluster from the old one's files. The two versions never
 //! accept writes at the same time, and a rollback is possible.
 //!
-//! A primary may write only while a majority of the voters supports its lease. A grant is the command that names a new
-//! primary, if the safety checks of the promotion gate pass. In the fixtures, n1 is the primary, and `at` and
-//! `pledged_at` take a timeline and an LSN. `pledged_at` is the WAL position that a node reports before a grant.
+//! An upgrade waits in the phase `Ready` until the operator requests the cutover. In `Stopping`, the old primary shuts
+//! down. Once a majority of the voters no longer supports its lease (its permission to write), `pg_upgrade` runs. In
+//! `Switched`, the new version has taken over. A reverted upgrade returns to `Building`.
+//!
+//! The promotion gate is the set of safety checks for naming a new primary. In the fixtures, n1 is the primary, and
+//! `at` and `pledged_at` take a timeline and an LSN. `pledged_at` is the final WAL position that a node reports before
+//! a new primary is chosen, and `round` is the coordinator's collection of those reports for an epoch.
 
 use crate::fixtures::*;
 use agent_core::cluster::{
@@ -40,6 +44,7 @@ fn reach(state: &mut ClusterState, phase: UpgradePhase) -> Result<(), Rejected> 
     apply_upgrade(state, upgrade_command)
 }
 
+/// Applies the operator's request for a cutover, a rollback or an abort.
 fn request_action(state: &mut ClusterState, action: UpgradeRequest) -> Result<(), Rejected> {
     apply_upgrade(state, UpgradeCommand::Request { action })
 }
@@ -88,7 +93,7 @@ fn converting() -> ClusterState {
     state
 }
 
-/// Returns whether the upgrade allows another node of this cluster to be promoted.
+/// Returns whether the upgrade allows n2 to be promoted in the old cluster. A check is `open` if it has passed.
 fn may_be_granted(state: &ClusterState) -> bool {
     let change = crate::promotion_gate::change(N2, &[(N1, pledged_at(2, 300)), (N2, pledged_at(2, 300))]);
     let checks = promotion_gate::check(state, &change);
@@ -99,6 +104,7 @@ fn may_be_granted(state: &ClusterState) -> bool {
 
 #[test]
 fn at_most_one_cluster_accepts_writes() {
+    // Cut over. The new version may take over only after a majority of the voters has released the old primary.
     let mut state = ready();
     assert!(
         reach(&mut state, UpgradePhase::Stopping).is_err(),
@@ -141,6 +147,7 @@ fn at_most_one_cluster_accepts_writes() {
         &state,
         &to_old_primary
     )));
+    // The coordinator therefore chooses another node, although all three report the same position.
     let mut view = coordinator_view(N2, &state, Vec::new());
     view.memory.round = Some(round(
         2,
@@ -186,9 +193,11 @@ fn primary_shuts_down_before_standbys_stop() {
     let mut state = ready();
     request_action(&mut state, UpgradeRequest::Cutover).expect("request the cutover");
     reach(&mut state, UpgradePhase::Stopping).expect("enter the Stopping phase");
+    // The primary is at LSN 300 of timeline 2, which forked at LSN 100. It is in epoch 1, and n2 has caught up.
     let serving = || primary(at(2, 300), 100, 1, &[(N2, 300)]);
     let first_action =
         |state: &ClusterState, node, pg| decide(&node_view(node, state, pg)).actions.into_iter().next();
+    // In the `Stopping` phase, the primary shuts down, while a standby that is streaming keeps running.
     let shuts_down = first_action(&state, N1, serving());
     assert!(
         matches!(shuts_down, Some(NodeAction::Shutdown { .. })),
@@ -198,9 +207,11 @@ fn primary_shuts_down_before_standbys_stop() {
     assert!(!matches!(follows, Some(NodeAction::Stop)), "{follows:?}");
 
     let state = converting();
+    // Once `pg_upgrade` runs, a standby that no longer streams stops too.
     let stops = first_action(&state, N2, standby(at(2, 300), false));
     assert_eq!(stops, Some(NodeAction::Stop));
     let mut down = node_view(N1, &state, observed(Server::Down, ControlState::ShutDown, 2));
+    // The agent has stopped the server of the current epoch.
     down.lease.fenced = state.epoch;
     assert!(
         decide(&down).actions.is_empty(),
@@ -211,6 +222,7 @@ fn primary_shuts_down_before_standbys_stop() {
 #[test]
 fn upgrade_is_reverted_if_converting_node_dies() {
     let state = converting();
+    // Returns the coordinator's view `after` seconds into the epoch, with no word from n1, the converting node.
     let view = |after: u64| {
         let mut view = coordinator_view(N2, &state, Vec::new());
         view.now = NOW.plus(Duration::from_secs(after));
@@ -218,6 +230,7 @@ fn upgrade_is_reverted_if_converting_node_dies() {
         view.memory.round = Some(round(2, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))]));
         view
     };
+    // The coordinator waits for 30 seconds (`CONVERTER_TIMEOUT`) before it reverts the upgrade.
     let early = decide_for_all(&view(20));
     assert!(early.actions.is_empty(), "{early:?}");
     let late = decide_for_all(&view(40));

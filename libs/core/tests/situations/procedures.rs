@@ -1,9 +1,10 @@
 //! Tests the records of procedures (long operations, such as switchovers), and the pause, resume and cancel controls
-//! that apply to every kind.
+//! that apply to every kind. Most tests start a procedure on a healthy cluster whose primary is n1, apply commands, and
+//! check the state of its record.
 //!
 //! Records are stored only from the feature level (protocol version) `PROCEDURE_LEVEL` on. Below it, they are derived
-//! from each procedure's own state, and controls are rejected with the ID `not-understood-by-all`. An epoch is one term
-//! of a primary. In the fixtures, n1 is the primary, and `at` and `pledged_at` take a timeline and an LSN.
+//! from each procedure's own state, and controls are rejected with the ID `not-understood-by-all`. `conflict_id`
+//! extracts such an ID from a rejection. The fixtures `at` and `pledged_at` take a timeline and an LSN.
 
 mod reinit;
 
@@ -171,6 +172,7 @@ pub fn start(kind: &str, id: &str) -> Command {
     }
 }
 
+/// Returns a healthy cluster at the newest feature level, in which a procedure of `kind` has just started.
 pub fn started(kind: &str) -> ClusterState {
     let mut state = serving(SyncMode::Quorum);
     state.level = FEATURE_LEVEL;
@@ -178,6 +180,7 @@ pub fn started(kind: &str) -> ClusterState {
     state
 }
 
+/// Applies `command`. A control comes from an operator, so it gets a new request ID.
 fn apply_procedure(state: &mut ClusterState, command: ProcedureCommand) -> Result<Applied, Rejected> {
     let request = matches!(command, ProcedureCommand::Control { .. })
         .then(|| request(&format!("r{}", state.requests.len())));
@@ -193,11 +196,12 @@ pub fn control(state: &mut ClusterState, control: ProcedureControl) -> Result<Ap
     apply_procedure(state, ProcedureCommand::Control { id: 1, control })
 }
 
+/// Returns the state of the first procedure that was started.
 pub fn first_state(state: &ClusterState) -> ProcedureState {
     state.procedure_status(&state.procedures.records[0]).state
 }
 
-/// Starts a new epoch with `to` as its primary.
+/// Starts a new epoch (one term of a primary) with `to` as its primary. It does not accept writes yet.
 fn grant(state: &mut ClusterState, cause: Cause, to: NodeId) {
     let change = EpochChange {
         from: state.epoch,
@@ -232,6 +236,7 @@ fn open_client_gate(state: &mut ClusterState) {
 
 /// Returns what the Raft leader's coordinator sees of a healthy cluster at the time `AT`.
 pub fn healthy(state: &ClusterState) -> CoordinatorView<'_> {
+    // All nodes are in epoch 1, at LSN 300 of timeline 2, which forked at LSN 100. Both standbys are streaming.
     let reports = vec![
         healthy_holder(N1, 1, primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)])),
         healthy_holder(N2, 1, standby(at(2, 300), true)),
@@ -262,6 +267,7 @@ fn assert_records_match(state: &ClusterState, context: &str) {
         .iter()
         .map(|record| format!("{:?}", record.key))
         .collect();
+    // Leave out the records that only wait for a new primary to accept writes (`awaited_epoch`).
     let unfinished = state
         .procedures
         .unfinished()
@@ -292,7 +298,7 @@ fn manual_failover_succeeds_only_if_its_target_is_promoted() {
 
 #[test]
 fn every_kind_supports_or_rejects_pause_and_cancel() {
-    for (kind, pauses, cancels) in KINDS {
+    for (kind, can_pause, can_cancel) in KINDS {
         let mut state = started(kind);
         let initial = if kind == "scheduled" { Scheduled } else { Running };
         assert_eq!(
@@ -300,7 +306,8 @@ fn every_kind_supports_or_rejects_pause_and_cancel() {
             (1, initial),
             "{kind}"
         );
-        if pauses {
+        // A paused procedure makes the coordinator propose nothing. Either way, it ends up in its initial state.
+        if can_pause {
             assert_eq!(control(&mut state, Pause), Ok(Applied::Done), "{kind}");
             assert_eq!(first_state(&state), Paused, "{kind}");
             assert_eq!(proposal(&healthy(&state)), None, "{kind}");
@@ -310,14 +317,15 @@ fn every_kind_supports_or_rejects_pause_and_cancel() {
         }
         assert_eq!(first_state(&state), initial, "{kind}");
         assert_eq!(control(&mut state, Resume), Ok(Applied::Unchanged), "{kind}");
+        // Then try to cancel it.
         let outcome = control(&mut state, Cancel);
-        if cancels {
+        if can_cancel {
             assert_eq!(outcome, Ok(Applied::Done), "{kind}");
         } else {
             assert_eq!(conflict_id(outcome), "cannot-cancel", "{kind}");
         }
         // A rollout and an upgrade must clean up before they count as canceled.
-        if cancels && !["rollout", "upgrade"].contains(&kind) {
+        if can_cancel && !["rollout", "upgrade"].contains(&kind) {
             assert_eq!(first_state(&state), Canceled, "{kind}");
             assert_eq!(
                 conflict_id(control(&mut state, Cancel)),
@@ -371,6 +379,7 @@ fn older_procedure_gets_record_when_level_rises() {
             !serde_json::to_string(&state).unwrap().contains("procedures"),
             "{kind}"
         );
+        // Below the level, the record is only derived, and cannot be controlled. Raising the level stores it.
         assert_eq!(state.procedure_records().len(), 1, "{kind}");
         assert_eq!(conflict_id(control(&mut state, Cancel)), "not-understood-by-all");
         state
@@ -397,15 +406,18 @@ fn role_change_succeeds_once_target_accepts_writes() {
         ("manual-failover", Cause::ManualFailover),
     ] {
         let mut state = started(kind);
+        // The target n2 is chosen but does not accept writes yet. It is too late to cancel.
         grant(&mut state, cause, N2);
         assert_eq!(first_state(&state), Running);
         assert_eq!(conflict_id(control(&mut state, Cancel)), "cannot-cancel");
+        // The procedure fails if another node takes over now, and succeeds if the target starts to accept writes.
         let mut replaced = state.clone();
         grant(&mut replaced, Cause::Failover, N3);
         assert_eq!(first_state(&replaced), Failed);
         open_client_gate(&mut state);
         assert_eq!(first_state(&state), Succeeded);
 
+        // It also fails if a failover comes first.
         let mut state = started(kind);
         grant(&mut state, Cause::Failover, N3);
         assert_eq!(first_state(&state), Failed);
@@ -441,6 +453,7 @@ fn cluster_pause_blocks_failover_cancel_and_reinit_resume() {
 fn a_password_rotation_ends_when_every_running_agent_has_applied_it() {
     let mut state = started("password-rotation");
     let mut view = healthy(&state);
+    // One node after another reports that it has applied the rotation with ID 1. Nothing happens before the last.
     for node in [N1, N2, N3] {
         assert_eq!(proposal(&view), None);
         view.reports.reports.get_mut(&node).unwrap().1.progress = Some(Progress {
@@ -459,6 +472,7 @@ fn a_restore_does_not_repeat_the_rollout_that_it_undid() {
         let mut state = started("rollout");
         state.rollouts.current.as_mut().unwrap().phase = phase;
         state.apply(&start("restore", "back")).unwrap();
+        // Advance the restore: the cluster stops, and n2 recovers to the target. The operator must then decide.
         let id = request("back");
         for command in [
             RestoreCommand::Stopped {
@@ -483,6 +497,7 @@ fn a_restore_does_not_repeat_the_rollout_that_it_undid() {
             state.procedure_status(&state.procedures.records[1]).state,
             NeedsOperator
         );
+        // Commit the restore. The new primary must find no rollout work to do.
         grant(&mut state, Cause::Restore, N2);
         open_client_gate(&mut state);
         assert_eq!(
@@ -497,8 +512,10 @@ fn a_restore_does_not_repeat_the_rollout_that_it_undid() {
 #[test]
 fn old_records_are_discarded_and_jobs_displace_only_jobs() {
     let mut state = started("restart");
+    // Start and cancel more procedures of each kind than the history keeps.
     for (kind, rounds) in [("switchover", 40), ("backup", 100)] {
         for round in 0..rounds {
+            // Every backup has the same due time, so forget that it was already handled.
             state.jobs.handled.clear();
             state.apply(&start(kind, &format!("{kind}-{round}"))).unwrap();
             let command = Box::new(ProcedureCommand::Control {

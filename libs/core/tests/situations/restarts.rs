@@ -1,9 +1,12 @@
-//! Tests rolling restarts, which restart one server at a time while commits continue. The coordinator, a part of the
-//! Raft leader, gives each node its turn.
+//! Tests rolling restarts, which restart one server at a time while commits continue.
 //!
-//! `held` is the error that kept a server from starting with its new settings. `"order"` is the ID of the restart
-//! request. In the fixtures, n1 is the primary, `at(timeline, lsn)` is a WAL position, and `standby` takes a position
-//! and whether it is streaming.
+//! The coordinator, a part of the Raft leader, gives a node its turn with `Begin`. The node restarts its server and
+//! says so in a `RestartReport`, whose `held` is the error that kept the server from starting with its new settings.
+//! The coordinator then proposes `Done` for that node, or `End` to give up the whole restart.
+//!
+//! In the fixtures, n1 is the primary, and the restart request has the ID `"order"`. `at(timeline, lsn)` is a WAL
+//! position, and `standby` takes a position and whether it is streaming. `coordinator_view` takes the Raft leader, the
+//! state and the nodes' reports.
 
 use crate::fixtures::{
     N1, N2, N3, at, coordinator_view, healthy_holder, node_view, primary, report, request, serving, standby,
@@ -34,11 +37,13 @@ fn apply_restart(state: &mut ClusterState, restart_command: RestartCommand) {
         action: restart_command,
         at: WallTime(0),
     };
+    // Forget the request ID, so that this command is not taken for a repetition of the previous one.
     state.requests.clear();
     state.apply(&command).expect("accepted");
 }
 
-/// Returns the reports of a healthy cluster, whose primary lists the standbys in `streaming` with their flush LSNs.
+/// Returns the reports of n1, n2 and n3 in a healthy cluster in epoch 1, at LSN 300 of timeline 2, which forked at LSN
+/// 100. The primary lists the standbys in `streaming` with their flush LSNs.
 fn reports(streaming: &[(NodeId, u64)]) -> Vec<NodeReport> {
     vec![
         healthy_holder(N1, 1, primary(at(2, 300), 100, 1, streaming)),
@@ -77,6 +82,7 @@ fn standbys_restart_first_without_blocking_commits() {
         Some(RestartCommand::Begin { node: N3 })
     );
     apply_restart(&mut state, RestartCommand::Begin { node: N3 });
+    // n3 (index 2) reports its restart, but is done only once it streams again.
     let mut node_reports = reports(&[(N2, 300)]);
     node_reports[2] = healthy_holder(N3, 1, standby(at(2, 300), false));
     let restarted = Some(RestartReport {
@@ -128,6 +134,7 @@ fn in_place_restart_switches_primary_to_itself() {
     let running = state.switchover.clone().expect("a switchover");
     assert_eq!((running.from, running.to), (N1, N1));
     let mut node_reports = reports(&BOTH);
+    // Once the primary reports that it is prepared, the coordinator stops it.
     node_reports[0].prepared_for = Some(running.request);
     let view = coordinator_view(N2, &state, node_reports);
     let stop = next_proposal(&view).expect("an action");
@@ -171,6 +178,7 @@ fn scheduled_restart_runs_only_in_its_window() {
         next_restart_command(&view),
         Some(RestartCommand::Begin { node: N2 })
     );
+    // An hour later, with only the primary reporting, the restart is given up.
     let mut silent = coordinator_view(N1, &state, reports(&BOTH)[..1].to_vec());
     silent.wall = WallTime(1_000_000 + 3_600_000);
     assert!(matches!(
@@ -182,11 +190,12 @@ fn scheduled_restart_runs_only_in_its_window() {
 #[test]
 fn a_node_restarts_its_server_once_in_its_turn() {
     let mut state = restart_requested(&[N2], false, None);
-    let restarts = |state: &ClusterState, restarted: bool| {
+    // Returns whether n2 decides to restart its server, given whether it has already done so for this request.
+    let restarts = |state: &ClusterState, already_restarted: bool| {
         let mut view = node_view(N2, state, standby(at(2, 300), true));
         view.holder = Some(report(N1, primary(at(2, 300), 100, 1, &BOTH)).into());
         view.memory.lineage = Some(Epoch(1));
-        view.memory.restarted_for = restarted.then(|| request("order"));
+        view.memory.restarted_for = already_restarted.then(|| request("order"));
         node::decide(&view).actions.contains(&NodeAction::Restart)
     };
     assert!(!restarts(&state, false), "n2 must wait for its turn");
@@ -204,6 +213,7 @@ fn restart_schedule_applies_pending_restarts_once() {
     // `minute` is counted from midnight, so the restart is due at minute 120.
     let proposal_at = |state: &ClusterState, node_reports: &[NodeReport], minute: u64| {
         let mut view = coordinator_view(N1, state, node_reports.to_vec());
+        // The day is arbitrary.
         view.wall = WallTime(20_000 * DAY + minute * 60_000);
         next_proposal(&view)
     };
@@ -267,6 +277,7 @@ fn a_slow_restart_outlasts_its_time_window_unless_a_standby_is_lost() {
     let mut state = restart_requested(&[N2, N3], false, Some(1_000_000));
     apply_restart(&mut state, RestartCommand::Begin { node: N2 });
     apply_restart(&mut state, RestartCommand::Done { node: N2 });
+    // The time window is long over. The restart ends only if n2, which has already restarted, no longer streams.
     for streams in [true, false] {
         let mut node_reports = reports(&[(N3, 300)]);
         node_reports[1] = healthy_holder(N2, 1, standby(at(2, 300), streams));
@@ -281,6 +292,7 @@ fn a_slow_restart_outlasts_its_time_window_unless_a_standby_is_lost() {
 
 #[test]
 fn a_delayed_standby_is_back_before_it_streams() {
+    // n2 has restarted but does not stream. That suffices only if it is tagged with a replay delay.
     for (delay, expected) in [("0", None), ("1h", Some(RestartCommand::Done { node: N2 }))] {
         let mut state = restart_requested(&[N2], false, None);
         state.level = FEATURE_LEVEL;

@@ -1,8 +1,12 @@
 //! Builds an [`Inventory`] of archived WAL without listing all of it, so that routine work does not grow with the
 //! archive.
 //!
-//! Each directory holds 4 GiB of WAL of one timeline. `log` is such a directory's number, the upper 32 bits of its
-//! LSNs. Only the relevant directories of an incarnation (one cluster name and system identifier) are listed.
+//! The archive of an incarnation (one cluster name and system identifier) has one directory per timeline and 4 GiB of
+//! WAL. Such a directory's number, called `log`, is the upper 32 bits of its LSNs, so `lsn >> 32` is the directory of
+//! an LSN and `log << 32` is a directory's first LSN.
+//!
+//! Each function starts from an inventory without segments, called `partial`, and adds only the directories that it
+//! needs.
 
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::error::Error;
@@ -103,7 +107,8 @@ async fn directories(
 pub(crate) struct UnlistedDirectories(BTreeSet<WalDirectory>);
 
 impl UnlistedDirectories {
-    /// Lists the WAL of `backups`, and the end of each timeline.
+    /// Lists the WAL of `backups` and the end of each timeline, and also returns the directories that were left out.
+    /// Without backups, everything is listed.
     pub(crate) async fn partial_inventory(
         repository: &Repository,
         incarnation: &IncarnationKey,
@@ -118,15 +123,16 @@ impl UnlistedDirectories {
         let mut unlisted: BTreeSet<WalDirectory> =
             directories(repository, incarnation).await?.into_iter().collect();
         let mut partial = inventory_for_all(repository, incarnation, backups).await?;
-        // A file system keeps empty directories, so search backward until one has segments.
-        let mut timeline_with_end = None;
+        // Find the end of each timeline. A file system keeps empty directories, so go through the timeline's
+        // directories backward until one has segments, and skip its earlier ones.
+        let mut finished_timeline = None;
         for (timeline, log) in unlisted.clone().into_iter().rev() {
-            if timeline_with_end != Some(timeline) {
+            if finished_timeline != Some(timeline) {
                 partial
                     .add_directories(repository, incarnation, vec![(timeline, log)])
                     .await?;
                 unlisted.remove(&(timeline, log));
-                timeline_with_end = partial.has_any_in((timeline, log)).then_some(timeline);
+                finished_timeline = partial.has_any_in((timeline, log)).then_some(timeline);
             }
         }
         for directory in backups.iter().flat_map(|backup| partial.directories_of(backup)) {
@@ -135,7 +141,7 @@ impl UnlistedDirectories {
         Ok((partial, UnlistedDirectories(unlisted)))
     }
 
-    /// Lists every directory that can hold a segment outside `spans`.
+    /// Adds to `partial` every unlisted directory that can hold a segment outside `spans`.
     pub(crate) async fn list_outside(
         &mut self,
         repository: &Repository,
@@ -182,11 +188,14 @@ impl GapSearch {
     ) -> Result<Inventory, Error> {
         let mut partial = without_segments(repository, incarnation, segment_bytes).await?;
         let all: BTreeSet<WalDirectory> = directories(repository, incarnation).await?.into_iter().collect();
+        // Forget the directories that no longer exist, and the batch that was listed longest ago, which is then listed
+        // again.
         self.complete.retain(|directory| all.contains(directory));
         self.complete
             .drain(..self.complete.len().min(Self::REFRESH_BATCH));
         // Assume that the cached directories still have all their segments, and list only the others.
         let cached: BTreeSet<WalDirectory> = self.complete.iter().copied().collect();
+        // The numbers of all segments that belong in the directory `log`.
         let numbers = |log: u64| (log << 32) / segment_bytes..((log + 1) << 32) / segment_bytes;
         for (timeline, log) in &cached {
             partial
@@ -196,6 +205,7 @@ impl GapSearch {
                 .extend(numbers(*log));
         }
         let to_list: Vec<WalDirectory> = all.difference(&cached).copied().collect();
+        // Drop the sizes and times before each batch, so that they do not accumulate for the whole archive.
         for batch in to_list.chunks(Self::REFRESH_BATCH) {
             partial.written_ms.clear();
             partial.sizes.clear();
@@ -203,6 +213,7 @@ impl GapSearch {
                 .add_directories(repository, incarnation, batch.to_vec())
                 .await?;
         }
+        // Cache the listed directories that have all their segments.
         self.complete
             .extend(to_list.into_iter().filter(|(timeline, log)| {
                 let archived = partial.segments.get(timeline);
@@ -224,6 +235,7 @@ impl Inventory {
             .await
     }
 
+    /// Returns the range of segments that belong in a directory.
     fn span_of(&self, (timeline, log): WalDirectory) -> SegmentRange {
         let segments = (1 << 32) / self.segment_bytes;
         SegmentRange {
@@ -241,17 +253,18 @@ impl Inventory {
 
     /// Returns the directories that may hold the WAL between the backup's start and end.
     fn directories_of(&self, backup: &BackupMetadata) -> Vec<WalDirectory> {
-        let origin = backup.start_timeline(self);
-        // A timeline begins with a copy of the segment in which its parent ended.
+        let start_timeline = backup.start_timeline(self);
+        // Include later timelines that began by the backup's last segment, because a timeline begins with a copy of the
+        // segment in which its parent ended.
         let begun_before_stop = self.histories.values().filter(|history| {
-            let begin = history
+            let first_segment = history
                 .switches
                 .last()
                 .map(|switch| self.segment_number(switch.end));
-            history.timeline > origin && begin <= Some(self.segment_number(backup.stop))
+            history.timeline > start_timeline && first_segment <= Some(self.segment_number(backup.stop))
         });
         let mut timelines: Vec<_> = begun_before_stop.map(|history| history.timeline).collect();
-        timelines.extend([origin, backup.timeline]);
+        timelines.extend([start_timeline, backup.timeline]);
         timelines.sort();
         timelines.dedup();
         let logs = backup.start.0 >> 32..=backup.stop.0 >> 32;
@@ -261,6 +274,7 @@ impl Inventory {
             .collect()
     }
 
+    /// Lists `directories` in the store, and adds their segments to this inventory.
     async fn add_directories(
         &mut self,
         repository: &Repository,

@@ -1,5 +1,9 @@
 //! Stores and fetches archived WAL files.
 //!
+//! Several nodes may archive the same file, so an object often exists already. If its content is the same, nothing more
+//! is needed. If it is damaged, it is repaired. If it differs and that cannot be resolved, the local file is saved in
+//! quarantine for an operator. A *key* here is an object's path in the repository.
+//!
 //! Invariants: storing is idempotent and never overwrites intact content. Fetching returns only verified content.
 
 pub(super) mod discarded_wal;
@@ -174,6 +178,7 @@ impl WalFileContent {
         }
     }
 
+    /// Returns the path under which the file is archived.
     fn key(&self, source: &WalSource) -> String {
         let (incarnation, name) = (&source.incarnation, self.name.to_string());
         match self.name {
@@ -203,8 +208,9 @@ impl Repository {
         let key = file.key(source);
         // Check first. On all nodes but the fastest the object already exists, and a check is cheaper than compressing.
         match self.conflicting_hash(&key, file).await {
-            Ok(conflict) => return self.handle_existing(conflict, &key, file, source).await,
+            Ok(differing_hash) => return self.handle_existing(differing_hash, &key, file, source).await,
             Err(error) if error.is_missing() => {}
+            // The object exists but is damaged, so try to replace it with this file.
             Err(error @ Error::Damaged { .. }) => {
                 return match self.repair_wal(&key, file, source).await? {
                     RepairOutcome::Done(stored) => Ok(stored),
@@ -219,13 +225,13 @@ impl Repository {
         }
         let (created, bytes) = self.create_wal_object(key.clone(), file, source).await?;
         // Confirm the result, whatever the store replied, because the server recycles the file afterward.
-        let conflict = match self.conflicting_hash(&key, file).await {
+        let differing_hash = match self.conflicting_hash(&key, file).await {
             Err(error) if error.is_missing() => return Err(self.lost_write_error(&key)),
-            conflict => conflict?,
+            differing_hash => differing_hash?,
         };
-        match (created, &conflict) {
+        match (created, &differing_hash) {
             (CreateOutcome::New, None) => Ok(PutOutcome::Written(bytes)),
-            _ => self.handle_existing(conflict, &key, file, source).await,
+            _ => self.handle_existing(differing_hash, &key, file, source).await,
         }
     }
 
@@ -262,13 +268,14 @@ impl Repository {
     /// Fails if the store is unavailable or the object is damaged.
     pub async fn has_wal(&self, file: &WalFileContent, source: &WalSource) -> Result<bool, Error> {
         match self.conflicting_hash(&file.key(source), file).await {
-            Ok(found) => Ok(found.is_none()),
+            Ok(differing_hash) => Ok(differing_hash.is_none()),
             Err(error) if error.is_missing() => Ok(false),
             Err(error) => Err(error),
         }
     }
 
-    /// Returns the stored object's hash if its content differs from the file's.
+    /// Compares the object `key` with the file. Returns `None` if they match, and otherwise the object's hash. A
+    /// missing object is an error.
     async fn conflicting_hash(&self, key: &str, file: &WalFileContent) -> Result<Option<String>, Error> {
         let header = self.header(key).await?;
         let same = header.hash == *file.hash && header.bytes == file.content.len() as u64;
@@ -302,6 +309,7 @@ impl Repository {
         })
     }
 
+    /// Stores the file under `key` unless that exists. Returns whether the object is new, and the stored size in bytes.
     async fn create_wal_object(
         &self,
         key: String,

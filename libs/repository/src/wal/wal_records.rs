@@ -1,4 +1,9 @@
 //! Iterates over the records in a WAL segment, and decodes the few fields that pgctl needs. Checksums are not verified.
+//!
+//! A segment consists of pages, each of which begins with a header. Records start at multiples of `ALIGNMENT`, with
+//! their total length in the first four bytes. A record may continue after the next page header, even in the next
+//! segment. If the server crashed in the middle of such a record, the next page does not continue it. The record is
+//! then called abandoned.
 
 /// The header size of a segment's first page. The other pages have the short header.
 pub(crate) const LONG_HEADER_BYTES: usize = 40;
@@ -30,6 +35,7 @@ pub(crate) struct Record {
 
 /// Returns a record's resource manager (`xl_rmid`) and its type within that manager.
 pub(crate) fn record_type(record: &[u8]) -> Option<(u8, u8)> {
+    // The high four bits of `xl_info` hold the type. The low four are generic flags.
     Some((*record.get(RMID_OFFSET)?, record.get(INFO_OFFSET)? & 0xf0))
 }
 
@@ -39,20 +45,24 @@ pub(crate) fn xid(record: &[u8]) -> Option<u32> {
     Some(u32::from_le_bytes(*field))
 }
 
-/// Returns the available main data of a record without block references, and its full length.
+/// Returns the part of the record's main data (its payload) that is in `record`, and the full length of that data.
+/// Returns `None` for a record that references data blocks.
 pub(crate) fn main_data(record: &[u8]) -> Option<(&[u8], usize)> {
     let mut rest = record.get(RECORD_HEADER_BYTES..)?;
-    // Skip the replication origin (253) and the top-level XID (252). The data length follows in short (255) or long
-    // (254) form.
+    // Subheaders follow the record's header. The first byte of each states its kind.
     loop {
         let (kind, after) = rest.split_first()?;
         match kind {
+            // `XLR_BLOCK_ID_ORIGIN`: skip the two-byte replication origin.
             253 => rest = after.get(2..)?,
+            // `XLR_BLOCK_ID_TOPLEVEL_XID`: skip the four-byte transaction ID.
             252 => rest = after.get(4..)?,
+            // `XLR_BLOCK_ID_DATA_SHORT`: a one-byte length precedes the data.
             255 => {
                 let (length, after) = after.split_first()?;
                 return Some((after, usize::from(*length)));
             }
+            // `XLR_BLOCK_ID_DATA_LONG`: a four-byte length precedes the data.
             254 => {
                 let (length, after) = after.split_first_chunk::<4>()?;
                 return Some((after, usize::try_from(u32::from_le_bytes(*length)).ok()?));
@@ -77,13 +87,13 @@ impl<'a> RecordReader<'a> {
                 .get(at..at + 4)
                 .and_then(|four_bytes| four_bytes.try_into().ok())
         };
-        let page = four_bytes(36).map_or(0, u32::from_le_bytes);
-        let page = usize::try_from(page).unwrap_or(0);
+        let page_size = four_bytes(36).map_or(0, u32::from_le_bytes);
+        let page_size = usize::try_from(page_size).unwrap_or(0);
         // Content that is not a WAL segment has no records.
-        let is_segment = page.is_power_of_two() && page >= 1024;
+        let is_segment = page_size.is_power_of_two() && page_size >= 1024;
         RecordReader {
             bytes,
-            page_bytes: if is_segment { page } else { 1024 },
+            page_bytes: if is_segment { page_size } else { 1024 },
             offset: if is_segment { 0 } else { bytes.len() },
         }
     }
@@ -94,10 +104,11 @@ impl<'a> RecordReader<'a> {
             .bytes
             .get(at..at + SHORT_HEADER_BYTES)
             .unwrap_or(&[0; SHORT_HEADER_BYTES]);
-        let rest = u32::from_le_bytes([header[16], header[17], header[18], header[19]]);
+        // `xlp_info`, the flags, is at byte 2 of the header, and `xlp_rem_len` at byte 16.
+        let remaining_length = u32::from_le_bytes([header[16], header[17], header[18], header[19]]);
         (
             u16::from_le_bytes([header[2], header[3]]),
-            usize::try_from(rest).unwrap_or(usize::MAX),
+            usize::try_from(remaining_length).unwrap_or(usize::MAX),
         )
     }
 
@@ -115,25 +126,27 @@ impl<'a> RecordReader<'a> {
         flags & FIRST_IS_CONTRECORD != 0
     }
 
-    /// Consumes `length` bytes, or up to the end of the segment, and returns at most [`RECORD_MAX`] of them. The flag
-    /// is `false` if the record was abandoned.
+    /// Advances over `length` bytes of one record, skipping page headers and stopping at the end of the segment.
+    /// Returns at most the first `RECORD_MAX` of them, and whether the record is intact rather than abandoned.
     fn take(&mut self, length: usize) -> (Vec<u8>, bool) {
         let mut taken = Vec::new();
         let mut remaining = length;
         while remaining > 0 && self.offset < self.bytes.len() {
+            // At a page boundary in the middle of the record, the new page must be marked as its continuation.
             let expects_continuation = self.offset.is_multiple_of(self.page_bytes) && remaining < length;
-            let before = self.offset;
+            let page_start = self.offset;
             if !self.skip_page_header() && expects_continuation {
                 // The server crashed within the record, and wrote another one over its remainder.
-                self.offset = before;
+                self.offset = page_start;
                 return (taken, false);
             }
-            let end = (self.offset / self.page_bytes + 1) * self.page_bytes;
-            let chunk_len = remaining.min(end.min(self.bytes.len()).saturating_sub(self.offset));
-            let wanted = chunk_len.min(RECORD_MAX.saturating_sub(taken.len()));
+            // Advance to the end of the record or of this page, but keep only the bytes that fit within `RECORD_MAX`.
+            let page_end = (self.offset / self.page_bytes + 1) * self.page_bytes;
+            let chunk_len = remaining.min(page_end.min(self.bytes.len()).saturating_sub(self.offset));
+            let keep_len = chunk_len.min(RECORD_MAX.saturating_sub(taken.len()));
             taken.extend_from_slice(
                 self.bytes
-                    .get(self.offset..self.offset + wanted)
+                    .get(self.offset..self.offset + keep_len)
                     .unwrap_or_default(),
             );
             self.offset += chunk_len;
@@ -176,8 +189,8 @@ impl<'a> RecordReader<'a> {
                 return None;
             }
             let at = self.offset;
-            let (bytes, is_valid) = self.take(length);
-            if is_valid {
+            let (bytes, is_intact) = self.take(length);
+            if is_intact {
                 let is_truncated = bytes.len() < length.min(RECORD_MAX);
                 return Some(Record {
                     offset: at,
@@ -200,6 +213,8 @@ pub(crate) mod tests {
     pub(crate) fn wal(gap: usize, records: &[Vec<u8>]) -> (Vec<u8>, Vec<u8>) {
         let mut bytes: Vec<u8> = Vec::new();
         let all: Vec<Vec<u8>> = filler(gap).into_iter().chain(records.iter().cloned()).collect();
+        // Appends a page header. `rest` is the remaining length of the record that continues on the page, or 0. The
+        // fields are `xlp_info` at byte 2, `xlp_rem_len` at byte 16 and `xlp_xlog_blcksz` at byte 36.
         let header = |bytes: &mut Vec<u8>, rest: usize| {
             let first = bytes.len().is_multiple_of(SEGMENT);
             let length = if first {
@@ -242,6 +257,7 @@ pub(crate) mod tests {
         let mut record = vec![0; RECORD_HEADER_BYTES];
         record[INFO_OFFSET] = info;
         record[RMID_OFFSET] = rmid;
+        // 255 announces a one-byte data length, and 254 a four-byte one.
         match u8::try_from(data.len()) {
             Ok(length) => record.extend([255, length]),
             Err(_) => {
@@ -261,6 +277,7 @@ pub(crate) mod tests {
 
     /// Returns unrelated records that occupy about `bytes`.
     pub(crate) fn filler(bytes: usize) -> Vec<Vec<u8>> {
+        // A heap record (resource manager 10) of 48 bytes: 24 of header, 2 for the data length, and 22 of data.
         let one = record(10, 0, &[7; 22]);
         assert_eq!(one.len(), 48);
         vec![one; bytes / 48]

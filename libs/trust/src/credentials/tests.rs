@@ -1,4 +1,6 @@
 //! Tests mutual TLS authentication with cluster secrets, user credentials and an external PKI.
+//!
+//! `refresh` reloads credentials from their files, and returns whether they have changed.
 
 use super::*;
 use crate::issue_credential;
@@ -22,6 +24,7 @@ impl Files {
         path
     }
 
+    /// Writes a newly generated cluster secret to the file `name`.
     fn secret(&self, name: &str) -> PathBuf {
         self.write(name, &secret().to_line())
     }
@@ -31,6 +34,7 @@ fn secret() -> Secret {
     Secret::generate().expect("the secret should be generated")
 }
 
+/// Loads an agent's credentials from a cluster secret file.
 fn agent(file: &Path) -> Credentials {
     Credentials::open(file, Principal::Agent).expect("the secret file should load")
 }
@@ -106,7 +110,8 @@ async fn check_released(commit: &str) {
     }
 }
 
-/// Writes the files of an external PKI, with a certificate for `name`.
+/// Writes the files of an external PKI, with a certificate for `name`. `authority` is the result of `external_ca`. Each
+/// call overwrites the previous files.
 fn pki(
     files: &Files,
     authority: &(rcgen::Certificate, rcgen::Issuer<'static, rcgen::KeyPair>),
@@ -125,6 +130,7 @@ fn pki(
     }
 }
 
+/// Creates a certificate authority, and returns its certificate and its signer.
 fn external_ca() -> (rcgen::Certificate, rcgen::Issuer<'static, rcgen::KeyPair>) {
     let key = rcgen::KeyPair::generate().expect("the key should be generated");
     let mut params = rcgen::CertificateParams::default();
@@ -145,7 +151,7 @@ async fn authenticates_with_external_pki() {
         .expect("the handshake should succeed");
     assert_eq!(caller.role, Role::Agent);
     // A user's file contains the certificate, the key and the CA.
-    let (other_files, other) = (Files::new(), external_ca());
+    let (other_files, other_authority) = (Files::new(), external_ca());
     let ann = pki(&other_files, &authority, "ann.viewer.pgctl.internal");
     let text = [&ann.certificate, &ann.key, &ann.ca]
         .map(|file| fs::read_to_string(file).expect("the file should be readable"));
@@ -154,8 +160,9 @@ async fn authenticates_with_external_pki() {
         .await
         .expect("the handshake should succeed");
     assert_eq!(caller.to_string(), "ann (viewer)");
-    let foreign_agent =
-        Credentials::from_pki(pki(&other_files, &other, Caller::AGENT)).expect("the credentials should load");
+    // An agent whose certificate comes from another authority is rejected.
+    let foreign_agent = Credentials::from_pki(pki(&other_files, &other_authority, Caller::AGENT))
+        .expect("the credentials should load");
     assert!(handshake(&foreign_agent, &agent).await.is_err());
     // A certificate for another name does not authenticate an agent.
     let wrong = Credentials::from_pki(pki(&other_files, &authority, "www.example.com")).err();
@@ -163,7 +170,7 @@ async fn authenticates_with_external_pki() {
         .expect("a certificate for another name should be rejected")
         .to_string();
     assert!(wrong.contains(Caller::AGENT), "{wrong}");
-    // Renew the certificate while it is in use.
+    // Renew the certificate while it is in use. A partly written file is rejected, and a complete one is loaded.
     assert!(!agent.refresh().expect("the credentials should load"));
     fs::write(&agent_files.certificate, "half a file").expect("the write should succeed");
     assert!(agent.refresh().is_err());
@@ -221,6 +228,7 @@ async fn user_credential_has_role_and_expiration() {
         refused.to_string().to_lowercase().contains("expired"),
         "{refused}"
     );
+    // A credential cannot be issued for the agent role, or for an invalid name.
     assert!(issue_credential(&secret_file, "bob", Role::Agent, later).is_err());
     for name in ["", "Bob", "a.b", "-a", "a-", "a b"] {
         assert!(
@@ -242,15 +250,17 @@ async fn adjacent_rotation_steps_accept_each_other() {
         format!("{new}\n{old}"),
         new,
     ];
-    // The agent `ahead` reloads its file at each step, while the agent `late` is one step behind.
-    let file = files.write("first", "");
-    fs::write(&file, &steps[0]).expect("the file should be written");
-    let (ahead, behind) = (agent(&file), files.write("second", &steps[0]));
-    for (at, step) in steps.iter().enumerate().skip(1) {
-        let late = files.write("second", &steps[at - 1]);
-        assert_eq!(late, behind);
+    // The agent `ahead` reloads the file "first" at each step. The agent `late` is created anew from the file
+    // "second", which always holds the previous step.
+    let ahead_file = files.write("first", "");
+    fs::write(&ahead_file, &steps[0]).expect("the file should be written");
+    let (ahead, late_file) = (agent(&ahead_file), files.write("second", &steps[0]));
+    for (step_index, step) in steps.iter().enumerate().skip(1) {
+        let late = files.write("second", &steps[step_index - 1]);
+        assert_eq!(late, late_file);
         // File timestamps may be coarse, so make the length differ.
-        fs::write(&file, format!("{step}\n# step {}", "x".repeat(at))).expect("the file should be written");
+        fs::write(&ahead_file, format!("{step}\n# step {}", "x".repeat(step_index)))
+            .expect("the file should be written");
         assert!(ahead.refresh().expect("the credentials should load"));
         assert!(
             !ahead.refresh().expect("the check should succeed"),
@@ -264,7 +274,8 @@ async fn adjacent_rotation_steps_accept_each_other() {
             .await
             .expect("the agent on the next step accepts");
     }
-    fs::write(&file, "rubbish").expect("the file should be written");
+    // An invalid file fails to load, and the agent keeps the secret of the last step.
+    fs::write(&ahead_file, "rubbish").expect("the file should be written");
     assert!(ahead.refresh().is_err());
     let late = files.write("second", &steps[3]);
     handshake(&ahead, &agent(&late))
@@ -312,11 +323,13 @@ async fn expiry_and_secret_removal_affect_connected_users_only() {
     let peer = handshake(&agent(&secret_file), &server)
         .await
         .expect("the handshake should succeed");
+    // `verify` checks an already connected caller at a given time. The user's credential expires after `end_ms`.
     assert!(server.verify(&ann, end_ms).is_ok());
     assert!(matches!(
         server.verify(&ann, end_ms + 1_000),
         Err(TrustError::Expired)
     ));
+    // A server with a new secret no longer trusts the connected user, but still accepts the connected agent.
     let rotated = agent(&files.secret("new"));
     assert!(matches!(rotated.verify(&ann, end_ms), Err(TrustError::Untrusted)));
     assert!(rotated.verify(&peer, end_ms).is_ok());

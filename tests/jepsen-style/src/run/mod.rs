@@ -84,9 +84,10 @@ pub async fn run(options: &Options) -> Result<Summary> {
         "seed {seed}; repeat with: {}",
         options.repeat_command(seed)
     ));
-    let (kinds, mut skipped) = (options.kinds()?, Vec::new());
-    let actions = options.actions()?;
-    let budget = Duration::from_secs(options.budget);
+    let (workload_kinds, mut skipped) = (options.kinds()?, Vec::new());
+    let operator_actions = options.actions()?;
+    // The time that the cluster gets to accept writes again after a fault.
+    let recovery_budget = Duration::from_secs(options.budget);
     // Start the cluster, the proxies and, with an operator, the systems around the cluster.
     let (mut nemesis, faults, pooler_endpoint) = set_up(options, &mut skipped).await?;
     let (mut routes, haproxy) = routes(&nemesis.cluster, &mut skipped).await?;
@@ -102,9 +103,9 @@ pub async fn run(options: &Options) -> Result<Summary> {
     // Start the clients and the operator.
     let mut rng = Rng::new(seed);
     let schedule_rng = rng.fork();
-    let run_from = Mono::now().nanos();
+    let run_started_at = Mono::now().nanos();
     let clients = Clients::start(
-        &kinds,
+        &workload_kinds,
         &routes,
         options.time,
         Duration::from_millis(options.pace),
@@ -112,9 +113,13 @@ pub async fn run(options: &Options) -> Result<Summary> {
     );
     wait_for_first_writes(&clients).await?;
     let mut operator = None;
-    if let (Some(environment), Some(actions)) = (&environment, actions) {
-        let setup =
-            environment.operator_setup(&nemesis.cluster, actions, (budget, run_from), &mut skipped)?;
+    if let (Some(environment), Some(operator_actions)) = (&environment, operator_actions) {
+        let setup = environment.operator_setup(
+            &nemesis.cluster,
+            operator_actions,
+            (recovery_budget, run_started_at),
+            &mut skipped,
+        )?;
         // A separate generator keeps a seed's fault schedule the same with and without an operator.
         operator = Some(Operator::start(setup, Rng::new(!seed)));
     }
@@ -133,6 +138,7 @@ pub async fn run(options: &Options) -> Result<Summary> {
         };
         (vec![injected], Some(observations))
     } else {
+        // If requested, time the faults around the deadlines of the cluster's timing profile.
         let mut profiles = TimingProfile::ALL.into_iter();
         let deadline_profile =
             profiles.find(|profile| options.around_deadlines && profile.name() == options.profile);
@@ -147,7 +153,7 @@ pub async fn run(options: &Options) -> Result<Summary> {
                 &clients.progress,
                 operator.as_ref(),
                 steps,
-                run_from,
+                run_started_at,
             )
             .await?,
             None,
@@ -161,21 +167,22 @@ pub async fn run(options: &Options) -> Result<Summary> {
         operator_log = Some(operator.log().await?);
     }
     let healed = Mono::now().nanos();
-    if !nemesis.wait_for_write(&clients.progress, budget).await? {
+    if !nemesis.wait_for_write(&clients.progress, recovery_budget).await? {
         nemesis.errors.push(format!(
-            "no write was acknowledged within {budget:?} after the last fault"
+            "no write was acknowledged within {recovery_budget:?} after the last fault"
         ));
     }
-    let recovered = nemesis.wait_in_sync(2 * budget).await;
+    let recovered = nemesis.wait_in_sync(2 * recovery_budget).await;
     // Let the clients run briefly against the recovered cluster.
     sleep(Duration::from_secs(2)).await;
     let history = clients.stop().await?;
-    let run_to = Mono::now().nanos();
+    let run_ended_at = Mono::now().nanos();
     // Collect the final data and the errors that clients cannot see.
     let mut inspection = None;
     if let (Some(environment), Ok(primary)) = (&environment, &recovered) {
-        inspection =
-            Some(Box::pin(environment.inspect(&nemesis.cluster, primary, &history.set, budget)).await);
+        inspection = Some(
+            Box::pin(environment.inspect(&nemesis.cluster, primary, &history.set, recovery_budget)).await,
+        );
     }
     let (final_data, recovery_error) = match recovered {
         Ok(primary) => (read_final_data(&mut nemesis, &primary).await, None),
@@ -193,7 +200,7 @@ pub async fn run(options: &Options) -> Result<Summary> {
         nemesis.errors.extend(exited);
     }
     let record = RunRecord {
-        run: (run_from, run_to),
+        run: (run_started_at, run_ended_at),
         healed,
         injected,
         skipped,
@@ -208,11 +215,12 @@ pub async fn run(options: &Options) -> Result<Summary> {
         inspection,
     };
     // Run the checkers and write the results.
-    let mut findings = verdict::run_checkers(options, &kinds, &record);
+    let mut findings = verdict::run_checkers(options, &workload_kinds, &record);
     for finding in &findings {
         // These checkers judge availability, which a busy machine can affect. All others judge safety.
-        let availability = ["recovery", "the run itself", "operator", "proxies"];
-        if finding.outcome == Outcome::Violated && !availability.contains(&finding.checker) {
+        let availability_checkers = ["recovery", "the run itself", "operator", "proxies"];
+        if finding.outcome == Outcome::Violated && !availability_checkers.contains(&finding.checker) {
+            // A safety violation is a real bug, so the test must not be retried until it passes.
             lab::forbid_retry(format!("{finding:?}"));
         }
     }
@@ -242,8 +250,8 @@ pub async fn run(options: &Options) -> Result<Summary> {
     Ok(summary)
 }
 
-/// Starts a cluster with the clients' tables, and returns the faults that it supports. Unsupported faults are added to
-/// `skipped`.
+/// Starts a cluster with the clients' tables. Returns the nemesis that owns it, the selected faults that it supports,
+/// and the pooler's endpoint if there is an operator. Unsupported faults are added to `skipped`.
 async fn set_up(
     options: &Options,
     skipped: &mut Vec<(String, String)>,
@@ -269,6 +277,7 @@ async fn set_up(
         builder = environment::configure(&lab, builder)?;
     }
     let mut cluster = builder.build()?;
+    // For a cluster of mixed versions, every second node runs the older agent.
     if let Some(dir) = &options.older_agents {
         let dir = dir
             .canonicalize()
@@ -290,6 +299,7 @@ async fn set_up(
         skipped.push(("shifted clocks".to_owned(), format!("{why:#}")));
         Clocks::default()
     });
+    // Sabotage breaks the agents on purpose, to show that the checkers notice.
     if let Some(rules) = &options.sabotage {
         disable_safety_rules(&mut cluster, rules);
     }
@@ -301,34 +311,36 @@ async fn set_up(
             .await?;
     }
     let capabilities = Capabilities::detect(&cluster, &disks, clocks.is_enabled(), &options.mode);
-    let chosen = faults
-        .into_iter()
-        .filter(|fault| match fault.missing_requirement(&capabilities) {
-            Some(what) => {
-                skipped.push((fault.name().to_owned(), format!("needs {what}")));
-                false
-            }
-            None => true,
-        });
-    let chosen: Vec<Fault> = chosen.collect();
+    let supported_faults =
+        faults
+            .into_iter()
+            .filter(|fault| match fault.missing_requirement(&capabilities) {
+                Some(what) => {
+                    skipped.push((fault.name().to_owned(), format!("needs {what}")));
+                    false
+                }
+                None => true,
+            });
+    let supported_faults: Vec<Fault> = supported_faults.collect();
     ensure!(
-        options.overload() || !chosen.is_empty(),
+        options.overload() || !supported_faults.is_empty(),
         "none of the selected faults can be injected: {skipped:?}"
     );
     let primary = cluster.node(&primary).pg_address()?;
     prepare(primary, clients::keys(options.time), options.local_commits).await?;
     let nemesis = Nemesis::new(cluster, capabilities, disks, clocks, &options.profile);
-    Ok((nemesis, chosen, pooler_endpoint))
+    Ok((nemesis, supported_faults, pooler_endpoint))
 }
 
-/// Runs the schedule until the time is up, then heals all faults.
+/// Runs the schedule until the time is up, then heals all faults. After each step, writes must resume within the
+/// budget, and the cluster rests as the step specifies.
 async fn inject_faults(
     options: &Options,
     nemesis: &mut Nemesis,
     progress: &ClientProgress,
     operator: Option<&Operator>,
     steps: impl Iterator<Item = Step>,
-    run_from: Nanos,
+    run_started_at: Nanos,
 ) -> Result<Vec<InjectedFault>> {
     let mut injected = Vec::new();
     let budget = Duration::from_secs(options.budget);
@@ -348,7 +360,7 @@ async fn inject_faults(
                 break;
             }
         };
-        report::log_faults(run_from, &step_faults);
+        report::log_faults(run_started_at, &step_faults);
         injected.extend(step_faults);
         if !nemesis.wait_for_write(progress, budget).await? {
             nemesis.errors.push(format!(
@@ -411,7 +423,8 @@ fn disks(cluster: &mut Cluster, skipped: &mut Vec<(String, String)>) -> Disks {
     Disks::default()
 }
 
-/// Returns all client routes: multi-host connection strings, HAProxy, and each server directly.
+/// Returns the ways in which clients reach a server: two with a multi-host connection string, one through HAProxy, and
+/// one directly to each server. Also returns the HAProxy that it starts, if that is possible.
 async fn routes(
     cluster: &Cluster,
     skipped: &mut Vec<(String, String)>,

@@ -1,6 +1,9 @@
 //! Kills processes at random moments during archiving, backup and restore. The archive must have no gaps or partial
 //! objects, and restores must return the original data.
 //!
+//! Clients write to `lab_writes` throughout. After each failure, a test copies those rows into the snapshot table
+//! `kept` and waits for the WAL to be archived. A restore on a separate host must then contain the same snapshot.
+//!
 //! Each test runs a few rounds. `PGCTL_TEST_ROUNDS` and `PGCTL_TEST_FAILOVERS` raise the number, and `PGCTL_TEST_SEED`
 //! changes the seed.
 
@@ -19,6 +22,7 @@ use test_support::Rng;
 const TAKE_SNAPSHOT: &str = "BEGIN; DROP TABLE IF EXISTS kept; CREATE TABLE kept AS SELECT w::text AS line FROM public.lab_writes w; COMMIT";
 const SNAPSHOT_DIGEST: &str =
     "SELECT count(*) || ' ' || coalesce(md5(string_agg(line, ',' ORDER BY line)), '') FROM kept";
+/// Counts the snapshot's rows that are missing from the writers' table.
 const LOST_ROWS: &str =
     "SELECT count(*) FROM (SELECT line FROM kept EXCEPT SELECT w::text FROM public.lab_writes w) lost";
 
@@ -50,7 +54,7 @@ async fn verify_repositories(cluster: &Cluster) -> Result<()> {
 async fn verify_restore(restore_host: &RestoreHost, repository: &str, digest: &str) -> Result<()> {
     restore_host.restore(&["--repository", repository])?;
     restore_host.start().await?;
-    let same = wait_until("all archived WAL is replayed", RECOVERY_TIMEOUT, || async {
+    let comparison = wait_until("all archived WAL is replayed", RECOVERY_TIMEOUT, || async {
         let found = sql::value(restore_host.address, SNAPSHOT_DIGEST).await?;
         ensure!(found == digest, "{found} instead of {digest}");
         let lost = sql::value(restore_host.address, LOST_ROWS).await?;
@@ -58,7 +62,7 @@ async fn verify_restore(restore_host: &RestoreHost, repository: &str, digest: &s
         Ok(())
     })
     .await;
-    same.with_context(|| restore_host.log_tail())?;
+    comparison.with_context(|| restore_host.log_tail())?;
     restore_host.stop()
 }
 
@@ -160,7 +164,7 @@ impl Round<'_> {
             Job::Restore => vec!["backup", "verify", "--config", &config],
         };
         // Run the job for `pause`, then inject the failure.
-        let at = Mono::now();
+        let started_at = Mono::now();
         {
             let cluster = &self.fixture.cluster;
             let command_future = async {
@@ -170,7 +174,8 @@ impl Round<'_> {
                 }
             };
             let mut command_future = std::pin::pin!(command_future);
-            let finished_early = tokio::time::timeout(pause, &mut command_future).await;
+            let result_within_pause = tokio::time::timeout(pause, &mut command_future).await;
+            // Each kind of victim fails differently. The store starts to hang or to return errors.
             if let Victim::Store = victim {
                 let hangs = self.rng.below(2) == 0;
                 self.remote_store.script(move |_| {
@@ -181,20 +186,23 @@ impl Round<'_> {
                     }
                 });
             }
+            // The helper, the agent and the server are processes on the node, and get `SIGKILL`.
             if !matches!(victim, Victim::Machine | Victim::Store | Victim::Command) {
                 kill_in(cluster, &node_name, victim).await?;
             }
-            // Dropping the command kills it.
-            if finished_early.is_err() && !matches!(victim, Victim::Command | Victim::Machine) {
+            // Give a command that is still running some time to finish, unless it or the machine is the victim.
+            // Leaving this block drops the command, which kills it.
+            if result_within_pause.is_err() && !matches!(victim, Victim::Command | Victim::Machine) {
                 // The command may fail or hang. Its effects are checked below.
                 let _ = tokio::time::timeout(Duration::from_secs(5), &mut command_future).await;
             }
         }
+        // Powering off needs the cluster mutably, so it waits until the command no longer borrows it.
         if let Victim::Machine = victim {
             self.fixture.cluster.node_mut(&node_name).power_off()?;
         }
         // Undo the failure, and check that archiving catches up and both repositories are intact.
-        self.fixture.writable_after(at).await?;
+        self.fixture.writable_after(started_at).await?;
         self.remote_store.reset_script();
         for name in names {
             if self.fixture.cluster.node(&name).agent_pid().is_none() {
@@ -203,6 +211,7 @@ impl Round<'_> {
         }
         let digest = snapshot_and_archive(&self.fixture.cluster, &["main", "far"]).await?;
         verify_repositories(&self.fixture.cluster).await?;
+        // Kill one restore at a random moment, then verify a complete restore from either repository.
         if let Job::Restore = job {
             let could_start = self
                 .restore_host
@@ -218,7 +227,7 @@ impl Round<'_> {
     }
 }
 
-/// Switches WAL a few times, so that segments get archived.
+/// Switches WAL a few times, so that segments get archived. Returns `None` in place of a command's output.
 async fn push(cluster: &Cluster, primary: &str) -> Result<Option<Output>> {
     for _ in 0..6 {
         // Errors are ignored, because the primary may be the victim.

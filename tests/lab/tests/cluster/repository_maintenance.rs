@@ -18,6 +18,7 @@ use std::time::Duration;
 /// Long enough for the next full minute to start and for a busy machine to finish the jobs.
 const JOB_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// Runs `pgctl` with `args`, and parses its output as JSON.
 async fn json(cluster: &Cluster, args: &[&str]) -> Result<Value> {
     Ok(serde_json::from_str(&cluster.pgctl_ok(args).await?)?)
 }
@@ -44,6 +45,7 @@ async fn queue_limit_discards_wal_and_triggers_full_backup() -> Result<()> {
         sql::query(address, &format!("INSERT INTO filler VALUES ({n})")).await?;
         sql::query(address, "SELECT pg_switch_wal()").await?;
     }
+    // Returns the value of the metric `name` on the metrics page, or 0 if it is absent.
     let metric = |page: &str, name: &str| -> u64 {
         let line = page.lines().find(|line| line.starts_with(name));
         let value = line.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
@@ -96,6 +98,7 @@ async fn queue_limit_discards_wal_and_triggers_full_backup() -> Result<()> {
     )
     .await?;
     ensure!(!events(&cluster, "backup-ordered").await?.is_empty(), "{done}");
+    // The gap in `far` is listed with the queue limit as its reason.
     let gaps = cluster
         .pgctl(&[
             "wal",
@@ -153,6 +156,8 @@ async fn backup_with_discarded_wal_fails_and_is_retaken() -> Result<()> {
         Ok(())
     })
     .await?;
+
+    // Write 24 segments, more than the limit of 16, so that WAL which the backup needs is discarded.
     sql::query(address, "CREATE TABLE filler (n int)").await?;
     for n in 0..24 {
         sql::query(address, &format!("INSERT INTO filler VALUES ({n})")).await?;
@@ -167,6 +172,7 @@ async fn backup_with_discarded_wal_fails_and_is_retaken() -> Result<()> {
         Ok(())
     })
     .await?;
+    // Once the store works again, a new backup completes, and the first one stays incomplete.
     remote_store.reset_script();
     let done = wait_until("another backup is complete", JOB_TIMEOUT, || async {
         let schedule = json(&cluster, &["backup", "schedule", "show", "-o", "json"]).await?;
@@ -207,6 +213,7 @@ async fn runs_expire_verify_and_dump_on_schedule() -> Result<()> {
         .repository(&local_repository)
         .bucket("far", &remote_store.endpoint())
         .build()?;
+    // Both repositories keep only the last backup, so the first of the two backups below is due to expire.
     let archive = &mut cluster.node_mut("n1").config.archive;
     let all = archive
         .get_mut("repositories")
@@ -234,11 +241,11 @@ async fn runs_expire_verify_and_dump_on_schedule() -> Result<()> {
         "both repositories have the segments",
         RECOVERY_TIMEOUT,
         || async {
-            let waits = sql::value(
+            let ready_count = sql::value(
                 address,
                 "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'",
             );
-            ensure!(waits.await? == "0", "some segments still await archiving");
+            ensure!(ready_count.await? == "0", "some segments still await archiving");
             Ok(())
         },
     )
@@ -250,6 +257,8 @@ async fn runs_expire_verify_and_dump_on_schedule() -> Result<()> {
     fs::write(&damaged, bytes)?;
     fs::remove_file(&lost)?;
     remote_store.change(|objects| objects.retain(|key, _| !key.ends_with(&name)));
+
+    // Schedule expiration, a full verification and a dump for every minute.
     cluster
         .pgctl_ok(&[
             "config",

@@ -1,6 +1,10 @@
 //! The scenarios of the failover benchmark: the fault that each injects and the values that it measures. The main
 //! result is the write gap, the longest time in which no write was acknowledged.
 //!
+//! A typical scenario starts writing clients, injects its fault, waits until writes resume, and lets the cluster
+//! recover. It then compares the clients' record of their writes (a `History`) with the rows on the primary.
+//! Measurements go into `Samples` with a name and a unit. A `Mono` is a reading of the monotonic clock.
+//!
 //! Every scenario runs against a `System`, such as pgctl or Patroni. An "agent" is that system's manager process on a
 //! node. Nodes are identified by index: `old` is the primary before the fault, and `new` is the primary after it.
 
@@ -95,6 +99,7 @@ async fn run_all<S: System>(system: &mut S, plan: &Plan, samples: &mut Samples) 
         ),
         None => None,
     };
+    // List each scenario as often as it is to be repeated.
     let rounds = plan.scenarios.iter().flat_map(|scenario| {
         let rounds = match scenario {
             Scenario::Footprint | Scenario::Health | Scenario::AgentFrozen | Scenario::Busy => 1,
@@ -163,6 +168,7 @@ async fn settle<S: System>(system: &S, plan: &Plan) -> Result<()> {
     in_sync(system).await?;
     // A cluster always becomes healthy at the same point of its main loop, so wait for a random fraction of the loop's
     // period before the fault.
+    // Hashing with a fresh random seed gives a random number, which is scaled to the range from 0 to 1.
     let phase = f64::from(RandomState::new().hash_one(0) as u16) / f64::from(u16::MAX);
     tokio::time::sleep(plan.settle + system.period().mul_f64(phase)).await;
     in_sync(system).await.map(drop)
@@ -213,6 +219,7 @@ async fn change_primary<S: System>(
     }
 }
 
+/// Measures a planned change of primary, and returns the write gap in milliseconds. `label` prefixes the sample names.
 async fn switchover<S: System>(label: &str, system: &mut S, samples: &mut Samples) -> Result<f64> {
     let old = in_sync(system).await?;
     let clients = start_warm_clients(system).await?;
@@ -231,6 +238,7 @@ async fn switchover<S: System>(label: &str, system: &mut S, samples: &mut Sample
     Ok(gap)
 }
 
+/// Kills the primary's postmaster, and measures the write gap.
 async fn postmaster_kill<S: System>(system: &mut S, samples: &mut Samples) -> Result<()> {
     let old = in_sync(system).await?;
     let clients = start_warm_clients(system).await?;
@@ -258,6 +266,7 @@ async fn power_on<S: System>(system: &mut S, node: usize, plan: &Plan) -> Result
     system.power_on(node).await
 }
 
+/// Powers off the primary, and powers it on again once writes have resumed. Returns the write gap in milliseconds.
 async fn node_kill<S: System>(
     label: &str,
     system: &mut S,
@@ -268,6 +277,7 @@ async fn node_kill<S: System>(
     let clients = start_warm_clients(system).await?;
     let powered_off_at = power_off(system, old, plan)?;
     let resumed = clients.wait_for_acks(WARMUP_ROWS, TIMEOUT).await;
+    // Power the node on even if writes never resumed. That error is returned afterward.
     let powered_on_at = Mono::now();
     power_on(system, old, plan).await?;
     let (resumed, new) = (resumed?, in_sync(system).await?);
@@ -286,6 +296,7 @@ async fn node_kill<S: System>(
 /// Powers off the only standby and measures how long commits on the primary wait for it.
 async fn silent_standby<S: System>(system: &mut S, plan: &Plan, samples: &mut Samples) -> Result<()> {
     let primary = in_sync(system).await?;
+    // The two data nodes have the indexes 0 and 1.
     let standby = 1 - primary;
     empty_table(system, primary).await?;
     let options = WriterOptions {
@@ -314,9 +325,10 @@ async fn silent_standby<S: System>(system: &mut S, plan: &Plan, samples: &mut Sa
     .await
 }
 
-/// Freezes the primary's agent. Some clients stay pinned to the old primary, and the others search for a writable
-/// server as usual.
+/// Freezes the primary's agent for `duration`, and measures whether two primaries acknowledge writes at once. The
+/// `pinned` clients write only to the old primary. The `roaming` clients look for a writable server among the others.
 async fn agent_frozen<S: System>(system: &mut S, duration: Duration, samples: &mut Samples) -> Result<()> {
+    // Keeps the numbers of the pinned clients apart from those of the roaming clients.
     const FIRST_PINNED_CLIENT: u32 = 100;
     let old = in_sync(system).await?;
     let servers = system.servers();
@@ -344,45 +356,48 @@ async fn agent_frozen<S: System>(system: &mut S, duration: Duration, samples: &m
         },
     );
 
-    let frozen = system.signal_agent(old, Signal::SIGSTOP)?;
+    let frozen_at = system.signal_agent(old, Signal::SIGSTOP)?;
     let end = tokio::time::Instant::now() + duration;
     // Observe for the whole duration even after a failover, to see whether the old primary still acknowledges writes.
     tokio::time::sleep_until(end).await;
     system.signal_agent(old, Signal::SIGCONT)?;
-    let thawed = Mono::now();
+    let thawed_at = Mono::now();
     let new = in_sync(system).await?;
     let (pinned, roaming) = (pinned.stop().await, roaming.stop().await);
 
+    // Returns the times at which writes were acknowledged while the agent was frozen.
     let while_frozen = |history: &History| {
         let acks = history
             .acks
             .iter()
-            .filter(|ack| ack.acked > frozen && ack.acked < thawed);
+            .filter(|ack| ack.acked > frozen_at && ack.acked < thawed_at);
         acks.map(|ack| ack.acked).collect::<Vec<_>>()
     };
     let (old_acks, new_acks) = (while_frozen(&pinned), while_frozen(&roaming));
-    let last_old_ack = old_acks.last().copied().unwrap_or(frozen);
+    let last_old_ack = old_acks.last().copied().unwrap_or(frozen_at);
     let measure = "agent frozen: old primary acknowledged for";
-    // The old primary was still acknowledging writes at the end, so the value is only a lower bound.
-    if thawed.since(last_old_ack) < Duration::from_secs(2) {
-        samples.add_at_least(measure, "ms", ms(last_old_ack.since(frozen)));
+    // If the old primary still acknowledged writes in the last two seconds, the value is only a lower bound.
+    if thawed_at.since(last_old_ack) < Duration::from_secs(2) {
+        samples.add_at_least(measure, "ms", ms(last_old_ack.since(frozen_at)));
     } else {
-        samples.add(measure, "ms", ms(last_old_ack.since(frozen)));
+        samples.add(measure, "ms", ms(last_old_ack.since(frozen_at)));
     }
     let measure = "agent frozen: first row on another primary after";
     match new_acks.first() {
-        Some(first) => samples.add(measure, "ms", ms(first.since(frozen))),
+        Some(first) => samples.add(measure, "ms", ms(first.since(frozen_at))),
         None => samples.add_at_least(measure, "ms", ms(duration)),
     }
+    // The overlap runs from the new primary's first acknowledgment to the old primary's last.
     let overlap = new_acks
         .first()
         .map_or(Duration::ZERO, |first| last_old_ack.since(*first));
     samples.add("agent frozen: two primaries acknowledged for", "ms", ms(overlap));
 
-    let mut all = roaming;
-    all.acks.extend(pinned.acks);
-    all.unknown.extend(pinned.unknown);
-    let verdict = verify(system.servers()[new], &all).await?;
+    // Check the writes of both groups of clients against the rows on the final primary.
+    let mut combined_history = roaming;
+    combined_history.acks.extend(pinned.acks);
+    combined_history.unknown.extend(pinned.unknown);
+    let verdict = verify(system.servers()[new], &combined_history).await?;
     count_lost("agent frozen", &verdict, samples);
     empty_table(system, new).await
 }
@@ -421,6 +436,7 @@ async fn check_history<S: System>(
     Ok(())
 }
 
+/// Records the number of lost rows, and a failure if the table has duplicate rows or rows that no client sent.
 fn count_lost(label: &str, verdict: &Verdict, samples: &mut Samples) {
     samples.add(
         &format!("{label}: acknowledged rows lost"),

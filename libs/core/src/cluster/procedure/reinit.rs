@@ -54,11 +54,13 @@ impl ClusterState {
             .filter(|reinit| reinit.epoch == self.epoch)
             .filter(|reinit| match reinit.phase {
                 ReinitPhase::Requested => !self.procedures.is_paused(ProcedureKind::Reinit, &reinit.request),
-                // A new copy has no ID until its server runs.
+                // The request is due only while the old directory is still in place. A new copy has no ID until its server
+                // runs, so if the old directory had none either, `unrecovered` is what identifies the new copy.
                 ReinitPhase::Replacing { old } => pg.data == old && (old.is_some() || !pg.unrecovered),
             })
     }
 
+    /// Records a request to reinitialize `node`, which must be a standby.
     pub(super) fn request_reinit(&mut self, node: NodeId, reinit: Reinit, at: WallTime) -> Outcome {
         self.check_no_conflict(ProcedureKind::Reinit)?;
         let name = self.name_of(node);
@@ -81,6 +83,8 @@ impl ClusterState {
         Ok(Applied::Done)
     }
 
+    /// Records that `node` is about to replace its data directory `old`. Repeating this changes nothing. Fails unless
+    /// `request` is still pending in the current epoch and is not paused.
     pub(super) fn begin_reinit(&mut self, node: NodeId, request: &RequestId, old: Option<DataId>) -> Outcome {
         let paused = self.procedures.is_paused(ProcedureKind::Reinit, request);
         let replacing = ReinitPhase::Replacing { old };
@@ -125,7 +129,8 @@ impl ClusterState {
     /// Cancels the reinitializations that a change in the cluster has overtaken, so that they cannot take effect
     /// unexpectedly later.
     pub(super) fn end_obsolete_reinits(&mut self, at: WallTime) {
-        let is_being_promoted = self
+        // `following` is set in a standby cluster, which replicates from another site.
+        let cluster_is_being_promoted = self
             .following
             .as_ref()
             .is_some_and(|site| site.phase == SitePhase::TakingOver);
@@ -138,7 +143,7 @@ impl ClusterState {
                 "the node is fenced"
             } else if self.restores.running.is_some() {
                 "an in-place restore was started"
-            } else if is_being_promoted {
+            } else if cluster_is_being_promoted {
                 "the standby cluster is being promoted"
             } else if reinit.phase == ReinitPhase::Requested && reinit.epoch != self.epoch {
                 PRIMARY_CHANGED

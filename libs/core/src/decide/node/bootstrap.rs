@@ -51,11 +51,12 @@ fn report_system_id(view: &NodeView<'_>) -> Decision<NodeAction> {
     }
 }
 
+/// Decides the next action of the node that was chosen as the creator.
 fn bootstrap_here(view: &NodeView<'_>) -> Decision<NodeAction> {
-    // The coordinator prefers a primary's data. If it chose a standby's, that standby's primary is not a member, and
-    // nothing here can fence it.
-    let streams = matches!(&view.pg.server, Server::Standby(standby) if standby.receiver.is_some());
-    if view.state.system_id.is_none() && (view.pg.external_standby || streams) {
+    // Refuse to bootstrap from a standby of a server outside the cluster. The coordinator prefers a primary's data as
+    // the source, so if it chose a standby's, that standby's primary is not a member, and nothing here can fence it.
+    let has_wal_receiver = matches!(&view.pg.server, Server::Standby(standby) if standby.receiver.is_some());
+    if view.state.system_id.is_none() && (view.pg.external_standby || has_wal_receiver) {
         let reason = Reason::blocked(
             "primary-is-a-member",
             "cannot bootstrap from this data directory: it is a standby, and its primary is not a cluster member",
@@ -65,9 +66,12 @@ fn bootstrap_here(view: &NodeView<'_>) -> Decision<NodeAction> {
         return Decision::wait("standby-of-an-external-primary", reason);
     }
     match &view.pg.server {
+        // After a failed attempt, `may_retry` returns the time of the next one as its error.
         Server::NoData => match view.may_retry() {
             Ok(()) => Decision::execute("create-the-database", NodeAction::CreateDatabase),
-            Err(at) => Decision::idle("creation-failed").recheck_at(at, "try to create the database again"),
+            Err(retry_at) => {
+                Decision::idle("creation-failed").recheck_at(retry_at, "try to create the database again")
+            }
         },
         // A rewind implies that the cluster was already bootstrapped, and that this newly started agent has not caught
         // up with the log yet.

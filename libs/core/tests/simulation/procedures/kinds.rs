@@ -1,8 +1,10 @@
 //! The table of the procedures that the simulator tests under faults. A procedure is a long operation that the agents
 //! execute in steps, such as a switchover or a rollout (a schema change). To test a new kind, add a row to `KINDS`.
 //!
-//! The `holder` is the node that was chosen to be primary, and an epoch is one term of a primary. A site is a cluster
-//! that can follow another one as its standby cluster.
+//! In the rows, `world.raft.newest()` is the latest cluster state, and its `holder` is the node that was chosen to be
+//! primary. `world.coverage.times` tells how often a simulated event has happened. `id` and `index` convert between a
+//! node's index in the simulator and its ID. An epoch is one term of a primary. A site is a cluster that can follow
+//! another one as its standby cluster.
 
 use crate::clock::MS;
 use crate::raft::{id, index};
@@ -74,13 +76,19 @@ pub static KINDS: &[Kind] = &[
     },
     Kind {
         name: "rolling restart",
-        start: |world| restart(world, None, false),
+        start: |world| {
+            let (due, in_place) = (None, false);
+            restart(world, due, in_place)
+        },
         next_command: no_next_command,
         succeeded: |world, before| restarted(world) && moved_by(world, before, Cause::Switchover),
     },
     Kind {
         name: "scheduled restart in place",
-        start: |world| restart(world, Some(soon(world)), true),
+        start: |world| {
+            let (due, in_place) = (Some(soon(world)), true);
+            restart(world, due, in_place)
+        },
         next_command: no_next_command,
         succeeded: |world, before| restarted(world) && world.raft.newest().holder == before.holder,
     },
@@ -124,6 +132,7 @@ pub static KINDS: &[Kind] = &[
         name: "undone rollout",
         start: |world| Some(world.new_rollout()),
         next_command: |world, state| {
+            /// Abort and undo the rollout once it has completed a step, or when it is paused.
             let begun = rollout_in(state, RolloutPhase::Running).filter(|it| it.next_index() > 0);
             let id = begun.or(rollout_in(state, RolloutPhase::Paused))?.id.clone();
             rollout(world, RolloutCommand::Abort { id, undo: true })
@@ -131,6 +140,7 @@ pub static KINDS: &[Kind] = &[
         succeeded: |world, before| {
             let primary = index(before.holder.expect("the cluster has a primary"));
             let aborted = rollout_in(world.raft.newest(), RolloutPhase::Aborted);
+            /// Neither of the rollout's two steps may remain in the database.
             aborted.is_some_and(|it| (0..2).all(|step| !world.step_is_applied(primary, it, step)))
         },
     },
@@ -138,6 +148,7 @@ pub static KINDS: &[Kind] = &[
         name: "logical upgrade and rollback",
         start: |world| begin_upgrade(world, None),
         next_command: cut_over_and_roll_back,
+        /// The new cluster is told to accept clients at the cutover, and to refuse them at the rollback.
         succeeded: |world, _| world.coverage.times("an upgrade moved clients") == 2,
     },
     Kind {
@@ -191,6 +202,7 @@ pub static KINDS: &[Kind] = &[
         start: |world| Some(world.reinit_request(standby(world))),
         next_command: no_next_command,
         succeeded: |world, before| {
+            /// Only the reinitialized standby has lost its data directory, and the primary has not changed.
             let node = standby(world);
             !world.lost_data.is_empty()
                 && world.lost_data.iter().all(|(of, _)| *of == node)
@@ -211,6 +223,7 @@ fn standby(world: &World) -> usize {
     index(standbys.next().expect("every layout has an eligible standby"))
 }
 
+/// Returns the time one second from now.
 fn soon(world: &World) -> WallTime {
     WallTime(world.wall().0 + 1_000)
 }
@@ -225,6 +238,8 @@ fn moved_by(world: &World, before: &ClusterState, cause: Cause) -> bool {
             .any(|it| it.epoch > before.epoch && it.cause == cause)
 }
 
+/// Returns a command that restarts all data nodes, at `due` if given. With `in_place`, the primary is restarted without
+/// a switchover.
 fn restart(world: &mut World, due: Option<WallTime>, in_place: bool) -> Option<Command> {
     let nodes = (0..world.plan.data_nodes()).map(id).collect();
     Some(Command::Restart {
@@ -234,6 +249,7 @@ fn restart(world: &mut World, due: Option<WallTime>, in_place: bool) -> Option<C
     })
 }
 
+/// Returns whether the last rolling restart succeeded, with at least one server restart per data node.
 fn restarted(world: &World) -> bool {
     let outcome = world.raft.newest().last_restart.as_ref();
     outcome.is_some_and(|outcome| outcome.succeeded)
@@ -269,6 +285,7 @@ fn restore(world: &mut World, command: RestoreCommand) -> Option<Command> {
     })
 }
 
+/// Returns the current rollout if it is in `phase`.
 fn rollout_in(state: &ClusterState, phase: RolloutPhase) -> Option<&Rollout> {
     state
         .rollouts
@@ -285,6 +302,7 @@ fn rollout(world: &mut World, command: RolloutCommand) -> Option<Command> {
     })
 }
 
+/// Returns a command that starts an upgrade: with `pg_upgrade` if `transfer` is given, and otherwise a logical one.
 fn begin_upgrade(world: &mut World, transfer: Option<TransferMode>) -> Option<Command> {
     let command = UpgradeCommand::Begin {
         to: 18,
@@ -298,20 +316,22 @@ fn begin_upgrade(world: &mut World, transfer: Option<TransferMode>) -> Option<Co
     upgrade(world, command)
 }
 
-/// Every simulated upgrade returns to the old cluster, because the checks apply to that cluster.
+/// Returns the operator's next command for an upgrade. Every simulated upgrade returns to the old cluster, because the
+/// checks apply to that cluster.
 fn cut_over_and_roll_back(world: &mut World, state: &ClusterState) -> Option<Command> {
     let running = state
         .upgrade
         .as_ref()
         .filter(|running| running.pending_request.is_none())?;
-    let waited = (world.wall().0 - running.phase_since.0) * MS;
+    let time_in_phase = (world.wall().0 - running.phase_since.0) * MS;
     let request = match running.phase {
-        // Cut over first. Roll back a second after the switch, and then abort the upgrade.
+        // Cut over first; `new_cluster_sequence` is 0 until then. Roll back a second after the switch, and then abort
+        // the upgrade.
         UpgradePhase::Following | UpgradePhase::Ready if running.new_cluster_sequence == 0 => {
             UpgradeRequest::Cutover
         }
         UpgradePhase::Following => UpgradeRequest::Abort,
-        UpgradePhase::Switched if waited > 1_000 * MS => UpgradeRequest::Rollback,
+        UpgradePhase::Switched if time_in_phase > 1_000 * MS => UpgradeRequest::Rollback,
         _ => return None,
     };
     upgrade(world, UpgradeCommand::Request { action: request })

@@ -1,5 +1,8 @@
-//! Models the executor of a rollout, which is a schema change in resumable steps (`rollout/executor.rs`). Each step is
-//! one transaction that also writes its row in the ledger, the table of applied steps.
+//! Models the executor of a rollout, which is a schema change in resumable steps (`rollout/executor.rs`).
+//!
+//! Each step is one transaction that also writes its row in the ledger, the table of applied steps. The model runs no
+//! SQL. It remembers the WAL position of each ledger change, and a node has that change if its WAL contains the
+//! position. A failover or a restore can therefore lose steps.
 
 use crate::clock::{MS, Time};
 use crate::postgres::CommitOrigin;
@@ -13,7 +16,9 @@ use agent_core::ids::{Epoch, RequestId};
 use agent_core::rollout::{RolloutAction, next_move};
 
 /// The shortest duration of a step. An abort can be committed within it even if the log is slow.
-const STEP: Time = 800 * MS;
+const MIN_STEP_DURATION: Time = 800 * MS;
+/// The size of a step's commit in the WAL.
+const STEP_COMMIT_BYTES: u64 = 100;
 
 /// Every change of a ledger row, on any timeline, oldest first.
 #[derive(Debug, Default)]
@@ -28,7 +33,7 @@ struct Row {
     applied: bool,
 }
 
-/// A commit that must be acknowledged before the executor reports its step as done.
+/// A step's commit. The executor reports the step as done only once the commit is acknowledged.
 #[derive(Debug)]
 pub struct Confirmation {
     /// The rollout, the epoch, the step, and whether it is applied or reverted.
@@ -36,10 +41,12 @@ pub struct Confirmation {
     /// The earliest time at which the step counts as done.
     until: Time,
     lsn: u64,
+    /// Identifies the run of the server that wrote the commit.
     server_generation: u64,
 }
 
 impl World {
+    /// Returns a command that starts a rollout of two steps, each of which adds a column.
     pub fn new_rollout(&mut self) -> Command {
         let step = |column: &str| RolloutStep {
             sql: vec![format!("ALTER TABLE t ADD {column} int")],
@@ -57,11 +64,12 @@ impl World {
         }
     }
 
+    /// Whether the latest ledger change for `step` in the WAL of `node` applied the step rather than reverted it.
     pub fn step_is_applied(&self, node: usize, rollout: &Rollout, step: u32) -> bool {
-        let end = self.nodes[node].server.position();
+        let wal_end = self.nodes[node].server.position();
         let rows = self.effects.ledger.0.iter().rev();
         let mut rows = rows.filter(|row| row.rollout == rollout.id && row.step == step);
-        rows.find(|row| end.is_some_and(|end| self.wal.contains(end, row.place)))
+        rows.find(|row| wal_end.is_some_and(|wal_end| self.wal.contains(wal_end, row.place)))
             .is_some_and(|row| row.applied)
     }
 
@@ -72,7 +80,7 @@ impl World {
             .expect("a rollout has few steps")
     }
 
-    /// Performs the executor's next action, and proposes its result. `epoch` is the term of the current primary.
+    /// Performs the executor's next action on `node`, and proposes its result to the Raft log.
     pub(super) fn run_rollout(&mut self, node: usize, state: &ClusterState) {
         let Some(rollout) = &state.rollouts.current else {
             return;
@@ -84,6 +92,7 @@ impl World {
         let (id, epoch) = (rollout.id.clone(), state.epoch);
         let rollout_command = match next {
             RolloutAction::Idle => return,
+            // Reports how many of the steps that are recorded as done are really in this node's database.
             RolloutAction::Verify => RolloutCommand::Verified {
                 id,
                 epoch,
@@ -104,10 +113,12 @@ impl World {
                     left: String::new(),
                 }
             }
+            // A cleanup reaches this arm only if its step turned out to be applied. The step is then reported as done.
             RolloutAction::Execute(step) | RolloutAction::CleanUp(step) | RolloutAction::Undo(step) => {
                 let applied = next != RolloutAction::Undo(step);
                 let report = StepReport::default();
-                match self.write_step(node, rollout, epoch, step, applied) {
+                let confirmed = self.write_step(node, rollout, epoch, step, applied);
+                match confirmed {
                     false => return self.poll_soon(node),
                     true if applied => RolloutCommand::Done {
                         id,
@@ -137,22 +148,24 @@ impl World {
         self.propose(node, command);
     }
 
-    /// Executes or reverts a step, unless the ledger shows that this was done. Returns whether the synchronous standbys
-    /// have confirmed the change.
+    /// Applies a step, or reverts it if `applied` is false. The first call commits, and later calls poll that commit.
+    /// Returns true once the commit no longer waits for standbys and `MIN_STEP_DURATION` has passed.
     fn write_step(&mut self, node: usize, rollout: &Rollout, epoch: Epoch, step: u32, applied: bool) -> bool {
         let (key, server_generation) = (
             (rollout.id.clone(), epoch, step, applied),
             self.nodes[node].server.generation,
         );
+        // If an earlier call has committed this change on the same run of the server, only check on that commit.
         let waiting = self.tasks(node).rollout.as_ref();
         let waiting = waiting.filter(|it| it.key == key && it.server_generation == server_generation);
         if let Some((lsn, until)) = waiting.map(|it| (it.lsn, it.until)) {
             let mut commits = self.nodes[node].server.waiting.iter();
             return self.now >= until && !commits.any(|commit| commit.position.lsn == lsn);
         }
-        let repeated = self.step_is_applied(node, rollout, step) == applied;
-        if let Some(place) = self.commit(node, 100, CommitOrigin::Client) {
-            if !repeated {
+        // If the ledger already shows the change, it stays as it is, but a new commit must still be acknowledged.
+        let already_in_ledger = self.step_is_applied(node, rollout, step) == applied;
+        if let Some(place) = self.commit(node, STEP_COMMIT_BYTES, CommitOrigin::Client) {
+            if !already_in_ledger {
                 self.coverage.count("a rollout step was executed");
                 self.effects.ledger.0.push(Row {
                     rollout: rollout.id.clone(),
@@ -163,7 +176,7 @@ impl World {
             }
             self.tasks(node).rollout = Some(Confirmation {
                 key,
-                until: self.now + STEP,
+                until: self.now + MIN_STEP_DURATION,
                 lsn: place.lsn,
                 server_generation,
             });
@@ -191,6 +204,8 @@ impl World {
         let (Some(old), Some(new)) = (&before.rollouts.current, &after.rollouts.current) else {
             return;
         };
+        // `old.verified` is the epoch in which the steps were last found in the database. The check below fails if a
+        // restore has happened since then.
         let reopened =
             old.id == new.id && old.phase == RolloutPhase::Done && new.phase == RolloutPhase::Running;
         if reopened
