@@ -73,7 +73,7 @@ async fn wait_for_stdin_eof(trigger: StopTrigger) -> bool {
 
 /// Returns the settings that a reload never changes, as one string for comparison. A mistake in them passes validation,
 /// but keeps the agent from starting.
-fn identity(config: &config::NodeConfig) -> String {
+fn unreloadable_settings(config: &config::NodeConfig) -> String {
     let server = config.postgres.as_ref().map(|postgres| {
         (
             &postgres.data_dir,
@@ -97,8 +97,8 @@ fn identity(config: &config::NodeConfig) -> String {
 
 /// Reloads the server's configuration on each SIGHUP. Returns when the agent should restart to apply a changed node
 /// file. `loaded_text` is the file at `path` as the agent first read it, and `fixed_settings` is the result of
-/// `identity` for it.
-async fn reload_on(
+/// `unreloadable_settings` for it.
+async fn reload_on_sighup(
     mut hangups: Signal,
     targets: &StopTargets,
     path: &Path,
@@ -121,7 +121,7 @@ async fn reload_on(
             // Restart only if a supervisor will start the agent again, and the new file will let it start.
             Ok(new)
                 if container::is_supervised()
-                    && identity(&new.config) == fixed_settings
+                    && unreloadable_settings(&new.config) == fixed_settings
                     && credentials::trust(&new.config.security).is_ok() =>
             {
                 return tracing::info!("restarting to apply the node configuration");
@@ -143,14 +143,14 @@ pub fn on_signal(
     let mut shutdown = signal(SignalKind::from_raw(container::SHUTDOWN as i32))?;
     let hangups = signal(SignalKind::hangup())?;
     let (path, loaded_text) = (file.path.clone(), limits::read_to_string(&file.path).ok());
-    let fixed_settings = identity(&file.config);
+    let fixed_settings = unreloadable_settings(&file.config);
     tokio::spawn(async move {
         // Wait for a reason to exit. `None` means that only the agent exits, and the server keeps running.
         let mut server_stop_reason = tokio::select! {
             _ = terminate.recv() => None,
             _ = interrupt.recv() => None,
             _ = shutdown.recv() => Some("container is stopping"),
-            () = reload_on(hangups, &targets, &path, loaded_text, fixed_settings) => None,
+            () = reload_on_sighup(hangups, &targets, &path, loaded_text, fixed_settings) => None,
             stops_server = wait_for_stdin_eof(trigger) => stops_server.then_some("the old cluster's agent is stopping this node"),
         };
         if let Ok(true) = tokio::task::spawn_blocking(service_manager::is_host_shutting_down).await {

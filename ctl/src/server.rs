@@ -61,12 +61,12 @@ impl Server {
             Some(local) => local.as_account(connect).await?,
             None => connect.await,
         };
-        let connection = connection.map_err(no_session)?;
-        Client::new(connection).await.map_err(no_session)
+        let connection = connection.map_err(connection_failure)?;
+        Client::new(connection).await.map_err(connection_failure)
     }
 }
 
-fn no_session(error: impl std::fmt::Display) -> Failure {
+fn connection_failure(error: impl std::fmt::Display) -> Failure {
     Failure::Refused {
         id: "no-session".to_owned(),
         message: format!("could not connect to the server, no session was established: {error}"),
@@ -76,7 +76,7 @@ fn no_session(error: impl std::fmt::Display) -> Failure {
 
 /// Runs `sql` with `Client::rows`, and converts an error into a command failure.
 pub async fn rows(client: &Client, sql: &str) -> Result<Rows, Failure> {
-    client.rows(sql).await.map_err(|error| rejected(&error))
+    client.rows(sql).await.map_err(|error| query_failure(&error))
 }
 
 /// Like `rows`, but runs `sql` with the user's `search_path`.
@@ -84,10 +84,10 @@ pub async fn rows_with_user_path(client: &Client, sql: &str) -> Result<Rows, Fai
     client
         .rows_with_user_path(sql)
         .await
-        .map_err(|error| rejected(&error))
+        .map_err(|error| query_failure(&error))
 }
 
-fn rejected(error: &tokio_postgres::Error) -> Failure {
+fn query_failure(error: &tokio_postgres::Error) -> Failure {
     Failure::refused("refused-by-the-server", cause(error))
 }
 

@@ -110,9 +110,9 @@ where
 }
 
 /// An accepted request.
-struct Call {
+struct AcceptedCall {
     request_state: Arc<RequestState>,
-    visitor: ClientIdentity,
+    client_identity: ClientIdentity,
     /// Whether the response is a stream.
     streams: bool,
     /// `None` if the request is not audited.
@@ -125,7 +125,7 @@ async fn check_request(
     request_state: Arc<RequestState>,
     client: ClientIdentity,
     request: http::Request<Body>,
-) -> Result<(http::Request<Body>, Call), Status> {
+) -> Result<(http::Request<Body>, AcceptedCall), Status> {
     let (head, body) = request.into_parts();
     let (required, method) = required_role(head.uri.path());
     // `CheckSettings` changes nothing, but runs PostgreSQL programs on the caller's input.
@@ -185,16 +185,16 @@ async fn check_request(
     let request = http::Request::from_parts(head, Body::new(Full::new(bytes)));
     Ok((
         request,
-        Call {
+        AcceptedCall {
             request_state,
-            visitor: client,
+            client_identity: client,
             streams,
             record,
         },
     ))
 }
 
-impl Call {
+impl AcceptedCall {
     /// Writes the outcome to the audit log. Wraps a streamed response so that it ends if the credential becomes
     /// invalid.
     async fn finish(self, response: http::Response<Body>) -> http::Response<Body> {
@@ -213,7 +213,7 @@ impl Call {
         if !self.streams || refused.is_some() {
             return response;
         }
-        let (request_state, caller) = (self.request_state, self.visitor.caller);
+        let (request_state, caller) = (self.request_state, self.client_identity.caller);
         response.map(|body| revocation::while_valid(body, request_state, caller, is_audited))
     }
 }
@@ -227,14 +227,14 @@ fn rate_limit_error() -> Status {
     )
 }
 
-fn permission_denied(visitor: &ClientIdentity, needed: Role, method: &str) -> Status {
-    tracing::warn!(method, by = %visitor.caller, from = %visitor.from, needed = %needed, "refused");
+fn permission_denied(client_identity: &ClientIdentity, needed: Role, method: &str) -> Status {
+    tracing::warn!(method, by = %client_identity.caller, from = %client_identity.from, needed = %needed, "refused");
     refuse(
         Code::PermissionDenied,
         "not-allowed",
         format!(
             "permission denied: {method} requires role \"{needed}\", but the credential is for {}",
-            visitor.caller
+            client_identity.caller
         ),
         "Ask an administrator who can read the cluster secret to run \"pgctl access grant NAME --role \
          ROLE\".",

@@ -57,7 +57,7 @@ pub(super) async fn handle_command(
             return Ok(Response::new(wire::Change { changed: false }));
         }
         if needs_checks && state.following.is_none() {
-            check_successor(service, &state, &site).await?;
+            check_other_site_keeps_up(service, &state, &site).await?;
         }
         SiteCommand::Follow { site }
     };
@@ -168,7 +168,7 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
 }
 
 /// Runs before the primary stops to follow `site`. Fails unless that site is keeping up or has already been promoted.
-async fn check_successor(
+async fn check_other_site_keeps_up(
     service: &ControlService,
     state: &ClusterState,
     site: &SourceSite,

@@ -11,13 +11,13 @@ use std::time::Duration;
 const VISIBLE_TIMEOUT: Duration = Duration::from_secs(4);
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(10);
 const LEAVE_SYNC_SET_TIMEOUT: Duration = Duration::from_secs(8);
-const POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Waits until every running node has acted on the entries that this node has applied, and has received the other
 /// nodes' resulting reports.
 pub(super) async fn wait_until_visible(consensus: &dyn Consensus, overview: &dyn Overview) {
     let index = consensus.applied_index();
-    poll(VISIBLE_TIMEOUT, || {
+    poll_until(VISIBLE_TIMEOUT, || {
         visible_index(consensus, overview).is_none_or(|visible| visible >= index)
     })
     .await;
@@ -36,7 +36,7 @@ pub(super) fn visible_index(consensus: &dyn Consensus, overview: &dyn Overview) 
 /// Waits until a running primary has dropped the old voter set, so that the cluster tolerates as many failures as its
 /// new size allows. The Raft leader does not wait for this when it removes an unresponsive node.
 pub(super) async fn wait_until_settled(consensus: &dyn Consensus, overview: &dyn Overview) {
-    poll(VISIBLE_TIMEOUT, || {
+    poll_until(VISIBLE_TIMEOUT, || {
         let state = consensus.state();
         !state.voters.has_old_sets() || !super::validate_request::lease_is_held(&state, overview)
     })
@@ -46,7 +46,7 @@ pub(super) async fn wait_until_settled(consensus: &dyn Consensus, overview: &dyn
 /// Before a removal: waits until the primary has taken a standby in maintenance out of the synchronous set, which it
 /// does in the background.
 pub(super) async fn wait_until_left_sync_set(consensus: &dyn Consensus, node: NodeId) {
-    poll(LEAVE_SYNC_SET_TIMEOUT, || {
+    poll_until(LEAVE_SYNC_SET_TIMEOUT, || {
         let state = consensus.state();
         !state.maintenance.contains(&node) || state.sync.iter().all(|rule| !rule.members.contains(&node))
     })
@@ -55,7 +55,7 @@ pub(super) async fn wait_until_left_sync_set(consensus: &dyn Consensus, node: No
 
 /// After a switchover: waits until the former primary streams from the new one, so that it can be the next target.
 pub(super) async fn wait_until_rejoined(consensus: &dyn Consensus, overview: &dyn Overview, node: NodeId) {
-    poll(REJOIN_TIMEOUT, || {
+    poll_until(REJOIN_TIMEOUT, || {
         let (state, view) = (consensus.state(), overview.view());
         // Returns the state of a node's server from its latest report.
         let server = |node| Some(&view.reports.get(&node)?.1.pg.as_ref()?.server);
@@ -79,9 +79,9 @@ fn progress(overview: &dyn Overview, node: NodeId) -> Option<Progress> {
 }
 
 /// Waits until `done` returns true or `timeout` has passed.
-async fn poll(timeout: Duration, done: impl Fn() -> bool) {
+async fn poll_until(timeout: Duration, done: impl Fn() -> bool) {
     let deadline = tokio::time::Instant::now() + timeout;
     while !done() && tokio::time::Instant::now() < deadline {
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

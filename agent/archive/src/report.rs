@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum interval between two searches for gaps.
 const GAP_SEARCH_INTERVAL: Duration = Duration::from_secs(60);
-/// The interval at which `report_keys` opens the repositories.
-const KEYS_EVERY: Duration = Duration::from_secs(10);
+/// The interval at which `check_encryption_keys` opens the repositories.
+const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of backup end times in a report. The newest are kept.
 const MAX_REPORTED_BACKUPS: usize = 32;
 
@@ -27,14 +27,14 @@ const MAX_REPORTED_BACKUPS: usize = 32;
 pub(super) async fn run(archive: Weak<Archive>) {
     tokio::join!(
         report_backlog(archive.clone()),
-        report_keys(archive.clone()),
+        check_encryption_keys(archive.clone()),
         report_gaps(archive)
     );
 }
 
 /// Opens the repositories even if there is nothing to archive. Opening records this node's encryption key, or detects
 /// that the key is wrong.
-async fn report_keys(archive: Weak<Archive>) {
+async fn check_encryption_keys(archive: Weak<Archive>) {
     while let Some(archive) = archive.upgrade() {
         // A data directory with another system identifier is about to be replaced, and must not get its own area
         // (incarnation) in the repository.
@@ -45,7 +45,7 @@ async fn report_keys(archive: Weak<Archive>) {
                 .repository_set
                 .usable(&IncarnationKey::new(&archive.config.cluster, system_id))
                 .await;
-            pause = KEYS_EVERY;
+            pause = KEY_CHECK_INTERVAL;
         }
         drop(archive);
         tokio::time::sleep(pause).await;

@@ -18,7 +18,7 @@ use agent_core::units::Size;
 use agent_ports::Consensus;
 use agent_ports::grpc_error::refuse;
 use agent_ports::wall_time::{now, stamp};
-use proto::archive::archive_server::Archive as Wire;
+use proto::archive::archive_server::Archive as ArchiveRpc;
 use proto::archive::{
     ArchiveStatus, BackupProgress, CreateBackupRequest, CreateDumpRequest, DrillOutcome, DrillProgress,
     DrillRequest, DumpProgress, FetchWalRequest, RepositoryStatus, RestoreClusterReply,
@@ -146,7 +146,7 @@ impl From<DrillResult> for DrillOutcome {
 }
 
 #[tonic::async_trait]
-impl Wire for ArchiveService {
+impl ArchiveRpc for ArchiveService {
     type CreateBackupStream = ReceiverStream<Result<BackupProgress, Status>>;
 
     /// Takes a backup on this node and streams its progress. A request with the ID of the running backup joins it. With

@@ -88,7 +88,7 @@ async fn assign_node_id(node: &Node, request: &JoinRequest) -> Result<NodeId, Pr
         member,
         at: wall_time(),
     };
-    match removal::leave_group_then(node, node_id, command, PROPOSE_TIMEOUT).await? {
+    match removal::revoke_vote_then_propose(node, node_id, command, PROPOSE_TIMEOUT).await? {
         Applied::Member { node: fresh } => Ok(fresh),
         _ => Err(ProposalFailure::conflict(
             "request-reused",

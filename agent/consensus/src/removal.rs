@@ -40,14 +40,14 @@ pub(super) async fn remove_as_leader(
         node: leaving,
         at: wall_time(),
     };
-    leave_group_then(node, leaving, command, time_limit)
+    revoke_vote_then_propose(node, leaving, command, time_limit)
         .await
         .map(drop)
 }
 
 /// Revokes the vote of `leaving`, waits until the lease no longer needs it, and proposes `command`, which deletes the
 /// member. If this stops halfway, `leaving` is still a member, and the Raft leader restores its vote.
-pub(super) async fn leave_group_then(
+pub(super) async fn revoke_vote_then_propose(
     node: &Node,
     leaving: NodeId,
     command: Command,

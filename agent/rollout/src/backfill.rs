@@ -78,7 +78,7 @@ impl PrimaryKey {
         self.columns.join(", ")
     }
 
-    fn descending(&self) -> String {
+    fn descending_order_sql(&self) -> String {
         let columns: Vec<String> = self
             .columns
             .iter()
@@ -88,7 +88,7 @@ impl PrimaryKey {
     }
 
     /// Returns an SQL expression for the key as a text array.
-    fn as_texts(&self) -> String {
+    fn text_array_sql(&self) -> String {
         let texts: Vec<String> = self
             .columns
             .iter()
@@ -110,7 +110,7 @@ impl PrimaryKey {
     }
 
     /// Returns a `WHERE` condition for the keys in the range (`after_key`, `up_to`].
-    fn between(&self, after_key: Option<&str>, up_to: &str) -> String {
+    fn range_condition(&self, after_key: Option<&str>, up_to: &str) -> String {
         let list = self.column_list();
         let mut condition = format!("({list}) <= {}", self.row(up_to));
         if let Some(after_key) = after_key {
@@ -222,9 +222,9 @@ async fn begin(
 ) -> Result<Entry, StepFailure> {
     let bound = format!(
         "SELECT {} || (pg_catalog.to_json(pg_catalog.now()) #>> '{{}}') FROM {} ORDER BY {} LIMIT 1",
-        key.as_texts(),
+        key.text_array_sql(),
         spec.table,
-        key.descending()
+        key.descending_order_sql()
     );
     let sql = format!(
         "BEGIN; {}; UPDATE pgctl.rollout_steps SET bound = ({bound}) WHERE {}; COMMIT",
@@ -273,10 +273,10 @@ async fn run_batch(
         // Find the last key of this batch.
         let end = format!(
             "SELECT {} FROM (SELECT {list} FROM {} WHERE {} ORDER BY {list} LIMIT {size}) chunk ORDER BY {} LIMIT 1",
-            key.as_texts(),
+            key.text_array_sql(),
             spec.table,
-            key.between(after_key, bound),
-            key.descending(),
+            key.range_condition(after_key, bound),
+            key.descending_order_sql(),
             list = key.column_list()
         );
         let Some(end) = worker.query_text(&end).await? else {
@@ -295,8 +295,8 @@ async fn run_batch(
              SELECT count(*), count(*) FILTER (WHERE again) FROM changed",
             spec.table,
             spec.set,
-            key.between(after_key, &end),
-            key.between(Some(&end), bound)
+            key.range_condition(after_key, &end),
+            key.range_condition(Some(&end), bound)
         );
         let started = Instant::now();
         let answer = worker.run(&update).await?;

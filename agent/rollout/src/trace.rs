@@ -45,8 +45,8 @@ pub(super) async fn trace_steps(
     let loader = temp_server
         .open(SqlRole::Agent, &["check_function_bodies=off"])
         .await?;
-    load(loader.as_ref(), &dump, &privileges.memberships).await?;
-    grant(loader.as_ref(), role, &privileges).await?;
+    load_schema(loader.as_ref(), &dump, &privileges.memberships).await?;
+    create_rollout_role(loader.as_ref(), role, &privileges).await?;
     // Use the rollout role, so that the script has the same privileges as in the cluster. At the level `debug1`, the
     // server sends notices about rewrites and scans.
     let mut session = temp_server
@@ -92,7 +92,11 @@ async fn read_privileges(
 }
 
 /// Creates `role` on the temporary server, with the privileges that it has in the cluster.
-async fn grant(session: &dyn SqlSession, role: &str, privileges: &RolePrivileges) -> Result<(), SqlError> {
+async fn create_rollout_role(
+    session: &dyn SqlSession,
+    role: &str,
+    privileges: &RolePrivileges,
+) -> Result<(), SqlError> {
     let quoted = name(role);
     let mut script = format!(
         "{} ALTER ROLE {quoted} LOGIN; ALTER DATABASE postgres OWNER TO {quoted};",
@@ -116,7 +120,7 @@ fn create_role_sql(role: &str) -> String {
 }
 
 /// Loads a schema dump. The roles that it names are created first, without privileges, so that they can own objects.
-async fn load(session: &dyn SqlSession, dump: &str, memberships: &[String]) -> Result<(), TraceError> {
+async fn load_schema(session: &dyn SqlSession, dump: &str, memberships: &[String]) -> Result<(), TraceError> {
     let mut script = String::new();
     for role in roles(dump).iter().chain(memberships) {
         script.push_str(&create_role_sql(role));

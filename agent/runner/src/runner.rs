@@ -106,10 +106,10 @@ impl<E: Executor> Runner<'_, E> {
                 Err(_) if self.is_lost(claim, &self.consensus.state()) => return,
                 Err(error) => {
                     failures.duration += started.elapsed().min(MAX_COUNTED_ATTEMPT_TIME);
-                    self.fail(claim, error, &mut failures).await
+                    self.handle_failure(claim, error, &mut failures).await
                 }
             };
-            if self.wait(claim, delay).await {
+            if self.wait_before_next_attempt(claim, delay).await {
                 failures = Failures::default();
             }
         }
@@ -124,7 +124,7 @@ impl<E: Executor> Runner<'_, E> {
     }
 
     /// Logs and records an error, and returns the delay before the next attempt. `None` waits for an operator.
-    async fn fail(
+    async fn handle_failure(
         &self,
         claim: &Claim<E::Step>,
         error: StepError,
@@ -188,7 +188,7 @@ impl<E: Executor> Runner<'_, E> {
     }
 
     /// Waits for `delay`, or without a limit. Returns true early if the claim is lost or an operator asks for a retry.
-    async fn wait(&self, claim: &Claim<E::Step>, delay: Option<Duration>) -> bool {
+    async fn wait_before_next_attempt(&self, claim: &Claim<E::Step>, delay: Option<Duration>) -> bool {
         let mut had_error = false;
         let interrupted = self.wait_for_state(|state| {
             let has_error = state

@@ -249,7 +249,7 @@ fn peer(reader: &mut Reader, own_member: Option<&ClusterMember>, is_unlisted: bo
         (Advertise::Valid(given), _) => given,
         (Advertise::Invalid, _) => return None,
         (Advertise::Unset, Some(own_member)) => own_member.peer.clone(),
-        (Advertise::Unset, None) => match specific_address(listen) {
+        (Advertise::Unset, None) => match address_unless_wildcard(listen) {
             Some(address) => address,
             None if !is_unlisted => return None,
             None => {
@@ -270,7 +270,7 @@ fn http(reader: &mut Reader, peer: Option<&Listener>) -> Option<Listener> {
     let advertise = match advertise(reader, "http.advertise") {
         Advertise::Valid(given) => given,
         Advertise::Invalid => return None,
-        Advertise::Unset => specific_address(listen).or_else(|| {
+        Advertise::Unset => address_unless_wildcard(listen).or_else(|| {
             peer.map(|peer| HostPort {
                 host: peer.advertise.host.clone(),
                 port: listen.port(),
@@ -333,7 +333,7 @@ fn postgres(reader: &mut Reader) -> Option<Postgres> {
     let advertise = match (advertise(reader, "postgres.advertise"), listen) {
         (Advertise::Valid(given), _) => Some(given),
         (Advertise::Unset, Some(listen)) => {
-            let address = specific_address(listen);
+            let address = address_unless_wildcard(listen);
             if address.is_none() {
                 reader.add_problem(
                     "postgres.advertise",
@@ -595,7 +595,7 @@ fn advertise(reader: &mut Reader, key: &str) -> Advertise {
     }
 }
 
-fn specific_address(listen: SocketAddr) -> Option<HostPort> {
+fn address_unless_wildcard(listen: SocketAddr) -> Option<HostPort> {
     (!listen.ip().is_unspecified()).then(|| HostPort {
         host: listen.ip().to_string(),
         port: listen.port(),

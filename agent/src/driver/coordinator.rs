@@ -116,7 +116,7 @@ impl Coordinator {
                     .raft_leader()
                     .filter(|node| *node != me)
                     .or(last_known_leader);
-                self.reset_round();
+                self.discard_failover_progress();
             }
             was_leader = is_leader;
             tokio::select! {
@@ -218,7 +218,7 @@ impl Coordinator {
 
     /// Discards the progress of a failover (the releases, the attempts to power off the old primary and the voters'
     /// remaining promises), because this node is not the Raft leader.
-    fn reset_round(&self) {
+    fn discard_failover_progress(&self) {
         let mut inner = self.lock_inner();
         inner.memory.round = None;
         inner.memory.stonith = None;

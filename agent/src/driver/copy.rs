@@ -67,7 +67,7 @@ pub(super) async fn copy(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Resul
     // The data directory is about to be replaced, so forget which configuration was applied.
     applied.conf = None;
     // The primary is represented by `None`, because it is never skipped.
-    let copy_source = (!is_holder(&node.consensus.state(), &from)).then_some(CopySource::Standby);
+    let copy_source = (!is_primary(&node.consensus.state(), &from)).then_some(CopySource::Standby);
     let progress = |bytes: u64, total: Option<u64>| {
         if total.is_some_and(|total| bytes > total / 2) {
             failpoint::reach("standby-copy-half-done");
@@ -143,7 +143,7 @@ async fn record_copy(node: &Node, epoch: Epoch, copy_source: Option<CopySource>)
 }
 
 /// Returns whether `from` is the replication address of the lease holder.
-fn is_holder(state: &ClusterState, from: &Upstream) -> bool {
+fn is_primary(state: &ClusterState, from: &Upstream) -> bool {
     let address = state.holder.and_then(|holder| state.replication_address(holder));
     address == Some((from.host.as_str(), from.port))
 }

@@ -200,7 +200,7 @@ async fn observe_server(
     let changed = node.observed.send_if_modified(|observed| {
         let differs = observed
             .as_ref()
-            .is_none_or(|(_, old)| !same_condition(&old.server, &pg.server));
+            .is_none_or(|(_, old)| !agree_on_urgent_facts(&old.server, &pg.server));
         *observed = Some((now, Arc::new(pg.clone())));
         differs
     });
@@ -211,7 +211,7 @@ async fn observe_server(
 }
 
 /// Returns whether two observations agree on everything that other nodes must learn immediately.
-fn same_condition(old: &Server, new: &Server) -> bool {
+fn agree_on_urgent_facts(old: &Server, new: &Server) -> bool {
     match (old, new) {
         (Server::Standby(old), Server::Standby(new)) => {
             old.receiver.is_some() == new.receiver.is_some()

@@ -101,7 +101,7 @@ pub(super) async fn set_data_aside(
                 .filter(|_| driver_state.memory.reinit_requested)
         }
     };
-    let result = replace(node, server, why, source, epoch, request).await;
+    let result = stop_and_move_data(node, server, why, source, epoch, request).await;
     // On failure, remember a problem with the volume, and end the operator's request.
     if let Err(error) = &result {
         if matches!(
@@ -149,7 +149,7 @@ async fn stop_or_kill(server: &ManagedServer) -> Result<(), PerformError> {
 
 /// Stops the server and moves its data directory aside. Also deletes the directory if `request` asks for that and was
 /// made in `epoch`.
-async fn replace(
+async fn stop_and_move_data(
     node: &Arc<Node>,
     server: &ManagedServer,
     why: &str,
@@ -160,9 +160,9 @@ async fn replace(
     let delete = request.is_some_and(|request| request.delete_old_data && request.epoch == epoch);
     check_volumes(&server.instance, delete).await?;
     if delete {
-        check_redundant(node, server, source).await?;
+        check_safe_to_delete(node, server, source).await?;
     }
-    check_epoch(node, epoch)?;
+    check_primary_unchanged(node, epoch)?;
     if request.is_some() {
         record_event(node, "reinit-started", why.to_owned());
     }
@@ -172,11 +172,11 @@ async fn replace(
     if delete {
         // This check is the decisive one. The stopped server acknowledges no more commits, and two standbys that are
         // reinitialized concurrently cannot count on each other.
-        check_redundant(node, server, source).await?;
+        check_safe_to_delete(node, server, source).await?;
     }
     // Move the directory, and reset what the driver remembers about it, including the applied configuration.
     let mut applied_conf = server.operation_lock.lock().await;
-    check_epoch(node, epoch)?;
+    check_primary_unchanged(node, epoch)?;
     let path = server.instance.data_directory().set_data_aside(why)?;
     failpoint::reach("reinit-data-set-aside");
     applied_conf.conf = None;
@@ -212,7 +212,7 @@ async fn replace(
 
 /// Fails if a change of primary has begun since `epoch`. The checks and the shutdown can be slow, and a failover that
 /// began meanwhile may depend on this node's data.
-fn check_epoch(node: &Node, epoch: Epoch) -> Result<(), ReinitError> {
+fn check_primary_unchanged(node: &Node, epoch: Epoch) -> Result<(), ReinitError> {
     if node.must_stay_disconnected() || node.consensus.state().epoch != epoch {
         return Err(ReinitError::PrimaryChanging);
     }
@@ -220,7 +220,11 @@ fn check_epoch(node: &Node, epoch: Epoch) -> Result<(), ReinitError> {
 }
 
 /// Checks that the primary has every commit of this node, and that another standby has them too if there is one.
-async fn check_redundant(node: &Node, server: &ManagedServer, source: &Upstream) -> Result<(), PerformError> {
+async fn check_safe_to_delete(
+    node: &Node,
+    server: &ManagedServer,
+    source: &Upstream,
+) -> Result<(), PerformError> {
     let state = node.consensus.state();
     // The data may be deleted only if it has no WAL that the current primary lacks. `lineage` is the epoch whose
     // primary the data is known to follow.

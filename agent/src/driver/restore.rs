@@ -187,7 +187,7 @@ async fn try_restore(
         node.set_data_state(None, false).await?;
         set_wal_supply(node, None)?;
         let (instance, dir) = (server.instance.clone(), marker.aside.clone());
-        blocking(move || match dir {
+        run_file_operation(move || match dir {
             Some(dir) => instance.data_directory().clear_for_restore(&dir),
             None => instance.data_directory().remove_restored(),
         })
@@ -207,7 +207,9 @@ async fn try_restore(
 }
 
 /// Runs a file operation of the server on a blocking thread.
-async fn blocking(work: impl FnOnce() -> Result<(), PgError> + Send + 'static) -> Result<(), PerformError> {
+async fn run_file_operation(
+    work: impl FnOnce() -> Result<(), PgError> + Send + 'static,
+) -> Result<(), PerformError> {
     Ok(tokio::task::spawn_blocking(work).await??)
 }
 
@@ -226,7 +228,7 @@ pub(super) async fn revert_restore(node: Arc<Node>, id: RequestId) -> Result<(),
     };
     set_wal_supply(&node, None)?;
     let (instance, dir) = (server.instance.clone(), marker.aside.clone());
-    blocking(move || match dir {
+    run_file_operation(move || match dir {
         Some(dir) => instance.data_directory().move_back(&dir),
         None => instance.data_directory().remove_restored(),
     })

@@ -12,7 +12,7 @@ use agent_core::decide::cluster::StonithProgress;
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::time::WallTime;
 use agent_fencing::stonith::{Power, PowerOffProof};
-use agent_ports::wall_time::stamp as wall;
+use agent_ports::wall_time::stamp as wall_now;
 use agent_ports::{DeviceTest, FenceDevices, ProposeError};
 use futures::future::BoxFuture;
 use proto::supervision::{FenceReply, FenceRequest};
@@ -92,7 +92,7 @@ impl Coordinator {
         deadline: Duration,
         is_last_attempt: bool,
     ) -> bool {
-        let started = wall();
+        let started = wall_now();
         let outcome = self.node.stonith.power_off(name, deadline).await;
         let failure = match outcome {
             Ok(is_proven_off) => {
@@ -118,7 +118,7 @@ impl Coordinator {
             let note = Command::Note {
                 kind: "turn-off-failed".to_owned(),
                 text,
-                at: wall(),
+                at: wall_now(),
             };
             if let Err(error) = self.node.consensus.propose(note, PROPOSAL_TIMEOUT).await {
                 tracing::debug!(%error, "could not record the STONITH failure");
@@ -159,7 +159,7 @@ fn stonith_proof(
         exit_code: off.exit_code,
         output: off.output,
         began,
-        at: wall(),
+        at: wall_now(),
     }
 }
 
@@ -184,7 +184,7 @@ async fn commit_proof(node: &Node, stonith_proof: StonithProof) -> Result<(), Pr
 /// Uses this node's devices to query the power state of `target` or, with `off`, to power it off.
 pub(super) async fn run_device_request(node: &Node, target: NodeId, off: bool) -> FenceReply {
     // The monotonic time measures the duration, and the wall-clock time goes into the proof.
-    let started = (Instant::now(), wall());
+    let started = (Instant::now(), wall_now());
     let state = node.consensus.state();
     let name = state.name_of(target);
     let outcome = if off {

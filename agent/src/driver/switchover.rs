@@ -23,7 +23,7 @@ const POLL: Duration = Duration::from_millis(20);
 /// A rehearsal this short is not worth repeating.
 const QUICK_REHEARSAL: Duration = Duration::from_secs(1);
 /// The longest acceptable rehearsal is `switchover_deadline_ms` divided by this: five seconds by default.
-const DEADLINE_PER_PAUSE: u32 = 6;
+const REHEARSAL_LIMIT_DIVISOR: u32 = 6;
 /// How long clients stay paused if the coordinator does not proceed.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -124,7 +124,8 @@ impl Preparer<'_> {
         let instance = &self.server.instance;
         self.report(true, "the primary is performing a checkpoint");
         let mut checkpoint_time = instance.checkpoints().timed_checkpoint().await?;
-        let (begun, limit, mut previous_total) = (Instant::now(), self.deadline / DEADLINE_PER_PAUSE, None);
+        let (begun, limit, mut previous_total) =
+            (Instant::now(), self.deadline / REHEARSAL_LIMIT_DIVISOR, None);
         // Reports the obstacle, and fails once the deadline has passed.
         let report_obstacle = |obstacle: String| {
             self.report(false, &obstacle);

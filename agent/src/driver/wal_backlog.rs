@@ -46,7 +46,7 @@ pub async fn run(node: Arc<Node>, stop: watch::Receiver<bool>) {
 /// also if this node has been a primary and the current primary's timeline history is known.
 async fn clear_backlog(node: &Node, server: &ManagedServer) -> Result<(), PgError> {
     let _backlog_guard = server.wal_backlog.lock().await;
-    if !is_managed(node) {
+    if !may_touch_data_directory(node) {
         return Ok(());
     }
     let reserve = node
@@ -67,7 +67,7 @@ async fn clear_backlog(node: &Node, server: &ManagedServer) -> Result<(), PgErro
         let segments = server
             .instance
             .wal_archiver()
-            .remove_archived_wal(members(node), ignored_slots.clone())
+            .remove_archived_wal(peer_control_files(node), ignored_slots.clone())
             .await?;
         if segments > 0 {
             tracing::warn!(segments, "removed archived WAL because the volume is nearly full");
@@ -75,7 +75,7 @@ async fn clear_backlog(node: &Node, server: &ManagedServer) -> Result<(), PgErro
         horizon = server
             .instance
             .wal_archiver()
-            .wal_horizon(members(node), ignored_slots)
+            .wal_horizon(peer_control_files(node), ignored_slots)
             .await?;
     }
     let backlog = backlog(node, horizon);
@@ -114,7 +114,7 @@ pub(super) async fn archive_before_rewind(node: &Node, server: &ManagedServer) {
 }
 
 /// Whether the data directory belongs to the cluster, and neither an operator nor a job is working on it.
-fn is_managed(node: &Node) -> bool {
+fn may_touch_data_directory(node: &Node) -> bool {
     let state = node.consensus.state();
     // According to the latest observation, the data directory is intact, has not diverged, and has the cluster's system
     // identifier.
@@ -141,7 +141,7 @@ fn is_managed(node: &Node) -> bool {
 
 /// Returns the other members' control files by slot name, omitting members whose data has diverged. They show which WAL
 /// each member still needs, even while this server is stopped and its slots do not advance.
-fn members(node: &Node) -> BTreeMap<String, ControlFile> {
+fn peer_control_files(node: &Node) -> BTreeMap<String, ControlFile> {
     let state = node.consensus.state();
     let peers = node.peers(node.clock.now(), REPORT_MAX_AGE);
     let controls = peers.iter().filter_map(|report| {

@@ -89,7 +89,7 @@ impl GuardLink {
     }
 
     /// Whether the guard freezes the server at the deadline.
-    pub fn defers(&self) -> bool {
+    pub fn freezes_at_deadline(&self) -> bool {
         self.state.deferral != Deferral::None
     }
 
@@ -114,7 +114,7 @@ impl GuardLink {
         let current = self.guard.connection();
         if !same_socket(self.socket.as_ref(), current.as_ref()) {
             self.socket = current;
-            self.state.new_guard();
+            self.state.reset_for_new_guard();
         }
         let socket = self.socket.clone()?;
         // Read all waiting replies. The loop yields a reason if the guard must be considered lost.
@@ -169,7 +169,7 @@ fn same_socket(a: Option<&Arc<Socket>>, b: Option<&Arc<Socket>>) -> bool {
 
 impl LinkState {
     /// Resets the state for a new guard. The previous guard's confirmed deadline still limits the lease.
-    fn new_guard(&mut self) {
+    fn reset_for_new_guard(&mut self) {
         self.last_sent = None;
         self.unanswered_since = None;
         self.last_reply = None;
@@ -341,7 +341,7 @@ mod tests {
         let mut state = LinkState::default();
         state.next_frame(Some((EPOCH, at(100))), at(0));
         state.on_frame(armed(100), at(1));
-        state.new_guard();
+        state.reset_for_new_guard();
         assert_eq!(state.confirmed, Some(at(100)));
         assert_eq!(state.next_frame(Some((EPOCH, at(100))), at(2)), arm(100));
     }
@@ -383,7 +383,7 @@ mod tests {
         // Once the server is frozen, the agent need not kill it, unless the guard is replaced.
         state.on_frame(deferred(true), at(105));
         assert!(!state.has_expired(at(800), freeze_within));
-        state.new_guard();
+        state.reset_for_new_guard();
         assert!(state.has_expired(at(800), freeze_within));
     }
 

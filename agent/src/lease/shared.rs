@@ -40,7 +40,7 @@ pub enum PacketFilterError {
     LeaseExpired,
     #[error(
         "could not set up the kernel lease within {}; check \"nft list tables\"",
-        HumanDuration(KERNEL_TIMEOUT)
+        HumanDuration(PACKET_FILTER_TIMEOUT)
     )]
     TimedOut,
     #[error("could not set up the kernel lease: {0}")]
@@ -56,7 +56,7 @@ const SILENT_RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
 const FORMER_KEY_GRACE: Duration = Duration::from_secs(60);
 
 /// How long to wait for the packet filter to open.
-const KERNEL_TIMEOUT: Duration = Duration::from_millis(500);
+const PACKET_FILTER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A voter's reply to a release request.
 #[derive(Debug)]
@@ -155,7 +155,7 @@ impl Lease {
         let LeaseStatus { epoch, deadline, .. } = self.status();
         let deadline = deadline.ok_or(PacketFilterError::LeaseExpired)?;
         let request = kernel.request_state(epoch, FilterState::OpenUntil(deadline));
-        let filter_status = tokio::time::timeout(KERNEL_TIMEOUT, kernel.wait_until_applied(request))
+        let filter_status = tokio::time::timeout(PACKET_FILTER_TIMEOUT, kernel.wait_until_applied(request))
             .await
             .map_err(|_| PacketFilterError::TimedOut)?;
         match (filter_status.last_error, filter_status.state) {

@@ -93,20 +93,24 @@ impl LeaseState {
             }),
             timing: self.timing,
             voters: self.support.version(),
-            suspended: deadline.is_none() && self.defers() && self.resumable_deadline(now).is_some(),
+            suspended: deadline.is_none()
+                && self.freezes_at_deadline()
+                && self.resumable_deadline(now).is_some(),
             just_resumed: self
                 .last_suspended
                 .is_some_and(|at| !now.any_reached(at.plus(RESUME_GRACE))),
             inherited: current
                 .zip(self.guard_link.as_ref())
                 .is_some_and(|(holder, guard_link)| guard_link.has_inherited(holder.epoch())),
-            kill_at: self.kill_at(now).filter(|_| self.defers()),
+            kill_at: self.kill_at(now).filter(|_| self.freezes_at_deadline()),
         }
     }
 
     /// Whether the guard has agreed to freeze the server at the deadline instead of killing it.
-    fn defers(&self) -> bool {
-        self.guard_link.as_ref().is_some_and(GuardLink::defers)
+    fn freezes_at_deadline(&self) -> bool {
+        self.guard_link
+            .as_ref()
+            .is_some_and(GuardLink::freezes_at_deadline)
     }
 
     /// The deadline that the guard has confirmed, unless the lease has ended for good.
@@ -159,7 +163,7 @@ impl LeaseState {
                 .as_mut()?
                 .synchronize(held_lease, kill_at, self.timing.renew(), now);
         // The lease can be suspended only if the guard will freeze the server.
-        let suspension = if self.defers() {
+        let suspension = if self.freezes_at_deadline() {
             self.suspension
         } else {
             Duration::ZERO
@@ -204,7 +208,7 @@ impl LeaseState {
             .as_ref()
             .is_some_and(|guard_link| guard_link.has_expired(now, freeze_within));
         // The guard freezes the server in time, and the lease may still resume, so there is nothing to fence.
-        if !guard_deadline_passed && self.defers() && self.resumable_deadline(now).is_some() {
+        if !guard_deadline_passed && self.freezes_at_deadline() && self.resumable_deadline(now).is_some() {
             return None;
         }
         let mut holders: Vec<&mut Holder> = [self.holder.as_mut(), self.previous_holder.as_mut()]
@@ -261,7 +265,9 @@ impl LeaseState {
         } else {
             self.timing.promise()
         };
-        let restart_by = self.restart_by.filter(|_| self.defers() && !renewal.is_probe);
+        let restart_by = self
+            .restart_by
+            .filter(|_| self.freezes_at_deadline() && !renewal.is_probe);
         let restart_notice = restart_by.map(|by| Kind::Restarting {
             timeout: now.until_any(by),
         });
@@ -274,7 +280,7 @@ impl LeaseState {
                     .voter
                     .renew(renewal.epoch, self.incarnation, promise, clock::read());
                 if answer == RenewAnswer::Granted {
-                    self.acknowledged(renewal.epoch, renewal.round, node, clock::read());
+                    self.record_acknowledgment(renewal.epoch, renewal.round, node, clock::read());
                 }
             } else {
                 let datagram = Datagram {
@@ -298,7 +304,7 @@ impl LeaseState {
     }
 
     /// Records that voter `by` has acknowledged a renewal of `epoch`.
-    fn acknowledged(&mut self, epoch: Epoch, round: u64, by: NodeId, now: ClockReading) {
+    fn record_acknowledgment(&mut self, epoch: Epoch, round: u64, by: NodeId, now: ClockReading) {
         let holders = [self.holder.as_mut(), self.previous_holder.as_mut()]
             .into_iter()
             .flatten();
@@ -362,7 +368,7 @@ impl LeaseState {
                 })
             }
             Kind::Granted if datagram.incarnation == self.incarnation => {
-                self.acknowledged(datagram.epoch, datagram.round, datagram.from, now);
+                self.record_acknowledgment(datagram.epoch, datagram.round, datagram.from, now);
                 None
             }
             Kind::Restarting { timeout } => {

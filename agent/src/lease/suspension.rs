@@ -16,7 +16,7 @@ use std::time::Duration;
 /// How long the voters wait for a restarting agent, unless they have promised to support this primary for longer.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(6);
 const PREPARE_TIMEOUT: Duration = Duration::from_millis(500);
-const POLL: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 impl Lease {
     /// Lets an expired lease freeze the server for up to `limit`. This needs the kernel lease, which blocks replies if the
@@ -51,7 +51,7 @@ impl Lease {
         let prepared = async {
             // `kill_at` is set once the guard has agreed to freeze the server and postpone the kill.
             while self.status().kill_at.is_none() {
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             let renewed = self.status().renewed;
             // Renew at once, because the renewal announces the restart to the voters.
@@ -63,7 +63,7 @@ impl Lease {
                 .await;
             // `renewed` changes once a majority of the voters has acknowledged a renewal.
             while self.status().renewed == renewed {
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         if tokio::time::timeout(PREPARE_TIMEOUT, prepared).await.is_err() {

@@ -101,9 +101,9 @@ fn run(shared: &Arc<Shared>) {
     loop {
         shared.iterations.fetch_add(1, Ordering::Relaxed);
         // Do the work that is due, then wait for input or the next deadline.
-        let (wait, guard) = step(shared);
+        let (wait, guard) = do_due_work(shared);
         let wake_up_at = clock::read().plus(wait.min(MAX_WAIT));
-        wait_for(&shared.socket, guard.as_deref(), wait.min(MAX_WAIT));
+        wait_for_input(&shared.socket, guard.as_deref(), wait.min(MAX_WAIT));
         // Record a late wake-up as a stall of this node.
         let lateness = clock::read().since_longest(wake_up_at);
         if lateness >= NOTABLE_STALL {
@@ -139,7 +139,7 @@ fn run(shared: &Arc<Shared>) {
 }
 
 /// Waits for a datagram or a frame from the guard, for at most `wait`.
-fn wait_for(socket: &UdpSocket, guard: Option<&Socket>, wait: Duration) {
+fn wait_for_input(socket: &UdpSocket, guard: Option<&Socket>, wait: Duration) {
     let mut polled = vec![PollFd::new(socket.as_fd(), PollFlags::POLLIN)];
     polled.extend(guard.map(|guard| PollFd::new(guard.as_fd(), PollFlags::POLLIN)));
     if ppoll(&mut polled, Some(TimeSpec::from_duration(wait)), None).is_err() {
@@ -148,7 +148,7 @@ fn wait_for(socket: &UdpSocket, guard: Option<&Socket>, wait: Duration) {
 }
 
 /// Performs the work that is due. Returns the time until more is due, and the guard's socket to poll.
-fn step(shared: &Shared) -> (Duration, Option<Arc<Socket>>) {
+fn do_due_work(shared: &Shared) -> (Duration, Option<Arc<Socket>>) {
     let now = clock::read();
     let mut lease_state = shared.lock();
     // If the lease has expired, or the guard has already killed the server, have the fencer kill the server's

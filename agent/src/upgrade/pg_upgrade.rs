@@ -32,7 +32,7 @@ impl super::Upgrades {
     }
 }
 
-const REPORT_POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to wait for this upgrade to own the new directories, or for a standby to report the shutdown checkpoint.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -55,7 +55,7 @@ impl UpgradeExecutor<'_> {
         // Until this upgrade owns the directory, the files of an aborted one may still be being removed.
         let claimed = async {
             while paths.owner().as_ref() != Some(&self.upgrade.id.0) {
-                tokio::time::sleep(REPORT_POLL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         tokio::time::timeout(REPORT_TIMEOUT, claimed)
@@ -106,7 +106,7 @@ impl UpgradeExecutor<'_> {
             // Skip this check while some agents are too old for `--accept`, because the operator could not accept its
             // findings.
             if self.state.level >= UPGRADE_OPTIONS_LEVEL {
-                differences.extend(self.subscriptions_that_stop().await?);
+                differences.extend(self.subscriptions_disabled_by_upgrade().await?);
             }
             super::cutover::reconcile::require_accepted(self.upgrade, &differences)?;
             let local_member = cluster
@@ -143,7 +143,7 @@ impl UpgradeExecutor<'_> {
     }
 
     /// Finds the subscriptions that `pg_upgrade` would disable. It keeps their state only from PostgreSQL 17 on.
-    async fn subscriptions_that_stop(&self) -> Result<Vec<Difference>, UpgradeError> {
+    async fn subscriptions_disabled_by_upgrade(&self) -> Result<Vec<Difference>, UpgradeError> {
         let sql = "SELECT format('subscription:%s:%s', datname, subname) FROM pg_catalog.pg_subscription \
                    JOIN pg_catalog.pg_database d ON d.oid = subdbid \
                    WHERE current_setting('server_version_num')::int < 170000";
@@ -158,7 +158,7 @@ impl UpgradeExecutor<'_> {
     }
 
     /// Whether a standby has the shutdown checkpoint. One that was in sync can lose its connection during the shutdown.
-    async fn is_replicated(&self) -> bool {
+    async fn standby_has_shutdown_checkpoint(&self) -> bool {
         let me = self.upgrades.consensus.node_id();
         let replicated = async {
             loop {
@@ -177,7 +177,7 @@ impl UpgradeExecutor<'_> {
                 {
                     return;
                 }
-                tokio::time::sleep(REPORT_POLL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         tokio::time::timeout(REPORT_TIMEOUT, replicated).await.is_ok()
@@ -189,7 +189,8 @@ impl UpgradeExecutor<'_> {
         let result = match successor.progress() {
             ConversionProgress::Converted => Ok(()),
             ConversionProgress::Initialized
-                if successor.transfer == TransferMode::Swap && !self.is_replicated().await =>
+                if successor.transfer == TransferMode::Swap
+                    && !self.standby_has_shutdown_checkpoint().await =>
             {
                 Err(UpgradeError::LastWalNotReplicated)
             }

@@ -32,7 +32,7 @@ use proto::upgrade as wire;
 use proto::upgrade::clients_client::ClientsClient;
 use proto::upgrade::clients_server::ClientsServer;
 use proto::upgrade::upgrade_client::UpgradeClient;
-use proto::upgrade::upgrade_server::{Upgrade as Wire, UpgradeServer};
+use proto::upgrade::upgrade_server::{Upgrade as UpgradeRpc, UpgradeServer};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -204,7 +204,7 @@ impl UpgradeService {
         role: &str,
         transfer: Option<TransferMode>,
     ) -> Result<(), Status> {
-        require_gate_level(state, "--preview-role")?;
+        require_upgrade_options_level(state, "--preview-role")?;
         let invalid =
             |message: &str, hint: &str| Err(refuse(Code::InvalidArgument, "bad-preview-role", message, hint));
         // A PostgreSQL name has at most 63 bytes.
@@ -243,11 +243,11 @@ impl UpgradeService {
             upgrade: state
                 .upgrade
                 .as_ref()
-                .map(|upgrade| self.to_proto(&state, upgrade)),
+                .map(|upgrade| self.describe_upgrade(&state, upgrade)),
         }
     }
 
-    fn to_proto(&self, state: &ClusterState, upgrade: &Upgrade) -> wire::UpgradeState {
+    fn describe_upgrade(&self, state: &ClusterState, upgrade: &Upgrade) -> wire::UpgradeState {
         // Maps an address of this cluster to the corresponding address of the new cluster.
         let in_new_cluster = |address: &String| with_port_offset(address, upgrade.port_offset).ok();
         // The name of the operator's pending request, or an empty string.
@@ -300,7 +300,7 @@ impl UpgradeService {
 }
 
 #[tonic::async_trait]
-impl Wire for UpgradeService {
+impl UpgradeRpc for UpgradeService {
     async fn plan(&self, request: Request<wire::PlanRequest>) -> Result<Response<wire::PlanReply>, Status> {
         let is_admin = agent_ports::connections::ClientIdentity::is_admin(&request);
         let request = request.into_inner();
@@ -329,7 +329,7 @@ impl Wire for UpgradeService {
         require_short_name(&state, to, replace)?;
         let port_offset = parse_port_offset(&state, port_offset)?;
         if replace {
-            require_gate_level(&state, "--replace")?;
+            require_upgrade_options_level(&state, "--replace")?;
         }
         let preview_role = Some(preview_role).filter(|role| !role.is_empty());
         if let Some(role) = &preview_role {
@@ -461,7 +461,7 @@ impl Wire for UpgradeService {
             .as_ref()
             .filter(|it| it.accepted != accept && !is_retry)
         {
-            require_gate_level(&state, "--accept")?;
+            require_upgrade_options_level(&state, "--accept")?;
             let updated = self
                 .upgrades
                 .update(&upgrade.id, UpgradeUpdate::Accept(accept))
@@ -520,7 +520,7 @@ fn parse_port_offset(state: &ClusterState, requested: u32) -> Result<u16, Status
 
 /// Fails unless the feature level is high enough for the options of an upgrade. `feature` is named in the error.
 #[allow(clippy::result_large_err, reason = "the RPC's own type")]
-fn require_gate_level(state: &ClusterState, feature: &str) -> Result<(), Status> {
+fn require_upgrade_options_level(state: &ClusterState, feature: &str) -> Result<(), Status> {
     if state.level >= UPGRADE_OPTIONS_LEVEL {
         return Ok(());
     }

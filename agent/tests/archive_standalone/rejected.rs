@@ -17,7 +17,7 @@ use std::sync::Arc;
 use test_support::wait_until;
 
 /// Writes a history file according to which timeline 2 begins in segment 5.
-fn fork(test_node: &TestNode) {
+fn write_fork_history(test_node: &TestNode) {
     let text = format!("1\t{}\tbefore\n", Lsn(5 * MIB + 100));
     fs::write(test_node.wal().join("00000002.history"), text).expect("written");
 }
@@ -30,7 +30,7 @@ fn quarantined(test_node: &TestNode) -> [usize; 2] {
 }
 
 /// Returns a segment whose first page header is zeroed, but whose second page has the correct WAL address.
-fn headless(number: u64) -> Vec<u8> {
+fn segment_without_first_header(number: u64) -> Vec<u8> {
     let mut content = content(number, 0);
     // The first page header has 40 bytes. A page has 8192 bytes, and its WAL address is at offset 8.
     content[..40].fill(0);
@@ -50,7 +50,7 @@ fn a_recycled_segment_past_the_fork_is_skipped() {
         };
         let archive = test_node.start(test_node.repositories(), Arc::default(), view);
         test_node.wait_for_socket();
-        fork(&test_node);
+        write_fork_history(&test_node);
         wait_until("the history is archived", || {
             test_node.request("push pg_wal/00000002.history") == b"ok\n"
         });
@@ -66,7 +66,7 @@ fn a_recycled_segment_past_the_fork_is_skipped() {
         assert_eq!(quarantined(&test_node), [0, 0]);
 
         // WAL that only this node has is saved and reported.
-        test_node.write(8, &headless(8));
+        test_node.write(8, &segment_without_first_header(8));
         assert_eq!(test_node.push(8), "ok\n");
         assert_eq!(quarantined(&test_node), [1, 1]);
         assert!(!is_archived(&test_node, 8));
@@ -79,14 +79,16 @@ fn a_needed_segment_blocks_with_an_alert_until_another_node_archives_it() {
     let (_dir, test_node) = node();
     let archive = test_node.start(test_node.repositories(), Arc::default(), primary_view);
     test_node.wait_for_socket();
-    fork(&test_node);
+    write_fork_history(&test_node);
     test_node.write(1, &content(1, 0));
     wait_until("the repositories are initialized", || test_node.push(1) == "ok\n");
     // Segments 2 to 4 precede the fork, so they are needed. They are recycled, without a header, and truncated.
     let truncated = content(4, 0)[..9000].to_vec();
-    for (earlier_cases, (number, invalid)) in
-        (0..).zip([(2, content(1, 0)), (3, headless(3)), (4, truncated)])
-    {
+    for (earlier_cases, (number, invalid)) in (0..).zip([
+        (2, content(1, 0)),
+        (3, segment_without_first_header(3)),
+        (4, truncated),
+    ]) {
         test_node.write(number, &invalid);
         for _ in 0..3 {
             let answer = test_node.push(number);
@@ -120,7 +122,7 @@ fn an_invalid_partial_segment_blocks_nothing_and_an_invalid_history_file_does() 
     let _archive = test_node.start(test_node.repositories(), Arc::default(), primary_view);
     test_node.wait_for_socket();
     let partial = format!("{}.partial", name(3));
-    fs::write(test_node.wal().join(&partial), headless(3)).expect("written");
+    fs::write(test_node.wal().join(&partial), segment_without_first_header(3)).expect("written");
     wait_until("the file is acknowledged", || {
         test_node.request(&format!("push pg_wal/{partial}")) == b"ok\n"
     });

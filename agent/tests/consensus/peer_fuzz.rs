@@ -41,7 +41,7 @@ fn log_id(term: u64, index: u64) -> peer::LogId {
 }
 
 /// Returns one message of each kind, with its method name.
-fn messages() -> Vec<(&'static str, Vec<u8>)> {
+fn valid_messages() -> Vec<(&'static str, Vec<u8>)> {
     let command = serde_json::to_vec(&note("forged")).expect("json");
     let entry = peer::Entry {
         id: Some(log_id(3, 7)),
@@ -112,7 +112,7 @@ fn messages() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 /// Encodes an HPACK literal header field without compression.
-fn field(name: &str, value: &str) -> Vec<u8> {
+fn hpack_field(name: &str, value: &str) -> Vec<u8> {
     let mut bytes = vec![0];
     for text in [name, value] {
         // Both strings are shorter than 127 bytes, so each length fits in one byte.
@@ -147,7 +147,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 }
 
 /// Encodes a complete gRPC call as raw HTTP/2, so that `message` can be invalid.
-fn call(method: &str, message: &[u8]) -> Vec<u8> {
+fn encode_grpc_call(method: &str, message: &[u8]) -> Vec<u8> {
     let path = format!("/pgctl.peer.v1.Peer/{method}");
     let headers: Vec<u8> = [
         (":method", "POST"),
@@ -158,7 +158,7 @@ fn call(method: &str, message: &[u8]) -> Vec<u8> {
         ("te", "trailers"),
     ]
     .iter()
-    .flat_map(|(name, value)| field(name, value))
+    .flat_map(|(name, value)| hpack_field(name, value))
     .collect();
     // A gRPC message is preceded by a compression flag (0 means uncompressed) and its length.
     let mut body = vec![0];
@@ -198,16 +198,16 @@ async fn survives_corrupt_messages_and_frames() {
     let handle = agent.handle().await;
     propose_note(&handle, "before").await;
     let address = nodes[0].address;
-    let valid = messages();
+    let valid = valid_messages();
     let inputs = prop_oneof![
         // Valid frames around a corrupt message.
         3 => prop::sample::select(valid.clone())
-            .prop_flat_map(|(method, message)| mangled::bytes(&message).prop_map(move |message| call(method, &message))),
+            .prop_flat_map(|(method, message)| mangled::bytes(&message).prop_map(move |message| encode_grpc_call(method, &message))),
         // A corrupt byte stream, including the frames.
         2 => prop::sample::select(valid.clone())
-            .prop_flat_map(|(method, message)| mangled::bytes(&call(method, &message))),
+            .prop_flat_map(|(method, message)| mangled::bytes(&encode_grpc_call(method, &message))),
         1 => (prop::sample::select(valid), prop::collection::vec(any::<u8>(), 0..200))
-            .prop_map(|((method, _), garbage)| call(method, &garbage)),
+            .prop_map(|((method, _), garbage)| encode_grpc_call(method, &garbage)),
     ];
     let mut runner = TestRunner::new(mangled::cases(1_000));
     let (cases, mut answered) = (runner.config().cases, 0);

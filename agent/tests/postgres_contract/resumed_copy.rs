@@ -14,7 +14,7 @@ use std::time::Duration;
 
 /// Computes a checksum of the rows of two tables: `kept`, which hardly changes, and `busy`, which is updated
 /// constantly.
-const CONTENT: &str = "SELECT md5(string_agg(id || ':' || n, ',' ORDER BY id)) \
+const CONTENT_CHECKSUM_SQL: &str = "SELECT md5(string_agg(id || ':' || n, ',' ORDER BY id)) \
     FROM (TABLE public.kept UNION ALL TABLE public.busy) AS both_tables";
 
 async fn run(node: &Node, statements: &[&str]) {
@@ -25,7 +25,7 @@ async fn run(node: &Node, statements: &[&str]) {
 
 /// Starts a primary with the tables `kept`, `busy` and `dropped`. Returns it and the location of the tablespace `fast`,
 /// which holds `busy`.
-async fn source(fixture: &Fixture) -> (Node, PathBuf) {
+async fn primary_with_tables(fixture: &Fixture) -> (Node, PathBuf) {
     let node = fixture.primary("n1", 2).await;
     let location = node.config.data_dir.with_file_name("fast");
     std::fs::create_dir(&location).unwrap();
@@ -65,7 +65,9 @@ async fn interrupt_copy(node: &Node, from: &Node, relation: &str) -> PathBuf {
         .with_file_name("data.pgctl-new")
         .join(relation);
     let arrived = async {
-        while !std::fs::metadata(&file).is_ok_and(|file| file.len() > 2 << 20) || !has_two_databases(&file) {
+        while !std::fs::metadata(&file).is_ok_and(|file| file.len() > 2 << 20)
+            || !has_more_than_two_databases(&file)
+        {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
@@ -79,7 +81,7 @@ async fn interrupt_copy(node: &Node, from: &Node, relation: &str) -> PathBuf {
 
 /// Returns whether the copy has moved on to further databases: the `base` directory above `file` has more than two
 /// entries.
-fn has_two_databases(file: &Path) -> bool {
+fn has_more_than_two_databases(file: &Path) -> bool {
     let base = file.ancestors().nth(2).unwrap();
     std::fs::read_dir(base).unwrap().count() > 2
 }
@@ -109,7 +111,7 @@ async fn resume_under_load(node: &Node, from: &Node, primary: &Node) {
     }
 }
 
-async fn assert_follows(node: &Node, primary: &Node) {
+async fn assert_copy_starts_and_replicates(node: &Node, primary: &Node) {
     // The copy has the WAL that it needs.
     node.pg.lifecycle().start(&conf(None)).await.unwrap();
     node.until_standby(|_| true).await;
@@ -124,13 +126,16 @@ async fn assert_follows(node: &Node, primary: &Node) {
     run(primary, &["UPDATE public.busy SET n = n + 1"]).await;
     let end = primary.pg.checkpoints().current_wal_flush().await.unwrap();
     node.until_standby(|view| view.replay >= end).await;
-    assert_eq!(node.value(CONTENT).await, primary.value(CONTENT).await);
+    assert_eq!(
+        node.value(CONTENT_CHECKSUM_SQL).await,
+        primary.value(CONTENT_CHECKSUM_SQL).await
+    );
 }
 
 #[test]
 fn a_resumed_copy_keeps_equal_data_and_replaces_the_rest() {
     on_each_version(|fixture| async move {
-        let (primary, location) = source(&fixture).await;
+        let (primary, location) = primary_with_tables(&fixture).await;
         let (kept, dropped) = (
             path_of(&primary, "kept").await,
             path_of(&primary, "dropped").await,
@@ -160,7 +165,7 @@ fn a_resumed_copy_keeps_equal_data_and_replaces_the_rest() {
             "the copy started over"
         );
         assert!(!node.config.data_dir.join(&dropped).exists());
-        assert_follows(&node, &primary).await;
+        assert_copy_starts_and_replicates(&node, &primary).await;
     });
 }
 
@@ -168,7 +173,7 @@ fn a_resumed_copy_keeps_equal_data_and_replaces_the_rest() {
 fn a_copy_resumes_from_a_standby_after_a_failover() {
     on_each_version(|fixture| async move {
         // n1 is the first primary. n2 and n3 get complete copies, and are started later as standbys.
-        let (old_primary, location) = source(&fixture).await;
+        let (old_primary, location) = primary_with_tables(&fixture).await;
         let mut standbys = Vec::new();
         for name in ["n2", "n3"] {
             let node = node_with_tablespace_map(&fixture, name, &[&location]);
@@ -221,14 +226,14 @@ fn a_copy_resumes_from_a_standby_after_a_failover() {
         // Resume from the standby n3. If the copy had started over, the partial file would have been unlinked.
         resume_under_load(&node, standby, new_primary).await;
         assert_eq!(partial.metadata().unwrap().nlink(), 1, "the copy started over");
-        assert_follows(&node, new_primary).await;
+        assert_copy_starts_and_replicates(&node, new_primary).await;
     });
 }
 
 #[test]
 fn a_resumed_copy_reports_a_damaged_page_once() {
     on_each_version(|fixture| async move {
-        let (primary, location) = source(&fixture).await;
+        let (primary, location) = primary_with_tables(&fixture).await;
         let kept = path_of(&primary, "kept").await;
         let node = node_with_tablespace_map(&fixture, "n2", &[&location]);
         interrupt_copy(&node, &primary, &kept).await;
@@ -262,7 +267,7 @@ fn a_resumed_copy_reports_a_damaged_page_once() {
 #[test]
 fn new_copy_reuses_data_from_old_directory() {
     on_each_version(|fixture| async move {
-        let (primary, location) = source(&fixture).await;
+        let (primary, location) = primary_with_tables(&fixture).await;
         // A large table that hardly changes, so that most of the old directory can be reused.
         let large = "CREATE TABLE public.large WITH (fillfactor = 10) TABLESPACE fast AS SELECT generate_series(1, 150000) id";
         run(&primary, &[large, "VACUUM FREEZE public.large"]).await;
@@ -300,7 +305,7 @@ fn new_copy_reuses_data_from_old_directory() {
         };
         // The fetched bytes include up to one WAL segment.
         assert!(field("fetched_bytes=") < field("total_bytes=") / 3, "{log}");
-        assert_follows(&node, &primary).await;
+        assert_copy_starts_and_replicates(&node, &primary).await;
         assert_eq!(node.value("SELECT count(*) FROM public.large").await, "149999");
     });
 }

@@ -39,7 +39,7 @@ async fn disconnect_standbys(primary: &Node) {
 }
 
 /// Returns the node's WAL segments, oldest first. They are the files in `pg_wal` whose names have 24 characters.
-fn segments(node: &Node) -> Vec<PathBuf> {
+fn wal_segment_files(node: &Node) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(node.config.data_dir.join("pg_wal")).unwrap();
     let mut all: Vec<PathBuf> = entries
         .flatten()
@@ -131,7 +131,12 @@ fn reports_missing_slot_and_wrong_upstream() {
 }
 
 /// Starts a standby of `primary` with one additional setting.
-async fn copy_with(fixture: &Fixture, primary: &Node, name: &str, setting: (&str, &str)) -> Node {
+async fn start_standby_with_setting(
+    fixture: &Fixture,
+    primary: &Node,
+    name: &str,
+    setting: (&str, &str),
+) -> Node {
     let mut config = fixture.config(name);
     config
         .parameters
@@ -152,7 +157,8 @@ async fn copy_with(fixture: &Fixture, primary: &Node, name: &str, setting: (&str
 fn reports_delayed_and_paused_replay() {
     on_each_version(|fixture| async move {
         let primary = fixture.primary("n1", 2).await;
-        let delayed = copy_with(&fixture, &primary, "n2", ("recovery_min_apply_delay", "1h")).await;
+        let delayed =
+            start_standby_with_setting(&fixture, &primary, "n2", ("recovery_min_apply_delay", "1h")).await;
         let paused = fixture.standby_of(&primary, "n3").await;
         paused
             .pg
@@ -238,7 +244,7 @@ fn reports_low_limits_and_restart_fixes_them() {
 
 /// Returns the commands for an archive in a directory. If `broken`, a fetch fails with an exit status that does not
 /// reveal whether the file exists.
-fn archive(dir: &Path, broken: bool) -> agent_ports::WalCommands {
+fn archive_commands(dir: &Path, broken: bool) -> agent_ports::WalCommands {
     let file = dir.join("%f").display().to_string();
     let exact = if broken {
         "exit 200".to_owned()
@@ -265,13 +271,13 @@ fn searches_archive_for_removed_wal() {
         std::fs::create_dir(&archive_dir).unwrap();
         crate::fixture::make_world_readable(&archive_dir);
         // Move the WAL that the stopped standby needs from the primary to the archive directory.
-        let initial_segment_count = segments(&primary).len();
+        let initial_segment_count = wal_segment_files(&primary).len();
         for _ in 0..3 {
             let fill = "SELECT pg_logical_emit_message(false, 'fill', 'x'), pg_switch_wal()";
             primary.pg.sessions().run_sql(fill).await.unwrap();
         }
         primary.pg.checkpoints().checkpoint().await.unwrap();
-        for segment in segments(&primary).iter().take(initial_segment_count + 1) {
+        for segment in wal_segment_files(&primary).iter().take(initial_segment_count + 1) {
             std::fs::rename(segment, archive_dir.join(segment.file_name().unwrap())).unwrap();
         }
         let standby_conf = conf(Some(primary.upstream("n2")));
@@ -284,10 +290,13 @@ fn searches_archive_for_removed_wal() {
             // No archive is configured.
             (None, Some(false)),
             // The archive has the WAL.
-            (Some(archive(&archive_dir, false)), Some(supports_archive_search)),
+            (
+                Some(archive_commands(&archive_dir, false)),
+                Some(supports_archive_search),
+            ),
             // The archive is broken.
             (
-                Some(archive(&archive_dir, true)),
+                Some(archive_commands(&archive_dir, true)),
                 if supports_archive_search {
                     None
                 } else {
@@ -295,7 +304,7 @@ fn searches_archive_for_removed_wal() {
                 },
             ),
             // The archive works but lacks the WAL.
-            (Some(archive(Path::new("/nowhere"), false)), Some(false)),
+            (Some(archive_commands(Path::new("/nowhere"), false)), Some(false)),
         ];
         for (commands, expected) in cases {
             config.wal_commands = commands;
@@ -315,7 +324,7 @@ fn searches_archive_for_removed_wal() {
         // Without the WAL since its last checkpoint, the server never accepts connections. Its replay position is still
         // reported.
         let standby = Node::open(config);
-        for segment in segments(&standby) {
+        for segment in wal_segment_files(&standby) {
             std::fs::remove_file(segment).unwrap();
         }
         standby.pg.lifecycle().start(&standby_conf).await.unwrap();

@@ -56,7 +56,7 @@ pub fn socket(sockets: &Path) -> PathBuf {
 
 pub fn run(args: &Args) -> Result<()> {
     agent_ports::hardening::release_large_allocations();
-    let source = Arc::new(Server {
+    let source = Arc::new(UnmanagedServer {
         data: args.data.clone(),
         programs: args.programs.clone(),
         sockets: args.sockets.clone(),
@@ -104,7 +104,7 @@ pub fn run(args: &Args) -> Result<()> {
 }
 
 /// Takes a backup as the agent does: streams the base backup into the repository, then waits until its WAL is archived.
-async fn back_up(repository: &RepositoryConfig, source: &Server, id: String) -> Result<()> {
+async fn back_up(repository: &RepositoryConfig, source: &UnmanagedServer, id: String) -> Result<()> {
     let facts = source.facts().await?;
     // An incarnation is the part of a repository that belongs to one cluster name and system identifier.
     let incarnation = IncarnationKey::new(CLUSTER, facts.system_id);
@@ -138,14 +138,14 @@ async fn back_up(repository: &RepositoryConfig, source: &Server, id: String) -> 
 }
 
 /// The running server, as a [`BackupSource`].
-struct Server {
+struct UnmanagedServer {
     data: PathBuf,
     programs: PathBuf,
     sockets: PathBuf,
     port: u16,
 }
 
-impl Server {
+impl UnmanagedServer {
     /// Reads the system identifier from the first bytes of `pg_control`.
     fn system_id(&self) -> Option<SystemId> {
         let control = std::fs::read(self.data.join("global/pg_control")).ok()?;
@@ -173,7 +173,7 @@ impl Server {
     }
 }
 
-impl BackupSource for Server {
+impl BackupSource for UnmanagedServer {
     fn facts(&self) -> BoxFuture<'_, Result<SourceFacts, PortError>> {
         Box::pin(async move {
             let version = self.query("SHOW server_version_num").await?;

@@ -214,9 +214,9 @@ pub fn lint(files: &[(String, String)], mut catalog: Catalog, options: &Options)
                 path: path.clone(),
                 remarks: down_section_remarks
                     .chain(directive_remarks)
-                    .chain(parsed.statements.iter().filter_map(lookalike))
+                    .chain(parsed.statements.iter().filter_map(lookalike_remark))
                     .collect(),
-                statements: Session::new(options, runner_of(path, text, &parsed, options))
+                statements: Session::new(options, transaction_wrapping_tool(path, text, &parsed, options))
                     .run(parsed, &mut catalog),
             }
         })
@@ -224,7 +224,7 @@ pub fn lint(files: &[(String, String)], mut catalog: Catalog, options: &Options)
 }
 
 /// Reports a lookalike character, such as a curly quote, in a valid statement that probably names the wrong object.
-fn lookalike(statement: &Statement) -> Option<Remark> {
+fn lookalike_remark(statement: &Statement) -> Option<Remark> {
     if matches!(
         statement.kind,
         StatementKind::Unparsed { .. } | StatementKind::PsqlCommand(_)
@@ -237,18 +237,24 @@ fn lookalike(statement: &Statement) -> Option<Remark> {
 }
 
 /// Returns the migration tool that wraps this file in a transaction, if one is recognized.
-fn runner_of(path: &str, text: &str, script: &Script, options: &Options) -> Option<MigrationTool> {
-    let runner = detect_tool(path, text).filter(|_| options.history && !options.alone.contains(path))?;
+fn transaction_wrapping_tool(
+    path: &str,
+    text: &str,
+    script: &Script,
+    options: &Options,
+) -> Option<MigrationTool> {
+    let wrapping_tool =
+        detect_tool(path, text).filter(|_| options.history && !options.alone.contains(path))?;
     let mut statements = script
         .statements
         .iter()
         .filter(|statement| !matches!(statement.kind, StatementKind::Set { .. }));
-    let uses_transaction = match runner.transaction_mode {
+    let uses_transaction = match wrapping_tool.transaction_mode {
         TransactionMode::Always => true,
         TransactionMode::IfMultipleStatements => script.statements.len() > 1,
         TransactionMode::UnlessAllConcurrent => !statements.all(|statement| is_concurrent(&statement.kind)),
     };
-    uses_transaction.then_some(runner)
+    uses_transaction.then_some(wrapping_tool)
 }
 
 impl AnalyzedFile {
@@ -293,34 +299,34 @@ impl AnalyzedFile {
 struct Session<'o> {
     options: &'o Options,
     /// The migration tool that wraps the file in a transaction.
-    runner: Option<MigrationTool>,
+    wrapping_tool: Option<MigrationTool>,
     explicit_transaction: bool,
     utc: bool, // Whether the script has set the time zone to UTC.
     /// The statement that set `lock_timeout`, while that setting is in effect.
     lock_timeout: Option<String>,
     /// Whether the missing `lock_timeout` has been reported. It is reported once per file.
-    advised: bool,
+    reported_missing_lock_timeout: bool,
     /// Tables that the open transaction has locked against writes, in locking order.
-    held: Vec<Name>,
-    new_values: Vec<String>,
+    held_locks: Vec<Name>,
+    uncommitted_enum_values: Vec<String>,
 }
 
 impl<'o> Session<'o> {
-    fn new(options: &'o Options, runner: Option<MigrationTool>) -> Session<'o> {
+    fn new(options: &'o Options, wrapping_tool: Option<MigrationTool>) -> Session<'o> {
         Session {
             options,
-            runner,
+            wrapping_tool,
             explicit_transaction: false,
             utc: false,
             lock_timeout: None,
-            advised: false,
-            held: Vec::new(),
-            new_values: Vec::new(),
+            reported_missing_lock_timeout: false,
+            held_locks: Vec::new(),
+            uncommitted_enum_values: Vec::new(),
         }
     }
 
     fn in_transaction(&self) -> bool {
-        self.explicit_transaction || self.options.transaction || self.runner.is_some()
+        self.explicit_transaction || self.options.transaction || self.wrapping_tool.is_some()
     }
 
     /// Analyzes the statements in order, and applies each to the catalog.
@@ -343,8 +349,10 @@ impl<'o> Session<'o> {
                 },
                 in_transaction: self.in_transaction(),
                 utc: self.utc,
-                tool_hint: self.runner.map_or("", |runner| runner.hint),
-                tool_version_dependent: self.runner.is_some_and(|runner| runner.version_dependent)
+                tool_hint: self.wrapping_tool.map_or("", |wrapping_tool| wrapping_tool.hint),
+                tool_version_dependent: self
+                    .wrapping_tool
+                    .is_some_and(|wrapping_tool| wrapping_tool.version_dependent)
                     && !self.explicit_transaction
                     && !self.options.transaction,
             };
@@ -396,17 +404,17 @@ impl<'o> Session<'o> {
         // H64: an enum value cannot be used in the transaction that adds it.
         match &statement.kind {
             StatementKind::Commit | StatementKind::Rollback | StatementKind::Begin => {
-                self.held.clear();
-                self.new_values.clear();
+                self.held_locks.clear();
+                self.uncommitted_enum_values.clear();
                 return;
             }
             StatementKind::AlterType {
                 what: crate::model::TypeAction::AddValue(value),
                 ..
-            } if self.in_transaction() => self.new_values.push(value.clone()),
+            } if self.in_transaction() => self.uncommitted_enum_values.push(value.clone()),
             kind => {
-                let used = self.new_values.iter().find(|value| {
-                    strings_of(kind).contains(value) || statement.sql.contains(&format!("'{value}'"))
+                let used = self.uncommitted_enum_values.iter().find(|value| {
+                    string_literals(kind).contains(value) || statement.sql.contains(&format!("'{value}'"))
                 });
                 if let Some(value) = used {
                     let message = format!(
@@ -448,8 +456,8 @@ impl<'o> Session<'o> {
                     | StatementKind::Insert { from_query: true, .. }
                     | StatementKind::With { .. }
             );
-            if let Some(already_locked) = self.held.first() {
-                let newly_locked = write_locked.iter().find(|name| !self.held.contains(name));
+            if let Some(already_locked) = self.held_locks.first() {
+                let newly_locked = write_locked.iter().find(|name| !self.held_locks.contains(name));
                 if let Some(newly_locked) = newly_locked {
                     let message = format!(
                         "The transaction holds a lock on {already_locked} while waiting for {newly_locked}, which blocks both tables and can \
@@ -465,8 +473,8 @@ impl<'o> Session<'o> {
                 }
             }
             for name in &write_locked {
-                if !self.held.contains(name) {
-                    self.held.push(name.clone());
+                if !self.held_locks.contains(name) {
+                    self.held_locks.push(name.clone());
                 }
             }
         }
@@ -475,8 +483,12 @@ impl<'o> Session<'o> {
             statement.kind,
             StatementKind::Insert { .. } | StatementKind::Update { .. } | StatementKind::Delete { .. }
         );
-        if is_ddl && !write_locked.is_empty() && self.lock_timeout.is_none() && !self.advised {
-            self.advised = true;
+        if is_ddl
+            && !write_locked.is_empty()
+            && self.lock_timeout.is_none()
+            && !self.reported_missing_lock_timeout
+        {
+            self.reported_missing_lock_timeout = true;
             let message = format!(
                 "Without a lock_timeout, waiting for the lock on {} blocks later queries until the longest transaction ends.",
                 write_locked[0]
@@ -538,7 +550,7 @@ impl<'o> Session<'o> {
     }
 }
 
-fn strings_of(kind: &StatementKind) -> &[String] {
+fn string_literals(kind: &StatementKind) -> &[String] {
     match kind {
         StatementKind::Insert { strings, .. }
         | StatementKind::Update { strings, .. }

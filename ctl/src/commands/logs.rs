@@ -46,26 +46,26 @@ pub async fn run(args: &Args) -> Result<(), Failure> {
     let Some(directories) = directories else {
         return match args.server {
             true => Err(Failure::usage("this node is a witness and has no server")),
-            false => agent_log(args).await,
+            false => print_journal(args).await,
         };
     };
     // An unreadable journal is only a warning here, so that the server's log is still shown.
     let print_agent_log = async {
         if !args.server
-            && let Err(failure @ Failure::Refused { .. }) = agent_log(args).await
+            && let Err(failure @ Failure::Refused { .. }) = print_journal(args).await
         {
             eprintln!("pgctl: {}", failure.message());
         }
         Ok(())
     };
     if args.follow {
-        return tokio::try_join!(print_agent_log, server_log(&directories, args)).map(drop);
+        return tokio::try_join!(print_agent_log, print_server_log(&directories, args)).map(drop);
     }
     print_agent_log.await?;
-    server_log(&directories, args).await
+    print_server_log(&directories, args).await
 }
 
-async fn agent_log(args: &Args) -> Result<(), Failure> {
+async fn print_journal(args: &Args) -> Result<(), Failure> {
     let failed = |why: String| {
         Failure::local(format!(
             "could not read the journal: {why}; without systemd, the agent logs to its standard error"
@@ -151,7 +151,7 @@ fn newest_log([data_dir, log_dir]: &[PathBuf; 2]) -> Option<PathBuf> {
     others.chain(current).max_by_key(|path| modified_time(path))
 }
 
-async fn server_log(directories: &[PathBuf; 2], args: &Args) -> Result<(), Failure> {
+async fn print_server_log(directories: &[PathBuf; 2], args: &Args) -> Result<(), Failure> {
     let failed = |error: io::Error| Failure::local(format!("could not read the server's log: {error}"));
     let print = |line: &str| output::one_line(format!("server | {line}"));
     let path = newest_log(directories)

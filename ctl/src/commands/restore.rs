@@ -288,7 +288,7 @@ async fn plan_restore(args: &Args, opened: &OpenedRepository) -> Result<Prepared
     if let Some(likely_backup) = likely_backup
         && let Ok(wal_inventory) =
             inventory_from(&opened.repository, &opened.incarnation_key, likely_backup).await
-        && let Ok(planned) = plan_with(args, opened, &target, &backups, wal_inventory).await
+        && let Ok(planned) = plan_from_inventory(args, opened, &target, &backups, wal_inventory).await
         && planned.entry.id == likely_backup.id
     {
         return Ok(planned);
@@ -296,11 +296,11 @@ async fn plan_restore(args: &Args, opened: &OpenedRepository) -> Result<Prepared
     let wal_inventory = inventory(&opened.repository, &opened.incarnation_key)
         .await
         .map_err(repository_failure)?;
-    plan_with(args, opened, &target, &backups, wal_inventory).await
+    plan_from_inventory(args, opened, &target, &backups, wal_inventory).await
 }
 
 /// Plans the restore from `backups` and the WAL in `wal_inventory`, and estimates its size and duration.
-async fn plan_with(
+async fn plan_from_inventory(
     args: &Args,
     opened: &OpenedRepository,
     target: &RecoveryTarget,
@@ -430,7 +430,7 @@ async fn restore(
         }
     }
     // Show the plan, and then restore the files with a progress line.
-    let into = prepare(into)?;
+    let into = create_destination(into)?;
     let lines = describe(planned)
         .into_iter()
         .chain(tablespaces::describe(mappings));
@@ -490,7 +490,7 @@ fn is_over_existing(args: &Args, into: &Path) -> bool {
 }
 
 /// Parses `--to-time` into microseconds since the Unix epoch.
-fn exact_time(text: &str) -> Result<i64, Failure> {
+fn parse_target_time(text: &str) -> Result<i64, Failure> {
     parse_time_exactly(text).ok_or_else(|| {
         Failure::usage(format!(
             "invalid value {text:?} for --to-time: specify a date, time and time zone, such as \
@@ -502,7 +502,7 @@ fn exact_time(text: &str) -> Result<i64, Failure> {
 /// Returns the recovery target that the options select.
 fn target(args: &Args) -> Result<RecoveryTarget, Failure> {
     if let Some(text) = &args.to_time {
-        return Ok(RecoveryTarget::Time(exact_time(text)?));
+        return Ok(RecoveryTarget::Time(parse_target_time(text)?));
     }
     Ok(match (args.to_lsn, args.to_xid, &args.to_name) {
         (Some(lsn), ..) => RecoveryTarget::Lsn(lsn),
@@ -570,7 +570,7 @@ fn describe(planned: &PreparedPlan) -> Vec<String> {
 }
 
 /// Creates the directory if necessary and returns its canonical path, which the server's settings refer to.
-fn prepare(into: &Path) -> Result<PathBuf, Failure> {
+fn create_destination(into: &Path) -> Result<PathBuf, Failure> {
     let failed = |error: std::io::Error| {
         Failure::local(format!(
             "could not create directory \"{}\": {error}",

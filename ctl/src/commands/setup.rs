@@ -164,7 +164,7 @@ pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
         }
     };
     // Start the agent, and wait until the new cluster accepts writes.
-    let session = session_with(&globals, file.peer()?, &file.secret_file())?;
+    let session = open_session(&globals, file.peer()?, &file.secret_file())?;
     let is_started = service::start(&args.options)?;
     if is_started && !args.options.no_wait {
         wait_until_ready(&session, file.name()?, |cluster, _| cluster.writable).await?;
@@ -238,7 +238,7 @@ pub async fn join(globals: Globals, args: &JoinArgs) -> Result<(), Failure> {
             .ok_or_else(|| Failure::usage("specify the token from \"pgctl init\" with --token"))?;
         secret = new_secret_file(config, &fetch_secret(&globals, &member, token, config).await?)?;
     }
-    let session = session_with(&globals, &member, &secret_file)?;
+    let session = open_session(&globals, &member, &secret_file)?;
     let cluster = session.cluster().await?;
     // Reuse the `node.toml` of an earlier run or build a new one, and check it against the cluster.
     let is_new = existing.is_none();
@@ -307,7 +307,7 @@ pub async fn join(globals: Globals, args: &JoinArgs) -> Result<(), Failure> {
 }
 
 /// Creates a session with one agent that authenticates with the credential in `secret_file`.
-fn session_with(globals: &Globals, agent: &str, secret_file: &Path) -> Result<Session, Failure> {
+fn open_session(globals: &Globals, agent: &str, secret_file: &Path) -> Result<Session, Failure> {
     let trust = crate::credentials::trust(Some(secret_file), None, false)?;
     Ok(Session::new(vec![agent.to_owned()], globals.timeout, trust))
 }
@@ -347,7 +347,7 @@ async fn fetch_secret(
     let path = config.with_file_name(format!("invitation-{}", std::process::id()));
     let _invitation = private_file(&path, &token::credential(token)?, 0o600)?;
     let rpc = async |mut client: Client| client.join(JoinRequest {}).await;
-    Ok(session_with(globals, member, &path)?
+    Ok(open_session(globals, member, &path)?
         .call(Intent::Write, rpc)
         .await?
         .secret)

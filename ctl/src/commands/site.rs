@@ -167,7 +167,7 @@ async fn follow(ctx: &CommandContext, args: &Follow) -> Result<(), Failure> {
             verify_handover: true,
             ..request
         };
-        send(ctx, &verify, VERIFY_TIMEOUT, Some(&before.holder)).await?;
+        send_with_retries(ctx, &verify, VERIFY_TIMEOUT, Some(&before.holder)).await?;
     }
     print_result(ctx, &after, || {
         let site = after.site.as_ref().map(describe_site).unwrap_or_default();
@@ -216,7 +216,7 @@ fn print_result(ctx: &CommandContext, after: &Cluster, text: impl Fn() -> String
 
 /// Sends the request, and repeats it for up to `timeout` while it is refused for a reason that may be transient.
 /// The timeout does not run while the node `awaited` is recovering.
-async fn send(
+async fn send_with_retries(
     ctx: &CommandContext,
     request: &DirectSiteRequest,
     timeout: Duration,
@@ -254,7 +254,7 @@ async fn run_procedure(
     // an earlier cancellation is not mistaken for that of this request.
     let earlier = procedure::newest(&ctx.session, kind).await;
     let earlier = earlier.filter(|earlier| earlier.ended_unix_ms.is_some());
-    send(ctx, request, SETTLE_TIMEOUT, None).await?;
+    send_with_retries(ctx, request, SETTLE_TIMEOUT, None).await?;
     let started = Instant::now();
     let mut notice_printed = false;
     loop {

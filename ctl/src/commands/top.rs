@@ -37,7 +37,7 @@ pub struct Args {
 
 /// The samples from earlier refreshes: each node's WAL position, and when it was observed.
 #[derive(Default)]
-struct Positions {
+struct Samples {
     last_seen: BTreeMap<String, (Instant, u64)>,
     /// Each standby's latest replay lags.
     lags: BTreeMap<String, VecDeque<Option<u64>>>,
@@ -46,7 +46,7 @@ struct Positions {
 /// The number of samples in a lag chart.
 const LAG_SAMPLES: usize = 60;
 
-impl Positions {
+impl Samples {
     /// Records the member's lag, and draws its history. Unknown lag is a gap.
     fn lag_chart(&mut self, member: &Member) -> Option<String> {
         const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
@@ -96,7 +96,7 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
 
 /// Redraws the page at every interval. With JSON output, prints one line per refresh instead.
 async fn show(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
-    let mut samples = Positions::default();
+    let mut samples = Samples::default();
     let mut is_first_refresh = true;
     loop {
         let cluster_result = ctx.session.cluster().await;
@@ -146,7 +146,7 @@ async fn show(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
 fn page<'a>(
     cluster: &Cluster,
     events: impl Iterator<Item = &'a Event>,
-    samples: &mut Positions,
+    samples: &mut Samples,
     now: Instant,
 ) -> String {
     let mut lines = vec![headline(cluster)];
@@ -241,7 +241,7 @@ mod tests {
             lsn: Some(lsn.to_owned()),
             ..Member::default()
         };
-        let mut samples = Positions::default();
+        let mut samples = Samples::default();
         let begun = Instant::now();
         let later = |seconds| begun + Duration::from_secs(seconds);
         assert_eq!(samples.rate(&member("0/FFFFFF00"), begun), None);
@@ -269,12 +269,7 @@ mod tests {
             text: "n1 serves clients".to_owned(),
             ..Event::default()
         };
-        let page = page(
-            &cluster,
-            [event].iter(),
-            &mut Positions::default(),
-            Instant::now(),
-        );
+        let page = page(&cluster, [event].iter(), &mut Samples::default(), Instant::now());
         for part in ["1.5 s left", "inspecting on n2", "gate-opened: n1 serves clients"] {
             assert!(page.contains(part), "{part} is missing:\n{page}");
         }

@@ -311,18 +311,18 @@ async fn status(session: &Session) -> Result<Status, Failure> {
 
 /// Returns the status after a request was accepted, retrying while the agents are unavailable. A failure to read it
 /// does not mean that the request failed.
-async fn progress(session: &Session) -> Result<Status, Failure> {
+async fn status_with_retries(session: &Session) -> Result<Status, Failure> {
     let begun = Instant::now();
     loop {
         match status(session).await {
             Err(_) if begun.elapsed() < RECONNECT_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
-            answer => return answer.map_err(|failure| unconfirmed(&failure.message())),
+            answer => return answer.map_err(|failure| unconfirmed_result(&failure.message())),
         }
     }
 }
 
 /// Returns the failure for a request that was accepted, but whose result is unknown.
-fn unconfirmed(cause: &str) -> Failure {
+fn unconfirmed_result(cause: &str) -> Failure {
     Failure::Unknown {
         message: format!("could not confirm the result of the accepted request: {cause}"),
         hint: "Check \"pgctl upgrade status\" and \"pgctl events\".".to_owned(),
@@ -478,7 +478,7 @@ async fn execute_request(
                 });
             }
             if !success_phases.is_empty() {
-                return Err(unconfirmed("the agent reports no upgrade in progress"));
+                return Err(unconfirmed_result("the agent reports no upgrade in progress"));
             }
             session.wait_until_visible().await;
             return Ok(UpgradeState::default());
@@ -515,7 +515,7 @@ async fn execute_request(
             if upgrade.note.is_empty() && reason_polls_left > 0 {
                 reason_polls_left -= 1;
                 tokio::time::sleep(POLL_INTERVAL).await;
-                latest_status = progress(session).await?;
+                latest_status = status_with_retries(session).await?;
                 continue;
             }
             let message = match upgrade.note.as_str() {
@@ -529,7 +529,7 @@ async fn execute_request(
             });
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        latest_status = progress(session).await?;
+        latest_status = status_with_retries(session).await?;
     }
 }
 

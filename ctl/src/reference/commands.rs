@@ -14,21 +14,28 @@ const INDENT: &str = "      ";
 fn page_is_current() {
     let mut cli = Cli::command();
     cli.build();
-    let page = format!("{INTRODUCTION}{}", section(&cli, "pgctl", None));
+    let page = format!("{INTRODUCTION}{}", render_command(&cli, "pgctl", None));
     check_page("commands.md", "Command reference", &page);
 }
 
 /// Renders the help of `command` and, recursively, of its subcommands. `path` is the full name, such as `pgctl wal
 /// get`.
-fn section(command: &Command, path: &str, parent: Option<&Command>) -> String {
+fn render_command(command: &Command, path: &str, parent: Option<&Command>) -> String {
     // The heading is one level deeper for each word of the name, and at least of level 2.
     let level = "#".repeat(path.split(' ').count().max(2));
     let mut text = format!("\n{level} {path}\n\n```text\n");
     if let Some(about) = command.get_long_about().or(command.get_about()) {
-        text.extend(about.to_string().lines().map(fit));
+        text.extend(about.to_string().lines().map(wrap_help_line));
         text.push('\n');
     }
-    text.extend(command.clone().render_usage().to_string().lines().map(fit));
+    text.extend(
+        command
+            .clone()
+            .render_usage()
+            .to_string()
+            .lines()
+            .map(wrap_help_line),
+    );
 
     let is_inherited = |arg: &Arg| {
         arg.is_global_set()
@@ -37,14 +44,14 @@ fn section(command: &Command, path: &str, parent: Option<&Command>) -> String {
     let arguments: String = command
         .get_arguments()
         .filter(|arg| !arg.is_hide_set() && arg.get_id().as_str() != "help" && !is_inherited(arg))
-        .map(argument)
+        .map(render_argument)
         .collect();
     if !arguments.is_empty() {
         text += &format!("\n{arguments}");
     }
     if let Some(examples) = command.get_after_long_help().or(command.get_after_help()) {
         text.push('\n');
-        text.extend(examples.to_string().lines().map(fit));
+        text.extend(examples.to_string().lines().map(wrap_help_line));
     }
     text += "```\n";
 
@@ -63,13 +70,13 @@ fn section(command: &Command, path: &str, parent: Option<&Command>) -> String {
         text += &wrap("", &format!("Commands: {}", links.join(", ")));
     }
     for child in children {
-        text += &section(child, &format!("{path} {}", child.get_name()), Some(command));
+        text += &render_command(child, &format!("{path} {}", child.get_name()), Some(command));
     }
     text
 }
 
 /// Renders one argument: its names and defaults, its help, and its possible values.
-fn argument(arg: &Arg) -> String {
+fn render_argument(arg: &Arg) -> String {
     let mut text = match (arg.get_short(), arg.get_long()) {
         (Some(short), Some(_)) => format!("  -{short}, {arg}"),
         _ => format!("  {arg}"),
@@ -102,7 +109,7 @@ fn argument(arg: &Arg) -> String {
 }
 
 /// Wraps a line of help if it is too long. An example remains a valid shell command.
-fn fit(line: &str) -> String {
+fn wrap_help_line(line: &str) -> String {
     let line = line.trim_end();
     if line.len() <= WIDTH {
         return format!("{line}\n");
@@ -113,7 +120,7 @@ fn fit(line: &str) -> String {
     }
     // Move a trailing comment to its own line above the command.
     if let Some((command, comment)) = line.split_once(" # ") {
-        return format!("  # {comment}\n{}", fit(command));
+        return format!("  # {comment}\n{}", wrap_help_line(command));
     }
     // Break at the last space that fits and is outside quotes, and continue with a backslash. An odd number of pieces
     // means an even number of quotes before the position.
@@ -125,7 +132,7 @@ fn fit(line: &str) -> String {
     let end = (INDENT.len()..WIDTH - 1)
         .rfind(|&at| line.as_bytes()[at] == b' ' && is_unquoted(at))
         .unwrap_or_else(|| panic!("could not wrap example: {line}"));
-    let rest = fit(&format!("   {}", &line[end..]));
+    let rest = wrap_help_line(&format!("   {}", &line[end..]));
     format!("{} \\\n{rest}", &line[..end])
 }
 
@@ -133,7 +140,7 @@ fn fit(line: &str) -> String {
 fn long_examples_break_outside_quotes() {
     let command = format!("  pgctl {}", "x".repeat(100));
     assert_eq!(
-        fit(&format!("{command} 'host=a dbname=shop'  # note")),
+        wrap_help_line(&format!("{command} 'host=a dbname=shop'  # note")),
         format!("  # note\n{command} \\\n    'host=a dbname=shop'\n")
     );
 }

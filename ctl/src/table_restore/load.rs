@@ -98,7 +98,7 @@ pub fn load(
     // Run the transaction.
     let (mut psql, input) = target.start(Stdio::null())?;
     // Without the final COMMIT, the server rolls everything back.
-    let sent = send(archive, &selection, rows, &replaced, BufWriter::new(input));
+    let sent = write_transaction(archive, &selection, rows, &replaced, BufWriter::new(input));
     let exit_status = psql.wait();
     // If `psql` lost its connection or was killed after the `COMMIT` was sent, the outcome is unknown.
     if sent.is_ok()
@@ -122,7 +122,7 @@ pub fn load(
 }
 
 /// Writes the whole transaction. Returns the row counts of the source.
-fn send<'a>(
+fn write_transaction<'a>(
     archive: &Archive,
     selection: &Selection<'a>,
     rows: Rows<'_>,
@@ -131,14 +131,14 @@ fn send<'a>(
 ) -> Result<Vec<(&'a Entry, u64)>, Failure> {
     let toc = selection.toc;
     let (before_rows, after_rows) = selection.definitions();
-    writeln!(script, "BEGIN;\n{SETTINGS}{}", drop_relations(toc, replaced)).map_err(unsent)?;
-    append("pg_restore", archive.script(&before_rows)?, &mut script)?;
+    writeln!(script, "BEGIN;\n{SETTINGS}{}", drop_relations(toc, replaced)).map_err(psql_write_failure)?;
+    append_program_output("pg_restore", archive.script(&before_rows)?, &mut script)?;
     let counts = match rows {
         Rows::Archive => archive.copy_data(&selection.data(), &mut script)?,
         Rows::Server { psql, pg_dump } => {
             let mut command = pg_dump(&selection.relations());
             command.args(["--format=plain", "--section=data"]);
-            append("pg_dump", command, &mut script)?;
+            append_program_output("pg_dump", command, &mut script)?;
             psql.count(toc, &selection.tables())?
         }
     };
@@ -147,26 +147,30 @@ fn send<'a>(
     let is_hashed = |entry: &&Entry| entry.definition.contains("\nPARTITION BY HASH ");
     let check = check_counts(toc, &counts, !before_rows.iter().any(is_hashed));
     // Check the counts before the post-data entries enable row security, which could hide rows.
-    writeln!(script, "{check}").map_err(unsent)?;
-    append("pg_restore", archive.script(&after_rows)?, &mut script)?;
+    writeln!(script, "{check}").map_err(psql_write_failure)?;
+    append_program_output("pg_restore", archive.script(&after_rows)?, &mut script)?;
     writeln!(script, "COMMIT;")
         .and_then(|()| script.flush())
-        .map_err(unsent)?;
+        .map_err(psql_write_failure)?;
     Ok(counts)
 }
 
-fn unsent(error: io::Error) -> Failure {
+fn psql_write_failure(error: io::Error) -> Failure {
     Failure::local(format!("could not write to psql: {error}"))
 }
 
 /// Runs `command` and appends its output to `script`.
-fn append(program: &str, mut command: Command, script: &mut impl Write) -> Result<(), Failure> {
+fn append_program_output(
+    program: &str,
+    mut command: Command,
+    script: &mut impl Write,
+) -> Result<(), Failure> {
     let child = command.stdout(Stdio::piped()).spawn();
     let mut child = child.map_err(|error| could_not_run(program, &error))?;
     let output = child.stdout.take().ok_or(io::ErrorKind::BrokenPipe.into());
     let copied = output.and_then(|mut output| io::copy(&mut output, script));
     let exit_status = child.wait();
-    copied.map_err(unsent)?;
+    copied.map_err(psql_write_failure)?;
     succeeded(program, exit_status)
 }
 

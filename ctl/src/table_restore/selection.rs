@@ -82,12 +82,12 @@ impl<'a> Selection<'a> {
 
     /// Returns the objects outside the selection on which it depends.
     pub fn prerequisites(&self) -> Vec<&'a Entry> {
-        self.needed_through(|_| true)
+        self.collect_prerequisites(|_| true)
     }
 
     /// Returns the prerequisites, except indexes and constraints. A prerequisite's own dependencies are included too if
     /// it can be created and `is_followed` accepts it.
-    fn needed_through(&self, is_followed: impl Fn(&Entry) -> bool) -> Vec<&'a Entry> {
+    fn collect_prerequisites(&self, is_followed: impl Fn(&Entry) -> bool) -> Vec<&'a Entry> {
         let mut needed = BTreeMap::new();
         let mut pending: Vec<&Entry> = self.entries().collect();
         while let Some(entry) = pending.pop() {
@@ -124,7 +124,7 @@ impl<'a> Selection<'a> {
             }
         }
         // Add the absent prerequisites that can be created.
-        let mut added = self.needed_through(is_absent);
+        let mut added = self.collect_prerequisites(is_absent);
         added.retain(|entry| is_absent(entry) && can_be_created(entry));
         for entry in &added {
             // Omit `OWNED BY`, because a sequence added here belongs to a table that is not restored.

@@ -285,18 +285,20 @@ impl Cron {
         let [month, day_of_month, weekday] =
             [date.month(), date.day(), date.weekday().to_sunday_zero_offset()]
                 .map(|number| u64::from(number.unsigned_abs()));
-        let (month_day_matches, weekday_matches) =
-            (has(self.days, day_of_month), has(self.weekdays, weekday));
+        let (month_day_matches, weekday_matches) = (
+            contains_bit(self.days, day_of_month),
+            contains_bit(self.weekdays, weekday),
+        );
         let day_matches = if self.either_day {
             month_day_matches || weekday_matches
         } else {
             month_day_matches && weekday_matches
         };
-        day_matches && has(self.months, month)
+        day_matches && contains_bit(self.months, month)
     }
 
     fn matches_minute(&self, minute: u64) -> bool {
-        has(self.hours, minute / 60) && has(self.minutes, minute % 60)
+        contains_bit(self.hours, minute / 60) && contains_bit(self.minutes, minute % 60)
     }
 
     /// Returns the last matching minute of `day` up to `latest`. Minutes are counted from midnight.
@@ -317,7 +319,7 @@ impl Cron {
 }
 
 /// Returns whether the bit set `bits` contains `value`.
-fn has(bits: u64, value: u64) -> bool {
+fn contains_bit(bits: u64, value: u64) -> bool {
     bits >> value & 1 == 1
 }
 

@@ -17,7 +17,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The fields and variants of the release at feature level 0.
-const RELEASED: &str = include_str!("released/0b0d566.txt");
+const LEVEL_0_RELEASE: &str = include_str!("released/0b0d566.txt");
 
 /// Variants that are written only above feature level 0. The comments name the code that enforces this.
 const LATER_VARIANTS: [&str; 17] = [
@@ -250,7 +250,7 @@ fn write_the_list_of_this_commit() {
 
 #[test]
 fn new_fields_are_hidden_from_older_agents() {
-    let released: BTreeSet<&str> = RELEASED.lines().collect();
+    let released: BTreeSet<&str> = LEVEL_0_RELEASE.lines().collect();
     assert!(released.len() > 300, "only {} names", released.len());
     let current = current_shapes();
     let removed: Vec<&&str> = released
@@ -440,7 +440,7 @@ fn level_0_grant_has_only_released_fields() {
         found.retain(|key| key != "do" && key.parse::<u64>().is_err());
         found
     };
-    let released: BTreeSet<&str> = RELEASED
+    let released: BTreeSet<&str> = LEVEL_0_RELEASE
         .lines()
         .filter(|name| ["EpochChange", "Release", "FenceReceipt", "SyncRule"].contains(&type_of(name)))
         .filter_map(|name| Some(name.rsplit_once('.')?.1))

@@ -157,7 +157,7 @@ fn in_parent<T>(path: &Path, work: impl FnOnce(&Path) -> io::Result<T>) -> io::R
 
 /// Runs `as_account`. If permission is denied and this process can act as root, runs `as_root` relative to the open
 /// parent directory.
-fn attempt<T>(
+fn as_account_or_root<T>(
     path: &Path,
     as_account: impl FnOnce(&Path) -> io::Result<T>,
     as_root: impl FnOnce(&Path) -> io::Result<T>,
@@ -173,7 +173,7 @@ fn attempt<T>(
 /// Creates a directory that the account owns. Fails if the name exists.
 pub fn create_dir(path: &Path, mode: u32) -> io::Result<()> {
     let create = |path: &Path| DirBuilder::new().mode(mode).create(path);
-    attempt(path, create, |path| {
+    as_account_or_root(path, create, |path| {
         create(path)?;
         Handle::open(path)?.transfer_if_empty()
     })
@@ -194,7 +194,7 @@ pub fn create_parents(path: &Path) -> io::Result<()> {
         let directory = File::options().read(true).custom_flags(flags).open(path)?;
         directory.set_permissions(Permissions::from_mode(0o755))
     };
-    match attempt(parent, create, create) {
+    match as_account_or_root(parent, create, create) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
         result => result,
     }
@@ -271,7 +271,7 @@ pub fn transfer_socket(path: &Path, owner: (u32, u32)) -> io::Result<()> {
 /// Renames a file or directory.
 pub fn rename(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {
     let to = to.as_ref();
-    attempt(
+    as_account_or_root(
         from.as_ref(),
         |from| fs::rename(from, to),
         |from| {
@@ -284,14 +284,14 @@ pub fn rename(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {
 /// Removes a file.
 pub fn remove_file(path: impl AsRef<Path>) -> io::Result<()> {
     let remove = |path: &Path| fs::remove_file(path);
-    attempt(path.as_ref(), remove, remove)
+    as_account_or_root(path.as_ref(), remove, remove)
 }
 
 /// Removes a directory tree that belongs to the account or to root.
 pub fn remove_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
     // The standard library does not follow links here, even if they appear concurrently.
     let remove = |path: &Path| fs::remove_dir_all(path);
-    attempt(path.as_ref(), remove, |path| {
+    as_account_or_root(path.as_ref(), remove, |path| {
         reject_other_owner(path)?;
         remove(path)
     })
@@ -300,7 +300,7 @@ pub fn remove_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
 /// Opens a file with additional `open(2)` flags. `options` must not truncate, because the file is checked afterward.
 pub fn open(path: &Path, options: &OpenOptions, flags: i32) -> io::Result<File> {
     let open = |path: &Path, flags: i32| open_ordinary(path, options, flags);
-    attempt(
+    as_account_or_root(
         path,
         |path| open(path, flags),
         |path| {

@@ -1,6 +1,6 @@
 //! Opens a connection to a `Target` (a parsed connection string), trying the alternatives in libpq's order.
 //!
-//! `connect` tries each host, `try_host` each of its addresses, and `negotiate` the encryption methods that `sslmode`
+//! `connect` tries each host, `try_host` each of its addresses, and `negotiate_encryption` the encryption methods that `sslmode`
 //! allows. `try_address` then checks the session against `target_session_attrs`. `self.get` reads a connection option,
 //! and `self.positive` reads a numeric one that counts only if it is greater than zero.
 
@@ -56,7 +56,7 @@ impl Target {
             "prefer-standby" => vec!["standby", "any"],
             required_attrs => vec![required_attrs],
         };
-        let hosts = self.balanced(self.hosts.clone());
+        let hosts = self.shuffle_if_load_balanced(self.hosts.clone());
         let (mut last_error, mut host_errors) = (no_address(), Vec::new());
         'rounds: for required_attrs in rounds {
             host_errors.clear();
@@ -104,7 +104,7 @@ impl Target {
     }
 
     /// Shuffles `all` if `load_balance_hosts` is `random`.
-    fn balanced<T>(&self, mut all: Vec<T>) -> Vec<T> {
+    fn shuffle_if_load_balanced<T>(&self, mut all: Vec<T>) -> Vec<T> {
         if self.get("load_balance_hosts") == Some("random") {
             // Each new `RandomState` hashes differently, which gives every element a random sort key.
             all.sort_by_cached_key(|_| RandomState::new().hash_one(0_u8));
@@ -121,7 +121,7 @@ impl Target {
     async fn try_host(&self, host: &Host, goal: Goal<'_>) -> Result<Connection, Error> {
         let mut last_error = no_address();
         let addresses = self.within_timeout(addresses(host)).await?;
-        for address in self.balanced(addresses) {
+        for address in self.shuffle_if_load_balanced(addresses) {
             match self
                 .within_timeout(Box::pin(self.try_address(host, &address, goal)))
                 .await
@@ -143,10 +143,11 @@ impl Target {
 
     async fn try_address(&self, host: &Host, address: &Address, goal: Goal<'_>) -> Result<Connection, Error> {
         let mut connection = match address {
-            Address::Tcp(address) => self.negotiate(host, *address, goal).await?,
+            Address::Tcp(address) => self.negotiate_encryption(host, *address, goal).await?,
             Address::Socket(path) => {
                 let connection = Connection::new(self.open_socket(path).await?);
-                self.start(connection, Handshake::default(), host, goal).await?
+                self.send_startup_and_log_in(connection, Handshake::default(), host, goal)
+                    .await?
             }
         };
         let Goal::Session(required) = goal else {
@@ -169,7 +170,12 @@ impl Target {
 
     /// Authenticates over TCP. With `sslmode` `allow` or `prefer`, a rejected attempt is repeated with the opposite
     /// choice of encryption.
-    async fn negotiate(&self, host: &Host, address: SocketAddr, goal: Goal<'_>) -> Result<Connection, Error> {
+    async fn negotiate_encryption(
+        &self,
+        host: &Host,
+        address: SocketAddr,
+        goal: Goal<'_>,
+    ) -> Result<Connection, Error> {
         let mode = self.sslmode();
         let mut stream = self.open_tcp(address).await?;
         // The first attempt uses TLS if the mode prefers or requires it and the server agrees.
@@ -180,7 +186,7 @@ impl Target {
             ));
         }
         let may_retry = mode == "allow" || (mode == "prefer" && encrypted);
-        let first_error = match self.start_tcp(stream, encrypted, host, goal).await {
+        let first_error = match self.log_in_over_tcp(stream, encrypted, host, goal).await {
             Err(error @ (Error::Tls(_) | Error::Server(_))) if may_retry && !error.is_not_ready() => error,
             result => return result,
         };
@@ -195,7 +201,7 @@ impl Target {
         if !encrypted && !self.request_tls(&mut stream).await? {
             return Err(first_error);
         }
-        match self.start_tcp(stream, !encrypted, host, goal).await {
+        match self.log_in_over_tcp(stream, !encrypted, host, goal).await {
             // A missing pg_hba.conf entry for the second method must not hide a wrong password.
             Err(second_error)
                 if first_error.sqlstate().is_some() && second_error.sqlstate() == Some(NOT_AUTHORIZED) =>
@@ -223,7 +229,7 @@ impl Target {
     }
 
     /// Performs the TLS handshake if `encrypted` is set, and then logs in as far as `goal` requires.
-    async fn start_tcp(
+    async fn log_in_over_tcp(
         &self,
         stream: TcpStream,
         encrypted: bool,
@@ -232,7 +238,7 @@ impl Target {
     ) -> Result<Connection, Error> {
         if !encrypted {
             return self
-                .start(Connection::new(stream), Handshake::default(), host, goal)
+                .send_startup_and_log_in(Connection::new(stream), Handshake::default(), host, goal)
                 .await;
         }
         let tls = self.tls().map_err(|error| Error::Tls(error.to_string()))?;
@@ -244,12 +250,13 @@ impl Target {
                 "direct TLS connection was established without ALPN".to_owned(),
             ));
         }
-        self.start(Connection::new(stream), handshake, host, goal).await
+        self.send_startup_and_log_in(Connection::new(stream), handshake, host, goal)
+            .await
     }
 
     /// Sends the startup packet, and authenticates unless `goal` is a ping. `handshake` describes the TLS session, and
     /// is the default value on an unencrypted connection.
-    async fn start(
+    async fn send_startup_and_log_in(
         &self,
         mut connection: Connection,
         handshake: Handshake,
@@ -266,11 +273,11 @@ impl Target {
 
     async fn open_tcp(&self, address: SocketAddr) -> Result<TcpStream, Error> {
         let stream = TcpStream::connect(address).await.map_err(Error::Unreachable)?;
-        self.configure(&stream).map_err(Error::Unreachable)?;
+        self.set_tcp_options(&stream).map_err(Error::Unreachable)?;
         Ok(stream)
     }
 
-    fn configure(&self, stream: &TcpStream) -> io::Result<()> {
+    fn set_tcp_options(&self, stream: &TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
         let socket = SockRef::from(stream);
         if self.get("keepalives").map(str::trim) != Some("0") {

@@ -69,13 +69,13 @@ impl Fixture {
     }
 
     /// Returns where `file` is archived. The directories are the first two groups of eight digits in its name.
-    fn path_of(&self, file: &WalFileContent) -> PathBuf {
+    fn archived_path(&self, file: &WalFileContent) -> PathBuf {
         let name = file.name.to_string();
         self.path(&format!("wal/{}/{}/{name}", &name[..8], &name[8..16]))
     }
 
     /// Lists the file names in a directory of the incarnation.
-    fn names(&self, relative: &str) -> Vec<String> {
+    fn file_names_in(&self, relative: &str) -> Vec<String> {
         let Ok(entries) = fs::read_dir(self.path(relative)) else {
             return Vec::new();
         };
@@ -193,7 +193,7 @@ async fn conflicting_content_is_rejected_and_quarantined() {
         .expect("fetch the segment");
     assert_eq!(kept.header.hash, theirs.hash());
     assert_eq!(
-        fixture.names("quarantine/n2").len(),
+        fixture.file_names_in("quarantine/n2").len(),
         1,
         "retries must not create more quarantined copies"
     );
@@ -226,7 +226,7 @@ async fn partial_segments_of_two_nodes_do_not_conflict() {
             unreachable!("the file was created as a segment")
         };
         let mut content = vec![fill; 1 << 20];
-        content[..40].copy_from_slice(&page_header(&complete));
+        content[..40].copy_from_slice(&page_header_of_segment_5(&complete));
         WalFileContent::check(WalName::Partial(name), SYSTEM, content)
             .expect("the partial segment should be valid")
     };
@@ -239,15 +239,20 @@ async fn partial_segments_of_two_nodes_do_not_conflict() {
             put.expect("a partial segment never blocks the archiver");
         }
     }
-    assert_eq!(fixture.names("partial/000000010000000000000005.partial").len(), 4);
+    assert_eq!(
+        fixture
+            .file_names_in("partial/000000010000000000000005.partial")
+            .len(),
+        4
+    );
     assert!(
-        !fixture.path_of(&segment(5, 1)).exists(),
+        !fixture.archived_path(&segment(5, 1)).exists(),
         "a partial segment must not be stored as a complete one"
     );
 }
 
 /// Rebuilds a segment's page header, because `WalFileContent` does not expose its content.
-fn page_header(file: &WalFileContent) -> [u8; 40] {
+fn page_header_of_segment_5(file: &WalFileContent) -> [u8; 40] {
     let mut bytes = [0; 40];
     bytes[0..2].copy_from_slice(&0xD110_u16.to_le_bytes());
     bytes[2..4].copy_from_slice(&2_u16.to_le_bytes());
@@ -271,7 +276,7 @@ async fn diverged_wal_is_stored_separately() {
         .put_wal(&file, &source)
         .await
         .expect("archive the segment");
-    assert_eq!(fixture.names("diverged/n1").len(), 1);
+    assert_eq!(fixture.file_names_in("diverged/n1").len(), 1);
     let get = fixture.repository.get_wal(&fixture.incarnation, file.name).await;
     assert!(
         get.is_err_and(|error| error.is_missing()),
@@ -339,7 +344,7 @@ async fn damaged_object_is_not_served_or_counted_as_archived() {
             .put_wal(&file, &fixture.source("n1"))
             .await
             .expect("archive the segment");
-        let path = fixture.path_of(&file);
+        let path = fixture.archived_path(&file);
         let mut object = fs::read(&path).expect("read the object");
         corrupt(&mut object);
         fs::write(&path, object).expect("corrupt the object");
@@ -367,7 +372,8 @@ async fn misnamed_object_is_not_served() {
         .put_wal(&five, &fixture.source("n1"))
         .await
         .expect("archive the segment");
-    fs::copy(fixture.path_of(&five), fixture.path_of(&six)).expect("copy the segment to another name");
+    fs::copy(fixture.archived_path(&five), fixture.archived_path(&six))
+        .expect("copy the segment to another name");
     let get = fixture.repository.get_wal(&fixture.incarnation, six.name).await;
     assert!(matches!(get, Err(Error::Damaged { .. })), "{get:?}");
     let put = fixture.repository.put_wal(&six, &fixture.source("n1")).await;
@@ -492,7 +498,7 @@ async fn encrypted_wal_needs_the_key_it_was_written_with() {
         .await;
     assert!(matches!(get, Err(Error::Key { .. })), "{get:?}");
     // The stored object does not contain the plaintext.
-    let object = fs::read(fixture.path_of(&file)).expect("read the object");
+    let object = fs::read(fixture.archived_path(&file)).expect("read the object");
     assert!(!object.windows(8).any(|window| window == b"xxxxxxxx"));
 }
 

@@ -27,11 +27,11 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
-const PROPOSE_WITHIN: Duration = Duration::from_secs(10);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long this agent may lag behind the one that accepted a request.
-const APPLIED_WITHIN: Duration = Duration::from_secs(1);
+const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often `Watch` samples the progress within a step.
-const SAMPLE: Duration = Duration::from_millis(500);
+const PROGRESS_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Serves procedure requests on any node.
 #[derive(Clone)]
@@ -74,7 +74,11 @@ impl ProcedureService {
         };
         let mut states = self.consensus.watch();
         // Another agent may have just created the record, so give this one time to apply it.
-        let _ = timeout(APPLIED_WITHIN, states.wait_for(|state| find(state).is_some())).await;
+        let _ = timeout(
+            LOCAL_APPLY_TIMEOUT,
+            states.wait_for(|state| find(state).is_some()),
+        )
+        .await;
         let state = self.consensus.state();
         match find(&state) {
             Some(record) => Ok((state, record)),
@@ -92,7 +96,7 @@ impl ProcedureService {
         }
     }
 
-    async fn get_one(&self, selector: &wire::GetRequest) -> Result<wire::Procedure, Status> {
+    async fn describe_selected(&self, selector: &wire::GetRequest) -> Result<wire::Procedure, Status> {
         let (state, record) = self.find(selector).await?;
         Ok(describe::procedure(&state, &record, self.overview.as_ref()))
     }
@@ -132,7 +136,7 @@ impl ProcedureService {
                 at: stamp(),
             };
             self.consensus
-                .propose(command, PROPOSE_WITHIN)
+                .propose(command, PROPOSAL_TIMEOUT)
                 .await
                 .map_err(errors::from_propose_error)?;
             let mut states = self.consensus.watch();
@@ -144,10 +148,10 @@ impl ProcedureService {
                     .iter()
                     .any(|(applied_request, _)| *applied_request == request)
             });
-            let _ = timeout(APPLIED_WITHIN, applied).await;
+            let _ = timeout(LOCAL_APPLY_TIMEOUT, applied).await;
             visibility::wait_until_visible(self.consensus.as_ref(), self.overview.as_ref()).await;
         }
-        self.get_one(&selector).await.map(Response::new)
+        self.describe_selected(&selector).await.map(Response::new)
     }
 
     /// Sends each change until the procedure has ended or the client has left.
@@ -159,7 +163,7 @@ impl ProcedureService {
         let (mut states, mut last_sent) = (self.consensus.watch(), None);
         loop {
             states.mark_unchanged();
-            let current = self.get_one(&selector).await;
+            let current = self.describe_selected(&selector).await;
             // An error also ends the stream, after it has been sent.
             let ended = current
                 .as_ref()
@@ -172,7 +176,7 @@ impl ProcedureService {
             }
             // Wait for a state change or for the next sample. The inner error means that the state's channel has
             // closed.
-            if let Ok(Err(_)) = timeout(SAMPLE, states.changed()).await {
+            if let Ok(Err(_)) = timeout(PROGRESS_SAMPLE_INTERVAL, states.changed()).await {
                 let _ = sender
                     .send(Err(Status::unavailable("this agent is stopping")))
                     .await;
@@ -213,7 +217,7 @@ impl Procedures for ProcedureService {
     }
 
     async fn get(&self, request: Request<wire::GetRequest>) -> Result<Response<wire::Procedure>, Status> {
-        self.get_one(request.get_ref()).await.map(Response::new)
+        self.describe_selected(request.get_ref()).await.map(Response::new)
     }
 
     async fn watch(&self, request: Request<wire::GetRequest>) -> Result<Response<Self::WatchStream>, Status> {

@@ -39,7 +39,7 @@ impl BackupJob {
         // A standby's backup starts at its last restartpoint. Advance that if it is behind the chain, or precedes the
         // creation of a tablespace: a recovery would create the tablespace again at its original location.
         if source.standby && (source.new_tablespaces || !has_replayed_chain(&source, &chain)) {
-            self.restartpoint().await?;
+            self.advance_restartpoint().await?;
             source = self.archive.source.facts().await?;
         }
 
@@ -160,7 +160,7 @@ impl BackupJob {
     }
 
     /// Moves this standby's last restartpoint to the present, which needs a checkpoint on the primary first.
-    async fn restartpoint(&self) -> Result<(), PortError> {
+    async fn advance_restartpoint(&self) -> Result<(), PortError> {
         tracing::info!(backup = self.id, "requesting a checkpoint before the backup");
         // `true` also requests the checkpoint.
         if let Err(error) = self.switch_wal(true).await {

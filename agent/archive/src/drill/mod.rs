@@ -83,11 +83,11 @@ pub(super) struct DrillResult {
 
 /// The result of a drill that did not succeed, as an error.
 #[derive(Debug, thiserror::Error)]
-#[error("the {} backup{}{}: {}", .0.which, prefixed(" ", &.0.backup), prefixed(" in ", &.0.repository), .0.error)]
+#[error("the {} backup{}{}: {}", .0.which, prefix_unless_empty(" ", &.0.backup), prefix_unless_empty(" in ", &.0.repository), .0.error)]
 pub(super) struct FailedDrill(Box<DrillResult>);
 
 /// Returns `text` after `prefix`, or nothing if `text` is empty.
-fn prefixed(prefix: &str, text: &str) -> String {
+fn prefix_unless_empty(prefix: &str, text: &str) -> String {
     if text.is_empty() {
         String::new()
     } else {

@@ -32,9 +32,9 @@ const REPEATS_AT_END: u32 = 5;
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The file's content, or `None` if recovery may treat it as nonexistent.
-type Outcome = Result<Option<Arc<Vec<u8>>>, Arc<Error>>;
+type FetchResult = Result<Option<Arc<Vec<u8>>>, Arc<Error>>;
 /// A prefetch, running or finished, that several tasks can await.
-type PendingFetch = Shared<BoxFuture<'static, Outcome>>;
+type PendingFetch = Shared<BoxFuture<'static, FetchResult>>;
 
 /// Holds the recovery plan while an in-place restore runs on this node.
 pub(crate) struct RecoveryWalSource {
@@ -51,7 +51,7 @@ struct ActiveRecovery {
     /// The round of the restore. Each new recovery target starts a new round.
     round: u32,
     /// The running and finished prefetches, by file name.
-    ahead: Mutex<BTreeMap<String, PendingFetch>>,
+    prefetches: Mutex<BTreeMap<String, PendingFetch>>,
     progress: Mutex<ReplayProgress>,
 }
 
@@ -86,8 +86,8 @@ impl ActiveRecovery {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lock_ahead(&self) -> MutexGuard<'_, BTreeMap<String, PendingFetch>> {
-        self.ahead.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_prefetches(&self) -> MutexGuard<'_, BTreeMap<String, PendingFetch>> {
+        self.prefetches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -108,7 +108,7 @@ impl RecoveryWalSource {
                 plan: serde_json::from_str(&given.recovery_plan).map_err(RestoreError::DecodePlan)?,
                 aside_wal: given.aside_wal,
                 round: given.round,
-                ahead: Mutex::default(),
+                prefetches: Mutex::default(),
                 progress: Mutex::default(),
             })),
         };
@@ -132,9 +132,9 @@ impl RecoveryWalSource {
     }
 
     /// Fetches a file for the restored server. Returns `None` if no restore is active.
-    pub(crate) async fn fetch(&self, name: WalName) -> Option<Outcome> {
+    pub(crate) async fn fetch(&self, name: WalName) -> Option<FetchResult> {
         let active = self.active()?;
-        let prefetched = active.lock_ahead().remove(&name.to_string());
+        let prefetched = active.lock_prefetches().remove(&name.to_string());
         let prefetched = match prefetched {
             Some(pending) => pending.await.ok().flatten(),
             None => None,
@@ -167,9 +167,9 @@ impl RecoveryWalSource {
 
     /// Rejects a segment that would create a tablespace in a forbidden location. This runs when the server requests the
     /// segment, not at prefetch, because earlier WAL can change the result.
-    async fn validate(&self, active: &ActiveRecovery, name: WalName, content: Arc<Vec<u8>>) -> Outcome {
+    async fn validate(&self, active: &ActiveRecovery, name: WalName, content: Arc<Vec<u8>>) -> FetchResult {
         if let WalName::Segment(segment) = name {
-            let opened = plan_repository(&self.repository_set, active).await?;
+            let opened = open_planned_repository(&self.repository_set, active).await?;
             active
                 .plan
                 .validate_segment(&opened.plain, segment, &content, &self.data_dir)
@@ -184,11 +184,11 @@ impl RecoveryWalSource {
         let next = active
             .plan
             .next_segments(segment, usize::try_from(count).unwrap_or(1));
-        let mut ahead = active.lock_ahead();
-        ahead.retain(|name, _| next.iter().any(|next| next.to_string() == *name));
+        let mut prefetches = active.lock_prefetches();
+        prefetches.retain(|name, _| next.iter().any(|next| next.to_string() == *name));
         for segment in next {
             let key = segment.to_string();
-            if ahead.contains_key(&key) {
+            if prefetches.contains_key(&key) {
                 continue;
             }
             let (repository_set, recovery) = (Arc::clone(&self.repository_set), Arc::clone(active));
@@ -197,14 +197,14 @@ impl RecoveryWalSource {
             });
             // If the task was aborted, the segment is fetched again on request.
             let pending = async move { task.await.unwrap_or(Ok(None)) }.boxed().shared();
-            ahead.insert(key.clone(), pending.clone());
+            prefetches.insert(key.clone(), pending.clone());
             // Evict the segment if the server has not requested it within `CACHE_TTL`.
             let recovery = Arc::downgrade(active);
             tokio::spawn(async move {
                 drop(pending.await);
                 tokio::time::sleep(CACHE_TTL).await;
                 if let Some(active) = recovery.upgrade() {
-                    active.lock_ahead().remove(&key);
+                    active.lock_prefetches().remove(&key);
                 }
             });
         }
@@ -260,8 +260,12 @@ pub(crate) async fn report_unreached_target(archive: Weak<Archive>, consensus: A
 }
 
 /// Fetches a file according to the plan, without validating its records.
-async fn fetch_by_plan(repository_set: &RepositorySet, active: &ActiveRecovery, name: WalName) -> Outcome {
-    let opened = plan_repository(repository_set, active).await?;
+async fn fetch_by_plan(
+    repository_set: &RepositorySet,
+    active: &ActiveRecovery,
+    name: WalName,
+) -> FetchResult {
+    let opened = open_planned_repository(repository_set, active).await?;
     let fetched = match active.plan.fetch(&opened.plain, name).await? {
         Some(fetched) => Some(fetched.content),
         None => read_set_aside_wal(active, name).await,
@@ -270,7 +274,7 @@ async fn fetch_by_plan(repository_set: &RepositorySet, active: &ActiveRecovery, 
 }
 
 /// Returns the repository that the restore was planned with.
-async fn plan_repository(
+async fn open_planned_repository(
     repository_set: &RepositorySet,
     active: &ActiveRecovery,
 ) -> Result<OpenRepository, Arc<Error>> {

@@ -49,7 +49,7 @@ impl Archive {
         let (usable, last_error) = self.repository_set.usable(&incarnation).await;
         let mut last_error = last_error.map_or(RestoreError::NoRepository, RestoreError::Repository);
         for opened in usable {
-            match plan_with(&opened.plain, &incarnation, major, target).await {
+            match plan_from_repository(&opened.plain, &incarnation, major, target).await {
                 Ok(found) => {
                     let mappings = found
                         .tablespaces
@@ -175,7 +175,7 @@ fn with_headroom(bytes: u64) -> u64 {
 }
 
 /// Plans the restore from one repository. If `major` is set, the backup must be of that PostgreSQL major version.
-async fn plan_with(
+async fn plan_from_repository(
     repository: &Repository,
     incarnation: &IncarnationKey,
     major: Option<u32>,
@@ -374,7 +374,7 @@ fn parse_target(wire: Option<RestoreClusterTarget>) -> Result<Requested, Status>
 }
 
 /// Describes the target as the operator gave it, including any microseconds.
-fn show_requested(requested: &Requested) -> String {
+fn describe_requested(requested: &Requested) -> String {
     match requested.point() {
         RecoveryTarget::Time(us) if requested.microseconds > 0 => {
             let before = if requested.target.exclusive {
@@ -460,7 +460,7 @@ pub(crate) async fn handle_request(
                 let name = state.name_of(consensus.node_id());
                 return Ok(RestoreClusterReply {
                     node: name,
-                    target: show_requested(&target),
+                    target: describe_requested(&target),
                     lines: plan.lines(),
                     ..status(consensus.as_ref())
                 });

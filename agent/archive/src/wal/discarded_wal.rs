@@ -90,7 +90,7 @@ impl DiscardList {
     }
 
     fn mark_damage_reported(&self) -> std::io::Result<()> {
-        set_aside(&self.path.with_file_name(DAMAGED_FILE), REPORTED_FILE)
+        rename_durably(&self.path.with_file_name(DAMAGED_FILE), REPORTED_FILE)
     }
 
     fn remove(&self, recorded: &[String]) -> std::io::Result<()> {
@@ -128,13 +128,13 @@ fn load(path: &Path) -> Result<Vec<String>, FileError> {
         Checksummed::Damaged => None,
     };
     if names.is_none() {
-        set_aside(path, DAMAGED_FILE).map_err(failed)?;
+        rename_durably(path, DAMAGED_FILE).map_err(failed)?;
     }
     Ok(names.unwrap_or_default())
 }
 
 /// Gives the file at `path` the new `name`, and syncs its directory.
-fn set_aside(path: &Path, name: &str) -> std::io::Result<()> {
+fn rename_durably(path: &Path, name: &str) -> std::io::Result<()> {
     std::fs::rename(path, path.with_file_name(name))?;
     std::fs::File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()
 }

@@ -421,7 +421,9 @@ impl Fetcher {
         loop {
             if requests.is_empty() {
                 match untried.next() {
-                    Some(repository) => requests.push(get_checked(repository, incarnation, name, system_id)),
+                    Some(repository) => {
+                        requests.push(read_verified_wal(repository, incarnation, name, system_id))
+                    }
                     None => return (None, last_error),
                 }
             }
@@ -448,7 +450,7 @@ impl Fetcher {
                 None => requests.extend(
                     untried
                         .next()
-                        .map(|repository| get_checked(repository, incarnation, name, system_id)),
+                        .map(|repository| read_verified_wal(repository, incarnation, name, system_id)),
                 ),
             }
         }
@@ -523,7 +525,7 @@ impl Fetcher {
 }
 
 /// Reads a file from one repository, and checks that its content matches its name.
-async fn get_checked<'a>(
+async fn read_verified_wal<'a>(
     repository: &'a Repository,
     incarnation: &IncarnationKey,
     name: WalName,

@@ -57,7 +57,7 @@ pub(crate) struct Pusher {
     backlog: Mutex<Backlog>,
     /// Segment buffers for reuse, because allocating one is a tenth of the work. They are freed when the backlog is
     /// empty.
-    spare: Mutex<Vec<Vec<u8>>>,
+    spare_buffers: Mutex<Vec<Vec<u8>>>,
     /// The waiting files that are archived in all repositories except the failing ones.
     partly_archived: Mutex<BTreeSet<String>>,
     /// Whether `drain_to_other_repositories` is running.
@@ -93,7 +93,7 @@ impl Pusher {
             backlog: Mutex::default(),
             counters: Mutex::default(),
             wait_for_primary: AtomicBool::new(true),
-            spare: Mutex::default(),
+            spare_buffers: Mutex::default(),
             partly_archived: Mutex::default(),
             is_draining: AtomicBool::new(false),
             archived: watch::channel(0).0,
@@ -133,12 +133,12 @@ impl Pusher {
         self.counters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lock_ahead(&self) -> MutexGuard<'_, BTreeMap<String, EarlyPush>> {
+    fn lock_early_pushes(&self) -> MutexGuard<'_, BTreeMap<String, EarlyPush>> {
         self.ahead.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lock_spare(&self) -> MutexGuard<'_, Vec<Vec<u8>>> {
-        self.spare.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_spare_buffers(&self) -> MutexGuard<'_, Vec<Vec<u8>>> {
+        self.spare_buffers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Archives the file at `path`, as the server names it. Returns once it is durable in every repository.
@@ -150,7 +150,7 @@ impl Pusher {
             self.note_failure(path, &error);
             return Err(Arc::new(error));
         };
-        let pending = self.take_or_begin(name);
+        let pending = self.take_or_spawn_push(name);
         // Resolve a rejection only here. The file is known to be final only once the server has requested it.
         let pending = async move {
             let outcome = pending.await;
@@ -185,8 +185,8 @@ impl Pusher {
             pending.await
         };
         // Nothing is being archived ahead, so free the spare buffers.
-        if self.lock_ahead().is_empty() {
-            self.lock_spare().clear();
+        if self.lock_early_pushes().is_empty() {
+            self.lock_spare_buffers().clear();
         }
         let now_ms = stamp().0;
         match outcome {
@@ -314,9 +314,9 @@ impl Pusher {
 
     /// Returns the push that was started early for this file, if the file has not changed since. Otherwise starts a
     /// push.
-    fn take_or_begin(self: &Arc<Self>, name: WalName) -> PendingPush {
+    fn take_or_spawn_push(self: &Arc<Self>, name: WalName) -> PendingPush {
         let fingerprint = self.file_fingerprint(name);
-        let early_push = self.lock_ahead().remove(&name.to_string());
+        let early_push = self.lock_early_pushes().remove(&name.to_string());
         match early_push {
             // An earlier failure is not reused; the push is retried.
             Some(ahead)
@@ -324,12 +324,12 @@ impl Pusher {
             {
                 ahead.pending
             }
-            _ => self.begin(name),
+            _ => self.spawn_push(name),
         }
     }
 
     /// Starts archiving a file in a background task, and returns a future for its outcome.
-    fn begin(self: &Arc<Self>, name: WalName) -> PendingPush {
+    fn spawn_push(self: &Arc<Self>, name: WalName) -> PendingPush {
         let pusher = Arc::clone(self);
         let task = tokio::spawn(async move { pusher.push_one(name, &BTreeSet::new()).await });
         let outcome = async move {
@@ -343,12 +343,12 @@ impl Pusher {
 
     /// Starts archiving the files that the server will request next.
     fn push_ahead(self: &Arc<Self>, next: &[WalName]) {
-        let mut ahead = self.lock_ahead();
+        let mut ahead = self.lock_early_pushes();
         ahead.retain(|file_name, _| next.iter().any(|next| next.to_string() == *file_name));
         for &name in next {
             ahead.entry(name.to_string()).or_insert_with(|| EarlyPush {
                 fingerprint: self.file_fingerprint(name),
-                pending: self.begin(name),
+                pending: self.spawn_push(name),
             });
         }
     }
@@ -375,7 +375,7 @@ impl Pusher {
     ) -> Result<PutOutcome, PushError> {
         let (system_id, _) = self.source.identity().ok_or(PushError::NoIdentity)?;
         let path = self.path(name);
-        let mut content = self.lock_spare().pop().unwrap_or_default();
+        let mut content = self.lock_spare_buffers().pop().unwrap_or_default();
         let reading = tokio::task::spawn_blocking(move || {
             content.clear();
             os_account::open(path)
@@ -391,9 +391,9 @@ impl Pusher {
         let (damage, file) = reading.await.map_err(|_| PushError::Interrupted)??;
         let stored = self.put(name, &file, damage, system_id, excluded).await;
         if let Some(buffer) = file.into_buffer() {
-            let mut spare = self.lock_spare();
-            if spare.len() <= MAX_PUSH_AHEAD {
-                spare.push(buffer);
+            let mut spare_buffers = self.lock_spare_buffers();
+            if spare_buffers.len() <= MAX_PUSH_AHEAD {
+                spare_buffers.push(buffer);
             }
         }
         stored

@@ -76,7 +76,10 @@ pub(crate) async fn verify(
         source,
     };
     if let Some(reason) = store::read_file(directory, MARKER_FILE).map_err(io_error)? {
-        return Err(refused(context, String::from_utf8_lossy(&reason).into_owned()));
+        return Err(refusal_error(
+            context,
+            String::from_utf8_lossy(&reason).into_owned(),
+        ));
     }
     // A mere restart, from the same directory during the same boot, needs no check: the directory's lock excludes a
     // second agent. Neither does a node that has no identity yet.
@@ -132,7 +135,9 @@ async fn wait_for_verdict(
             .unwrap_or_default();
         let reason = match claim.assess(start_kind, &replies, other_active_for) {
             Verdict::Proceed => return Ok(()),
-            Verdict::Refuse(conflict) => return Err(refuse(context, claim, &replies, &conflict).await),
+            Verdict::Refuse(conflict) => {
+                return Err(record_refusal(context, claim, &replies, &conflict).await);
+            }
             Verdict::AwaitSilence => {
                 other_active_since.get_or_insert_with(Instant::now);
                 format!("another agent of node \"{name}\" was active recently; verifying that it has stopped")
@@ -176,7 +181,7 @@ pub(crate) async fn watch(context: &RpcContext, node: &Node, incarnation: u64) -
         )
         .await;
         if let Some(conflict) = claim.conflict(&replies) {
-            return refuse(context, &claim, &replies, &conflict).await;
+            return record_refusal(context, &claim, &replies, &conflict).await;
         }
     }
 }
@@ -245,7 +250,7 @@ async fn hello_all(context: &RpcContext, addresses: &BTreeSet<String>) -> Replie
 }
 
 /// Marks the state directory and records a cluster event.
-async fn refuse(
+async fn record_refusal(
     context: &RpcContext,
     claim: &IdentityClaim,
     replies: &Replies,
@@ -268,7 +273,7 @@ async fn refuse(
     if !record_event(context, claim, replies, event).await {
         tracing::warn!("could not record the event \"clone-refused\": the Raft leader is not reachable");
     }
-    refused(context, reason)
+    refusal_error(context, reason)
 }
 
 /// Offers the event to each agent that replied, and returns whether one applied it. Only the Raft leader accepts it.
@@ -306,7 +311,7 @@ async fn record_event(
     false
 }
 
-fn refused(context: &RpcContext, reason: String) -> CloneError {
+fn refusal_error(context: &RpcContext, reason: String) -> CloneError {
     CloneError::Refused {
         directory: context.config.state_dir.display().to_string(),
         name: context.config.member.name.clone(),

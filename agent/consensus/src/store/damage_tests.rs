@@ -180,7 +180,7 @@ fn is_contiguous(content: &LogContent) -> bool {
 }
 
 /// Returns the contents of the leading valid frames.
-fn frames(bytes: &[u8]) -> Vec<&[u8]> {
+fn valid_frames(bytes: &[u8]) -> Vec<&[u8]> {
     let (mut at, mut found) = (frame::HEADER_LEN, Vec::new());
     while let frame::FrameRead::Frame { contents, next } = frame::read_frame(bytes, at) {
         found.push(contents);
@@ -200,7 +200,7 @@ proptest! {
         let (content, length) = LogContent::read(&intact, PATH).expect("the intact log is readable");
         prop_assert_eq!((&content, length), (stages.last().expect("the list starts with the empty log"), intact.len()));
         // Skip cases that remove or duplicate exactly one frame. No disk does that, and all checksums would stay valid.
-        let (written_frames, remaining_frames) = (frames(&intact), frames(&corrupted));
+        let (written_frames, remaining_frames) = (valid_frames(&intact), valid_frames(&corrupted));
         let is_prefix = written_frames.starts_with(&remaining_frames);
         let has_unknown_frame = remaining_frames.iter().any(|frame| !written_frames.contains(frame));
         prop_assume!(is_prefix || has_unknown_frame);

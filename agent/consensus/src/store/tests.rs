@@ -24,7 +24,7 @@ fn log_id(term: u64, index: u64) -> LogId {
 }
 
 /// Returns a log entry that records an event, with the given Raft term and index.
-fn note(term: u64, index: u64) -> Entry {
+fn note_entry(term: u64, index: u64) -> Entry {
     let command = Command::Note {
         kind: "test".into(),
         text: format!("entry {index}"),
@@ -72,9 +72,9 @@ async fn save_committed(store: &mut LogStore, id: LogId) {
     store.flush().await.expect("flush");
 }
 
-struct InTempDir;
+struct TempDirStoreBuilder;
 
-impl StoreBuilder<RaftTypes, LogStore, StateMachine, tempfile::TempDir> for InTempDir {
+impl StoreBuilder<RaftTypes, LogStore, StateMachine, tempfile::TempDir> for TempDirStoreBuilder {
     async fn build(
         &self,
     ) -> Result<(tempfile::TempDir, LogStore, StateMachine), openraft::StorageError<RaftTypes>> {
@@ -87,9 +87,11 @@ impl StoreBuilder<RaftTypes, LogStore, StateMachine, tempfile::TempDir> for InTe
 
 #[tokio::test(flavor = "multi_thread")]
 async fn passes_openraft_storage_suite() {
-    Suite::<RaftTypes, LogStore, StateMachine, InTempDir, tempfile::TempDir>::test_all(InTempDir)
-        .await
-        .expect("the suite passes");
+    Suite::<RaftTypes, LogStore, StateMachine, TempDirStoreBuilder, tempfile::TempDir>::test_all(
+        TempDirStoreBuilder,
+    )
+    .await
+    .expect("the suite passes");
 }
 
 #[tokio::test]
@@ -97,11 +99,11 @@ async fn acknowledged_writes_survive_restart() {
     let dir = tempfile::tempdir().expect("temp dir");
     let (mut store, _) = open_at(dir.path()).expect("opens");
     save_vote(&mut store, vote(2)).await.expect("vote");
-    append(&mut store, (0..10).map(|index| note(1, index)).collect())
+    append(&mut store, (0..10).map(|index| note_entry(1, index)).collect())
         .await
         .expect("append");
     truncate_after(&mut store, log_id(1, 6)).await.expect("truncate");
-    append(&mut store, vec![note(2, 7), note(2, 8)])
+    append(&mut store, vec![note_entry(2, 7), note_entry(2, 8)])
         .await
         .expect("append");
     save_committed(&mut store, log_id(2, 7)).await;
@@ -119,7 +121,7 @@ async fn purge_shrinks_log_and_survives_restart() {
     let dir = tempfile::tempdir().expect("temp dir");
     let (mut store, _) = open_at(dir.path()).expect("opens");
     save_vote(&mut store, vote(1)).await.expect("vote");
-    append(&mut store, (0..500).map(|index| note(1, index)).collect())
+    append(&mut store, (0..500).map(|index| note_entry(1, index)).collect())
         .await
         .expect("append");
     let len_before_purge = std::fs::metadata(dir.path().join(LOG_FILE)).expect("log").len();
@@ -129,7 +131,9 @@ async fn purge_shrinks_log_and_survives_restart() {
         .await
         .expect("snapshot");
     purge(&mut store, log_id(1, 489)).await.expect("purge");
-    append(&mut store, vec![note(1, 500)]).await.expect("append");
+    append(&mut store, vec![note_entry(1, 500)])
+        .await
+        .expect("append");
     let before = store.content();
     assert_eq!(before.entries.len(), 11);
     assert!(std::fs::metadata(dir.path().join(LOG_FILE)).expect("log").len() < len_before_purge / 10);
@@ -169,7 +173,7 @@ async fn an_older_snapshot_never_replaces_a_newer_one() {
 async fn missing_snapshot_is_rejected_with_recovery_hint() {
     let dir = tempfile::tempdir().expect("temp dir");
     let (mut store, _) = open_at(dir.path()).expect("opens");
-    append(&mut store, (0..9).map(|index| note(1, index)).collect())
+    append(&mut store, (0..9).map(|index| note_entry(1, index)).collect())
         .await
         .expect("append");
     store
@@ -328,23 +332,26 @@ impl MemoryDirectory {
 }
 
 /// Writes every kind of record, and returns the log's bytes and content after each step.
-async fn history() -> Vec<(Vec<u8>, LogContent)> {
+async fn log_after_each_step() -> Vec<(Vec<u8>, LogContent)> {
     let memory = MemoryDirectory::default();
     let mut store = memory.open().expect("opens");
     let mut steps = vec![(memory.log(), store.content())];
     for step in 0..7 {
         match step {
             0 => save_vote(&mut store, vote(1)).await.expect("vote"),
-            1 => append(&mut store, vec![note(1, 0), note(1, 1), note(1, 2)])
-                .await
-                .expect("append"),
+            1 => append(
+                &mut store,
+                vec![note_entry(1, 0), note_entry(1, 1), note_entry(1, 2)],
+            )
+            .await
+            .expect("append"),
             2 => save_vote(&mut store, vote(2)).await.expect("vote"),
             3 => truncate_after(&mut store, log_id(1, 1)).await.expect("truncate"),
-            4 => append(&mut store, vec![note(2, 2), note(2, 3)])
+            4 => append(&mut store, vec![note_entry(2, 2), note_entry(2, 3)])
                 .await
                 .expect("append"),
             5 => save_committed(&mut store, log_id(2, 2)).await,
-            _ => append(&mut store, vec![note(2, 4)]).await.expect("append"),
+            _ => append(&mut store, vec![note_entry(2, 4)]).await.expect("append"),
         }
         steps.push((memory.log(), store.content()));
     }
@@ -356,13 +363,13 @@ async fn the_commit_index_is_durable_before_an_entry_is_applied() {
     let memory = MemoryDirectory::default();
     let mut store = memory.open().expect("opens");
     let (mut machine, view) = StateMachine::new(None, store.jobs()).expect("empty");
-    append(&mut store, vec![note(1, 0), note(1, 1)])
+    append(&mut store, vec![note_entry(1, 0), note_entry(1, 1)])
         .await
         .expect("append");
     let committed = Some(log_id(1, 1));
     let saved = RaftLogStorage::<RaftTypes>::save_committed(&mut store, committed);
     saved.await.expect("queued");
-    let entries = futures::stream::iter([note(1, 0), note(1, 1)].map(|entry| Ok((entry, None))));
+    let entries = futures::stream::iter([note_entry(1, 0), note_entry(1, 1)].map(|entry| Ok((entry, None))));
     let applied = openraft::storage::RaftStateMachine::<RaftTypes>::apply(&mut machine, entries);
     applied.await.expect("apply");
     assert_eq!(view.applied_index(), 1);
@@ -372,7 +379,7 @@ async fn the_commit_index_is_durable_before_an_entry_is_applied() {
 
 #[tokio::test]
 async fn records_that_a_killed_agent_did_not_fsync_are_durable_once_read() {
-    let (log, content) = history().await.pop().expect("steps");
+    let (log, content) = log_after_each_step().await.pop().expect("steps");
     let memory = MemoryDirectory::with_log(&log);
     // Only the header was synced before the kill. Opening the store must sync the rest.
     memory.0.lock().expect("no panic").durable = HEADER_LEN;
@@ -382,7 +389,7 @@ async fn records_that_a_killed_agent_did_not_fsync_are_durable_once_read() {
 
 #[tokio::test]
 async fn log_truncated_anywhere_keeps_durable_prefix() {
-    let steps = history().await;
+    let steps = log_after_each_step().await;
     let (complete, _) = steps.last().expect("steps");
     // A log that is cut after its header recovers the last step that it contains completely.
     for len in HEADER_LEN..=complete.len() {
@@ -415,7 +422,7 @@ async fn log_truncated_anywhere_keeps_durable_prefix() {
 
 #[tokio::test]
 async fn flipped_byte_is_rejected_with_recovery_hint() {
-    let steps = history().await;
+    let steps = log_after_each_step().await;
     let (complete, _) = steps.last().expect("steps");
     for at in 0..complete.len() {
         for mask in [0x01, 0x80, 0xff] {
@@ -436,11 +443,11 @@ async fn flipped_byte_is_rejected_with_recovery_hint() {
 
 #[tokio::test]
 async fn appends_after_torn_tail_are_readable() {
-    let steps = history().await;
+    let steps = log_after_each_step().await;
     let (complete, _) = steps.last().expect("steps");
     let memory = MemoryDirectory::with_log(&complete[..complete.len() - 3]);
     let mut store = memory.open().expect("opens");
-    append(&mut store, vec![note(3, 4)]).await.expect("append");
+    append(&mut store, vec![note_entry(3, 4)]).await.expect("append");
     assert_eq!(
         memory.after_a_crash().open().expect("opens").content(),
         store.content()
@@ -449,7 +456,7 @@ async fn appends_after_torn_tail_are_readable() {
 
 async fn append_next(store: &mut LogStore) -> io::Result<()> {
     let next = store.content().last().map_or(0, |last| last.index + 1);
-    append(store, vec![note(1, next)]).await
+    append(store, vec![note_entry(1, next)]).await
 }
 
 /// Writes votes, entries, snapshots and purges until a call fails. Returns the acknowledged content, and whether a call
@@ -573,7 +580,7 @@ async fn missing_log_is_rejected_if_required() {
 async fn reversed_range_returns_no_entries() {
     let memory = MemoryDirectory::default();
     let mut store = memory.open().expect("opens");
-    append(&mut store, vec![note(1, 0), note(1, 1)])
+    append(&mut store, vec![note_entry(1, 0), note_entry(1, 1)])
         .await
         .expect("append");
     #[allow(clippy::reversed_empty_ranges)]

@@ -101,7 +101,7 @@ pub fn run(hooks: &GuardHooks) -> Result<(), GuardError> {
     );
     let mut guard = Guard {
         hooks,
-        watch: GuardState::default(),
+        guard_state: GuardState::default(),
         listener,
         agents: Vec::new(),
         idle_since: Some(Instant::now()),
@@ -137,7 +137,7 @@ fn lock(state_dir: &Path) -> Result<Flock<std::fs::File>, GuardError> {
 struct Guard<'a> {
     hooks: &'a GuardHooks,
     /// The deadlines, and the decisions that follow from them.
-    watch: GuardState,
+    guard_state: GuardState,
     listener: Socket,
     agents: Vec<Socket>,
     /// Since when no agent has been connected and the guard has been unarmed.
@@ -151,14 +151,14 @@ impl Guard<'_> {
     /// Runs one iteration. Returns `false` if the guard should exit.
     fn run_once(&mut self) -> bool {
         self.freeze_if_due();
-        let epoch_to_kill = self.watch.kill_due((self.hooks.now)());
+        let epoch_to_kill = self.guard_state.kill_due((self.hooks.now)());
         let is_waiting_to_retry = self
             .failed_kill
             .is_some_and(|(since, pause)| since.elapsed() < pause);
         if let Some(epoch) = epoch_to_kill.filter(|_| !is_waiting_to_retry) {
             self.kill_server(epoch);
         }
-        let is_idle = self.agents.is_empty() && self.watch.armed().is_none();
+        let is_idle = self.agents.is_empty() && self.guard_state.armed().is_none();
         self.idle_since = is_idle.then(|| self.idle_since.unwrap_or_else(Instant::now));
         if self
             .idle_since
@@ -167,12 +167,15 @@ impl Guard<'_> {
             return false;
         }
         // Sleep until the next deadline, the next retry of a failed kill, or a message.
-        let wait = match (self.watch.time_until_action((self.hooks.now)()), self.failed_kill) {
+        let wait = match (
+            self.guard_state.time_until_action((self.hooks.now)()),
+            self.failed_kill,
+        ) {
             (Some(_), Some((since, pause))) => pause.saturating_sub(since.elapsed()),
             (Some(remaining), None) => remaining.min(MAX_ARMED_WAIT),
             (None, _) => IDLE_TIMEOUT,
         };
-        let ready = wait_for(&self.listener, &self.agents, wait);
+        let ready = wait_until_readable(&self.listener, &self.agents, wait);
         // Accept a new agent if the listener is ready. Then serve the readable agents, and keep those still connected.
         if ready.first() == Some(&true)
             && let Ok((agent, _)) = self.listener.accept()
@@ -217,7 +220,7 @@ impl Guard<'_> {
             }
             // Before arming for a new epoch, locate the server's processes again.
             if let Frame::Arm { epoch, .. } = frame
-                && self.watch.armed().is_none_or(|(armed, _)| armed != epoch)
+                && self.guard_state.armed().is_none_or(|(armed, _)| armed != epoch)
             {
                 (self.hooks.locate_server)();
             }
@@ -225,8 +228,8 @@ impl Guard<'_> {
             match frame {
                 // Set the deadline. `arm` returns whether a frozen server may be thawed.
                 Frame::Arm { epoch, until } => {
-                    let was_frozen = self.watch.is_frozen();
-                    if self.watch.arm(epoch, until, now) {
+                    let was_frozen = self.guard_state.is_frozen();
+                    if self.guard_state.arm(epoch, until, now) {
                         self.hooks.freezer.thaw();
                         if was_frozen {
                             self.log.write(
@@ -241,26 +244,28 @@ impl Guard<'_> {
                 Frame::Defer { epoch, kill_at }
                     if now.any_reached(kill_at) || self.hooks.freezer.is_available() =>
                 {
-                    self.watch.defer(epoch, kill_at, now);
+                    self.guard_state.defer(epoch, kill_at, now);
                 }
                 // The agent reports that the server has stopped.
                 Frame::Disarm { epoch } => {
                     self.failed_kill = None;
-                    let was_frozen = self.watch.is_frozen();
-                    self.watch.record_stop(epoch);
+                    let was_frozen = self.guard_state.is_frozen();
+                    self.guard_state.record_stop(epoch);
                     // The remaining processes of a server that was shut down serve no clients, and may finish.
-                    if was_frozen && !self.watch.is_frozen() {
+                    if was_frozen && !self.guard_state.is_frozen() {
                         self.hooks.freezer.thaw();
                     }
                 }
                 _ => {}
             }
             self.freeze_if_due();
-            let reply = match (frame, self.watch.armed()) {
-                (Frame::Defer { .. }, Some((epoch, _))) if self.watch.is_deferred(now) => Frame::Deferred {
-                    epoch,
-                    is_frozen: self.watch.is_frozen(),
-                },
+            let reply = match (frame, self.guard_state.armed()) {
+                (Frame::Defer { .. }, Some((epoch, _))) if self.guard_state.is_deferred(now) => {
+                    Frame::Deferred {
+                        epoch,
+                        is_frozen: self.guard_state.is_frozen(),
+                    }
+                }
                 _ => self.status_frame(),
             };
             // An agent that is not reading notices the missing reply by its own timeout.
@@ -270,10 +275,10 @@ impl Guard<'_> {
 
     /// Freezes the server if its lease has expired and the kill is deferred, and notifies the agents.
     fn freeze_if_due(&mut self) {
-        if self.watch.must_freeze((self.hooks.now)()) {
+        if self.guard_state.must_freeze((self.hooks.now)()) {
             let frozen = self.hooks.freezer.freeze();
-            self.watch.record_freeze(frozen.is_ok());
-            if let Some((epoch, _)) = self.watch.armed().filter(|_| frozen.is_ok()) {
+            self.guard_state.record_freeze(frozen.is_ok());
+            if let Some((epoch, _)) = self.guard_state.armed().filter(|_| frozen.is_ok()) {
                 for agent in &self.agents {
                     let _ = agent.send(
                         &Frame::Deferred {
@@ -293,10 +298,10 @@ impl Guard<'_> {
     }
 
     fn status_frame(&self) -> Frame {
-        match self.watch.armed() {
+        match self.guard_state.armed() {
             Some((epoch, until)) => Frame::Armed { epoch, until },
             None => Frame::Idle {
-                fenced: self.watch.fenced(),
+                fenced: self.guard_state.fenced(),
             },
         }
     }
@@ -307,7 +312,7 @@ impl Guard<'_> {
         match (self.hooks.kill)(KILL_TIMEOUT) {
             Ok(outcome) => {
                 self.failed_kill = None;
-                self.watch.record_stop(epoch);
+                self.guard_state.record_stop(epoch);
                 for agent in &self.agents {
                     let _ = agent.send(&self.status_frame().encode());
                 }
@@ -352,7 +357,7 @@ fn receive(agent: &Socket, bytes: &mut [u8; FRAME_LEN]) -> std::io::Result<usize
 }
 
 /// Waits until a socket is readable. Returns the readiness of each, starting with the listener.
-fn wait_for(listener: &Socket, agents: &[Socket], wait: Duration) -> Vec<bool> {
+fn wait_until_readable(listener: &Socket, agents: &[Socket], wait: Duration) -> Vec<bool> {
     let mut polled: Vec<PollFd<'_>> = std::iter::once(listener)
         .chain(agents)
         .map(|socket| PollFd::new(socket.as_fd(), PollFlags::POLLIN))

@@ -10,13 +10,13 @@
 use super::message::Messages;
 use super::netfilter as nf;
 
-const VERDICT: u32 = libc::NFT_REG_VERDICT as u32;
+const VERDICT_REGISTER: u32 = libc::NFT_REG_VERDICT as u32;
 /// The only data register that the rules use.
 const REGISTER: u32 = libc::NFT_REG_1 as u32;
 
 /// `enum nft_payload_bases`.
-const NETWORK: u32 = libc::NFT_PAYLOAD_NETWORK_HEADER as u32;
-const TRANSPORT: u32 = libc::NFT_PAYLOAD_TRANSPORT_HEADER as u32;
+const NETWORK_HEADER: u32 = libc::NFT_PAYLOAD_NETWORK_HEADER as u32;
+const TRANSPORT_HEADER: u32 = libc::NFT_PAYLOAD_TRANSPORT_HEADER as u32;
 
 /// Selects the TCP header field that holds the server's port.
 #[derive(Debug, Clone, Copy)]
@@ -102,7 +102,7 @@ impl Expressions<'_> {
             Port::Destination => 2,
         };
         self.meta_is(libc::NFT_META_L4PROTO, libc::IPPROTO_TCP as u8)
-            .load(TRANSPORT, offset, 2)
+            .load(TRANSPORT_HEADER, offset, 2)
     }
 
     /// `tcp dport PORT`
@@ -126,7 +126,7 @@ impl Expressions<'_> {
     /// `tcp dport vmap @MAP`
     pub(super) fn verdict_by_port(&mut self, direction: Port, map: &str) -> &mut Self {
         self.tcp_port(direction)
-            .lookup(map, |m| m.number(nf::NFTA_LOOKUP_DREG, VERDICT))
+            .lookup(map, |m| m.number(nf::NFTA_LOOKUP_DREG, VERDICT_REGISTER))
     }
 
     /// Looks up the register in a set or map. `more` encodes further attributes.
@@ -150,12 +150,12 @@ impl Expressions<'_> {
         match address {
             IpAddr::V4(address) => {
                 let offset = if matches!(direction, Port::Source) { 12 } else { 16 };
-                self.load(NETWORK, offset, 4)
+                self.load(NETWORK_HEADER, offset, 4)
                     .compare(libc::NFT_CMP_EQ, &address.octets())
             }
             IpAddr::V6(address) => {
                 let offset = if matches!(direction, Port::Source) { 8 } else { 24 };
-                self.load(NETWORK, offset, 16)
+                self.load(NETWORK_HEADER, offset, 16)
                     .compare(libc::NFT_CMP_EQ, &address.octets())
             }
         }
@@ -164,7 +164,7 @@ impl Expressions<'_> {
     /// `tcp flags rst`. The flags are the one byte at offset 13 of the TCP header.
     pub(super) fn is_reset(&mut self) -> &mut Self {
         self.meta_is(libc::NFT_META_L4PROTO, libc::IPPROTO_TCP as u8)
-            .load(TRANSPORT, 13, 1)
+            .load(TRANSPORT_HEADER, 13, 1)
             .mask(&[RST], &[0])
             .compare(libc::NFT_CMP_NEQ, &[0])
     }
@@ -177,7 +177,7 @@ impl Expressions<'_> {
             .add("payload", |m| {
                 // Write the register to the flags byte (offset 13), and name the checksum to update (offset 16).
                 m.number(nf::NFTA_PAYLOAD_SREG, REGISTER);
-                m.number(nf::NFTA_PAYLOAD_BASE, TRANSPORT);
+                m.number(nf::NFTA_PAYLOAD_BASE, TRANSPORT_HEADER);
                 m.number(nf::NFTA_PAYLOAD_OFFSET, 13);
                 m.number(nf::NFTA_PAYLOAD_LEN, 1);
                 m.number(nf::NFTA_PAYLOAD_CSUM_TYPE, libc::NFT_PAYLOAD_CSUM_INET as u32);
@@ -187,14 +187,14 @@ impl Expressions<'_> {
 
     /// `tcp flags syn`. An earlier expression must have matched the protocol as TCP.
     pub(super) fn opens_connection(&mut self) -> &mut Self {
-        self.load(TRANSPORT, 13, 1)
+        self.load(TRANSPORT_HEADER, 13, 1)
             .mask(&[SYN], &[0])
             .compare(libc::NFT_CMP_NEQ, &[0])
     }
 
     /// `tcp flags ! syn`. An earlier expression must have matched the protocol as TCP.
     pub(super) fn continues_connection(&mut self) -> &mut Self {
-        self.load(TRANSPORT, 13, 1)
+        self.load(TRANSPORT_HEADER, 13, 1)
             .mask(&[SYN], &[0])
             .compare(libc::NFT_CMP_EQ, &[0])
     }
@@ -247,7 +247,7 @@ impl Expressions<'_> {
 
     fn verdict(&mut self, fill: impl FnOnce(&mut Messages)) {
         self.add("immediate", |m| {
-            m.number(nf::NFTA_IMMEDIATE_DREG, VERDICT);
+            m.number(nf::NFTA_IMMEDIATE_DREG, VERDICT_REGISTER);
             m.nest(nf::NFTA_IMMEDIATE_DATA, |m| m.nest(nf::NFTA_DATA_VERDICT, fill));
         });
     }

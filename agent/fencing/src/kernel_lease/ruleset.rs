@@ -100,7 +100,7 @@ impl TableId {
             self.add_set(m, id, slot.set_name(), libc::NFT_SET_TIMEOUT as u32, false);
             self.add_chain(m, slot.chain(), None);
             for port in [Port::Destination, Port::Source] {
-                self.rule(m, slot.chain(), None, |e| {
+                self.append_rule(m, slot.chain(), None, |e| {
                     e.port_in(port, slot.set_name()).accept()
                 });
             }
@@ -109,21 +109,21 @@ impl TableId {
         let (requests, replies) = (Port::Destination, Port::Source);
         for (chain, port) in [("requests", requests), ("replies", replies)] {
             self.add_chain(m, chain, None);
-            self.rule(m, chain, Some("a standby serves without a lease"), |e| {
+            self.append_rule(m, chain, Some("a standby serves without a lease"), |e| {
                 e.port_not_in(port, ARMED).accept();
             });
-            self.rule(m, chain, Some("while the timer of the lease runs"), |e| {
+            self.append_rule(m, chain, Some("while the timer of the lease runs"), |e| {
                 e.verdict_by_port(port, LEASE);
             });
-            self.rule(m, chain, Some("the end of a connection may be told"), |e| {
+            self.append_rule(m, chain, Some("the end of a connection may be told"), |e| {
                 e.is_reset().accept();
             });
         }
-        self.rule(m, "requests", Some("the lease is over"), |e| e.counter().reject());
-        self.rule(m, "replies", Some("the lease is over"), |e| {
+        self.append_rule(m, "requests", Some("the lease is over"), |e| e.counter().reject());
+        self.append_rule(m, "replies", Some("the lease is over"), |e| {
             e.counter().turn_into_reset().accept();
         });
-        self.rule(
+        self.append_rule(
             m,
             "replies",
             Some("the kernel refused to rewrite the reply"),
@@ -136,7 +136,7 @@ impl TableId {
         ];
         for (chain, hook, port, target) in hooks {
             self.add_chain(m, chain, Some(hook));
-            self.rule(m, chain, None, |e| {
+            self.append_rule(m, chain, None, |e| {
                 if let Some(address) = self.address {
                     e.server_address_is(port, address);
                 }
@@ -154,14 +154,14 @@ impl TableId {
             ("replies", "held_replies", Port::Source),
         ] {
             self.add_chain(m, held_chain, None);
-            self.rule(m, held_chain, None, |e| e.port_not_in(port, ARMED).accept());
-            self.rule(m, held_chain, None, |e| {
+            self.append_rule(m, held_chain, None, |e| e.port_not_in(port, ARMED).accept());
+            self.append_rule(m, held_chain, None, |e| {
                 e.verdict_by_port(port, LEASE);
             });
-            self.rule(m, held_chain, None, |e| e.is_reset().accept());
-            self.rule(m, held_chain, None, |e| e.discard());
+            self.append_rule(m, held_chain, None, |e| e.is_reset().accept());
+            self.append_rule(m, held_chain, None, |e| e.discard());
             // Without the append flag, this rule comes first, ahead of the rules that reset connections.
-            self.rule_with(m, 0, chain, None, |e| {
+            self.add_rule(m, 0, chain, None, |e| {
                 e.port_in(port, SUSPENDED).continues_connection().jump(held_chain)
             });
         }
@@ -174,7 +174,7 @@ impl TableId {
             m.text(nf::NFTA_SET_ELEM_LIST_SET, SUSPENDED);
         });
         if milliseconds > 0 {
-            self.element(m, message::NEWSETELEM, CREATE_NEW, SUSPENDED, |m| {
+            self.change_element(m, message::NEWSETELEM, CREATE_NEW, SUSPENDED, |m| {
                 m.number_u64(nf::NFTA_SET_ELEM_TIMEOUT, milliseconds);
             });
         }
@@ -197,7 +197,7 @@ impl TableId {
             m.text(nf::NFTA_SET_ELEM_LIST_TABLE, &self.table);
             m.text(nf::NFTA_SET_ELEM_LIST_SET, slot.set_name());
         });
-        self.element(m, message::NEWSETELEM, CREATE_NEW, slot.set_name(), |m| {
+        self.change_element(m, message::NEWSETELEM, CREATE_NEW, slot.set_name(), |m| {
             m.number_u64(nf::NFTA_SET_ELEM_TIMEOUT, countdown.milliseconds());
         });
     }
@@ -208,7 +208,7 @@ impl TableId {
         if was_active {
             self.deactivate_timer(m);
         }
-        self.element(m, message::NEWSETELEM, CREATE_NEW, LEASE, |m| {
+        self.change_element(m, message::NEWSETELEM, CREATE_NEW, LEASE, |m| {
             m.nest(nf::NFTA_SET_ELEM_DATA, |m| {
                 m.nest(nf::NFTA_DATA_VERDICT, |m| jump_to(m, slot.chain()));
             });
@@ -217,17 +217,17 @@ impl TableId {
 
     /// Deactivates the active timer.
     pub(super) fn deactivate_timer(&self, m: &mut Messages) {
-        self.element(m, message::DELSETELEM, 0, LEASE, |_| {});
+        self.change_element(m, message::DELSETELEM, 0, LEASE, |_| {});
     }
 
     /// Makes traffic require a running timer. Idempotent.
     pub(super) fn arm(&self, m: &mut Messages) {
-        self.element(m, message::NEWSETELEM, CREATE, ARMED, |_| {});
+        self.change_element(m, message::NEWSETELEM, CREATE, ARMED, |_| {});
     }
 
     /// Lets traffic pass without a timer.
     pub(super) fn disarm(&self, m: &mut Messages) {
-        self.element(m, message::DELSETELEM, 0, ARMED, |_| {});
+        self.change_element(m, message::DELSETELEM, 0, ARMED, |_| {});
     }
 
     /// Queries the table's attributes.
@@ -287,18 +287,18 @@ impl TableId {
         });
     }
 
-    fn rule(
+    fn append_rule(
         &self,
         m: &mut Messages,
         chain: &str,
         rule_comment: Option<&str>,
         fill: impl FnOnce(&mut Expressions),
     ) {
-        self.rule_with(m, libc::NLM_F_APPEND, chain, rule_comment, fill);
+        self.add_rule(m, libc::NLM_F_APPEND, chain, rule_comment, fill);
     }
 
     /// Adds a rule. Without `NLM_F_APPEND` in `flags`, the rule becomes the first of its chain.
-    fn rule_with(
+    fn add_rule(
         &self,
         m: &mut Messages,
         flags: i32,
@@ -317,7 +317,14 @@ impl TableId {
     }
 
     /// Adds or deletes the server's port in `set`, depending on `kind`. `more` appends attributes to the element.
-    fn element(&self, m: &mut Messages, kind: u16, flags: i32, set: &str, more: impl FnOnce(&mut Messages)) {
+    fn change_element(
+        &self,
+        m: &mut Messages,
+        kind: u16,
+        flags: i32,
+        set: &str,
+        more: impl FnOnce(&mut Messages),
+    ) {
         m.change(kind, flags, |m| self.element_body(m, set, more));
     }
 

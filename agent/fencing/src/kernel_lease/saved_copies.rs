@@ -17,7 +17,7 @@ use std::time::Duration;
 
 const TABLE_PREFIX: &str = "pgctl_";
 /// The chain that holds the marker rule. No rule jumps to it, so it affects no packets.
-const CHAIN: &str = "saved_copy_check";
+const MARKER_CHAIN: &str = "saved_copy_check";
 /// A user data entry with the type 0xf0, the length 5 and the value `pgctl`. `nft` ignores entries of unknown types.
 const UNLISTED_ENTRY: &[u8] = b"\xf0\x05pgctl";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,11 +27,11 @@ pub(super) fn reset_rules(m: &mut Messages, table: &str) {
     m.change(nf::message::DELRULE, 0, |m| m.text(nf::NFTA_RULE_TABLE, table));
     m.change(nf::message::NEWCHAIN, libc::NLM_F_CREATE, |m| {
         m.text(nf::NFTA_CHAIN_TABLE, table);
-        m.text(nf::NFTA_CHAIN_NAME, CHAIN);
+        m.text(nf::NFTA_CHAIN_NAME, MARKER_CHAIN);
     });
     m.change(nf::message::NEWRULE, libc::NLM_F_CREATE, |m| {
         m.text(nf::NFTA_RULE_TABLE, table);
-        m.text(nf::NFTA_RULE_CHAIN, CHAIN);
+        m.text(nf::NFTA_RULE_CHAIN, MARKER_CHAIN);
         m.nest(nf::NFTA_RULE_EXPRESSIONS, |m| Expressions(m).accept());
         m.bytes_with(nf::NFTA_RULE_USERDATA, |bytes| {
             message::write_comment(bytes, "leave this table out of saved rules");
@@ -52,7 +52,7 @@ pub fn remove_saved_copies() -> std::io::Result<()> {
     let mut messages = Messages::new();
     // Start no thread if nftables is not permitted or not supported here.
     if let Err(error @ (Errno::EPERM | Errno::EINVAL | Errno::EOPNOTSUPP)) =
-        tables(&mut netlink, &mut messages)
+        list_pgctl_tables(&mut netlink, &mut messages)
     {
         tracing::debug!(%error, "cannot check nftables for saved copies of pgctl's tables");
         return Ok(());
@@ -79,7 +79,7 @@ pub fn remove_saved_copies() -> std::io::Result<()> {
 
 fn remove_copies(netlink: &mut Netlink, messages: &mut Messages) -> Result<(), Errno> {
     let mut result = Ok(());
-    for (table, handle) in tables(netlink, messages)? {
+    for (table, handle) in list_pgctl_tables(netlink, messages)? {
         if !is_copy(netlink, messages, &table)? {
             continue;
         }
@@ -102,7 +102,7 @@ fn remove_copies(netlink: &mut Netlink, messages: &mut Messages) -> Result<(), E
 }
 
 /// The names and handles of all agents' tables.
-fn tables(netlink: &mut Netlink, messages: &mut Messages) -> Result<Vec<(String, u64)>, Errno> {
+fn list_pgctl_tables(netlink: &mut Netlink, messages: &mut Messages) -> Result<Vec<(String, u64)>, Errno> {
     let mut found = Vec::new();
     messages.dump(nf::message::GETTABLE, |_| {});
     netlink.request(messages, |answer| {
@@ -121,14 +121,14 @@ fn is_copy(netlink: &mut Netlink, messages: &mut Messages, table: &str) -> Resul
     let mut is_copy = false;
     messages.dump(nf::message::GETRULE, |m| {
         m.text(nf::NFTA_RULE_TABLE, table);
-        m.text(nf::NFTA_RULE_CHAIN, CHAIN);
+        m.text(nf::NFTA_RULE_CHAIN, MARKER_CHAIN);
     });
     netlink.request(messages, |answer| {
         let attributes = answer.body.get(FAMILY_HEADER..).unwrap_or_default();
         let text = |kind| attribute(attributes, kind).and_then(message::text);
         let user_data = attribute(attributes, nf::NFTA_RULE_USERDATA);
         is_copy |= text(nf::NFTA_RULE_TABLE) == Some(table)
-            && text(nf::NFTA_RULE_CHAIN) == Some(CHAIN)
+            && text(nf::NFTA_RULE_CHAIN) == Some(MARKER_CHAIN)
             && user_data.is_some_and(|data| !data.ends_with(UNLISTED_ENTRY));
     })?;
     Ok(is_copy)

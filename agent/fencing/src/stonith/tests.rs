@@ -26,7 +26,7 @@ fn script(dir: &Path, body: &str) -> PathBuf {
 
 /// Returns the script of a working fence agent. It records its input, and reports the machine as off after a power-off
 /// request.
-fn well_behaved(dir: &Path) -> String {
+fn working_agent_script(dir: &Path) -> String {
     let dir = dir.display();
     format!(
         "cat > {dir}/read.$$; cat {dir}/read.$$ >> {dir}/read
@@ -39,7 +39,7 @@ fn well_behaved(dir: &Path) -> String {
     )
 }
 
-fn agent(program: PathBuf) -> Stonith {
+fn stonith_with_agent(program: PathBuf) -> Stonith {
     let options = [("ip", "10.0.0.9"), ("password", "hunter2")];
     Stonith::new(vec![device(FenceMethod::Agent {
         program,
@@ -60,7 +60,7 @@ fn device(method: FenceMethod) -> FenceDevice {
 #[tokio::test]
 async fn fence_agent_powers_off_and_confirms() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let stonith = agent(script(dir.path(), &well_behaved(dir.path())));
+    let stonith = stonith_with_agent(script(dir.path(), &working_agent_script(dir.path())));
     let (power, _) = stonith
         .status("n1", LONG_TIMEOUT)
         .await
@@ -104,7 +104,7 @@ async fn missing_device_error_has_hint() {
 #[tokio::test]
 async fn unconfirmed_power_off_is_an_error() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let stonith = agent(script(dir.path(), "exit 0"));
+    let stonith = stonith_with_agent(script(dir.path(), "exit 0"));
     let error = stonith
         .power_off("n1", SHORT_TIMEOUT)
         .await
@@ -119,7 +119,7 @@ async fn unconfirmed_power_off_is_an_error() {
 async fn bad_exit_code_fails_with_secrets_masked() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     for code in [1, 2, 3, 127] {
-        let stonith = agent(script(
+        let stonith = stonith_with_agent(script(
             dir.path(),
             &format!("echo login with hunter2 refused >&2; exit {code}"),
         ));
@@ -132,7 +132,7 @@ async fn bad_exit_code_fails_with_secrets_masked() {
         assert!(error.contains(&code.to_string()), "{error}");
     }
     for code in [1, 3, 127] {
-        let stonith = agent(script(dir.path(), &format!("exit {code}")));
+        let stonith = stonith_with_agent(script(dir.path(), &format!("exit {code}")));
         let error = stonith.status("n1", LONG_TIMEOUT).await;
         assert!(error.is_err(), "exit code {code} must not count as a power state");
     }
@@ -141,7 +141,7 @@ async fn bad_exit_code_fails_with_secrets_masked() {
 #[tokio::test]
 async fn an_agent_killed_by_a_signal_is_a_failure() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let stonith = agent(script(dir.path(), "kill -9 $$"));
+    let stonith = stonith_with_agent(script(dir.path(), "kill -9 $$"));
     let error = stonith
         .power_off("n1", LONG_TIMEOUT)
         .await
@@ -152,7 +152,7 @@ async fn an_agent_killed_by_a_signal_is_a_failure() {
 #[tokio::test]
 async fn garbage_output_is_truncated() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let stonith = agent(script(dir.path(), "head -c 3000000 /dev/urandom; exit 2"));
+    let stonith = stonith_with_agent(script(dir.path(), "head -c 3000000 /dev/urandom; exit 2"));
     let (power, proof) = stonith
         .status("n1", LONG_TIMEOUT)
         .await
@@ -166,7 +166,7 @@ async fn hung_agent_is_killed_with_its_children() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let pid_file = dir.path().join("pid");
     let body = format!("sh -c 'echo $$ > {}; exec sleep 600' & wait", pid_file.display());
-    let stonith = agent(script(dir.path(), &body));
+    let stonith = stonith_with_agent(script(dir.path(), &body));
     let error = stonith
         .power_off("n1", SHORT_TIMEOUT)
         .await
@@ -194,7 +194,7 @@ async fn hung_agent_is_killed_with_its_children() {
 
 #[tokio::test]
 async fn missing_program_is_an_error() {
-    let stonith = agent(PathBuf::from("/nowhere/fence_nothing"));
+    let stonith = stonith_with_agent(PathBuf::from("/nowhere/fence_nothing"));
     let error = stonith
         .status("n1", LONG_TIMEOUT)
         .await
@@ -205,7 +205,7 @@ async fn missing_program_is_an_error() {
 #[tokio::test]
 async fn falls_back_to_second_device() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let good = script(dir.path(), &well_behaved(dir.path()));
+    let good = script(dir.path(), &working_agent_script(dir.path()));
     let method = |program: PathBuf| FenceMethod::Agent {
         program,
         options: BTreeMap::new(),
@@ -272,13 +272,13 @@ const IS_ON: &str = "HTTP/1.1 200 OK\r\ncontent-length: 8\r\n\r\npower=on";
 const IS_OFF: &str = "HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\npower=off";
 const BROKEN: &str = "HTTP/1.1 500 No\r\ncontent-length: 9\r\n\r\npower=off";
 
-fn call(base: &str) -> Stonith {
-    call_with_ca(base, None)
+fn stonith_with_http(base: &str) -> Stonith {
+    stonith_with_http_and_ca(base, None)
 }
 
 /// Configures an HTTP device at the URL `base`. It must accept a power-off request with status 202, and the machine
 /// counts as off once a status query returns 200 with `power=off`.
-fn call_with_ca(base: &str, ca_file: Option<std::path::PathBuf>) -> Stonith {
+fn stonith_with_http_and_ca(base: &str, ca_file: Option<std::path::PathBuf>) -> Stonith {
     Stonith::new(vec![device(FenceMethod::Http(Box::new(HttpCall {
         method: "POST".to_owned(),
         url: format!("{base}/n1/off"),
@@ -294,7 +294,7 @@ fn call_with_ca(base: &str, ca_file: Option<std::path::PathBuf>) -> Stonith {
 #[tokio::test]
 async fn http_device_is_polled_until_off() {
     let base = http_device(vec![ACCEPTED, IS_ON, IS_OFF]).await;
-    let proof = call(&base)
+    let proof = stonith_with_http(&base)
         .power_off("n1", LONG_TIMEOUT)
         .await
         .expect("the power-off succeeds");
@@ -308,23 +308,35 @@ async fn http_device_is_polled_until_off() {
 async fn failing_http_device_gives_no_proof() {
     let refused = http_device(vec![BROKEN]).await;
     assert!(
-        call(&refused).power_off("n1", LONG_TIMEOUT).await.is_err(),
+        stonith_with_http(&refused)
+            .power_off("n1", LONG_TIMEOUT)
+            .await
+            .is_err(),
         "the power-off request was rejected"
     );
     let status_fails = http_device(vec![ACCEPTED, BROKEN]).await;
     assert!(
-        call(&status_fails).power_off("n1", LONG_TIMEOUT).await.is_err(),
+        stonith_with_http(&status_fails)
+            .power_off("n1", LONG_TIMEOUT)
+            .await
+            .is_err(),
         "the status query failed"
     );
     let garbage = http_device(vec!["power=off"]).await;
     assert!(
-        call(&garbage).status("n1", LONG_TIMEOUT).await.is_err(),
+        stonith_with_http(&garbage)
+            .status("n1", LONG_TIMEOUT)
+            .await
+            .is_err(),
         "a response that is not HTTP must be an error"
     );
     let silent = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let silent = format!("http://{}", silent.local_addr().expect("an address"));
     assert!(
-        call(&silent).status("n1", SHORT_TIMEOUT).await.is_err(),
+        stonith_with_http(&silent)
+            .status("n1", SHORT_TIMEOUT)
+            .await
+            .is_err(),
         "the device does not respond"
     );
 }
@@ -333,7 +345,10 @@ async fn failing_http_device_gives_no_proof() {
 async fn a_redirect_is_not_followed() {
     let moved = "HTTP/1.1 302 Found\r\nlocation: /n2\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
     let base = http_device(vec![moved, IS_OFF]).await;
-    let (power, _) = call(&base).status("n1", LONG_TIMEOUT).await.expect("a response");
+    let (power, _) = stonith_with_http(&base)
+        .status("n1", LONG_TIMEOUT)
+        .await
+        .expect("a response");
     assert_eq!(power, Power::On);
 }
 
@@ -371,7 +386,12 @@ async fn an_https_device_is_verified_against_the_ca_file() {
     let (plain, plain_pem) = https_device("127.0.0.1", rcgen::IsCa::NoCa).await;
     let (with_ca, with_ca_pem) = https_device("127.0.0.1", ca()).await;
     let (misnamed, misnamed_pem) = https_device("other.example", ca()).await;
-    assert!(call(&plain).status("n1", LONG_TIMEOUT).await.is_err());
+    assert!(
+        stonith_with_http(&plain)
+            .status("n1", LONG_TIMEOUT)
+            .await
+            .is_err()
+    );
     let file = tempfile::NamedTempFile::new().unwrap();
     for (base, pem, trusted) in [
         (&plain, "", false),
@@ -382,7 +402,7 @@ async fn an_https_device_is_verified_against_the_ca_file() {
         (&misnamed, misnamed_pem.as_str(), false),
     ] {
         std::fs::write(file.path(), pem).unwrap();
-        let stonith = call_with_ca(base, Some(file.path().to_owned()));
+        let stonith = stonith_with_http_and_ca(base, Some(file.path().to_owned()));
         let result = stonith.status("n1", LONG_TIMEOUT).await;
         assert_eq!(result.is_ok(), trusted, "{result:?}");
     }

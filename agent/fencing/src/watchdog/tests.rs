@@ -27,7 +27,7 @@ struct FakeKernel {
     reset_at: Option<u64>,
     keepalives: u64,
     /// How often the device was disarmed (the kernel's "magic close").
-    closed_with_magic: u64,
+    disarm_count: u64,
     /// The device raises shorter timeouts to this one.
     min_timeout_s: u64,
     /// Whether opening the device fails.
@@ -84,7 +84,7 @@ impl Device for FakeDevice {
     fn close(&mut self) -> io::Result<()> {
         self.with(|kernel| {
             kernel.armed = None;
-            kernel.closed_with_magic += 1;
+            kernel.disarm_count += 1;
         });
         Ok(())
     }
@@ -176,7 +176,7 @@ impl Fixture {
 fn sends_keepalives_while_lease_is_renewed() {
     let (fixture, _) = Fixture::renewed_for_a_while();
     fixture.fake.with(|kernel| {
-        assert_eq!((kernel.reset_at, kernel.closed_with_magic), (None, 0));
+        assert_eq!((kernel.reset_at, kernel.disarm_count), (None, 0));
         assert!(kernel.armed.is_some() && kernel.keepalives > 100, "{kernel:?}");
     });
     assert_eq!(fixture.worker.report().state, WatchdogState::Armed);
@@ -199,7 +199,7 @@ fn resets_between_lease_expiry_and_promise_expiry() {
         reset + RESET_MARGIN_MS <= sent + timing.promise_ms,
         "sent at {sent}, reset at {reset}"
     );
-    assert_eq!(fixture.fake.with(|kernel| kernel.closed_with_magic), 0);
+    assert_eq!(fixture.fake.with(|kernel| kernel.disarm_count), 0);
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn agent_crash_leaves_device_armed() {
     let fake = fixture.fake.clone();
     drop(fixture);
     fake.with(|kernel| {
-        assert_eq!(kernel.closed_with_magic, 0);
+        assert_eq!(kernel.disarm_count, 0);
         kernel.advance(1_000);
         assert!(kernel.reset_at.is_some(), "{kernel:?}");
     });
@@ -235,7 +235,7 @@ fn fence_receipt_disarms_device() {
     fixture.advance(10_000);
     fixture.fake.with(|kernel| {
         assert_eq!(
-            (kernel.reset_at, kernel.closed_with_magic, kernel.armed),
+            (kernel.reset_at, kernel.disarm_count, kernel.armed),
             (None, 1, None)
         )
     });
@@ -247,7 +247,7 @@ fn earlier_epoch_receipt_does_not_disarm() {
     let (mut fixture, _) = Fixture::renewed_for_a_while();
     fixture.lease.fenced_epoch = Epoch(4);
     fixture.advance(10_000);
-    assert_eq!(fixture.fake.with(|kernel| kernel.closed_with_magic), 0);
+    assert_eq!(fixture.fake.with(|kernel| kernel.disarm_count), 0);
 }
 
 #[test]
@@ -343,7 +343,7 @@ fn clean_agent_stop_disarms_device() {
         watchdog.report().state == WatchdogState::Armed
     });
     watchdog.stop();
-    fake.with(|kernel| assert_eq!((kernel.closed_with_magic, kernel.armed), (1, None)));
+    fake.with(|kernel| assert_eq!((kernel.disarm_count, kernel.armed), (1, None)));
 }
 
 #[test]

@@ -25,7 +25,7 @@ pub(crate) struct CopyAttempts {
     /// A copy has failed on a page checksum, and none has succeeded since.
     found_damage: AtomicBool,
     /// How many attempts in a row have failed with an error that is likely to recur.
-    refused_resumes: AtomicU32,
+    recurring_failures: AtomicU32,
 }
 
 impl DataCopy<'_> {
@@ -71,15 +71,15 @@ impl DataCopy<'_> {
             Err(error) if error.is_disk_full() => {
                 // Both calls are made only because they empty the staging directories.
                 self.instance.data_directory().create_staging_dir()?;
-                self.tablespace_mappings(&tablespaces)?;
+                self.prepare_tablespace_mappings(&tablespaces)?;
             }
-            Err(error) if may_persist(error) => {
-                self.attempts.refused_resumes.fetch_add(1, Ordering::Relaxed);
+            Err(error) if is_likely_to_recur(error) => {
+                self.attempts.recurring_failures.fetch_add(1, Ordering::Relaxed);
             }
             Err(_) => {}
         }
         let dir = copied?;
-        self.attempts.refused_resumes.store(0, Ordering::Relaxed);
+        self.attempts.recurring_failures.store(0, Ordering::Relaxed);
         control_file::check_copy(&dir)?;
         // The source is a server outside this cluster, so pgctl does not manage its configuration files.
         if from.outside {
@@ -96,7 +96,7 @@ impl DataCopy<'_> {
         tablespaces: &[String],
         progress: impl Fn(u64, Option<u64>) + Send + Sync,
     ) -> Result<PathBuf, PgError> {
-        if self.attempts.refused_resumes.load(Ordering::Relaxed) >= RESUME_TRIES {
+        if self.attempts.recurring_failures.load(Ordering::Relaxed) >= RESUME_TRIES {
             return self.full_copy(from, tablespaces, progress).await;
         }
         self.instance.data_directory().finish_deletion()?;
@@ -109,7 +109,7 @@ impl DataCopy<'_> {
         if previous.is_some() {
             let dir = self.instance.data_directory().create_staging_dir()?;
             match self.resume_copy(from, &dir, previous, &progress).await {
-                Err(error) if may_persist(&error) => {
+                Err(error) if is_likely_to_recur(&error) => {
                     tracing::warn!(%error, "could not reuse the old data directory; copying everything");
                 }
                 result => return result.map(|()| dir),
@@ -125,9 +125,9 @@ impl DataCopy<'_> {
         tablespaces: &[String],
         progress: impl Fn(u64, Option<u64>) + Send,
     ) -> Result<PathBuf, PgError> {
-        self.attempts.refused_resumes.store(0, Ordering::Relaxed);
+        self.attempts.recurring_failures.store(0, Ordering::Relaxed);
         let dir = self.instance.data_directory().create_staging_dir()?;
-        let mapping_options = self.tablespace_mappings(tablespaces)?;
+        let mapping_options = self.prepare_tablespace_mappings(tablespaces)?;
         let credentials = self.instance.credentials();
         let program = Program::new("pg_basebackup")
             .arg("--pgdata")
@@ -182,7 +182,7 @@ impl DataCopy<'_> {
     }
 
     /// Empties the directories for the source's `tablespaces`, and returns the options of `pg_basebackup` for them.
-    fn tablespace_mappings(self, tablespaces: &[String]) -> Result<Vec<String>, PgError> {
+    fn prepare_tablespace_mappings(self, tablespaces: &[String]) -> Result<Vec<String>, PgError> {
         let mut mapping_options = Vec::new();
         for location in tablespaces {
             let dir = self
@@ -230,7 +230,7 @@ impl RemoteServers<'_> {
 }
 
 /// Returns whether `error` is likely to recur on a retry, unlike an outage.
-fn may_persist(error: &PgError) -> bool {
+fn is_likely_to_recur(error: &PgError) -> bool {
     matches!(
         error,
         PgError::Sql { .. } | PgError::File { .. } | PgError::Connect { answered: true, .. }

@@ -103,7 +103,7 @@ impl<K> BaseBackupStream<K> {
         let (sender, chunks) = mpsc::channel(BUFFERED_CHUNKS);
         BaseBackupStream {
             chunks,
-            task: Some(tokio::spawn(copy(options, sender))),
+            task: Some(tokio::spawn(run_backup(options, sender))),
             checksum_failures: Vec::new(),
             _resource: resource,
         }
@@ -131,7 +131,10 @@ impl<K: Send> ArchiveStream for BaseBackupStream<K> {
 }
 
 /// Runs the backup and sends the merged archive to `sender`. Returns the checksum failures.
-async fn copy(options: BaseBackupOptions, sender: mpsc::Sender<Vec<u8>>) -> Result<Vec<String>, StreamError> {
+async fn run_backup(
+    options: BaseBackupOptions,
+    sender: mpsc::Sender<Vec<u8>>,
+) -> Result<Vec<String>, StreamError> {
     let mut server = ReplicationConnection::connect(options.target.clone()).await?;
     server.query(&options.command()).await?;
     let mut merger = Merger::default();

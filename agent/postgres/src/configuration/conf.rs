@@ -269,7 +269,7 @@ impl ConfigFiles<'_> {
             "# Written by pgctl-agent. Do not edit: changes are overwritten. Use pgctl config set \
              postgres.NAME=VALUE, or `parameters` in node.toml.\n",
         );
-        section(
+        append_section(
             &mut text,
             "user settings",
             parameters
@@ -283,10 +283,10 @@ impl ConfigFiles<'_> {
             .iter()
             .filter(|(name, _)| !parameters.contains_key(**name) && !main_file_settings.contains_key(**name))
             .map(|(name, value)| (*name, value));
-        section(&mut text, "logging defaults", unset_defaults);
+        append_section(&mut text, "logging defaults", unset_defaults);
         if let Some(command) = self.instance.wal_files().standby_restore_command(conf) {
             let setting = std::iter::once(("restore_command", &command));
-            section(&mut text, "timeline history comes from the upstream", setting);
+            append_section(&mut text, "timeline history comes from the upstream", setting);
         }
         if conf.upstream.is_some()
             && crate::wal::wal_backlog::has_unprotected_backlog(self.config.data_dir.as_path())
@@ -294,7 +294,7 @@ impl ConfigFiles<'_> {
             text.push_str("\n# the agent archives this former primary's WAL\nwal_recycle = off\n");
         }
         let managed = self.owned_settings(conf);
-        section(
+        append_section(
             &mut text,
             "settings managed by the agent",
             managed
@@ -381,7 +381,7 @@ impl ConfigFiles<'_> {
 }
 
 /// Appends `settings` to `text` in configuration file syntax, below a comment with `title`.
-fn section<'a>(text: &mut String, title: &str, settings: impl Iterator<Item = (&'a str, &'a String)>) {
+fn append_section<'a>(text: &mut String, title: &str, settings: impl Iterator<Item = (&'a str, &'a String)>) {
     let lines: String = settings.fold(String::new(), |mut lines, (name, value)| {
         // Writing to a string cannot fail.
         let _ = writeln!(lines, "{name} = {}", quote_setting(value));

@@ -192,13 +192,13 @@ impl Collector<'_> {
             "include_dir" => {
                 let (actual, name) = self.resolve(&included, MAX_LINKS);
                 self.files.include_dirs.extend(name);
-                for file in list(&actual, is_included)? {
+                for file in list_matching(&actual, is_included)? {
                     self.add(&included.join(file), syntax, false)?;
                 }
             }
             "ssl_crl_dir" => {
                 let (actual, _) = self.resolve(&configured, MAX_LINKS);
-                for file in list(&actual, is_hashed_crl)? {
+                for file in list_matching(&actual, is_hashed_crl)? {
                     self.add(&configured.join(file), Syntax::Opaque, false)?;
                 }
             }
@@ -260,7 +260,7 @@ fn is_hashed_crl(name: &str) -> bool {
         .is_some_and(|(_, number)| number.parse::<u32>().is_ok())
 }
 
-fn list(directory: &Path, wanted: fn(&str) -> bool) -> Result<Vec<String>, PgError> {
+fn list_matching(directory: &Path, wanted: fn(&str) -> bool) -> Result<Vec<String>, PgError> {
     let mut names = Vec::new();
     if directory.is_dir() {
         let entries = match fs::read_dir(directory) {
@@ -333,7 +333,7 @@ impl NodeFiles {
             let Some(handle) = Handle::open(root, directory)? else {
                 continue;
             };
-            for file in list(&handle.path(), is_included)? {
+            for file in list_matching(&handle.path(), is_included)? {
                 if !self.entries.contains_key(&directory.join(&file)) {
                     remove(&handle.path().join(file))?;
                 }

@@ -160,7 +160,7 @@ impl Reloader<'_> {
         self.wait_until_in_effect(conf).await?;
         self.instance.memory().settings_changed();
         if files_changed {
-            self.check_hba_entries(conf).await?;
+            self.disable_invalid_hba_entries(conf).await?;
         }
         if conf.refuse_clients {
             self.instance.clients().terminate_clients().await?;
@@ -354,7 +354,7 @@ impl Reloader<'_> {
 
     /// Disables invalid `pg_hba.conf` entries and reloads. A single invalid entry makes the server keep all old
     /// entries, and prevents its next start.
-    async fn check_hba_entries(self, conf: &ServerConf) -> Result<(), PgError> {
+    async fn disable_invalid_hba_entries(self, conf: &ServerConf) -> Result<(), PgError> {
         // Includes exist from version 16 on. An entry with a type was accepted, and its error is only a warning, such
         // as for `hostssl` while `ssl` is off.
         let file = if self.instance.major() >= 16 {

@@ -25,8 +25,8 @@ use std::time::Duration;
 const ACTION: &str = "rewind the data directory";
 const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long crash recovery may write nothing. It can spend a long time reading pages into shared buffers.
-const RECOVERY_STALL: Duration = Duration::from_secs(3600);
-const POLL: Duration = Duration::from_millis(20);
+const RECOVERY_STALL_TIMEOUT: Duration = Duration::from_secs(3600);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A marker in the agent's state directory: a rewind may have begun to change files.
 const MARKER_FILE: &str = "rewind.unfinished";
 /// The message that `pg_rewind` prints just before it changes the first file.
@@ -45,7 +45,7 @@ impl Rewinder<'_> {
     /// Fails if the source is unreachable or belongs to another cluster, or if `pg_rewind` fails. If it had begun to
     /// change files, the data directory is unusable and must be set aside.
     pub async fn rewind(self, from: &Upstream) -> Result<RewindReport, PgError> {
-        let result = self.rewind_inner(from).await;
+        let result = self.rewind_if_diverged(from).await;
         self.instance.data_directory().record_result(result)
     }
 
@@ -56,7 +56,7 @@ impl Rewinder<'_> {
         interrupted_rewind(&self.config.state_dir).is_some()
     }
 
-    async fn rewind_inner(self, from: &Upstream) -> Result<RewindReport, PgError> {
+    async fn rewind_if_diverged(self, from: &Upstream) -> Result<RewindReport, PgError> {
         if let Some(why) = interrupted_rewind(&self.config.state_dir) {
             return Err(PgError::Unusable {
                 path: self.config.data_dir.clone(),
@@ -105,7 +105,7 @@ impl Rewinder<'_> {
             action: "copy the diverged WAL".to_owned(),
             source: std::io::Error::other(error),
         })??;
-        self.run_rewind(from).await?;
+        self.run_pg_rewind(from).await?;
         Ok(RewindReport {
             rewound: true,
             fork,
@@ -115,7 +115,7 @@ impl Rewinder<'_> {
 
     /// Runs `pg_rewind` while the marker file exists. The node's own configuration files and certificates (its "node
     /// files") are saved before and put back afterward.
-    async fn run_rewind(self, from: &Upstream) -> Result<(), PgError> {
+    async fn run_pg_rewind(self, from: &Upstream) -> Result<(), PgError> {
         let data_dir = &self.config.data_dir;
         self.instance.data_directory().save_node_files(data_dir)?;
         let credentials = self.instance.credentials();
@@ -220,14 +220,18 @@ impl Rewinder<'_> {
                         log,
                     });
                 }
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             Ok(())
         };
         let recovered = self
             .instance
             .lifecycle()
-            .while_writing("complete crash recovery", RECOVERY_STALL, Box::pin(recovery))
+            .while_writing(
+                "complete crash recovery",
+                RECOVERY_STALL_TIMEOUT,
+                Box::pin(recovery),
+            )
             .await;
         // A server that has exited needs no stop. Otherwise stop it even if recovery stalled, allowing a minute for the
         // request and another for the exit.

@@ -117,7 +117,7 @@ fn set_aside(aside: &Path, suffix: &str, major: u32) -> Result<(), PgError> {
 
 /// Removes the version directories of the data directory `restored`. `aside` is the path and suffix of the data
 /// directory that it replaced, whose version directories are never removed.
-fn remove_restored(restored: &Path, aside: Option<(&Path, &str)>, major: u32) -> Result<(), PgError> {
+fn remove_version_dirs(restored: &Path, aside: Option<(&Path, &str)>, major: u32) -> Result<(), PgError> {
     let old_tablespaces = aside.map_or(Ok(Vec::new()), |(aside, _)| list_tablespaces(aside))?;
     for tablespace in list_tablespaces(restored)? {
         let is_shared_with_old = old_tablespaces
@@ -193,7 +193,7 @@ fn install_staged(staging_dir: &Path, staging_name: &str, major: u32) -> Result<
         if let Some(dir) = version_dir(&tablespace.location, major)? {
             let to = location_dir.join(dir.file_name().unwrap_or_default());
             if to.exists() {
-                return Err(occupied(&to));
+                return Err(occupied_error(&to));
             }
             durable_file::replace(&tablespace.location.join(INSTALLING_MARKER), "", 0o600)?;
             rename(&dir, &to)?;
@@ -208,7 +208,7 @@ fn install_staged(staging_dir: &Path, staging_name: &str, major: u32) -> Result<
 }
 
 /// The error for a tablespace location that already contains a version directory.
-fn occupied(path: &Path) -> PgError {
+fn occupied_error(path: &Path) -> PgError {
     PgError::Unusable {
         path: path.to_owned(),
         why: "the tablespace directory contains leftover data or another server's data and is never \
@@ -236,7 +236,7 @@ impl Tablespaces<'_> {
         let location: PathBuf = location.components().collect();
         let location_dir = self.config.tablespace_map.get(&location).unwrap_or(&location);
         if let Some(dir) = version_dir(location_dir, self.binaries.major())? {
-            return Err(occupied(&dir));
+            return Err(occupied_error(&dir));
         }
         let data_dir = &self.config.data_dir;
         if location_dir.starts_with(data_dir) || data_dir.starts_with(location_dir) {
@@ -359,12 +359,12 @@ impl Tablespaces<'_> {
     pub(crate) fn remove_restored_tablespaces(self, aside: Option<&Path>) -> Result<(), PgError> {
         let suffix = aside.and_then(|aside| self.suffix_of(aside));
         let aside = aside.zip(suffix.as_deref());
-        remove_restored(&self.config.data_dir, aside, self.binaries.major())
+        remove_version_dirs(&self.config.data_dir, aside, self.binaries.major())
     }
 
     /// Removes the version directories of a data directory of major version `major`.
     pub fn remove_tablespaces_of(self, data_dir: &Path, major: u32) -> Result<(), PgError> {
-        remove_restored(data_dir, None, major)
+        remove_version_dirs(data_dir, None, major)
     }
 
     /// Reverts the renaming of the version directories of `aside`.
@@ -451,7 +451,7 @@ mod tests {
             fixture.fill(location, "restored");
         }
         for _ in 0..2 {
-            remove_restored(&restored, Some((&aside, SUFFIX)), 15).expect("removed");
+            remove_version_dirs(&restored, Some((&aside, SUFFIX)), 15).expect("removed");
             move_back(&aside, SUFFIX, 15).expect("the tablespaces are moved back");
             assert_eq!(
                 (fixture.content_at("a", ""), fixture.content_at("b", "")),
@@ -470,7 +470,7 @@ mod tests {
         let aside = fixture.data("aside", &[("1", "a")]);
         fixture.fill("a", "old");
         let restored = fixture.data("data", &[("1", "a")]);
-        remove_restored(&restored, Some((&aside, SUFFIX)), 15)
+        remove_version_dirs(&restored, Some((&aside, SUFFIX)), 15)
             .expect("removal succeeds with nothing to remove");
         move_back(&aside, SUFFIX, 15).expect("moving back succeeds with nothing to move");
         assert_eq!(fixture.content_at("a", ""), text("old"));

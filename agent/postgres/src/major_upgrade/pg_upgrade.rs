@@ -29,7 +29,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Describes the query of `matching_initdb_options` in error messages.
-const ACTION: &str = "read the locales and encodings of the databases";
+const READ_LOCALE_ACTION: &str = "read the locales and encodings of the databases";
 const SQL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a server that has shut down may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -60,7 +60,7 @@ const MAX_SLOTS: u32 = 4096;
 const MAX_REPORT_LINES: usize = 5;
 /// `pg_upgrade` starts the old server with its normal configuration. It must then neither archive nor wait for
 /// standbys.
-const OLD_OPTIONS: &str = "-c archive_mode=off -c synchronous_standby_names=''";
+const OLD_SERVER_OPTIONS: &str = "-c archive_mode=off -c synchronous_standby_names=''";
 
 /// The target of a conversion: the new version's binaries and directories.
 #[derive(Debug, Clone)]
@@ -173,7 +173,7 @@ impl PgUpgrade<'_> {
         let sql = "SELECT pg_encoding_to_char(encoding), datcollate, datctype, to_jsonb(d) ->> 'datlocprovider', \
                    coalesce(to_jsonb(d) ->> 'datlocale', to_jsonb(d) ->> 'daticulocale') \
                    FROM pg_database d WHERE datname = 'template0'";
-        let rows = session.rows(ACTION, sql, SQL_TIMEOUT).await?;
+        let rows = session.rows(READ_LOCALE_ACTION, sql, SQL_TIMEOUT).await?;
         let mut row = rows.into_iter().next().unwrap_or_default().into_iter();
         let mut next_column = || row.next().flatten();
         let (encoding, collate, ctype, provider, locale) = (
@@ -458,7 +458,7 @@ impl PgUpgrade<'_> {
             .arg(old)
             .arg("--new-datadir")
             .arg(new_dir)
-            .arg(format!("--old-options={OLD_OPTIONS}"))
+            .arg(format!("--old-options={OLD_SERVER_OPTIONS}"))
             .arg(format!("--new-options={limits}"))
             .arg(format!("--old-port={}", config.port))
             // The port is only a name here: both servers are reached through sockets in the working directory.

@@ -19,7 +19,7 @@ use std::time::Duration;
 const KILL_TIMEOUT: Duration = Duration::from_secs(15);
 /// The settings that keep the temporary server from being reachable, archiving, or competing for the memory of the real
 /// one.
-const ISOLATION: [(&str, &str); 12] = [
+const ISOLATION_SETTINGS: [(&str, &str); 12] = [
     ("listen_addresses", ""),
     ("port", "5432"),
     ("unix_socket_permissions", "0700"),
@@ -193,7 +193,7 @@ impl PgUpgrade<'_> {
             write_operator_file(data_dir, temp_dir, &name, &content)?;
         }
         // Merge the settings. Each source overrides the earlier ones: `postgresql.conf`, the operator's parameters,
-        // `postgresql.auto.conf`, the minimums, and finally `ISOLATION`.
+        // `postgresql.auto.conf`, the minimums, and finally `ISOLATION_SETTINGS`.
         let main_conf_path = data_dir.join("postgresql.conf");
         let mut settings = portable_settings(&main_conf_path);
         let operator_parameters = self
@@ -215,7 +215,7 @@ impl PgUpgrade<'_> {
         );
         // A name with a dot belongs to an extension, so `--describe-config` does not list it.
         settings.retain(|name, _| known_parameters.contains(name) || name.contains('.'));
-        settings.extend(ISOLATION.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        settings.extend(ISOLATION_SETTINGS.map(|(name, value)| (name.to_owned(), value.to_owned())));
         let socket_dir = quote_setting(&temp_dir.display().to_string());
         let text = format!(
             "{}unix_socket_directories = {socket_dir}\n",

@@ -307,7 +307,7 @@ impl StreamDiagnosis<'_> {
             Some((
                 instance.stream_diagnosis().configured_upstream()?,
                 receiver_is_streaming,
-                instance.stream_diagnosis().segment_in(&titles),
+                instance.stream_diagnosis().segment_being_replayed(&titles),
             ))
         });
         let Some((upstream_config, receiver_is_streaming, segment)) = inspection.await.flatten() else {
@@ -338,7 +338,7 @@ impl StreamDiagnosis<'_> {
     }
 
     /// Returns the WAL segment that the startup process is replaying, according to the process `titles`.
-    fn segment_in(self, titles: &[String]) -> Option<Position> {
+    fn segment_being_replayed(self, titles: &[String]) -> Option<Position> {
         let control = self.instance.data_directory().control_data().ok().flatten()?;
         let title = titles.iter().find(|title| title.contains(" startup "))?;
         replayed_segment(title, control.file.timeline, control.segment_size)

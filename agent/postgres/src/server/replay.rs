@@ -17,7 +17,7 @@ use std::time::Duration;
 
 /// Names the operation in error messages.
 const ACTION: &str = "replay the received WAL";
-const POLL: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const SQL_TIMEOUT: Duration = crate::sql::observe::PLEDGE_QUERY_TIMEOUT;
 /// The startup process rereads `pg_wal` every 100 ms. After this many polls (two seconds at least) that found it
 /// waiting for WAL that is on disk, that WAL is unreadable. Counting polls keeps a frozen machine from reaching the
@@ -35,7 +35,7 @@ const UNREADABLE_AFTER_POLLS: u32 = 1_000;
 /// The second SELECT picks logins that wait for a catalog lock while replay is blocked. They are not yet connected to a
 /// database, but `pg_locks` shows them. The `CASE` expressions ensure that `pg_terminate_backend` is evaluated only
 /// after the conditions.
-const TERMINATE_READERS: &str = "SELECT reader.pid \
+const TERMINATE_BLOCKING_SESSIONS: &str = "SELECT reader.pid \
     FROM pg_stat_get_activity(NULL) reader, pg_stat_get_activity(NULL) startup \
     WHERE startup.backend_type = 'startup' AND CASE \
       WHEN startup.backend_type <> 'startup' OR reader.datid IS NULL OR reader.application_name = 'pgctl-agent' THEN false \
@@ -51,7 +51,7 @@ const TERMINATE_READERS: &str = "SELECT reader.pid \
         AND (wait_event_type = 'Lock' OR wait_event LIKE 'RecoveryConflict%')) \
       THEN pg_terminate_backend(pid) END";
 /// Replay counts as blocked only if its position does not change for this long.
-const READER_GRACE: Duration = Duration::from_millis(25);
+const BLOCKED_REPLAY_THRESHOLD: Duration = Duration::from_millis(25);
 
 impl Standby<'_> {
     /// Waits until this standby has replayed every complete record before `end`, for as long as replay makes progress.
@@ -121,7 +121,7 @@ impl Standby<'_> {
                     why,
                 });
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -184,7 +184,7 @@ impl Standby<'_> {
                 .control_rows(ACTION, "SELECT pg_wal_replay_resume()", SQL_TIMEOUT)
                 .await?;
         }
-        tokio::time::sleep(READER_GRACE).await;
+        tokio::time::sleep(BLOCKED_REPLAY_THRESHOLD).await;
         // Replay is advancing, so no session blocks it.
         if self.instance.observer().query_status(SQL_TIMEOUT).await?.replay != status.replay {
             return Ok(Vec::new());
@@ -192,7 +192,7 @@ impl Standby<'_> {
         let terminated = self
             .instance
             .control_queries()
-            .control_values(ACTION, TERMINATE_READERS, SQL_TIMEOUT)
+            .control_values(ACTION, TERMINATE_BLOCKING_SESSIONS, SQL_TIMEOUT)
             .await?;
         let waiting_startup_pid_sql = "SELECT pid FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup' AND wait_event LIKE 'RecoveryConflict%'";
         // The startup process sleeps for up to a second between its checks, unless a signal wakes it.

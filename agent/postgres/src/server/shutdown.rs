@@ -64,7 +64,7 @@ impl Lifecycle<'_> {
     ) -> Result<Stopped, PgError> {
         let (begun, is_switchover) = (Instant::now(), consumers.is_some());
         let Some(postmaster) = self.instance.process().current() else {
-            return self.stopped();
+            return self.stop_result();
         };
         let shutdown_is_recorded = || {
             Ok::<bool, PgError>(
@@ -122,7 +122,7 @@ impl Lifecycle<'_> {
                 return Err(PgError::Deadline {
                     action: ACTION,
                     after: limit,
-                    why: self.blockers(),
+                    why: self.describe_blockers(),
                 });
             }
             // With no clients left, the WAL senders of external receivers may be holding up the shutdown.
@@ -131,7 +131,7 @@ impl Lifecycle<'_> {
             }
             tokio::time::sleep(if is_slow { SLOW_POLL } else { POLL }).await;
         }
-        self.stopped()
+        self.stop_result()
     }
 
     /// Terminates the WAL senders of external receivers. Members keep theirs, because they need the shutdown
@@ -192,7 +192,7 @@ impl Lifecycle<'_> {
                 return Err(PgError::Deadline {
                     action: "wait for the server to exit",
                     after: stall,
-                    why: self.blockers(),
+                    why: self.describe_blockers(),
                 });
             }
         }
@@ -227,7 +227,7 @@ impl Lifecycle<'_> {
     }
 
     /// Builds the result of a stop, with the end of WAL if the server was shut down cleanly as a primary.
-    fn stopped(self) -> Result<Stopped, PgError> {
+    fn stop_result(self) -> Result<Stopped, PgError> {
         let control = self
             .instance
             .data_directory()
@@ -240,7 +240,7 @@ impl Lifecycle<'_> {
     }
 
     /// Lists the remaining processes with their titles, which show each session's user and activity.
-    fn blockers(self) -> String {
+    fn describe_blockers(self) -> String {
         let titles: Vec<String> = self
             .instance
             .target()

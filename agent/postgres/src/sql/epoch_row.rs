@@ -89,7 +89,7 @@ impl Promotion<'_> {
 async fn record_and_commit(session: &mut Session, epoch: Epoch) -> Result<Lsn, PgError> {
     // Only test restores read the recorded epoch, so a failure due to a lock or an event trigger must not keep clients
     // waiting.
-    if let Err(error) = record(session, epoch).await {
+    if let Err(error) = store_epoch(session, epoch).await {
         tracing::warn!(%error, "could not record the epoch in the database");
     }
     commit(session).await
@@ -112,7 +112,7 @@ async fn commit(session: &mut Session) -> Result<Lsn, PgError> {
 }
 
 /// Stores the epoch and the current time in the agent's sequences, without waiting for a standby.
-async fn record(session: &Session, epoch: Epoch) -> Result<(), PgError> {
+async fn store_epoch(session: &Session, epoch: Epoch) -> Result<(), PgError> {
     heartbeat::create_sequences(session).await?;
     let set = format!(
         "SET TRANSACTION READ WRITE; SET LOCAL synchronous_commit = off; \

@@ -14,7 +14,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 /// The offset in a WAL page header of `xlp_pageaddr`, the LSN at which the page begins.
-const PAGE_ADDRESS: u64 = 8;
+const PAGE_ADDRESS_OFFSET: u64 = 8;
 
 /// Removes each new timeline's first segment if it ends before the switch point. The server must be stopped.
 pub(crate) fn remove_incomplete(data_dir: &Path, control: &ControlData) -> Result<(), PgError> {
@@ -32,7 +32,7 @@ pub(crate) fn remove_incomplete(data_dir: &Path, control: &ControlData) -> Resul
         let file =
             os_account::open(directory.join(segment_name(timeline, Lsn(page_lsn), segment_size))).ok()?;
         let mut address = [0; 8];
-        file.read_exact_at(&mut address, page_lsn % segment_size + PAGE_ADDRESS)
+        file.read_exact_at(&mut address, page_lsn % segment_size + PAGE_ADDRESS_OFFSET)
             .ok()?;
         Some(u64::from_ne_bytes(address) == page_lsn)
     };

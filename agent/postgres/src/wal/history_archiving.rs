@@ -46,9 +46,9 @@ struct ArchiverStats {
 #[derive(Debug, Default)]
 struct HistoryFileState {
     /// While the file is queued: the archiver's failure count when it was queued.
-    queued: Option<u64>,
+    failures_when_queued: Option<u64>,
     /// The time of the last rejection, and the archiver's success count then.
-    rejected: Option<(Instant, u64)>,
+    last_rejection: Option<(Instant, u64)>,
     rejections: u32,
 }
 
@@ -76,20 +76,20 @@ impl HistoryFileState {
         // The archiver is known to work if it has archived another file since it last rejected this one. Only then does
         // a rejection count against this file, rather than indicate an outage.
         let archiver_works = self
-            .rejected
+            .last_rejection
             .is_none_or(|(_, archived)| archived != archiver.archived);
-        match self.queued {
+        match self.failures_when_queued {
             // The archiver has removed the `.ready` file, so it succeeded.
             Some(_) if !ready => ArchiveStep::Archived,
             Some(failed) if failed != archiver.failed && archiver.last_failed == Some(timeline) => {
-                self.queued = None;
+                self.failures_when_queued = None;
                 self.rejections += u32::from(archiver_works);
-                self.rejected = Some((now, archiver.archived));
+                self.last_rejection = Some((now, archiver.archived));
                 ArchiveStep::Withdraw
             }
             None if archiver_works && self.rejections >= MAX_REJECTIONS => ArchiveStep::AssumeArchived,
-            None if archiver_works || self.rejected.is_some_and(|(at, _)| now >= at + RETRY_IDLE) => {
-                self.queued = Some(archiver.failed);
+            None if archiver_works || self.last_rejection.is_some_and(|(at, _)| now >= at + RETRY_IDLE) => {
+                self.failures_when_queued = Some(archiver.failed);
                 ArchiveStep::Queue
             }
             _ => ArchiveStep::Wait,
@@ -140,7 +140,10 @@ impl WalArchiver<'_> {
         // Queue the files that the archive may lack, and poll until each one is done.
         let mut pending_files = self
             .instance
-            .run_blocking(move |this| this.wal_archiver().prepare_offers(first, recorded, current))
+            .run_blocking(move |this| {
+                this.wal_archiver()
+                    .prepare_pending_files(first, recorded, current)
+            })
             .await?;
         let mut pause = FIRST_POLL;
         while !pending_files.is_empty() {
@@ -151,7 +154,7 @@ impl WalArchiver<'_> {
                 .instance
                 .run_blocking(move |this| {
                     this.wal_archiver()
-                        .advance_offers(pending_files, current, archiver)
+                        .advance_pending_files(pending_files, current, archiver)
                 })
                 .await?;
         }
@@ -165,7 +168,7 @@ impl WalArchiver<'_> {
 
     /// Lists the history files that the archive may lack, and writes the placeholders among them. The files up to
     /// timeline `recorded` are known to be archived, and timeline 1 has no history file.
-    fn prepare_offers(
+    fn prepare_pending_files(
         self,
         first: TimelineId,
         recorded: Option<TimelineId>,
@@ -199,7 +202,7 @@ impl WalArchiver<'_> {
     }
 
     /// Takes the next step for each file, and returns those that are not archived yet.
-    fn advance_offers(
+    fn advance_pending_files(
         self,
         pending_files: BTreeMap<TimelineId, HistoryFileState>,
         current: TimelineId,

@@ -22,7 +22,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 /// The number of failed segments after which a pass stops. It does not stop at the first, because many commands reject
 /// a file that is already in the archive.
 const MAX_FAILURES: usize = 3;
-const POLL: Duration = Duration::from_millis(5);
+const REWIND_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Kills a command's process group when dropped, so that an abandoned command does not keep reading `pg_wal`.
 struct KillOnDrop(Option<u32>);
@@ -263,7 +263,7 @@ impl WalArchiver<'_> {
         // Abandon the command as soon as a rewind starts, because `pg_rewind` truncates and rewrites segments in place.
         let rewind_started = async {
             while self.instance.data_directory().job() != Some("rewind") {
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(REWIND_POLL_INTERVAL).await;
             }
         };
         let finished = tokio::select! {

@@ -16,7 +16,7 @@ const PAGE_HEADER: u64 = 24;
 const SEGMENT_HEADER: u64 = 40;
 const RECORD_HEADER: usize = 24;
 /// The offset of `xl_crc`, which covers the record's data and then the header before it.
-const CRC_AT: usize = 20;
+const CRC_OFFSET: usize = 20;
 /// Flags in a page's `xlp_info`: the page continues a record, or replaces a continuation that a crash has lost.
 const FIRST_IS_CONTRECORD: u16 = 1;
 const FIRST_IS_OVERWRITE_CONTRECORD: u16 = 8;
@@ -164,7 +164,7 @@ impl Reader<'_> {
         // Each iteration reads the record's part on one page. `start` is set from the first part on.
         while start.is_none() || bytes_left > 0 {
             let page_start = at - at % page_size;
-            if !self.load(page_start, timeline)? {
+            if !self.load_page(page_start, timeline)? {
                 return Ok(Record::Invalid);
             }
             // Check and skip the page header. Its flags, at byte 2, must mark a continuation exactly if the record
@@ -199,12 +199,12 @@ impl Reader<'_> {
             bytes_left -= part.len();
             at += part.len() as u64;
         }
-        let crc = crc32c::crc32c_append(crc, &header[..CRC_AT]);
+        let crc = crc32c::crc32c_append(crc, &header[..CRC_OFFSET]);
         // Byte 17 is `xl_rmid`, in which 0 is the XLOG resource manager. Byte 16 is `xl_info`, and bytes 8 to 15 are
         // `xl_prev`.
         let is_switch = header[17] == 0 && header[16] & 0xF0 == XLOG_SWITCH;
         Ok(match start {
-            Some(start) if crc == u32::from_ne_bytes(field(&header, CRC_AT)) => Record::Valid {
+            Some(start) if crc == u32::from_ne_bytes(field(&header, CRC_OFFSET)) => Record::Valid {
                 start,
                 // The next record starts at a multiple of 8 bytes, or in the next segment after a switch.
                 end: at.next_multiple_of(if is_switch { segment_size } else { 8 }),
@@ -217,7 +217,7 @@ impl Reader<'_> {
 
     /// Loads the page at `address` for a record of `timeline`; false if no file has it. The first segment of a later
     /// timeline begins with a copy of the WAL before the fork, and may be the only complete copy.
-    fn load(&mut self, address: u64, timeline: TimelineId) -> Result<bool, PgError> {
+    fn load_page(&mut self, address: u64, timeline: TimelineId) -> Result<bool, PgError> {
         if self.loaded == Some((address, timeline)) {
             return Ok(true);
         }
@@ -323,7 +323,7 @@ mod tests {
 
     /// Scans the WAL in `dir`, and returns the timeline and LSN of its end. `min_recovery` is the control file's
     /// minimum recovery point.
-    fn end_in(dir: &Path, min_recovery: u64) -> Option<(u32, u64)> {
+    fn scan_directory(dir: &Path, min_recovery: u64) -> Option<(u32, u64)> {
         let control = ControlData {
             file: ControlFile {
                 system_id: SystemId(1),
@@ -347,7 +347,7 @@ mod tests {
     fn end_of(wal: &Wal, min_recovery: u64) -> Option<(u32, u64)> {
         let dir = tempfile::tempdir().unwrap();
         wal.write(dir.path(), 1);
-        end_in(dir.path(), min_recovery)
+        scan_directory(dir.path(), min_recovery)
     }
 
     #[test]
@@ -397,9 +397,9 @@ mod tests {
         let history = |id| wal_files::history_path(dir.path(), TimelineId(id));
         std::fs::write(history(4), TimelineHistory::PLACEHOLDER).unwrap();
         std::fs::write(history(5), format!("1\t{}\tpromoted\n", Lsn(fork))).unwrap();
-        assert_eq!(end_in(dir.path(), 0), Some((1, old_end)));
+        assert_eq!(scan_directory(dir.path(), 0), Some((1, old_end)));
         let end = new.append(0, 60);
         new.write(dir.path(), 5);
-        assert_eq!(end_in(dir.path(), 0), Some((5, end)));
+        assert_eq!(scan_directory(dir.path(), 0), Some((5, end)));
     }
 }

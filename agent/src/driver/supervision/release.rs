@@ -65,7 +65,9 @@ pub async fn release(
     let answer = tokio::task::spawn_blocking(move || lease.release(epoch, receipt.as_ref())).await??;
     match answer {
         ReleaseAnswer::Bound(bound_for) => Ok(ReleaseOutcome::Bound(bound_for)),
-        ReleaseAnswer::Pledged => Ok(ReleaseOutcome::Pledged(shared_position(node, epoch).await)),
+        ReleaseAnswer::Pledged => Ok(ReleaseOutcome::Pledged(
+            pledged_position_deduplicated(node, epoch).await,
+        )),
     }
 }
 
@@ -73,7 +75,7 @@ pub async fn release(
 ///
 /// The coordinator repeats its request more often than a busy standby can answer it. If each request disconnected the
 /// standby itself, they would queue up and time out in turn, and none would report a position.
-async fn shared_position(node: &Arc<Node>, epoch: Epoch) -> Release {
+async fn pledged_position_deduplicated(node: &Arc<Node>, epoch: Epoch) -> Release {
     let Some(server) = &node.server else {
         return Release::default();
     };

@@ -125,12 +125,12 @@ impl Poolers {
         let plans = self
             .consoles
             .iter()
-            .map(|console| plan(console, &state, node, &identity));
+            .map(|console| databases_to_pause(console, &state, node, &identity));
         let plans = self.reachable(&mut local, join_all(plans).await)?;
         // Note the databases before pausing them. The new record replaces this node's earlier one, so it must include
         // what that one may still keep paused.
         if let Some(earlier) = state.pooler_pauses.get(&node) {
-            self.add_pending(&mut local.paused, node, earlier);
+            self.add_still_paused(&mut local.paused, node, earlier);
         }
         for (console, databases) in &plans {
             let names = databases.iter().map(|database| database.name.clone());
@@ -142,7 +142,7 @@ impl Poolers {
         }
         // Record the pause in the Raft log, if all agents understand such records.
         if state.level >= POOLER_PAUSE_LEVEL {
-            self.record(Some(PoolerPause::new(state.epoch, local.paused.clone())))
+            self.set_own_pause_record(Some(PoolerPause::new(state.epoch, local.paused.clone())))
                 .await?;
             local.is_current = true;
             // After a failover, another agent may already have resumed the poolers for this record. So this node must
@@ -242,14 +242,14 @@ impl Poolers {
         let mut pending_resumes = local.paused.clone();
         for (owner, pause) in state.pooler_pauses_for(self.consensus.node_id()) {
             if local.resumed.get(&owner) != Some(&pause.epoch) {
-                self.add_pending(&mut pending_resumes, owner, pause);
+                self.add_still_paused(&mut pending_resumes, owner, pause);
             }
         }
         pending_resumes
     }
 
     /// Adds to `into` the databases that `pause`, recorded by node `owner`, may still keep paused.
-    fn add_pending(&self, into: &mut PoolerDatabases, owner: NodeId, pause: &PoolerPause) {
+    fn add_still_paused(&self, into: &mut PoolerDatabases, owner: NodeId, pause: &PoolerPause) {
         for console in &self.consoles {
             if let Some(names) = pending(console, pause, owner == self.consensus.node_id()) {
                 into.entry(console.address.clone())
@@ -302,7 +302,7 @@ impl Poolers {
         // Delete this node's own record once everything in it is resumed.
         if local.paused.is_empty()
             && local.resumed.contains_key(&node)
-            && let Err(error) = self.record(None).await
+            && let Err(error) = self.set_own_pause_record(None).await
         {
             tracing::debug!(%error, "could not delete the record of a PgBouncer pause; retrying");
         }
@@ -346,7 +346,7 @@ impl Poolers {
     }
 
     /// Replaces this node's pause record in the Raft log. `None` deletes it.
-    async fn record(&self, pause: Option<PoolerPause>) -> Result<(), ProposeError> {
+    async fn set_own_pause_record(&self, pause: Option<PoolerPause>) -> Result<(), ProposeError> {
         let node = self.consensus.node_id();
         let command = Command::RecordPoolerPause { node, pause };
         self.consensus.propose(command, RECORD_TIMEOUT).await.map(drop)
@@ -374,7 +374,7 @@ impl Poolers {
 
 /// Returns the databases to pause on one pooler. A database that is already paused although no agent has recorded that
 /// was paused by an operator, and is left alone.
-async fn plan<'a>(
+async fn databases_to_pause<'a>(
     console: &'a Console,
     state: &ClusterState,
     node: NodeId,

@@ -85,7 +85,7 @@ impl ExtensionRows {
         let mut rejected = Vec::new();
         for (extension, extension_tables) in &mut extension_rows.by_extension {
             let copy = async {
-                extension_tables.last_applied = extension_tables.statements(from).await?;
+                extension_tables.last_applied = extension_tables.replacement_sql(from).await?;
                 query_without_timeout(to, &extension_tables.last_applied).await?;
                 record_received(extension, to).await
             };
@@ -107,7 +107,7 @@ impl ExtensionRows {
     /// Makes the target's rows equal to the source's.
     pub async fn synchronize(&self, from: &Session, to: &Session) -> Result<(), UpgradeError> {
         for extension_tables in self.by_extension.values() {
-            let sql = extension_tables.statements(from).await?;
+            let sql = extension_tables.replacement_sql(from).await?;
             if sql != extension_tables.last_applied {
                 query_without_timeout(to, &sql).await?;
             }
@@ -118,7 +118,7 @@ impl ExtensionRows {
 
 impl ExtensionTables {
     /// Builds the SQL that replaces the target's rows. Sent as one string, the statements run in a single transaction.
-    async fn statements(&self, from: &Session) -> Result<String, UpgradeError> {
+    async fn replacement_sql(&self, from: &Session) -> Result<String, UpgradeError> {
         let mut sql = vec!["SET CONSTRAINTS ALL DEFERRED".to_owned()];
         if self.is_referenced {
             // Disable triggers, or the deletion would cascade to the application's rows. Without such a reference, the

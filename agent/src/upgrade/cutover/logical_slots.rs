@@ -15,7 +15,7 @@ use agent_postgres::{Session, UPGRADE_SLOT_PREFIX, sql_literal};
 use std::time::Duration;
 use tokio::time::Instant;
 
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 struct SourceSlot {
     name: String,
@@ -138,7 +138,7 @@ async fn wait_for_consumers(
                 timeout: CATCH_UP_TIMEOUT,
             });
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

@@ -89,7 +89,7 @@ impl UpgradeExecutor<'_> {
             }
         };
         let Some(paused_at) = self
-            .begin_switch_with(&prepared, UpgradePhase::CuttingOver)
+            .begin_switch_or_clean_up(&prepared, UpgradePhase::CuttingOver)
             .await?
         else {
             return Ok(());
@@ -103,8 +103,11 @@ impl UpgradeExecutor<'_> {
             }
             tracing::info!(after = %HumanDuration(paused_at.elapsed()), "all client sessions have ended");
             agent_ports::failpoint::reach("cutover-clients-closed");
-            cutover_database::finish_replication(&prepared.pairs, gate.pass_again(&snapshot, &prepared.pairs))
-                .await
+            cutover_database::finish_replication(
+                &prepared.pairs,
+                gate.pass_while_paused(&snapshot, &prepared.pairs),
+            )
+            .await
         };
         self.record_outcome(
             paused_at,
@@ -159,7 +162,7 @@ impl UpgradeExecutor<'_> {
             }
         };
         let Some(paused_at) = self
-            .begin_switch_with(&prepared, UpgradePhase::RollingBack)
+            .begin_switch_or_clean_up(&prepared, UpgradePhase::RollingBack)
             .await?
         else {
             return Ok(());
@@ -176,8 +179,11 @@ impl UpgradeExecutor<'_> {
         let finish_switch = async {
             let admission = admission.ok_or(UpgradeError::Ended)?;
             set_new_cluster_admission(&new_agent_channel, &new, admission).await?;
-            cutover_database::finish_replication(&prepared.pairs, gate.pass_again(&snapshot, &prepared.pairs))
-                .await
+            cutover_database::finish_replication(
+                &prepared.pairs,
+                gate.pass_while_paused(&snapshot, &prepared.pairs),
+            )
+            .await
         };
         self.record_outcome(
             paused_at,
@@ -218,14 +224,14 @@ impl UpgradeExecutor<'_> {
 
     /// Calls `begin_switch`, and drops the slots that the preparation created for consumers if the switch does not
     /// begin.
-    async fn begin_switch_with(
+    async fn begin_switch_or_clean_up(
         &self,
         prepared: &PreparedCutover,
         phase: UpgradePhase,
     ) -> Result<Option<Instant>, UpgradeError> {
         let paused_at = async {
             let backends = match prepared.pairs.first() {
-                Some(pair) => backend_ids(&pair.from).await?,
+                Some(pair) => tcp_backend_pids(&pair.from).await?,
                 None => BTreeSet::new(),
             };
             self.begin_switch(phase, backends).await
@@ -372,7 +378,7 @@ impl UpgradeExecutor<'_> {
 }
 
 /// Returns the process IDs of the backends whose clients are connected through TCP.
-async fn backend_ids(session: &Session) -> Result<BTreeSet<i32>, UpgradeError> {
+async fn tcp_backend_pids(session: &Session) -> Result<BTreeSet<i32>, UpgradeError> {
     let sql = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend' AND client_port > 0";
     let rows = session.rows("list the backends", sql, CUTOVER_TIMEOUT).await?;
     let pids = rows.into_iter().flatten().flatten();

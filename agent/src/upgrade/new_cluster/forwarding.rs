@@ -54,7 +54,7 @@ impl Ports<'_> {
     }
 
     /// Returns the redirects to this cluster from the ports of the clusters that it replaced.
-    fn inherited(&self, state: &ClusterState) -> Vec<Redirect> {
+    fn from_earlier_clusters(&self, state: &ClusterState) -> Vec<Redirect> {
         // The `predecessor` is the cluster that this one replaced. `refused` is set while this cluster rejects clients.
         let is_wanted = state.predecessor.as_ref().is_some_and(|it| it.forwards_ports);
         match is_wanted && state.clients.refused.is_none() {
@@ -142,7 +142,7 @@ pub async fn forward_ports(
     loop {
         let state = states.borrow_and_update().clone();
         // First update the redirects from earlier clusters to this one.
-        let mut result = own_table.set(ports.inherited(&state)).await;
+        let mut result = own_table.set(ports.from_earlier_clusters(&state)).await;
         let upgrade = state
             .upgrade
             .as_ref()
@@ -197,7 +197,7 @@ impl UpgradeExecutor<'_> {
         if self.state.level < UPGRADE_OPTIONS_LEVEL {
             return Ok((false, Vec::new()));
         }
-        let unreachable = self.test_bypass().await?;
+        let unreachable = self.check_bypass_ports().await?;
         let consumers = self.consumers_with_positions().await?;
         // An upgrade with `--replace` ends on the old ports in any case. So it forwards despite logical consumers,
         // which the operator must accept with `--accept`.
@@ -209,7 +209,7 @@ impl UpgradeExecutor<'_> {
     }
 
     /// Returns a difference for each running server that cannot be reached through its bypass port.
-    async fn test_bypass(&self) -> Result<Vec<Difference>, UpgradeError> {
+    async fn check_bypass_ports(&self) -> Result<Vec<Difference>, UpgradeError> {
         let mut differences = Vec::new();
         for (_, member) in self.state.data_members() {
             let Some((host, port)) = member.server() else {
@@ -308,7 +308,10 @@ mod tests {
             }),
             ..ClusterState::default()
         };
-        assert_eq!(pairs(ports.inherited(&state)), [(5432, 5433), (8008, 8009)]);
+        assert_eq!(
+            pairs(ports.from_earlier_clusters(&state)),
+            [(5432, 5433), (8008, 8009)]
+        );
 
         let upgrade = serde_json::json!({
             "id": "u", "to": 18, "port_offset": 1, "password": "", "phase": "switched", "since": 0, "phase_since": 0,
@@ -316,7 +319,7 @@ mod tests {
         });
         let mut upgrade: Upgrade = serde_json::from_value(upgrade).expect("an upgrade");
         state.clients.refused = Some("replaced".to_owned());
-        assert_eq!(ports.inherited(&state), []);
+        assert_eq!(ports.from_earlier_clusters(&state), []);
         let to_new_cluster = [(5433, 5434), (5432, 5434), (8009, 8010), (8008, 8010)];
         assert_eq!(pairs(ports.to_new_cluster(&upgrade)), to_new_cluster);
         upgrade.phase = UpgradePhase::RollingBack;

@@ -83,7 +83,7 @@ pub(in crate::upgrade) async fn compare_next(
             ""
         };
         let tables = tables_after(from, database, after, if batch { MAX_BATCH_TABLES } else { 1 }).await?;
-        let mut compared = compare_all(from, to, database, tables).await?.into_iter();
+        let mut compared = compare_batch(from, to, database, tables).await?.into_iter();
         // The reply has the first table in its own fields, and the others in `more`.
         if let Some(first) = compared.next() {
             return Ok(Some(CompareReply {
@@ -99,7 +99,7 @@ pub(in crate::upgrade) async fn compare_next(
 }
 
 /// Compares the first of `tables`, and further ones while there is time.
-async fn compare_all(
+async fn compare_batch(
     publisher: &Primary,
     subscriber: &Primary,
     database: &Database,

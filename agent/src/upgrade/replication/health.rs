@@ -1,7 +1,7 @@
 //! Reports the lag of logical replication between the two clusters of a major upgrade, and the error that stops it.
 //!
 //! PostgreSQL has no view with the error messages of its replication workers. `find_failure` therefore detects a worker
-//! that keeps restarting, and `last_error` extracts the message from the end of the subscriber's server log.
+//! that keeps restarting, and `last_worker_error` extracts the message from the end of the subscriber's server log.
 
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::executor::UpgradeExecutor;
@@ -44,7 +44,7 @@ impl UpgradeExecutor<'_> {
         if status == ReplicationStatus::Current {
             self.upgrades.persistent_error.clear();
         } else if let Some(error) = table_error {
-            let failures = failed_workers(&to.open("postgres").await?).await?;
+            let failures = worker_failure_count(&to.open("postgres").await?).await?;
             if self
                 .upgrades
                 .persistent_error
@@ -78,7 +78,7 @@ impl UpgradeExecutor<'_> {
 }
 
 /// Returns how often the workers of the upgrade's subscriptions have failed.
-async fn failed_workers(subscriber: &Session) -> Result<u64, UpgradeError> {
+async fn worker_failure_count(subscriber: &Session) -> Result<u64, UpgradeError> {
     let sql = format!(
         "SELECT sum(apply_error_count + sync_error_count) FROM pg_stat_subscription_stats WHERE subname = '{UPGRADE_OBJECT_NAME}'"
     );
@@ -150,7 +150,7 @@ async fn find_failure(
         .await
         .unwrap_or_default();
     let log: String = log.into_iter().flatten().flatten().collect();
-    Ok(match last_error(&log) {
+    Ok(match last_worker_error(&log) {
         Some((Some(table), detail)) => Some(UpgradeError::TableReplication { table, detail }),
         Some((None, detail)) => Some(UpgradeError::DatabaseReplication { database, detail }),
         // The counters also include old errors that have been resolved.
@@ -160,7 +160,7 @@ async fn find_failure(
 }
 
 /// The last error of an apply or copy worker, with its table, unless the log shows that the copy has succeeded since.
-fn last_error(log: &str) -> Option<(Option<String>, String)> {
+fn last_worker_error(log: &str) -> Option<(Option<String>, String)> {
     // Returns the text of `line` between two markers.
     let between = |line: &str, before: &str, after: &str| {
         let (_, rest) = line.split_once(before)?;
@@ -228,8 +228,8 @@ mod tests {
             ([copy, lost, finished].concat(), None),
             (unrelated.to_owned(), None),
         ] {
-            let found =
-                last_error(&log).map(|(table, error)| format!("{}: {error}", table.unwrap_or_default()));
+            let found = last_worker_error(&log)
+                .map(|(table, error)| format!("{}: {error}", table.unwrap_or_default()));
             assert_eq!(found.as_deref(), expected, "{log}");
         }
     }

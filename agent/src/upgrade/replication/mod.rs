@@ -91,7 +91,7 @@ pub(super) async fn subscription_column(
 }
 
 /// Selects the replicated tables: all logged tables that belong neither to an extension nor to pgctl.
-const TABLES: &str = "SELECT string_agg(format('%I.%I', n.nspname, c.relname), ', ' ORDER BY c.oid) \
+const REPLICATED_TABLES_SQL: &str = "SELECT string_agg(format('%I.%I', n.nspname, c.relname), ', ' ORDER BY c.oid) \
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND n.nspname !~ '^pg_' \
     AND n.nspname NOT IN ('information_schema', 'pgctl') \
@@ -105,7 +105,7 @@ pub(super) async fn publish(session: &Session) -> Result<(), UpgradeError> {
     if query_text(session, action, &exists_sql).await?.is_some() {
         return Ok(());
     }
-    let tables = query_text(session, action, TABLES).await?;
+    let tables = query_text(session, action, REPLICATED_TABLES_SQL).await?;
     let tables = tables
         .map(|tables| format!("FOR TABLE {tables}"))
         .unwrap_or_default();
@@ -152,7 +152,7 @@ impl ReplicationLink<'_> {
             // An earlier copy may have left rows. User tables have OIDs from 16384 on.
             let has_rows_sql = "SELECT 1 FROM pg_class WHERE oid >= 16384 AND relkind = 'r' AND pg_relation_size(oid) > 0 LIMIT 1";
             if query_text(&to, action, has_rows_sql).await?.is_some()
-                && let Some(tables) = query_text(&to, action, TABLES).await?
+                && let Some(tables) = query_text(&to, action, REPLICATED_TABLES_SQL).await?
             {
                 self.to
                     .run_long(

@@ -9,7 +9,7 @@
 //!   before it replicates the last changes.
 
 use super::super::PROPOSAL_TIMEOUT;
-use super::{ADMISSION_TIMEOUT, POLL, UpgradeService, propose_error_status, require_gate_level};
+use super::{ADMISSION_TIMEOUT, POLL, UpgradeService, propose_error_status, require_upgrade_options_level};
 use agent_core::cluster::{ClientAdmission, Command, Predecessor};
 use agent_ports::grpc_error::refuse;
 use agent_ports::wall_time::stamp;
@@ -38,7 +38,7 @@ impl Clients for UpgradeService {
             })?;
         let state = self.upgrades.consensus.state();
         // Every agent must be new enough to apply the log entry.
-        require_gate_level(&state, "inheritance")?;
+        require_upgrade_options_level(&state, "inheritance")?;
         if state.predecessor.as_ref() != Some(&predecessor_state) {
             let (predecessor_state, at) = (Box::new(predecessor_state), stamp());
             let proposed = self.upgrades.consensus.propose(

@@ -22,7 +22,7 @@ use crate::catalog::functions::function_kind;
 use crate::model::{
     ConstraintKind, IndexAction, Name, ReindexTarget, SequenceAction, Statement, StatementKind,
 };
-use crate::parse::insert_concurrently as concurrently_done;
+use crate::parse::insert_concurrently;
 
 impl Analyzer<'_> {
     /// Analyzes a statement according to `kind`, which is the kind of `statement` itself or of one part of its `WITH`
@@ -363,7 +363,7 @@ impl Analyzer<'_> {
             None
         };
         // The safer form is the same statement with CONCURRENTLY inserted after the keyword.
-        let safe_sql = match concurrently_done(&statement.sql, keyword) {
+        let safe_sql = match insert_concurrently(&statement.sql, keyword) {
             Some(sql) if fix_blocker.is_none() => format!("{sql};"),
             _ => String::new(),
         };
@@ -471,7 +471,7 @@ impl Analyzer<'_> {
             if has_unique_index { ", which exists" } else { "" }
         );
         let safe_sql =
-            concurrently_done(&statement.sql, "view").map_or_else(String::new, |sql| format!("{sql};"));
+            insert_concurrently(&statement.sql, "view").map_or_else(String::new, |sql| format!("{sql};"));
         // Add CONCURRENTLY automatically if the unique index exists. Suggest nothing if the index is known to be
         // missing, and only suggest CONCURRENTLY if it may exist.
         if has_unique_index {

@@ -78,21 +78,21 @@ impl Bound {
     }
 
     fn from_tokens(tokens: &[SqlToken<'_>]) -> Option<Bound> {
-        let tokens = strip(tokens, &["for", "values"])?;
-        if let Some(list) = strip(tokens, &["in"]) {
+        let tokens = strip_keywords(tokens, &["for", "values"])?;
+        if let Some(list) = strip_keywords(tokens, &["in"]) {
             let values = split(unparenthesized(list)?, ",")
                 .into_iter()
-                .map(|value| constant(value, None));
+                .map(|value| parse_constant(value, None));
             return Some(Bound::List(
                 values.map(|value| Some(Limit(value?))).collect::<Option<_>>()?,
             ));
         }
-        let from = strip(tokens, &["from"])?;
+        let from = strip_keywords(tokens, &["from"])?;
         let to = from.iter().position(|token| token.is("to"))?;
         // Returns `Some(None)` for an unbounded limit, and `None` for an unsupported one.
         let limit = |tokens: &[SqlToken<'_>], unbounded_keyword: &str| match unparenthesized(tokens)? {
             [token] if token.is(unbounded_keyword) => Some(None),
-            inner => Some(Some(Limit(constant(inner, None)?))),
+            inner => Some(Some(Limit(parse_constant(inner, None)?))),
         };
         Some(Bound::Range(
             limit(&from[..to], "minvalue")?,
@@ -200,8 +200,8 @@ impl BoundConditions {
             bound.get(first.start - BEFORE.len()..last.end() - BEFORE.len())
         };
         with_tokens(BEFORE, bound, |tokens| {
-            let tokens = strip(tokens, &["for", "values"])?;
-            if let Some(list) = strip(tokens, &["in"]) {
+            let tokens = strip_keywords(tokens, &["for", "values"])?;
+            if let Some(list) = strip_keywords(tokens, &["in"]) {
                 let (nulls, values): (Vec<_>, Vec<_>) = split(unparenthesized(list)?, ",")
                     .into_iter()
                     .partition(|value| matches!(value, [one] if one.is("null")));
@@ -212,7 +212,7 @@ impl BoundConditions {
                     !nulls.is_empty(),
                 ));
             }
-            let from = strip(tokens, &["from"])?;
+            let from = strip_keywords(tokens, &["from"])?;
             let to = from.iter().position(|token| token.is("to"))?;
             let limit = |tokens: &[SqlToken<'_>], unbounded_keyword: &str| match unparenthesized(tokens)? {
                 [token] if token.is(unbounded_keyword) => Some(None),
@@ -297,8 +297,8 @@ impl ValueRange {
             && between.is("between")
         {
             if let [low, high] = split(rest, "and")[..] {
-                self.add_comparison(">=", constant(low, key_type));
-                self.add_comparison("<=", constant(high, key_type));
+                self.add_comparison(">=", parse_constant(low, key_type));
+                self.add_comparison("<=", parse_constant(high, key_type));
             }
             return;
         }
@@ -317,8 +317,11 @@ impl ValueRange {
             }
             [name, token, list @ ..] if is_key(name, key) && token.is("in") => {
                 let values = unparenthesized(list).map(|list| split(list, ","));
-                let values =
-                    values.map(|list| list.into_iter().map(|value| constant(value, key_type)).collect());
+                let values = values.map(|list| {
+                    list.into_iter()
+                        .map(|value| parse_constant(value, key_type))
+                        .collect()
+                });
                 self.one_of = values.unwrap_or(None).or(self.one_of.take());
             }
             [name, rest @ ..] if is_key(name, key) => {
@@ -327,7 +330,10 @@ impl ValueRange {
                     .iter()
                     .take_while(|token| token.kind == SqlTokenKind::Symbol && is_comparison(token.text));
                 let symbols: Vec<&str> = symbols.map(|token| token.text).collect();
-                self.add_comparison(&symbols.concat(), constant(&rest[symbols.len()..], key_type));
+                self.add_comparison(
+                    &symbols.concat(),
+                    parse_constant(&rest[symbols.len()..], key_type),
+                );
             }
             _ => {}
         }
@@ -393,7 +399,7 @@ fn split<'w, 'a>(tokens: &'w [SqlToken<'a>], by: &str) -> Vec<&'w [SqlToken<'a>]
 }
 
 /// Returns the rest of `tokens` if they begin with the keywords `first`.
-fn strip<'w, 'a>(tokens: &'w [SqlToken<'a>], first: &[&str]) -> Option<&'w [SqlToken<'a>]> {
+fn strip_keywords<'w, 'a>(tokens: &'w [SqlToken<'a>], first: &[&str]) -> Option<&'w [SqlToken<'a>]> {
     let (head, rest) = tokens.split_at_checked(first.len())?;
     head.iter()
         .zip(first)
@@ -402,9 +408,9 @@ fn strip<'w, 'a>(tokens: &'w [SqlToken<'a>], first: &[&str]) -> Option<&'w [SqlT
 }
 
 /// Parses a constant. Returns `None` if the tokens are not a constant, or are cast to a type other than the key's.
-fn constant(tokens: &[SqlToken<'_>], key_type: Option<&TypeName>) -> Option<Value> {
+fn parse_constant(tokens: &[SqlToken<'_>], key_type: Option<&TypeName>) -> Option<Value> {
     if let Some(inner) = unparenthesized(tokens) {
-        return constant(inner, key_type);
+        return parse_constant(inner, key_type);
     }
     // Separate the value from its type, which is written as `value::type` or as `type 'value'`.
     let colons = tokens.iter().position(|token| token.text.starts_with(':'));

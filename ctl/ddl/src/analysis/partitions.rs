@@ -33,28 +33,34 @@ impl Analyzer<'_> {
         let bound_conditions = single_key
             .filter(|key| self.catalog.column(table, key).is_some())
             .and_then(|key| BoundConditions::from_bound(bound, key));
-        // Whether one of `checks` is the very condition, `within` or `outside`, that the second argument selects.
-        let has_matching_check = |checks: &[&Expr], condition: fn(&BoundConditions) -> &str| {
+        // Whether one of `check_conditions` is the very condition, `within` or `outside`, that the second argument selects.
+        let has_matching_check = |check_conditions: &[&Expr], condition: fn(&BoundConditions) -> &str| {
             bound_conditions.as_ref().is_some_and(|bound_conditions| {
-                checks
+                check_conditions
                     .iter()
                     .any(|check| same_condition(&check.sql, condition(bound_conditions)))
             })
         };
         // The new partition needs no scan if its CHECK constraints prove that all its rows are inside the bound.
-        let bound_is_implied =
-            single_key.zip(parsed_bound.as_ref()).is_some_and(|(key, bound)| {
-                let entry = self.catalog.table(&child);
-                let not_null = entry.is_some_and(|entry| entry.is_not_null(key));
-                bound.is_implied(key, self.type_of(&child, key), not_null, &self.checks(&child))
-            }) || has_matching_check(&self.checks(&child), |bound_conditions| &bound_conditions.within);
+        let bound_is_implied = single_key.zip(parsed_bound.as_ref()).is_some_and(|(key, bound)| {
+            let entry = self.catalog.table(&child);
+            let not_null = entry.is_some_and(|entry| entry.is_not_null(key));
+            bound.is_implied(
+                key,
+                self.type_of(&child, key),
+                not_null,
+                &self.check_conditions(&child),
+            )
+        }) || has_matching_check(&self.check_conditions(&child), |bound_conditions| {
+            &bound_conditions.within
+        });
         // The default partition is scanned unless its CHECK constraints prove that it has no row inside the bound.
         let default_scanned = default_partition.as_ref().is_some_and(|default_partition| {
-            let checks = self.checks(default_partition);
+            let check_conditions = self.check_conditions(default_partition);
             let excluded = single_key.zip(parsed_bound.as_ref()).is_some_and(|(key, bound)| {
-                bound.is_excluded(key, self.type_of(default_partition, key), &checks)
+                bound.is_excluded(key, self.type_of(default_partition, key), &check_conditions)
             });
-            !(excluded || has_matching_check(&checks, |bound_conditions| &bound_conditions.outside))
+            !(excluded || has_matching_check(&check_conditions, |bound_conditions| &bound_conditions.outside))
         });
         if let Some(default_partition) = &default_partition {
             self.lock(default_partition, AccessExclusive);
@@ -89,7 +95,7 @@ impl Analyzer<'_> {
                     "For a default, hash, expression or multicolumn bound, pgctl cannot suggest a CHECK constraint that avoids \
                      the scan."
                 },
-                if self.checks(&child).is_empty() {
+                if self.check_conditions(&child).is_empty() {
                     ""
                 } else {
                     " (No existing CHECK constraint was found to imply the bound; `pgctl ddl plan` verifies this on a server.)"
@@ -164,7 +170,7 @@ impl Analyzer<'_> {
     }
 
     /// Returns the table's valid, enforced CHECK conditions.
-    fn checks(&self, table: &Name) -> Vec<&Expr> {
+    fn check_conditions(&self, table: &Name) -> Vec<&Expr> {
         let entry = self.catalog.table(table).into_iter();
         entry
             .flat_map(|entry| &entry.constraints)

@@ -8,7 +8,7 @@ use super::lock::LockMode::{AccessExclusive, Share, ShareRowExclusive, ShareUpda
 use super::{Analyzer, Severity};
 use crate::catalog::key_names;
 use crate::model::{ConstraintKind, DroppedKind, Name, Statement, StatementKind, identifier, quote};
-use crate::parse::{insert_concurrently as concurrently_built, without_if_not_exists};
+use crate::parse::{insert_concurrently as with_concurrently, without_if_not_exists};
 
 impl Analyzer<'_> {
     /// Analyzes the effect of `CREATE TABLE` on existing tables: its sources, its parents and the tables that it
@@ -193,7 +193,7 @@ impl Analyzer<'_> {
                 } else {
                     let sql = without_if_not_exists(&statement.sql).unwrap_or_else(|| statement.sql.clone());
                     let safe_sql =
-                        concurrently_built(&sql, "index").map_or_else(String::new, |sql| format!("{sql};"));
+                        with_concurrently(&sql, "index").map_or_else(String::new, |sql| format!("{sql};"));
                     // Without a schema dump, it is unknown whether the index exists.
                     let fix_blocker = "with IF NOT EXISTS, CONCURRENTLY would accept an existing invalid index (H77); use --schema to \
                         check whether the index exists";

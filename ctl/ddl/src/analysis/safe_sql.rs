@@ -200,12 +200,12 @@ impl Analyzer<'_> {
             "CREATE {kind} {} ON ONLY {table} {definition};",
             quote(index)
         )];
-        steps.extend(self.partition_index_sql(index, table, kind, keys, definition));
+        steps.extend(self.build_and_attach_child_indexes(index, table, kind, keys, definition));
         steps
     }
 
     /// Builds an index on each partition of `table`, recursively, and attaches it to the parent's `index`.
-    fn partition_index_sql(
+    fn build_and_attach_child_indexes(
         &mut self,
         index: &str,
         table: &Name,
@@ -262,13 +262,13 @@ impl Analyzer<'_> {
             quote(&name),
             constraint.body
         ));
-        steps.extend(self.partition_key_sql(&name, table, constraint, &parts.definition));
+        steps.extend(self.add_and_attach_child_keys(&name, table, constraint, &parts.definition));
         steps
     }
 
     /// Adds the constraint to each partition of `table`, recursively, and attaches its index to the parent's index
     /// `name`.
-    fn partition_key_sql(
+    fn add_and_attach_child_keys(
         &mut self,
         name: &str,
         table: &Name,
@@ -289,7 +289,7 @@ impl Analyzer<'_> {
                     "ALTER TABLE ONLY {partition} ADD CONSTRAINT {quoted} {};",
                     constraint.body
                 ));
-                steps.extend(self.partition_key_sql(&child_name, &partition, constraint, definition));
+                steps.extend(self.add_and_attach_child_keys(&child_name, &partition, constraint, definition));
             } else {
                 let keyword = if matches!(constraint.kind, ConstraintKind::PrimaryKey { .. }) {
                     "PRIMARY KEY"

@@ -117,7 +117,7 @@ impl Analyzer<'_> {
                 rebuilds
                     .safe_form
                     .actions
-                    .insert(rebuilds.dropped, sql.to_owned());
+                    .insert(rebuilds.leading_drop_count, sql.to_owned());
                 self.statements(table, &rebuilds.safe_form).join("\n")
             };
             for (rule, message) in rebuilds.dangers {
@@ -271,7 +271,7 @@ struct DependentRebuilds {
     /// SQL that drops the dependents before the type change and recreates them afterward.
     safe_form: SafeSql,
     /// The number of DROP subcommands that precede the type change.
-    dropped: usize,
+    leading_drop_count: usize,
     /// Whether the dependents cannot be recreated with a few simple statements.
     needs_shadow_column: bool,
 }
@@ -281,8 +281,8 @@ impl DependentRebuilds {
     fn add_local_constraint(&mut self, safe_form: SafeSql) {
         let mut actions = safe_form.actions.into_iter();
         if let Some(drop) = actions.next() {
-            self.safe_form.actions.insert(self.dropped, drop);
-            self.dropped += 1;
+            self.safe_form.actions.insert(self.leading_drop_count, drop);
+            self.leading_drop_count += 1;
         }
         self.safe_form.actions.extend(actions);
         self.safe_form.after.extend(safe_form.after);

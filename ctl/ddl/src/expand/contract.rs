@@ -110,8 +110,8 @@ pub fn contract(
     }
     for (table, old_views) in &remaining {
         steps.push(match options.keep {
-            Keep::New => keep_new(expansion, table, old_views, options.unused_for_s),
-            Keep::Old => keep_old(expansion, table, version.state, options.unused_for_s),
+            Keep::New => keep_new_step(expansion, table, old_views, options.unused_for_s),
+            Keep::Old => keep_old_step(expansion, table, version.state, options.unused_for_s),
             Keep::Tables => {
                 let view = expansion.view(table);
                 let lock = vec![(view.clone(), "AccessExclusiveLock".to_owned())];
@@ -322,7 +322,7 @@ fn exclusive_locks_with_views(table: &Table, views: &[String]) -> Vec<(String, S
 }
 
 /// Builds the step that removes a table's view, triggers and shadow columns.
-fn keep_old(expansion: &Expansion, table: &Table, state: State, unused_for_s: Option<u64>) -> Step {
+fn keep_old_step(expansion: &Expansion, table: &Table, state: State, unused_for_s: Option<u64>) -> Step {
     let (first, last) = functions::trigger_names(expansion);
     let name = table.sql();
     let views = if state == State::Open {
@@ -343,7 +343,12 @@ fn keep_old(expansion: &Expansion, table: &Table, state: State, unused_for_s: Op
 
 /// Builds the step that replaces a table's old columns with the shadow columns and applies the renames. It also drops
 /// `old_views`, the views of earlier versions that depend on the old columns.
-fn keep_new(expansion: &Expansion, table: &Table, old_views: &[String], unused_for_s: Option<u64>) -> Step {
+fn keep_new_step(
+    expansion: &Expansion,
+    table: &Table,
+    old_views: &[String],
+    unused_for_s: Option<u64>,
+) -> Step {
     let name = table.sql();
     let mut views = vec![expansion.view(table)];
     views.extend(old_views.iter().cloned());

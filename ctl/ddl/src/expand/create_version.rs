@@ -12,7 +12,9 @@
 //! * Create the views, and the "first" trigger, which copies the new application's writes to the old columns with the
 //!   `down` conversion.
 
-use super::functions::{self, backfill_function, conversion_sql, first_function, last_function};
+use super::functions::{
+    self, backfill_function, conversion_sql, first_trigger_function, last_trigger_function,
+};
 use super::{Expansion, Index, IndexPart, NO_UNDO, Table, basic_step, literal, transaction, views};
 use crate::model::quote;
 use crate::plan::{Class, Step};
@@ -23,7 +25,7 @@ use crate::plan::{Class, Step};
 /// Fails if the expansion cannot be serialized.
 pub fn steps(expansion: &Expansion) -> Result<Vec<Step>, serde_json::Error> {
     // Prepare the shadow columns of every table before any table is opened to the new version.
-    let mut steps = vec![register(expansion)?];
+    let mut steps = vec![register_version_step(expansion)?];
     for (table_index, table) in expansion.tables.iter().enumerate() {
         if table.has_shadows() {
             steps.push(add_shadow_columns(expansion, table, table_index));
@@ -41,8 +43,8 @@ pub fn steps(expansion: &Expansion) -> Result<Vec<Step>, serde_json::Error> {
                 }
             }
             steps.extend(constraint_steps(table));
-            steps.push(analyze(table));
-            steps.push(verify(table));
+            steps.push(analyze_step(table));
+            steps.push(verify_shadows_step(table));
         }
     }
     for (table_index, table) in expansion.tables.iter().enumerate() {
@@ -63,7 +65,7 @@ pub fn steps(expansion: &Expansion) -> Result<Vec<Step>, serde_json::Error> {
 }
 
 /// Creates the version's schema and records the version in `pgctl.versions`.
-fn register(expansion: &Expansion) -> Result<Step, serde_json::Error> {
+fn register_version_step(expansion: &Expansion) -> Result<Step, serde_json::Error> {
     let schema = expansion.schema();
     let version = literal(&expansion.version);
     let mut sql = vec![format!("CREATE SCHEMA {schema}")];
@@ -177,11 +179,11 @@ pub fn drop_shadow_columns(table: &Table) -> String {
 
 /// Lists an `ACCESS EXCLUSIVE` lock on the table and on each partition, as pairs of relation and lock mode.
 pub fn exclusive_locks(table: &Table) -> Vec<(String, String)> {
-    with_partitions(table, "AccessExclusiveLock")
+    locks_on_table_and_partitions(table, "AccessExclusiveLock")
 }
 
 /// Lists a lock on the table and on each of its partitions.
-fn with_partitions(table: &Table, mode: &str) -> Vec<(String, String)> {
+fn locks_on_table_and_partitions(table: &Table, mode: &str) -> Vec<(String, String)> {
     std::iter::once(table.sql())
         .chain(table.partitions.iter().cloned())
         .map(|name| (name, mode.to_owned()))
@@ -379,13 +381,13 @@ fn constraint_steps(table: &Table) -> Vec<Step> {
     steps
 }
 
-fn analyze(table: &Table) -> Step {
+fn analyze_step(table: &Table) -> Step {
     let columns: Vec<String> = table.shadows().map(|(_, shadow)| quote(&shadow.name)).collect();
     non_blocking_step(format!("ANALYZE {} ({})", table.sql(), columns.join(", ")))
 }
 
 /// Builds a step that checks that every row, backfilled or written since, has the correct shadow value.
-fn verify(table: &Table) -> Step {
+fn verify_shadows_step(table: &Table) -> Step {
     let name = table.sql();
     let mismatch_tests: Vec<String> = table
         .shadows()
@@ -425,15 +427,15 @@ fn open_table_step(expansion: &Expansion, table: &Table, table_index: usize) -> 
     let mut undo = vec![format!("DROP VIEW {}", expansion.view(table))];
     let mut locks = Vec::new();
     if table.has_shadows() {
-        locks.extend(with_partitions(table, "ShareRowExclusiveLock"));
+        locks.extend(locks_on_table_and_partitions(table, "ShareRowExclusiveLock"));
         let function = functions::function_name(expansion, table_index, "first");
-        sql.push(first_function(expansion, table, table_index));
+        sql.push(first_trigger_function(expansion, table, table_index));
         sql.push(format!(
             "CREATE TRIGGER {trigger} BEFORE INSERT OR UPDATE ON {name} FOR EACH ROW EXECUTE FUNCTION {function}()"
         ));
         sql.push(format!("ALTER TABLE {name} ENABLE ALWAYS TRIGGER {trigger}"));
         // This replaces the backfill function of the existing "last" trigger.
-        sql.push(last_function(expansion, table, table_index));
+        sql.push(last_trigger_function(expansion, table, table_index));
         // Check after creating the trigger, whose lock prevents new partitions from being added.
         sql.extend(check_indexes_valid(table));
         undo.push(format!("DROP TRIGGER {trigger} ON {name}"));

@@ -63,7 +63,7 @@ pub fn backfill_function(expansion: &Expansion, table: &Table, table_index: usiz
 ///
 /// In the generated code, `used` records that the write came through the new version, and `there_N` holds the old value
 /// converted to the new type.
-pub fn first_function(expansion: &Expansion, table: &Table, table_index: usize) -> String {
+pub fn first_trigger_function(expansion: &Expansion, table: &Table, table_index: usize) -> String {
     let mut lines = Vec::new();
     let mut declarations = "  used boolean := false;".to_owned();
     for (position, (column, shadow)) in table.shadows().enumerate() {
@@ -101,7 +101,7 @@ pub fn first_function(expansion: &Expansion, table: &Table, table_index: usize) 
 ///
 /// In the generated code, `used` records that the write came through the old version, and `back_N` holds the new value
 /// converted back to the old type.
-pub fn last_function(expansion: &Expansion, table: &Table, table_index: usize) -> String {
+pub fn last_trigger_function(expansion: &Expansion, table: &Table, table_index: usize) -> String {
     let mut lines = Vec::new();
     let mut declarations = "  used boolean := false;".to_owned();
     for (position, (column, shadow)) in table.shadows().enumerate() {

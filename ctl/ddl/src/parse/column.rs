@@ -8,7 +8,7 @@ use crate::model::{Column, Generated, TypeName};
 
 /// Keywords that start a clause, and thus end a DEFAULT expression. The expression cannot contain a bare NOT, so the
 /// next clause is recognized by its first word.
-const AFTER_DEFAULT: &[&str] = &[
+const CLAUSE_KEYWORDS: &[&str] = &[
     "constraint",
     "not null",
     "not valid",
@@ -33,7 +33,7 @@ impl Cursor<'_, '_> {
         let name = self.ident()?;
         // The type is omitted if the name is followed by nothing or directly by a clause. See `untyped`.
         let has_type = !self.done()
-            && !AFTER_DEFAULT
+            && !CLAUSE_KEYWORDS
                 .iter()
                 .chain(&["with options"])
                 .any(|word| self.at(word));
@@ -65,7 +65,7 @@ impl Cursor<'_, '_> {
             // The expression consists of its first token and everything up to the next clause.
             let from_start = self.rest();
             self.step_over();
-            let tokens_after_first = self.until(AFTER_DEFAULT).len();
+            let tokens_after_first = self.until(CLAUSE_KEYWORDS).len();
             let consumed = from_start.len() - self.rest().len();
             debug_assert!(
                 consumed >= tokens_after_first,

@@ -35,10 +35,10 @@ impl<'w, 'a> Cursor<'w, 'a> {
             let inner = self.parens();
             ConstraintKind::Check(self.expr(inner))
         } else if self.eat("unique") {
-            let (columns, index) = self.index_part();
+            let (columns, index) = self.key_columns_or_index();
             ConstraintKind::Unique { columns, index }
         } else if self.eat("primary key") {
-            let (columns, index) = self.index_part();
+            let (columns, index) = self.key_columns_or_index();
             ConstraintKind::PrimaryKey { columns, index }
         } else if self.eat("foreign key") {
             let columns = self.columns();
@@ -95,11 +95,11 @@ impl<'w, 'a> Cursor<'w, 'a> {
             self.eat_any(&["nulls not distinct", "nulls distinct"]);
             // The column follows all the tokens consumed so far.
             insertion.after_tokens = begin.len() - self.rest().len();
-            self.index_part();
+            self.key_columns_or_index();
             ConstraintKind::Unique { columns, index: None }
         } else if self.eat("primary key") {
             insertion.after_tokens = 2;
-            self.index_part();
+            self.key_columns_or_index();
             ConstraintKind::PrimaryKey { columns, index: None }
         } else if self.eat("references") {
             insertion.column.insert_str(0, "FOREIGN KEY");
@@ -120,7 +120,7 @@ impl<'w, 'a> Cursor<'w, 'a> {
 
     /// Parses what follows `UNIQUE` or `PRIMARY KEY`. Returns either the key columns, or no columns and the index that
     /// `USING INDEX` names.
-    fn index_part(&mut self) -> (Vec<String>, Option<String>) {
+    fn key_columns_or_index(&mut self) -> (Vec<String>, Option<String>) {
         // `USING INDEX name` adopts an existing index, whereas `USING INDEX TABLESPACE` is an option of a new one.
         if !self.at("using index tablespace") && self.eat("using index") {
             return (Vec::new(), self.ident());

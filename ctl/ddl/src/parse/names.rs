@@ -215,7 +215,7 @@ impl Cursor<'_, '_> {
                 rest.eat("as");
                 if !rest.at(",")
                     && rest.peek().is_some_and(super::tokens::SqlToken::is_name)
-                    && !ends_from_item(&rest)
+                    && !at_keyword_after_table(&rest)
                 {
                     rest.next();
                     rest.parens();
@@ -239,7 +239,7 @@ impl Cursor<'_, '_> {
 }
 
 /// Returns whether the next token is a keyword that follows a table in a FROM clause, and therefore not an alias.
-fn ends_from_item(cursor: &Cursor<'_, '_>) -> bool {
+fn at_keyword_after_table(cursor: &Cursor<'_, '_>) -> bool {
     [
         "where",
         "group",

@@ -11,7 +11,7 @@ use squawk_syntax::{SourceFile, SyntaxKind};
 /// open a level.
 const MAX_TOKENS: usize = 20_000;
 /// The maximum length in bytes of a statement passed to the parser.
-const BYTES_MAX: usize = 1 << 20;
+const MAX_STATEMENT_BYTES: usize = 1 << 20;
 
 /// The reason why a statement could not be parsed. `line_offset` is the 0-based line within the statement.
 pub struct ParseError {
@@ -21,12 +21,12 @@ pub struct ParseError {
 
 /// Checks the syntax of a statement and returns its tokens.
 pub fn tokens(sql: &str) -> Result<Vec<SqlToken<'_>>, ParseError> {
-    if sql.len() > BYTES_MAX || estimate_token_count(sql) > MAX_TOKENS {
+    if sql.len() > MAX_STATEMENT_BYTES || estimate_token_count(sql) > MAX_TOKENS {
         return Err(ParseError {
             line_offset: 0,
             reason: format!(
                 "statement is too long to analyze: the limit is {MAX_TOKENS} tokens or {} MB",
-                BYTES_MAX >> 20
+                MAX_STATEMENT_BYTES >> 20
             ),
         });
     }

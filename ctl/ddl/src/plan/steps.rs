@@ -156,9 +156,9 @@ struct StepBuilder<'a> {
     /// The `SET` statements so far, which apply to the following steps.
     settings: Vec<String>,
     /// The step of the open transaction.
-    open: Option<Step>,
+    open_transaction: Option<Step>,
     /// Whether all statements of the open transaction can be reverted.
-    open_undoable: bool,
+    is_transaction_undoable: bool,
     /// The index of the original statement behind the last step, and how many earlier steps came from it.
     parts: (usize, usize),
 }
@@ -174,8 +174,8 @@ impl<'a> StepBuilder<'a> {
             fixed_script,
             options,
             settings: Vec::new(),
-            open: None,
-            open_undoable: true,
+            open_transaction: None,
+            is_transaction_undoable: true,
             // No statement has this index, so the first step starts a new count.
             parts: (usize::MAX, 0),
         }
@@ -185,7 +185,7 @@ impl<'a> StepBuilder<'a> {
     /// `lint.transaction`, the whole script is one transaction.
     fn build(mut self, catalog: &mut Catalog, steps: &mut Vec<Step>, errors: &mut Vec<PlanError>) {
         if self.options.lint.transaction {
-            self.open = Some(self.empty_step(1));
+            self.open_transaction = Some(self.empty_step(1));
         }
         for analyzed in &self.file.statements {
             let position = self.fixed_script.position(&analyzed.statement);
@@ -196,8 +196,8 @@ impl<'a> StepBuilder<'a> {
         }
         if self.options.lint.transaction {
             self.close_transaction(steps);
-        } else if let Some(open) = &self.open {
-            errors.push(self.error(open.line, Unsupported::MissingCommit));
+        } else if let Some(open_transaction) = &self.open_transaction {
+            errors.push(self.error(open_transaction.line, Unsupported::MissingCommit));
         }
     }
 
@@ -249,16 +249,16 @@ impl<'a> StepBuilder<'a> {
             StatementKind::Copy { into: true, .. } => {
                 return Err(Unsupported::CopyFrom);
             }
-            StatementKind::Begin if self.open.is_some() => {
+            StatementKind::Begin if self.open_transaction.is_some() => {
                 return Err(Unsupported::NestedBegin);
             }
             StatementKind::Begin => {
-                self.open = Some(self.empty_step(position.line));
-                self.open_undoable = true;
+                self.open_transaction = Some(self.empty_step(position.line));
+                self.is_transaction_undoable = true;
                 return Ok(());
             }
             StatementKind::Commit => {
-                if self.open.is_none() || self.options.lint.transaction {
+                if self.open_transaction.is_none() || self.options.lint.transaction {
                     return Err(Unsupported::MissingBegin);
                 }
                 self.close_transaction(steps);
@@ -287,8 +287,8 @@ impl<'a> StepBuilder<'a> {
         if matches!(name, "lock_timeout" | "statement_timeout" | "transaction_timeout") {
             return;
         }
-        if let Some(open) = &mut self.open {
-            open.sql.push(sql.to_owned());
+        if let Some(open_transaction) = &mut self.open_transaction {
+            open_transaction.sql.push(sql.to_owned());
         }
         if !local {
             self.settings.push(sql.to_owned());
@@ -311,14 +311,14 @@ impl<'a> StepBuilder<'a> {
         } = classify::classify(
             analyzed,
             catalog,
-            self.open.is_some(),
+            self.open_transaction.is_some(),
             self.options.as_written,
             steps,
         )?;
         let undo_sql = undo::undo_statement(&statement.kind);
-        let in_transaction = self.open.is_some();
-        let mut step = match self.open.take() {
-            Some(open) => open,
+        let in_transaction = self.open_transaction.is_some();
+        let mut step = match self.open_transaction.take() {
+            Some(open_transaction) => open_transaction,
             None => self.empty_step(position.line),
         };
         step.sql.push(sql);
@@ -345,13 +345,13 @@ impl<'a> StepBuilder<'a> {
             // Undo statements run in reverse order. One irreversible statement makes the whole transaction
             // irreversible.
             match undo_sql {
-                Some(undo) if self.open_undoable => step.undo.insert(0, undo),
+                Some(undo) if self.is_transaction_undoable => step.undo.insert(0, undo),
                 _ => {
-                    self.open_undoable = false;
+                    self.is_transaction_undoable = false;
                     step.undo.clear();
                 }
             }
-            self.open = Some(step);
+            self.open_transaction = Some(step);
         } else {
             step.undo.extend(undo_sql);
             // Count the preceding steps that come from the same original statement.
@@ -366,7 +366,7 @@ impl<'a> StepBuilder<'a> {
     }
 
     fn close_transaction(&mut self, steps: &mut Vec<Step>) {
-        if let Some(step) = self.open.take()
+        if let Some(step) = self.open_transaction.take()
             && !step.sql.is_empty()
         {
             steps.push(step);

@@ -111,21 +111,21 @@ impl<'a> Splitter<'a> {
                 continue;
             }
             if byte == b'/' && self.byte(1) == b'*' {
-                match self.block_comment() {
+                match self.block_comment_end() {
                     Some(end) => {
                         self.comment(self.at + 2, end - 2, current.is_some());
                         self.advance_to(end);
                     }
-                    None => return self.unterminated("comment", current),
+                    None => return self.finish_unterminated("comment", current),
                 }
                 continue;
             }
             // A backslash starts a psql meta-command, which also ends the open statement.
             if byte == b'\\' {
                 if let Some(done) = current.take() {
-                    self.finish(done, self.at, self.at);
+                    self.finish_statement(done, self.at, self.at);
                 }
-                self.meta();
+                self.consume_meta_command();
                 continue;
             }
             // A semicolon ends the statement unless it is inside parentheses or a function body.
@@ -139,7 +139,7 @@ impl<'a> Splitter<'a> {
                         let end = self.at;
                         self.advance_to(end + 1);
                         let has_data_rows = copies_from_stdin(&done.copy_words);
-                        self.finish(done, end, end + 1);
+                        self.finish_statement(done, end, end + 1);
                         if has_data_rows {
                             self.skip_rows();
                         }
@@ -160,25 +160,25 @@ impl<'a> Splitter<'a> {
                 _ => {}
             }
             let end = match byte {
-                b'\'' => match quoted_len(self.rest(), b'\'', self.escapes()) {
+                b'\'' => match quoted_len(self.rest(), b'\'', self.has_backslash_escapes()) {
                     Some(length) => self.at + length,
-                    None => return self.unterminated("quoted string", current),
+                    None => return self.finish_unterminated("quoted string", current),
                 },
                 // Backslash escapes never apply in an identifier.
                 b'"' => match quoted_len(self.rest(), b'"', false) {
                     Some(length) => self.at + length,
-                    None => return self.unterminated("quoted identifier", current),
+                    None => return self.finish_unterminated("quoted identifier", current),
                 },
-                b'$' if !self.word_before() => match dollar_quoted(self.rest()) {
+                b'$' if !self.follows_word() => match dollar_quoted(self.rest()) {
                     Dollar::Quoted(length) => self.at + length,
-                    Dollar::Unterminated => return self.unterminated("dollar-quoted string", current),
+                    Dollar::Unterminated => return self.finish_unterminated("dollar-quoted string", current),
                     Dollar::None => self.at + 1,
                 },
-                byte if is_word(byte) => {
+                byte if is_word_byte(byte) => {
                     let length = self
                         .rest()
                         .bytes()
-                        .take_while(|byte| is_word(*byte) || *byte == b'$')
+                        .take_while(|byte| is_word_byte(*byte) || *byte == b'$')
                         .count();
                     track_word(open, &self.rest()[..length]);
                     self.at + length
@@ -189,21 +189,24 @@ impl<'a> Splitter<'a> {
         }
         if let Some(last) = current {
             let end = self.script.len();
-            self.finish(last, end, end);
+            self.finish_statement(last, end, end);
         }
         self.segments
     }
 
     /// Returns whether the string that starts here is an `E'...'` string, with backslash escapes.
-    fn escapes(&self) -> bool {
+    fn has_backslash_escapes(&self) -> bool {
         let before = &self.script.as_bytes()[..self.at];
         matches!(before.last(), Some(b'e' | b'E'))
-            && !before.len().checked_sub(2).is_some_and(|at| is_word(before[at]))
+            && !before
+                .len()
+                .checked_sub(2)
+                .is_some_and(|at| is_word_byte(before[at]))
     }
 
     /// Returns whether the previous byte belongs to a word. A `$` there is part of an identifier and starts no string.
-    fn word_before(&self) -> bool {
-        self.at > 0 && is_word(self.script.as_bytes()[self.at - 1])
+    fn follows_word(&self) -> bool {
+        self.at > 0 && is_word_byte(self.script.as_bytes()[self.at - 1])
     }
 
     /// Records the comment whose text is between the offsets `from` and `to`.
@@ -225,7 +228,7 @@ impl<'a> Splitter<'a> {
     }
 
     /// Returns the offset after the possibly nested block comment that starts here, or `None` if it is unterminated.
-    fn block_comment(&self) -> Option<usize> {
+    fn block_comment_end(&self) -> Option<usize> {
         let bytes = self.script.as_bytes();
         let (mut at, mut depth) = (self.at, 0_usize);
         while at + 1 < bytes.len() {
@@ -248,7 +251,7 @@ impl<'a> Splitter<'a> {
     }
 
     /// Adds a completed statement. Its text stops at `text_end`, and `end` also includes the semicolon, if any.
-    fn finish(&mut self, current: OpenStatement, text_end: usize, end: usize) {
+    fn finish_statement(&mut self, current: OpenStatement, text_end: usize, end: usize) {
         let text = self.script[current.start..text_end].trim_end_matches(is_space);
         self.segments.push(Segment {
             line: current.line,
@@ -261,7 +264,7 @@ impl<'a> Splitter<'a> {
     }
 
     /// Consumes a psql meta-command, and the data rows of a `\copy ... from stdin`.
-    fn meta(&mut self) {
+    fn consume_meta_command(&mut self) {
         let (start, line, end) = (self.at, self.line, self.line_end());
         self.segments.push(Segment {
             line,
@@ -296,7 +299,7 @@ impl<'a> Splitter<'a> {
     }
 
     /// Adds the rest of the script as one unterminated segment, and returns all segments.
-    fn unterminated(mut self, what: &'static str, current: Option<OpenStatement>) -> Vec<Segment<'a>> {
+    fn finish_unterminated(mut self, what: &'static str, current: Option<OpenStatement>) -> Vec<Segment<'a>> {
         let line = self.line;
         let start = current.map_or(self.at, |current| current.start);
         self.segments.push(Segment {
@@ -316,7 +319,7 @@ fn is_space(c: char) -> bool {
     c.is_ascii() && c.is_whitespace()
 }
 
-fn is_word(byte: u8) -> bool {
+fn is_word_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_' || byte >= 0x80
 }
 
@@ -356,11 +359,11 @@ fn copies_from_stdin(words: &[String]) -> bool {
 
 /// Returns the length of the quoted token at the start of `text`, or `None` if it is unterminated. A doubled `quote`
 /// does not end the token.
-fn quoted_len(text: &str, quote: u8, escapes: bool) -> Option<usize> {
+fn quoted_len(text: &str, quote: u8, has_backslash_escapes: bool) -> Option<usize> {
     let bytes = text.as_bytes();
     let mut at = 1;
     while at < bytes.len() {
-        if escapes && bytes[at] == b'\\' {
+        if has_backslash_escapes && bytes[at] == b'\\' {
             at += 2;
         } else if bytes[at] != quote {
             at += 1;
@@ -388,7 +391,7 @@ fn dollar_quoted(text: &str) -> Dollar {
         return Dollar::None;
     };
     let inner = &tag[1..tag.len() - 1];
-    if !inner.bytes().all(is_word) || inner.as_bytes().first().is_some_and(u8::is_ascii_digit) {
+    if !inner.bytes().all(is_word_byte) || inner.as_bytes().first().is_some_and(u8::is_ascii_digit) {
         return Dollar::None;
     }
     match text[tag.len()..].find(tag) {

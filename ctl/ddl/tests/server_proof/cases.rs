@@ -3,82 +3,110 @@
 //! predicts must match those observed. A case's name appears only in failure messages.
 
 /// The setup of a simple table.
-const T: &str = "CREATE TABLE t (id int PRIMARY KEY, a int, b text);";
+const SIMPLE_TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, a int, b text);";
 /// The setup of a table with columns of various types, for type changes.
-const V: &str = "CREATE TABLE t (id int PRIMARY KEY, v varchar(10), n numeric(10,2), s timestamp(3), c char(5), j json, i int[], k varchar(3)[]);";
+const TYPED_TABLE: &str = "CREATE TABLE t (id int PRIMARY KEY, v varchar(10), n numeric(10,2), s timestamp(3), c char(5), j json, i int[], k varchar(3)[]);";
 
 /// The cases, as (name, setup SQL, statement).
 pub const EXTRA_CASES: &[(&str, &str, &str)] = &[
     (
         "varchar longer",
-        V,
+        TYPED_TABLE,
         "ALTER TABLE t ALTER COLUMN v TYPE varchar(20)",
     ),
-    ("varchar to text", V, "ALTER TABLE t ALTER COLUMN v TYPE text"),
+    (
+        "varchar to text",
+        TYPED_TABLE,
+        "ALTER TABLE t ALTER COLUMN v TYPE text",
+    ),
     (
         "varchar without limit",
-        V,
+        TYPED_TABLE,
         "ALTER TABLE t ALTER COLUMN v TYPE varchar",
     ),
     (
         "varchar shorter",
-        V,
+        TYPED_TABLE,
         "ALTER TABLE t ALTER COLUMN v TYPE varchar(5)",
     ),
     (
         "numeric wider",
-        V,
+        TYPED_TABLE,
         "ALTER TABLE t ALTER COLUMN n TYPE numeric(12,2)",
     ),
     (
         "numeric without limit",
-        V,
+        TYPED_TABLE,
         "ALTER TABLE t ALTER COLUMN n TYPE numeric",
     ),
     (
         "numeric scale",
-        V,
+        TYPED_TABLE,
         "ALTER TABLE t ALTER COLUMN n TYPE numeric(12,3)",
     ),
     (
         "timestamp finer",
-        V,
+        TYPED_TABLE,
         "ALTER TABLE t ALTER COLUMN s TYPE timestamp(6)",
     ),
-    ("timestamp full", V, "ALTER TABLE t ALTER COLUMN s TYPE timestamp"),
+    (
+        "timestamp full",
+        TYPED_TABLE,
+        "ALTER TABLE t ALTER COLUMN s TYPE timestamp",
+    ),
     (
         "timestamp coarser",
-        V,
+        TYPED_TABLE,
         "ALTER TABLE t ALTER COLUMN s TYPE timestamp(1)",
     ),
-    ("char to text", V, "ALTER TABLE t ALTER COLUMN c TYPE text"),
-    ("char longer", V, "ALTER TABLE t ALTER COLUMN c TYPE char(9)"),
-    ("json to jsonb", V, "ALTER TABLE t ALTER COLUMN j TYPE jsonb"),
-    ("int array", V, "ALTER TABLE t ALTER COLUMN i TYPE bigint[]"),
+    (
+        "char to text",
+        TYPED_TABLE,
+        "ALTER TABLE t ALTER COLUMN c TYPE text",
+    ),
+    (
+        "char longer",
+        TYPED_TABLE,
+        "ALTER TABLE t ALTER COLUMN c TYPE char(9)",
+    ),
+    (
+        "json to jsonb",
+        TYPED_TABLE,
+        "ALTER TABLE t ALTER COLUMN j TYPE jsonb",
+    ),
+    (
+        "int array",
+        TYPED_TABLE,
+        "ALTER TABLE t ALTER COLUMN i TYPE bigint[]",
+    ),
     (
         "varchar array without limit",
-        V,
+        TYPED_TABLE,
         "ALTER TABLE t ALTER COLUMN k TYPE varchar[]",
     ),
     (
         "varchar array to text array",
-        V,
+        TYPED_TABLE,
         "ALTER TABLE t ALTER COLUMN k TYPE text[]",
     ),
-    ("text to varchar", T, "ALTER TABLE t ALTER COLUMN b TYPE varchar"),
+    (
+        "text to varchar",
+        SIMPLE_TABLE,
+        "ALTER TABLE t ALTER COLUMN b TYPE varchar",
+    ),
     (
         "text to varchar(n)",
-        T,
+        SIMPLE_TABLE,
         "ALTER TABLE t ALTER COLUMN b TYPE varchar(10)",
     ),
     (
         "using a cast",
-        T,
+        SIMPLE_TABLE,
         "ALTER TABLE t ALTER COLUMN b TYPE varchar USING b::varchar",
     ),
     (
         "using a function",
-        T,
+        SIMPLE_TABLE,
         "ALTER TABLE t ALTER COLUMN b TYPE text USING lower(b)",
     ),
     (
@@ -88,22 +116,22 @@ pub const EXTRA_CASES: &[(&str, &str, &str)] = &[
     ),
     (
         "not null with a default",
-        T,
+        SIMPLE_TABLE,
         "ALTER TABLE t ADD COLUMN c int NOT NULL DEFAULT 5",
     ),
     (
         "default now()",
-        T,
+        SIMPLE_TABLE,
         "ALTER TABLE t ADD COLUMN c timestamptz DEFAULT now()",
     ),
     (
         "default clock_timestamp()",
-        T,
+        SIMPLE_TABLE,
         "ALTER TABLE t ADD COLUMN c timestamptz DEFAULT clock_timestamp()",
     ),
     (
         "identity",
-        T,
+        SIMPLE_TABLE,
         "ALTER TABLE t ADD COLUMN c int GENERATED ALWAYS AS IDENTITY",
     ),
     (
@@ -113,10 +141,10 @@ pub const EXTRA_CASES: &[(&str, &str, &str)] = &[
     ),
     (
         "add a unique serial column",
-        T,
+        SIMPLE_TABLE,
         "ALTER TABLE t ADD COLUMN c bigserial UNIQUE",
     ),
-    ("rename table", T, "ALTER TABLE t RENAME TO u"),
+    ("rename table", SIMPLE_TABLE, "ALTER TABLE t RENAME TO u"),
     (
         "primary key using an index on a NOT NULL column",
         "CREATE TABLE t (id int NOT NULL); CREATE UNIQUE INDEX i ON t (id);",
@@ -124,17 +152,33 @@ pub const EXTRA_CASES: &[(&str, &str, &str)] = &[
     ),
     (
         "two actions",
-        T,
+        SIMPLE_TABLE,
         "ALTER TABLE t ADD COLUMN c int, ALTER COLUMN a SET NOT NULL",
     ),
-    ("delete all", T, "DELETE FROM t"),
-    ("lock", T, "LOCK TABLE t IN SHARE MODE"),
-    ("comment", T, "COMMENT ON COLUMN t.a IS 'x'"),
-    ("statistics", T, "ALTER TABLE t ALTER COLUMN a SET STATISTICS 500"),
-    ("storage", T, "ALTER TABLE t ALTER COLUMN b SET STORAGE EXTERNAL"),
-    ("disable trigger", T, "ALTER TABLE t DISABLE TRIGGER USER"),
-    ("policy", T, "CREATE POLICY p ON t USING (true)"),
-    ("create table as", T, "CREATE TABLE u AS SELECT a FROM t"),
+    ("delete all", SIMPLE_TABLE, "DELETE FROM t"),
+    ("lock", SIMPLE_TABLE, "LOCK TABLE t IN SHARE MODE"),
+    ("comment", SIMPLE_TABLE, "COMMENT ON COLUMN t.a IS 'x'"),
+    (
+        "statistics",
+        SIMPLE_TABLE,
+        "ALTER TABLE t ALTER COLUMN a SET STATISTICS 500",
+    ),
+    (
+        "storage",
+        SIMPLE_TABLE,
+        "ALTER TABLE t ALTER COLUMN b SET STORAGE EXTERNAL",
+    ),
+    (
+        "disable trigger",
+        SIMPLE_TABLE,
+        "ALTER TABLE t DISABLE TRIGGER USER",
+    ),
+    ("policy", SIMPLE_TABLE, "CREATE POLICY p ON t USING (true)"),
+    (
+        "create table as",
+        SIMPLE_TABLE,
+        "CREATE TABLE u AS SELECT a FROM t",
+    ),
     (
         "insert from",
         "CREATE TABLE t (a int); CREATE TABLE u (a int);",
@@ -195,22 +239,22 @@ pub const EXTRA_CASES: &[(&str, &str, &str)] = &[
         "CREATE TABLE p (id int PRIMARY KEY); CREATE TABLE t (id int, a int REFERENCES p);",
         "DROP TABLE t",
     ),
-    ("reindex table", T, "REINDEX TABLE t"),
+    ("reindex table", SIMPLE_TABLE, "REINDEX TABLE t"),
     ("sequence", "CREATE SEQUENCE s;", "ALTER SEQUENCE s AS int"),
-    ("EXPLAIN ANALYZE", T, "EXPLAIN ANALYZE DELETE FROM t"),
+    ("EXPLAIN ANALYZE", SIMPLE_TABLE, "EXPLAIN ANALYZE DELETE FROM t"),
     (
         "data-modifying CTE",
-        T,
+        SIMPLE_TABLE,
         "WITH d AS (DELETE FROM t RETURNING id) SELECT count(*) FROM d",
     ),
     (
         "default that calls a non-volatile function",
-        T,
+        SIMPLE_TABLE,
         "ALTER TABLE t ADD COLUMN c text DEFAULT repeat('x', 3)",
     ),
     (
         "default that calls a volatile function",
-        T,
+        SIMPLE_TABLE,
         "ALTER TABLE t ADD COLUMN c text DEFAULT timeofday()",
     ),
 ];

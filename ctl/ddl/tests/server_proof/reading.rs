@@ -14,7 +14,7 @@ const SETUP: &str = "CREATE TABLE t (id int, a int); \
     CREATE TABLE m (a int) PARTITION BY LIST (a); CREATE TABLE m1 PARTITION OF m FOR VALUES IN (1);";
 
 /// Lints `sql` against `SETUP`, with fixes that must run on every supported version.
-fn check(sql: &str) -> AnalyzedFile {
+fn lint_against_setup(sql: &str) -> AnalyzedFile {
     let options = Options {
         portable: true,
         ..Options::default()
@@ -120,7 +120,7 @@ fn pasted_characters_are_named_and_rejected_as_by_the_server() {
                 ("SELECT '@', $$@$$ /* @ */ AS \"@\" -- @", false),
             ] {
                 let sql = template.replace('@', &c.to_string());
-                let file = check(&sql);
+                let file = lint_against_setup(&sql);
                 let rejected = file
                     .statements
                     .iter()
@@ -162,7 +162,7 @@ fn a_foreign_key_on_a_new_table_scans_only_if_it_has_rows() {
         ] {
             let sql = format!("CREATE TABLE n {definition}; {change}");
             let trace = server.trace(&client, &sql).await.expect("the SQL should run");
-            let last = check(&sql)
+            let last = lint_against_setup(&sql)
                 .statements
                 .pop()
                 .expect("the script should contain a statement");
@@ -186,7 +186,7 @@ fn portable_fixes_run_on_every_version_and_create_the_same_constraints() {
             ("ALTER TABLE m ADD FOREIGN KEY (a) REFERENCES p;", 0),
             ("ALTER TABLE m DETACH PARTITION m1;", 0),
         ] {
-            let (fixed_sql, count) = apply_fixes(sql, &check(sql));
+            let (fixed_sql, count) = apply_fixes(sql, &lint_against_setup(sql));
             assert_eq!(count, fixes, "{fixed_sql}");
             // Run the original and the fixed script from the same setup, and compare the resulting constraints.
             let mut results = Vec::new();

@@ -4,7 +4,7 @@ use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::repositories::{RepositoryArgs, repository_failure};
 use crate::wall_time::{now_ms, parse_future_time, utc};
-use repository::{Error, Pin, pin as set, unpin as take};
+use repository::{Error, Pin, pin as pin_backup, unpin as unpin_backup};
 use serde::Serialize;
 
 #[derive(Debug, clap::Args)]
@@ -65,7 +65,7 @@ pub async fn pin(format: Format, args: &PinArgs) -> Result<(), Failure> {
     let mut pinned = Vec::new();
     let mut errors = Vec::new();
     for opened in args.which.open_each_to_change().await? {
-        match set(&opened.repository, &opened.incarnation_key, &new_pin).await {
+        match pin_backup(&opened.repository, &opened.incarnation_key, &new_pin).await {
             Ok(()) => pinned.push(Pinned {
                 repository: opened.config.name,
                 pin: new_pin.clone(),
@@ -85,7 +85,7 @@ pub async fn pin(format: Format, args: &PinArgs) -> Result<(), Failure> {
     {
         return Err(repository_failure(error));
     }
-    check_complete(&errors)?;
+    check_all_copies_pinned(&errors)?;
     if format == Format::Json {
         return output::json(&pinned);
     }
@@ -102,7 +102,7 @@ pub async fn pin(format: Format, args: &PinArgs) -> Result<(), Failure> {
 
 /// Fails if a repository that may have the backup did not pin it. A repository without the backup is harmless. After
 /// any other error, its copy may be unprotected.
-fn check_complete(errors: &[Error]) -> Result<(), Failure> {
+fn check_all_copies_pinned(errors: &[Error]) -> Result<(), Failure> {
     match errors.iter().find(|error| {
         !matches!(
             error,
@@ -125,7 +125,7 @@ fn check_complete(errors: &[Error]) -> Result<(), Failure> {
 pub async fn unpin(format: Format, args: &UnpinArgs) -> Result<(), Failure> {
     let mut results = Vec::new();
     for opened in args.which.open_each_to_change().await? {
-        let taken_off = take(&opened.repository, &opened.incarnation_key, &args.id, args.hold)
+        let taken_off = unpin_backup(&opened.repository, &opened.incarnation_key, &args.id, args.hold)
             .await
             .map_err(repository_failure)?;
         results.push(Unpinned {
@@ -167,7 +167,7 @@ mod tests {
             path: String::new(),
             source: std::io::ErrorKind::StorageFull.into(),
         };
-        assert!(check_complete(&[absent()]).is_ok());
-        assert!(check_complete(&[failed, absent()]).is_err());
+        assert!(check_all_copies_pinned(&[absent()]).is_ok());
+        assert!(check_all_copies_pinned(&[failed, absent()]).is_err());
     }
 }

@@ -83,7 +83,7 @@ pub fn step_outputs(steps: &[Step]) -> Vec<StepOutput<'_>> {
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let texts = files::texts(&args.paths)?;
-    let change = planning::with_stack(move || expand::changes(&texts))?.map_err(report_errors)?;
+    let change = planning::with_large_stack(move || expand::changes(&texts))?.map_err(report_errors)?;
     let tables: Vec<String> = change.tables.keys().map(ToString::to_string).collect();
     let session = versions::primary(&agents::session_without_timeout(globals)?).await?;
     let (facts, all_versions) = versions::fetch_versions(&session, &args.database, &tables).await?;

@@ -1,7 +1,7 @@
 //! `pgctl ddl lint`: analyzes SQL files without a server.
 
 use super::files::{self, Source};
-use super::planning::with_stack;
+use super::planning::with_large_stack;
 use crate::failure::Failure;
 use crate::output::{self, escape_control};
 use clap::ValueEnum;
@@ -222,12 +222,13 @@ fn schema(path: &Path) -> Result<Catalog, Failure> {
     let dump = files::source(path)
         .text
         .map_err(|why| Failure::usage(format!("--schema {path_display}: {why}")))?;
-    let (catalog, incomplete) = with_stack(move || ddl::lint::load_schema_file(&dump))?.map_err(|why| {
-        Failure::usage(format!(
-            "--schema {path_display}:{}: {}; expected the output of `pg_dump --schema-only`",
-            why.line, why.message
-        ))
-    })?;
+    let (catalog, incomplete) =
+        with_large_stack(move || ddl::lint::load_schema_file(&dump))?.map_err(|why| {
+            Failure::usage(format!(
+                "--schema {path_display}:{}: {}; expected the output of `pg_dump --schema-only`",
+                why.line, why.message
+            ))
+        })?;
     if let Some(incomplete) = incomplete {
         eprintln!(
             "pgctl: --schema {path_display}:{}: {}; objects that are not in the file are treated as unknown, not as missing",
@@ -243,7 +244,7 @@ fn analyze(
     catalog: Catalog,
     options: Options,
 ) -> Result<Vec<AnalyzedFile>, Failure> {
-    with_stack(move || ddl::lint::lint(&texts, catalog, &options))
+    with_large_stack(move || ddl::lint::lint(&texts, catalog, &options))
 }
 
 /// Rewrites the files in place with their automatic fixes. Standard input is skipped.

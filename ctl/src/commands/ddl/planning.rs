@@ -66,7 +66,7 @@ pub async fn plan(globals: &Globals, scripts: &Scripts) -> Result<PlannedRollout
     };
     let dump = schema.dump.clone();
     let work = move || ddl::plan::plan(&texts, &ddl::lint::schema(&dump), &options);
-    let planned = with_stack(work)?;
+    let planned = with_large_stack(work)?;
     let steps = planned.map_err(|errors| {
         for error in &errors {
             eprintln!(
@@ -85,7 +85,7 @@ pub async fn plan(globals: &Globals, scripts: &Scripts) -> Result<PlannedRollout
 }
 
 /// Runs `work` on a thread whose stack is large enough for the parser.
-pub fn with_stack<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
+pub fn with_large_stack<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
     std::thread::Builder::new()
         .stack_size(STACK_BYTES)
         .spawn(work)

@@ -1,6 +1,6 @@
 //! `pgctl dump restore`: writes a logical dump from a repository to a file, or loads it into a database.
 //!
-//! A dump is normally streamed into `pg_restore`. For parallel jobs, the directory format or a partial restore, it is
+//! A dump is normally streamed into `pg_restore_command`. For parallel jobs, the directory format or a partial restore, it is
 //! first written to a temporary directory.
 //!
 //! A dump whose `database` is empty holds the global objects, such as roles, as plain SQL for `psql`.
@@ -101,7 +101,7 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
         (None, Some(dbname))
             if !dump.database.is_empty() && (args.jobs > 1 || is_directory_format || is_partial) =>
         {
-            let report = load_unpacked(format, &opened.repository, &dump, dbname, args).await?;
+            let report = load_from_work_dir(format, &opened.repository, &dump, dbname, args).await?;
             report_loaded(format, &dump, report)
         }
         (None, Some(dbname)) => {
@@ -194,7 +194,7 @@ impl Drop for WorkDir {
 
 /// Writes the dump to a temporary directory and loads it from there, because parallel jobs and partial restores need
 /// seekable files.
-async fn load_unpacked(
+async fn load_from_work_dir(
     format: Format,
     repository: &Repository,
     dump: &Dump,
@@ -220,7 +220,7 @@ async fn load_unpacked(
             .default_role(&program(args, "psql"), dbname),
     };
     // For a partial restore, select entries from the archive's table of contents.
-    let mut command = pg_restore(dbname, args);
+    let mut command = pg_restore_command(dbname, args);
     let mut report = Report::default();
     if !args.table.is_empty() || !args.schema.is_empty() {
         let archive = if dump.format == DumpFormat::Directory {
@@ -230,8 +230,8 @@ async fn load_unpacked(
             let file = file.map_err(|error| Failure::local(format!("could not open the dump: {error}")))?;
             Archive::in_file(file, program(args, "pg_restore"), &work.0)?
         };
-        // pgctl restores selected tables itself. For selected schemas, it passes a list of entries to `pg_restore`.
-        let selection = Selection::of(&archive.toc, requested(&archive.toc, args)?);
+        // pgctl restores selected tables itself. For selected schemas, it passes a list of entries to `pg_restore_command`.
+        let selection = Selection::of(&archive.toc, requested_entries(&archive.toc, args)?);
         if !args.table.is_empty() {
             return table_restore::load(&archive, selection, Rows::Archive, &target, args.clean);
         }
@@ -247,7 +247,7 @@ async fn load_unpacked(
 }
 
 /// Returns the table-of-contents entries that `--table` and `--schema` select. Fails if a name matches nothing.
-fn requested<'a>(toc: &'a Toc, args: &Args) -> Result<Vec<&'a Entry>, Failure> {
+fn requested_entries<'a>(toc: &'a Toc, args: &Args) -> Result<Vec<&'a Entry>, Failure> {
     let not_found = |kind: &str, name: &str| {
         Failure::refused(
             &format!("no-such-{kind}"),
@@ -303,7 +303,7 @@ fn program(args: &Args, name: &str) -> PathBuf {
     }
 }
 
-fn pg_restore(dbname: &str, args: &Args) -> Command {
+fn pg_restore_command(dbname: &str, args: &Args) -> Command {
     let mut command = Command::new(program(args, "pg_restore"));
     command.args(["--exit-on-error", "--no-password"]);
     if args.clean {
@@ -335,7 +335,7 @@ fn check_exit_status(
     }
 }
 
-/// Streams the dump into `pg_restore`, or into `psql` for a dump of global objects.
+/// Streams the dump into `pg_restore_command`, or into `psql` for a dump of global objects.
 async fn load(
     format: Format,
     repository: &Repository,
@@ -349,7 +349,7 @@ async fn load(
         command.arg(format!("--dbname={dbname}"));
         command
     } else {
-        pg_restore(dbname, args)
+        pg_restore_command(dbname, args)
     };
     command.envs(
         args.which

@@ -96,7 +96,7 @@ impl Node {
 }
 
 /// The settings that all node files share.
-struct Shared {
+struct SharedSettings {
     /// The cluster name, which Patroni calls `scope`.
     scope: String,
     /// The entries of `cluster.members`, as TOML.
@@ -122,7 +122,7 @@ fn with_port(address: &str, default_port: &str) -> String {
 }
 
 /// Replaces the characters that pgctl does not allow in a name with `-`, and truncates the result.
-fn valid_name(given: &str, extra_chars: &[char], max_length: usize) -> String {
+fn sanitize_name(given: &str, extra_chars: &[char], max_length: usize) -> String {
     let keep = |c: char| {
         if c.is_ascii_alphanumeric() || extra_chars.contains(&c) {
             c
@@ -135,7 +135,7 @@ fn valid_name(given: &str, extra_chars: &[char], max_length: usize) -> String {
 
 /// Converts a Patroni member name to a valid node name, which is lowercase and has at most 40 characters.
 fn node_name(given: &str) -> String {
-    valid_name(&given.to_ascii_lowercase(), &['_'], 40)
+    sanitize_name(&given.to_ascii_lowercase(), &['_'], 40)
 }
 
 /// Determines a node's name and host from its Patroni file. `earlier` holds the nodes that were read before it.
@@ -207,7 +207,7 @@ pub fn import(documents: Vec<(PathBuf, Value)>, dynamic: Option<Value>) -> Resul
     let [given_scope] = scopes.as_slice() else {
         return Err(ImportError::NotOneScope(scopes));
     };
-    let scope = valid_name(given_scope, &['_', '.'], 60);
+    let scope = sanitize_name(given_scope, &['_', '.'], 60);
     if scope != *given_scope {
         imported.add_changed(format!("scope: \"{given_scope}\" becomes \"{scope}\""));
     }
@@ -228,7 +228,7 @@ pub fn import(documents: Vec<(PathBuf, Value)>, dynamic: Option<Value>) -> Resul
             quoted(&node.peer())
         )
     };
-    let shared = Shared {
+    let shared = SharedSettings {
         scope,
         members: nodes.iter().map(member_line).collect(),
         bootstrap: bootstrap(&mut settings, &mut imported),
@@ -238,10 +238,10 @@ pub fn import(documents: Vec<(PathBuf, Value)>, dynamic: Option<Value>) -> Resul
         let text = node_file(node, &shared, &mut imported)?;
         imported.files.push((format!("{}.toml", node.name), text));
     }
-    let script = script(&parameters, &mut settings);
+    let settings_script = settings_script(&parameters, &mut settings);
     imported
         .files
-        .extend(script.map(|text| ("settings.sh".to_owned(), text)));
+        .extend(settings_script.map(|text| ("settings.sh".to_owned(), text)));
     // Report the settings that no conversion has taken, and warn about a cluster of only one or two nodes.
     let mut unconverted = Vec::new();
     nodes
@@ -299,7 +299,7 @@ fn bootstrap(settings: &mut Value, imported: &mut Imported) -> String {
 
 /// Returns the shell script that applies the cluster-wide PostgreSQL settings, or only validates them with `--check`.
 /// Returns `None` if there are no settings.
-fn script(parameters: &[(String, String)], settings: &mut Value) -> Option<String> {
+fn settings_script(parameters: &[(String, String)], settings: &mut Value) -> Option<String> {
     // Build the arguments of `pgctl config set`.
     let shell_quote = pg_quote::shell_word;
     let mut set_arguments: Vec<String> = parameters
@@ -336,7 +336,11 @@ fn script(parameters: &[(String, String)], settings: &mut Value) -> Option<Strin
 }
 
 /// Returns the contents of one node's `node.toml`.
-fn node_file(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Result<String, ImportError> {
+fn node_file(
+    node: &mut Node,
+    shared: &SharedSettings,
+    imported: &mut Imported,
+) -> Result<String, ImportError> {
     let state_dir = match node.index_on_host {
         0 => "/var/lib/pgctl".to_owned(),
         _ => format!("/var/lib/pgctl-{}", node.name),
@@ -374,7 +378,7 @@ fn node_file(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Resul
             .to_owned(),
     ]);
     // Patroni's REST API settings complete the `[http]` section.
-    lines.extend(addresses(node, "restapi", "8008", imported));
+    lines.extend(address_lines(node, "restapi", "8008", imported));
     if let [Some(certificate), Some(key)] =
         ["certfile", "keyfile"].map(|key| node.document["restapi"].get(key).cloned())
     {
@@ -443,7 +447,7 @@ fn tags(document: &mut Value, imported: &mut Imported) -> Vec<String> {
 
 /// Returns the `listen` and `advertise` lines. Patroni can listen on several addresses and on host names, but the agent
 /// listens on one IP address.
-fn addresses(node: &mut Node, section: &str, default_port: &str, imported: &mut Imported) -> [String; 2] {
+fn address_lines(node: &mut Node, section: &str, default_port: &str, imported: &mut Imported) -> [String; 2] {
     let given = take_text(&mut node.document, &format!("{section}.listen")).unwrap_or_else(|| "*".to_owned());
     let (hosts, port) = split_address(&given);
     let port = port.unwrap_or(default_port);
@@ -469,8 +473,12 @@ fn addresses(node: &mut Node, section: &str, default_port: &str, imported: &mut 
 }
 
 /// Returns the lines of the `[postgres]` section.
-fn postgres(node: &mut Node, shared: &Shared, imported: &mut Imported) -> Result<Vec<String>, ImportError> {
-    let mut lines = addresses(node, "postgresql", "5432", imported).to_vec();
+fn postgres(
+    node: &mut Node,
+    shared: &SharedSettings,
+    imported: &mut Imported,
+) -> Result<Vec<String>, ImportError> {
+    let mut lines = address_lines(node, "postgresql", "5432", imported).to_vec();
     // Make the directories absolute.
     let [data_dir, bin_dir, config_dir] = ["data_dir", "bin_dir", "config_dir"].map(|key| {
         let given =

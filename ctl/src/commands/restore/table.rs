@@ -48,7 +48,7 @@ pub(super) async fn run(format: Format, args: &Args, parent_dir: &Path) -> Resul
     // path of the written file, or empty.
     let file = match (&args.dbname, file) {
         (Some(target), _) if tables.is_empty() => {
-            load(&temp_server, source.custom_dump(&[]), target, args)?;
+            load(&temp_server, source.custom_format_dump_command(&[]), target, args)?;
             String::new()
         }
         (Some(target), _) => {
@@ -57,7 +57,13 @@ pub(super) async fn run(format: Format, args: &Args, parent_dir: &Path) -> Resul
         }
         (None, Some((path, file))) => {
             if tables.is_empty() {
-                succeeded("pg_dump", source.custom_dump(&[]).stdout(file.output()?).status())?;
+                succeeded(
+                    "pg_dump",
+                    source
+                        .custom_format_dump_command(&[])
+                        .stdout(file.output()?)
+                        .status(),
+                )?;
             } else {
                 report = source.dump_tables(&tables, path, &file)?;
             }
@@ -118,7 +124,7 @@ impl<'a> Source<'a> {
     }
 
     /// Like `pg_dump`, with output in the custom format.
-    fn custom_dump(&self, relations: &[&Entry]) -> Command {
+    fn custom_format_dump_command(&self, relations: &[&Entry]) -> Command {
         let mut command = self.pg_dump(relations);
         command.arg("--format=custom");
         command
@@ -136,12 +142,12 @@ impl<'a> Source<'a> {
 
     /// Dumps the definitions of the relations that match `patterns`, or of the whole database, into the temporary file
     /// `name`.
-    fn definitions(&self, name: &str, patterns: &[String]) -> Result<Archive, Failure> {
+    fn dump_definitions(&self, name: &str, patterns: &[String]) -> Result<Archive, Failure> {
         let path = self.temp_server.socket_dir().join(name);
         let file = os_account::create(&path).map_err(|error| {
             Failure::local(format!("could not create file \"{}\": {error}", path.display()))
         })?;
-        let mut command = self.custom_dump(&[]);
+        let mut command = self.custom_format_dump_command(&[]);
         command
             .args(["--section=pre-data", "--section=post-data", "--no-blobs"])
             .args(patterns.iter().map(|pattern| format!("--table={pattern}")));
@@ -154,7 +160,7 @@ impl<'a> Source<'a> {
     fn select<'b>(&self, schema_dump: &'b Archive, patterns: &[String]) -> Result<Selection<'b>, Failure> {
         let mut matched_relations = Vec::new();
         for pattern in patterns {
-            let matched = self.definitions("matched.dump", std::slice::from_ref(pattern))?;
+            let matched = self.dump_definitions("matched.dump", std::slice::from_ref(pattern))?;
             let relations = matched.toc.entries.iter().filter(|entry| entry.is_relation());
             let keys: BTreeSet<_> = relations.map(Entry::key).collect();
             let count_before = matched_relations.len();
@@ -181,7 +187,7 @@ impl<'a> Source<'a> {
     /// Loads the tables that match `patterns` into the database with the connection string `target`. `clean` is
     /// `--clean`.
     fn load_tables(&self, patterns: &[String], target: &str, clean: bool) -> Result<Report, Failure> {
-        let schema_dump = self.definitions("definitions.dump", &[])?;
+        let schema_dump = self.dump_definitions("definitions.dump", &[])?;
         let target = Psql {
             program: self.psql.program.clone(),
             connection: target.to_owned(),
@@ -202,9 +208,9 @@ impl<'a> Source<'a> {
 
     /// Writes the dump, and reads it back to check its objects and rows against the server.
     fn dump_tables(&self, patterns: &[String], path: &Path, file: &NewFile) -> Result<Report, Failure> {
-        let schema_dump = self.definitions("definitions.dump", &[])?;
+        let schema_dump = self.dump_definitions("definitions.dump", &[])?;
         let selection = self.select(&schema_dump, patterns)?;
-        let mut command = self.custom_dump(&selection.relations());
+        let mut command = self.custom_format_dump_command(&selection.relations());
         succeeded("pg_dump", command.stdout(file.output()?).status())?;
         // Warn about everything that the dump lacks.
         let written = self.open(File::open(path))?;
@@ -279,7 +285,7 @@ fn selection(args: &Args) -> Result<(String, Vec<String>), Failure> {
     let mut selected_database: Option<String> = None;
     let mut tables = Vec::new();
     for table in &args.table {
-        let (database, rest) = database_of(table)
+        let (database, rest) = split_database_name(table)
             .filter(|(_, rest)| rest.contains('.'))
             .ok_or_else(|| {
                 Failure::usage(format!(
@@ -306,7 +312,7 @@ fn selection(args: &Args) -> Result<(String, Vec<String>), Failure> {
 
 /// Splits at the first dot outside quotes, and returns the unquoted database name and the rest. pg_dump parses schema
 /// and table names as SQL, but takes a database name literally.
-fn database_of(table: &str) -> Option<(String, &str)> {
+fn split_database_name(table: &str) -> Option<(String, &str)> {
     let Some(quoted) = table.strip_prefix('"') else {
         let (database, rest) = table.split_once('.')?;
         return Some((database.to_owned(), rest));
@@ -370,10 +376,14 @@ mod tests {
             ),
             (r#""a.b""c".public.t"#, r#"a.b"c"#, "public.t"),
         ] {
-            assert_eq!(database_of(table), Some((database.to_owned(), rest)), "{table}");
+            assert_eq!(
+                split_database_name(table),
+                Some((database.to_owned(), rest)),
+                "{table}"
+            );
         }
         for table in ["orders", r#""shop"#, r#""shop"public.t"#] {
-            assert_eq!(database_of(table), None, "{table}");
+            assert_eq!(split_database_name(table), None, "{table}");
         }
     }
 }

@@ -71,7 +71,7 @@ pub(super) fn check(
 ) -> Result<(), Failure> {
     // A delta restore writes over an existing data directory.
     if super::is_over_existing(args, data_dir) {
-        reject_foreign(args, data_dir, places)?;
+        reject_tablespaces_of_other_data_directories(args, data_dir, places)?;
         // The existing files count as free space. The restore itself checks the tablespace locations.
         return Ok(());
     }
@@ -106,7 +106,11 @@ pub(super) fn check(
 
 /// Fails if a delta restore could overwrite another data directory's tablespace. A data directory that was copied or
 /// renamed still links to the tablespaces of the original.
-fn reject_foreign(args: &Args, into: &Path, mappings: &[TablespaceMapping]) -> Result<(), Failure> {
+fn reject_tablespaces_of_other_data_directories(
+    args: &Args,
+    into: &Path,
+    mappings: &[TablespaceMapping],
+) -> Result<(), Failure> {
     // The directory has not been copied or renamed if its `hba_file` setting still points into it.
     let own_file = into.canonicalize().unwrap_or_default().join("pg_hba.conf");
     let setting = format!(

@@ -6,7 +6,7 @@
 
 use crate::failure::Failure;
 use agent_core::redact;
-use pg_quote::{identifier as name, literal};
+use pg_quote::{identifier as quote_identifier, literal};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -104,11 +104,11 @@ impl RoleSpec {
         let mut rules = Vec::new();
         // Create each database's groups, make each include the previous one, and let them connect.
         for database in self.databases.keys() {
-            let [read, write, migrate] = groups(database);
+            let [read, write, migrate] = group_roles(database);
             for group in [&read, &write, &migrate] {
                 rules.push(rule(
-                    exists(group),
-                    format!("CREATE ROLE {} NOLOGIN", name(group)),
+                    role_exists_sql(group),
+                    format!("CREATE ROLE {} NOLOGIN", quote_identifier(group)),
                 ));
             }
             rules.push(membership_rule(&write, &read));
@@ -119,7 +119,11 @@ impl RoleSpec {
                     literal(&read),
                     literal(database)
                 ),
-                format!("GRANT CONNECT ON DATABASE {} TO {}", name(database), name(&read)),
+                format!(
+                    "GRANT CONNECT ON DATABASE {} TO {}",
+                    quote_identifier(database),
+                    quote_identifier(&read)
+                ),
             ));
         }
         for (login, definition) in &self.logins {
@@ -132,12 +136,12 @@ impl RoleSpec {
                     ),
                     statement: format!(
                         "ALTER ROLE {} PASSWORD {}",
-                        name(login),
+                        quote_identifier(login),
                         literal(&verifier(file)?)
                     ),
                     redacted: Some(format!(
                         "ALTER ROLE {} PASSWORD (the first line of {})",
-                        name(login),
+                        quote_identifier(login),
                         file.display()
                     )),
                 });
@@ -154,10 +158,13 @@ impl RoleSpec {
                 literal(login)
             )
         };
-        rules.push(rule(exists(login), format!("CREATE ROLE {} LOGIN", name(login))));
+        rules.push(rule(
+            role_exists_sql(login),
+            format!("CREATE ROLE {} LOGIN", quote_identifier(login)),
+        ));
         rules.push(rule(
             attribute_check_sql("rolcanlogin", "true"),
-            format!("ALTER ROLE {} LOGIN", name(login)),
+            format!("ALTER ROLE {} LOGIN", quote_identifier(login)),
         ));
         // Logins in the role file never need administrative attributes. The replacements put the ORed columns in
         // parentheses: `SELECT (a OR b) = false`.
@@ -169,26 +176,33 @@ impl RoleSpec {
             )
             .replacen("SELECT ", "SELECT (", 1)
             .replacen(" = false", ") = false", 1),
-            format!("ALTER ROLE {} {no_privileges}", name(login)),
+            format!("ALTER ROLE {} {no_privileges}", quote_identifier(login)),
         ));
         if let Some(until) = &definition.until {
             let time = format!("{}::timestamptz", literal(until));
             rules.push(rule(
                 attribute_check_sql("coalesce(rolvaliduntil, 'infinity')", &time),
-                format!("ALTER ROLE {} VALID UNTIL {}", name(login), literal(until)),
+                format!(
+                    "ALTER ROLE {} VALID UNTIL {}",
+                    quote_identifier(login),
+                    literal(until)
+                ),
             ));
         }
         if let Some(connections) = definition.connections {
             let connections = connections.to_string();
             rules.push(rule(
                 attribute_check_sql("rolconnlimit", &connections),
-                format!("ALTER ROLE {} CONNECTION LIMIT {connections}", name(login)),
+                format!(
+                    "ALTER ROLE {} CONNECTION LIMIT {connections}",
+                    quote_identifier(login)
+                ),
             ));
         }
         let all: Vec<&String> = self.databases.keys().collect();
         let listed: Vec<&String> = definition.databases.iter().collect();
         for database in if listed.is_empty() { all } else { listed } {
-            let [read, write, migrate] = groups(database);
+            let [read, write, migrate] = group_roles(database);
             match definition.may {
                 AccessLevel::Read => rules.push(membership_rule(login, &read)),
                 AccessLevel::Write => rules.push(membership_rule(login, &write)),
@@ -209,7 +223,7 @@ impl RoleSpec {
 impl Database {
     /// Returns the rules that apply within the database.
     pub fn rules(&self, database: &str) -> Vec<Rule> {
-        let [read, write, migrate] = groups(database);
+        let [read, write, migrate] = group_roles(database);
         // Keep other users from creating objects in the schema `public`. Grantee 0 stands for PUBLIC.
         let mut rules = vec![rule(
             "SELECT NOT EXISTS (SELECT FROM pg_namespace, aclexplode(coalesce(nspacl, acldefault('n', nspowner))) AS given \
@@ -218,12 +232,12 @@ impl Database {
             "REVOKE CREATE ON SCHEMA public FROM PUBLIC".to_owned(),
         )];
         for schema in &self.schemas {
-            let (schema_identifier, schema_literal) = (name(schema), literal(schema));
+            let (schema_identifier, schema_literal) = (quote_identifier(schema), literal(schema));
             rules.push(rule(
                 format!("SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = {schema_literal})"),
                 format!(
                     "CREATE SCHEMA {schema_identifier} AUTHORIZATION {}",
-                    name(&migrate)
+                    quote_identifier(&migrate)
                 ),
             ));
             for (role, privilege) in [(&read, "USAGE"), (&migrate, "CREATE")] {
@@ -234,7 +248,7 @@ impl Database {
                     ),
                     format!(
                         "GRANT {privilege} ON SCHEMA {schema_identifier} TO {}",
-                        name(role)
+                        quote_identifier(role)
                     ),
                 ));
             }
@@ -260,7 +274,7 @@ impl Database {
                          WHERE n.nspname = {schema_literal} AND CASE WHEN c.relkind IN ({relkinds}) THEN {} ELSE false END)",
                         lacks_privilege.join(" OR ")
                     ),
-                    format!("GRANT {privileges} ON ALL {object_type} IN SCHEMA {schema_identifier} TO {}", name(role)),
+                    format!("GRANT {privileges} ON ALL {object_type} IN SCHEMA {schema_identifier} TO {}", quote_identifier(role)),
                 ));
                 rules.push(default_privileges_rule(
                     &migrate,
@@ -276,11 +290,11 @@ impl Database {
 }
 
 /// Returns the names of a database's read, write and migrate roles. Each includes the privileges of the previous one.
-fn groups(database: &str) -> [String; 3] {
+fn group_roles(database: &str) -> [String; 3] {
     ["read", "write", "migrate"].map(|may| format!("{database}_{may}"))
 }
 
-fn exists(role: &str) -> String {
+fn role_exists_sql(role: &str) -> String {
     format!(
         "SELECT EXISTS (SELECT FROM pg_roles WHERE rolname = {})",
         literal(role)
@@ -292,10 +306,10 @@ fn membership_rule(role: &str, group: &str) -> Rule {
     rule(
         format!(
             "SELECT EXISTS (SELECT FROM pg_auth_members WHERE member = {}::regrole AND roleid = {}::regrole)",
-            literal(&name(role)),
-            literal(&name(group))
+            literal(&quote_identifier(role)),
+            literal(&quote_identifier(group))
         ),
-        format!("GRANT {} TO {}", name(group), name(role)),
+        format!("GRANT {} TO {}", quote_identifier(group), quote_identifier(role)),
     )
 }
 
@@ -305,14 +319,14 @@ fn set_role_rule(login: &str, database: &str, group: &str) -> Rule {
         format!(
             "SELECT EXISTS (SELECT FROM pg_db_role_setting s JOIN pg_database d ON d.oid = s.setdatabase \
              WHERE s.setrole = {}::regrole AND d.datname = {} AND {} = ANY (s.setconfig))",
-            literal(&name(login)),
+            literal(&quote_identifier(login)),
             literal(database),
             literal(&format!("role={group}"))
         ),
         format!(
             "ALTER ROLE {} IN DATABASE {} SET role = {}",
-            name(login),
-            name(database),
+            quote_identifier(login),
+            quote_identifier(database),
             literal(group)
         ),
     )
@@ -337,15 +351,15 @@ fn default_privileges_rule(
             "SELECT EXISTS (SELECT FROM pg_default_acl d JOIN pg_namespace n ON n.oid = d.defaclnamespace, aclexplode(d.defaclacl) AS given \
              WHERE d.defaclrole = {}::regrole AND n.nspname = {} AND d.defaclobjtype = '{kind}' \
              AND given.grantee = {}::regrole AND given.privilege_type = '{first_privilege}')",
-            literal(&name(creator)),
+            literal(&quote_identifier(creator)),
             literal(schema),
-            literal(&name(role))
+            literal(&quote_identifier(role))
         ),
         format!(
             "ALTER DEFAULT PRIVILEGES FOR ROLE {} IN SCHEMA {} GRANT {privileges} ON {object_type} TO {}",
-            name(creator),
-            name(schema),
-            name(role)
+            quote_identifier(creator),
+            quote_identifier(schema),
+            quote_identifier(role)
         ),
     )
 }

@@ -64,7 +64,9 @@ impl ClusterState {
                 step,
                 epoch,
                 node,
-            } => self.update_as_holder(id, *epoch, |rollout| record_intent(rollout, *step, *epoch, *node)),
+            } => {
+                self.apply_executor_change(id, *epoch, |rollout| record_intent(rollout, *step, *epoch, *node))
+            }
             RolloutCommand::Done {
                 id,
                 step,
@@ -91,7 +93,7 @@ impl ClusterState {
                 step,
                 epoch,
                 left,
-            } => self.update_as_holder(id, *epoch, |rollout| {
+            } => self.apply_executor_change(id, *epoch, |rollout| {
                 if !matches!(rollout.phase, RolloutPhase::Aborting { .. }) || rollout.next_index() != *step {
                     return Err(concurrent_change_error());
                 }
@@ -100,7 +102,7 @@ impl ClusterState {
                 Ok(Applied::Done)
             }),
             // During an abort with undo, the executor has reverted `step`, which must be the last completed one.
-            RolloutCommand::Undone { id, step, epoch } => self.update_as_holder(id, *epoch, |rollout| {
+            RolloutCommand::Undone { id, step, epoch } => self.apply_executor_change(id, *epoch, |rollout| {
                 if !matches!(rollout.phase, RolloutPhase::Aborting { undo: true })
                     || rollout.next_index() != step.saturating_add(1)
                 {
@@ -226,7 +228,7 @@ impl ClusterState {
     }
 
     /// Applies an executor's change, provided that `epoch` is still the current epoch.
-    fn update_as_holder(
+    fn apply_executor_change(
         &mut self,
         id: &RequestId,
         epoch: Epoch,
@@ -241,7 +243,7 @@ impl ClusterState {
     /// Records that `step` has completed. It must be the next step, with a recorded intent. A repeated report changes
     /// nothing.
     fn step_done(&mut self, id: &RequestId, step: u32, epoch: Epoch, report: &StepReport) -> Outcome {
-        self.update_as_holder(id, epoch, |rollout| {
+        self.apply_executor_change(id, epoch, |rollout| {
             if rollout.next_index() > step {
                 return Ok(Applied::Unchanged);
             }
@@ -272,7 +274,7 @@ impl ClusterState {
         at: WallTime,
     ) -> Outcome {
         let why = truncate_text(why);
-        let outcome = self.update_as_holder(id, epoch, |rollout| {
+        let outcome = self.apply_executor_change(id, epoch, |rollout| {
             if rollout.next_index() != step || rollout.phase != RolloutPhase::Running {
                 return Err(concurrent_change_error());
             }
@@ -302,7 +304,7 @@ impl ClusterState {
         at: WallTime,
     ) -> Outcome {
         let mut missing_steps = None;
-        let outcome = self.update_as_holder(id, epoch, |rollout| {
+        let outcome = self.apply_executor_change(id, epoch, |rollout| {
             if rollout.phase == RolloutPhase::Aborted {
                 return Err(concurrent_change_error());
             }
@@ -351,7 +353,7 @@ impl ClusterState {
         at: WallTime,
     ) -> Outcome {
         let message = truncate_text(message);
-        self.update_as_holder(id, epoch, |rollout| {
+        self.apply_executor_change(id, epoch, |rollout| {
             let is_allowed = match phase {
                 RolloutPhase::Done => rollout.phase == RolloutPhase::Running && rollout.next_step().is_none(),
                 _ => matches!(rollout.phase, RolloutPhase::Aborting { .. }),

@@ -121,7 +121,7 @@ impl ClusterState {
     pub(super) fn change_site(&mut self, command: &SiteCommand, at: WallTime) -> Outcome {
         match command {
             SiteCommand::Follow { site } => self.follow_site(site, at),
-            SiteCommand::Stopped { epoch, released } => self.site_stopped(*epoch, released, at),
+            SiteCommand::Stopped { epoch, released } => self.complete_primary_stop(*epoch, released, at),
             SiteCommand::SetStandbyLeader { node } => self.set_standby_leader(*node, at),
             SiteCommand::TakeOver => self.start_site_promotion(at),
         }
@@ -167,7 +167,7 @@ impl ClusterState {
     }
 
     /// Moves from `Stopping` to `Following`, if the voters in `released` are a majority and `epoch` is the current one.
-    fn site_stopped(&mut self, epoch: Epoch, released: &BTreeSet<NodeId>, at: WallTime) -> Outcome {
+    fn complete_primary_stop(&mut self, epoch: Epoch, released: &BTreeSet<NodeId>, at: WallTime) -> Outcome {
         let is_stop_proven = self.voters.is_majority(released) && epoch == self.epoch;
         let following = self.following.as_mut().ok_or_else(not_standby_cluster_error)?;
         if following.phase != SitePhase::Stopping {

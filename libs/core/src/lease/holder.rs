@@ -35,7 +35,7 @@ pub struct Holder {
     acquire_deadline: Option<ClockReading>,
     has_ended: bool,
     /// How long after its deadline the lease can be resumed.
-    suspension: Duration,
+    suspension_limit: Duration,
     /// Whether a majority has answered a probe since the last renewal.
     probe_answered: bool,
 }
@@ -80,7 +80,7 @@ impl Holder {
             renewed_at: None,
             acquire_deadline: None,
             has_ended: false,
-            suspension: Duration::ZERO,
+            suspension_limit: Duration::ZERO,
             probe_answered: false,
         }
     }
@@ -97,7 +97,7 @@ impl Holder {
 
     /// Allows the lease to be resumed for `limit` after its deadline. The server must be frozen meanwhile.
     pub fn allow_suspension(&mut self, limit: Duration) {
-        self.suspension = limit;
+        self.suspension_limit = limit;
     }
 
     /// Returns whether the deadline has passed but a majority can still resume the lease.
@@ -215,7 +215,7 @@ impl Holder {
     /// renewal.
     #[must_use]
     pub fn ends_at(&self) -> Option<ClockReading> {
-        let resumable = self.deadline.map(|deadline| deadline.plus(self.suspension));
+        let resumable = self.deadline.map(|deadline| deadline.plus(self.suspension_limit));
         resumable.or(self.acquire_deadline)
     }
 

@@ -84,7 +84,7 @@ pub fn has_placeholder(input: &str) -> bool {
 }
 
 /// Returns the number of words before the first one that contains a secret.
-fn public_words(name: &str, words: &[String]) -> usize {
+fn count_public_words(name: &str, words: &[String]) -> usize {
     // `public_len` is the length of the joined command before its first secret. Find the first word that ends beyond
     // it.
     let public_len = scan::command(name, &words.join(" "));
@@ -100,7 +100,7 @@ fn public_words(name: &str, words: &[String]) -> usize {
 /// Redacts the program and arguments in setting `name`, from the first secret onward.
 #[must_use]
 pub fn arguments(name: &str, words: &[String]) -> Vec<String> {
-    let public_count = public_words(name, words);
+    let public_count = count_public_words(name, words);
     let mut redacted = words[..public_count].to_vec();
     redacted.resize(words.len(), MASK.to_owned());
     redacted
@@ -113,7 +113,7 @@ pub fn program_output(output: &str, program: &Path, arguments: &[String]) -> Str
     let mut words = vec![program.display().to_string()];
     words.extend_from_slice(arguments);
     // Every argument from the first secret onward may be secret. Of `--flag=value`, only the value is.
-    let values = words[public_words("", &words)..]
+    let values = words[count_public_words("", &words)..]
         .iter()
         .map(|word| match word.split_once('=') {
             Some((flag, value)) if flag.starts_with('-') => value,
@@ -235,7 +235,9 @@ pub fn record(input: &str) -> String {
             // part of a value.
             let finished = match key {
                 None => Some(text(before)),
-                Some(key) => before.strip_suffix("; ").map(|values| change(key, values) + "; "),
+                Some(key) => before
+                    .strip_suffix("; ")
+                    .map(|values| redact_setting_change(key, values) + "; "),
             };
             if let Some(finished) = finished {
                 output.push_str(&finished);
@@ -246,12 +248,12 @@ pub fn record(input: &str) -> String {
         at += word.len();
     }
     let rest = &input[start..];
-    output.push_str(&key.map_or_else(|| text(rest), |key| change(key, rest)));
+    output.push_str(&key.map_or_else(|| text(rest), |key| redact_setting_change(key, rest)));
     output
 }
 
 /// Redacts the `OLD -> NEW` part of a recorded change to the setting `key`.
-fn change(key: &str, values: &str) -> String {
+fn redact_setting_change(key: &str, values: &str) -> String {
     let redact_value = |value: &str| match value {
         "not set" | "empty" => value.to_owned(),
         _ => setting(key, value),

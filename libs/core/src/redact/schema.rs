@@ -4,7 +4,7 @@
 use super::{MASK, scan};
 
 /// Statements whose options hold credentials for other servers.
-const STATEMENTS: [&str; 4] = [
+const CREDENTIAL_STATEMENTS: [&str; 4] = [
     "CREATE USER MAPPING ",
     "CREATE SERVER ",
     "CREATE SUBSCRIPTION ",
@@ -16,12 +16,12 @@ const STATEMENTS: [&str; 4] = [
 #[must_use]
 pub fn schema_dump(dump: &str) -> String {
     let mut output = String::with_capacity(dump.len());
-    // `in_options` is set from the `OPTIONS` or `CONNECTION` keyword of one of `STATEMENTS` to its semicolon.
+    // `in_options` is set from the `OPTIONS` or `CONNECTION` keyword of one of `CREDENTIAL_STATEMENTS` to its semicolon.
     // `option` is the previous token, which names the option that a string belongs to.
     let (mut rest, mut in_credential_statement, mut in_options) = (dump, false, false);
     let mut option = "";
     while !rest.is_empty() {
-        in_credential_statement |= STATEMENTS.iter().any(|start| rest.starts_with(start));
+        in_credential_statement |= CREDENTIAL_STATEMENTS.iter().any(|start| rest.starts_with(start));
         let (token, after) = rest.split_at(token_len(rest).unwrap_or(rest.len()));
         match token {
             ";" => (in_credential_statement, in_options) = (false, false),

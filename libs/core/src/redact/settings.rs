@@ -123,7 +123,7 @@ impl RedactedSettings {
             .iter()
             .find(|(version, number, _)| placeholder(*version, *number) == entry_placeholder)
         {
-            return merge(key, &edited, source);
+            return restore_secrets_from(key, &edited, source);
         }
         // The placeholder has no version, or one that is no longer retained: keep the current secret.
         let current = self.versions.last()?.0;
@@ -136,7 +136,7 @@ impl RedactedSettings {
         }
         let mut candidates = stored
             .iter()
-            .filter_map(|(_, _, source)| merge(key, &edited, source));
+            .filter_map(|(_, _, source)| restore_secrets_from(key, &edited, source));
         let first = candidates.next()?;
         candidates.all(|other| other == first).then_some(first)
     }
@@ -162,7 +162,7 @@ fn entries<'a>(key: &str, value: &'a str) -> Vec<&'a str> {
 /// Returns `edited`, a client's entry with masked secrets, with the secrets of the stored entry `source` restored. The
 /// two may differ only in the clients that a `pg_hba.conf` entry matches, because any other edit could send the secret
 /// to another server or program. Returns `None` if they differ otherwise.
-fn merge(key: &str, edited: &str, source: &str) -> Option<String> {
+fn restore_secrets_from(key: &str, edited: &str, source: &str) -> Option<String> {
     if super::setting(key, source) == edited {
         return Some(source.to_owned());
     }

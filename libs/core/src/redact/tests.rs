@@ -69,7 +69,7 @@ fn version(version: u64, key: &str, value: &str) -> Settings {
 }
 
 /// Returns `value` with its placeholders replaced by the stored secrets; `None` if that is rejected.
-fn restored(view: &RedactedSettings, key: &str, value: &str) -> Option<String> {
+fn with_secrets_restored(view: &RedactedSettings, key: &str, value: &str) -> Option<String> {
     let mut settings = version(0, key, value);
     view.restore(&mut settings).ok()?;
     settings.to_map().remove(key)
@@ -100,8 +100,14 @@ fn secrets_are_hidden_and_survive_round_trip() {
         );
         assert!(!all.contains("MARKER"), "{all}");
         // Both the numbered placeholder and the plain mask are restored to the original value.
-        assert_eq!(restored(&view, key, &redacted).as_deref(), Some(value));
-        assert_eq!(restored(&view, key, &setting(key, value)).as_deref(), Some(value));
+        assert_eq!(
+            with_secrets_restored(&view, key, &redacted).as_deref(),
+            Some(value)
+        );
+        assert_eq!(
+            with_secrets_restored(&view, key, &setting(key, value)).as_deref(),
+            Some(value)
+        );
     }
 }
 
@@ -141,14 +147,14 @@ fn placeholders_follow_reordering_and_rollback_but_cannot_be_moved() {
     );
     // A client may reorder entries, and bring back one from an older version.
     assert_eq!(
-        restored(&view, HBA, &pair("<redacted:2.2>", "<redacted:1.1>")),
+        with_secrets_restored(&view, HBA, &pair("<redacted:2.2>", "<redacted:1.1>")),
         Some(pair("c", "a"))
     );
     // A client may also change which connections an entry matches.
     let redacted = entry("<redacted:2.2>");
     let narrow = |entry: &str| entry.replace("host all", "hostssl shop");
     assert_eq!(
-        restored(&view, HBA, &narrow(&redacted)),
+        with_secrets_restored(&view, HBA, &narrow(&redacted)),
         Some(narrow(&entry("c")))
     );
     // An ambiguous placeholder is rejected, as is any edit that could disclose the secret.
@@ -160,10 +166,10 @@ fn placeholders_follow_reordering_and_rollback_but_cannot_be_moved() {
         format!("{redacted} ldapserver=b"),
         format!("host \\\n# comment\n{redacted}"),
     ] {
-        assert_eq!(restored(&view, HBA, &edited), None, "{edited}");
+        assert_eq!(with_secrets_restored(&view, HBA, &edited), None, "{edited}");
     }
     // A placeholder cannot be moved to another setting.
-    assert_eq!(restored(&view, "postgres.ident", &redacted), None);
+    assert_eq!(with_secrets_restored(&view, "postgres.ident", &redacted), None);
 }
 
 #[test]

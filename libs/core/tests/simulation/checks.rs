@@ -42,7 +42,7 @@ pub struct Checks {
     /// Data directories that were rewound, each with its position before the rewind.
     pub rewound: Vec<(Replica, WalPoint)>,
     /// The positions of the acknowledged commits that agents wrote, such as the first commit of an epoch.
-    first_commits: Vec<Position>,
+    agent_commits: Vec<Position>,
     /// The timeline numbers that grants have reserved.
     timelines: BTreeSet<u32>,
     /// For each node, the time since which its server has been writable without a lease.
@@ -88,7 +88,7 @@ impl World {
         self.adopt_if_timeline_granted(node);
         let epoch = self.nodes[node].server.epoch;
         if commit.origin != CommitOrigin::Client {
-            self.checks.first_commits.push(self.wal.position(commit.position));
+            self.checks.agent_commits.push(self.wal.position(commit.position));
         }
         self.checks.acknowledged += 1;
         if epoch < self.checks.newest_acknowledged && !self.nodes[node].unguarded {
@@ -237,7 +237,7 @@ impl World {
                     timeline: *timeline,
                     lsn: *lsn,
                 };
-                if !self.checks.first_commits.contains(&position) {
+                if !self.checks.agent_commits.contains(&position) {
                     self.violation("the client gate opens before the epoch's first commit is acknowledged");
                 }
             }

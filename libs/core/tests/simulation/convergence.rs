@@ -59,7 +59,7 @@ impl World {
         }
         if !self.convergence_blocker().is_empty() {
             self.checks.commits_at_convergence = None;
-            self.override_tags();
+            self.intervene_if_no_node_is_eligible();
             self.accept_loss_if_stuck();
             return;
         }
@@ -70,7 +70,7 @@ impl World {
 
     /// Acts as the operator if tags exclude every node that could become primary. Following the hints in `pgctl
     /// explain`, the operator makes nodes eligible or cancels a restart.
-    fn override_tags(&mut self) {
+    fn intervene_if_no_node_is_eligible(&mut self) {
         let state = self.raft.newest().clone();
         // The operator intervenes only after the delay, and never in a run with a mutant.
         let Some(holder) = state

@@ -63,7 +63,7 @@ impl World {
 
     /// Returns whether data loss may be injected. The previous version's rules identify nodes by name and would count a
     /// replaced data directory, so no data is lost until all rules list data IDs.
-    pub fn may_lose_data(&self) -> bool {
+    pub fn may_inject_data_loss(&self) -> bool {
         let state = self.raft.newest();
         state.level > 0 && !state.sync.is_empty() && state.sync.iter().all(|rule| rule.has_data_ids())
     }
@@ -141,7 +141,8 @@ impl World {
         }
         // Use the clock to pick about one call in seven. Drawing a random number would change the runs that are known
         // to catch the mutants (deliberate bugs that the simulator must detect).
-        let inject_damage = self.mutant.is_none() && self.now.is_multiple_of(7) && self.may_lose_data();
+        let inject_damage =
+            self.mutant.is_none() && self.now.is_multiple_of(7) && self.may_inject_data_loss();
         let Some(mut data) = self
             .usable_data(node)
             .filter(|_| inject_damage && self.can_recover_without(&[node]))
@@ -181,7 +182,7 @@ impl World {
         let other_has_data =
             (0..self.nodes.len()).any(|other| other != node && self.usable_data(other).is_some());
         if self.nodes[node].kind == MemberKind::Witness
-            || !self.may_lose_data()
+            || !self.may_inject_data_loss()
             || !other_has_data
             || !(allows_data_loss || self.can_recover_without(&[node]))
         {
@@ -246,7 +247,7 @@ impl World {
         });
         let downtime = self.rng.mostly_short(100, 6_000) * MS;
         self.power_cycle(node, downtime);
-        if !others_lose_disks || !self.may_lose_data() {
+        if !others_lose_disks || !self.may_inject_data_loss() {
             return;
         }
         let other_data_nodes: Vec<usize> = (0..self.nodes.len())

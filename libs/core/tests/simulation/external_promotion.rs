@@ -29,7 +29,7 @@ impl World {
             .filter(|node| self.nodes[*node].server.run == RunState::Standby)
             .collect();
         // The promotion makes the standby's data unusable, so the cluster must be able to do without it.
-        if standbys.is_empty() || !self.may_lose_data() {
+        if standbys.is_empty() || !self.may_inject_data_loss() {
             return;
         }
         let node = *self.rng.pick(&standbys);

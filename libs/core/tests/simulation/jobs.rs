@@ -62,7 +62,7 @@ impl World {
         let delay = match &action {
             NodeAction::CreateDatabase => self.rng.between(100, 400) * MS,
             NodeAction::Copy { from, .. } | NodeAction::Rewind { from, .. } => {
-                source = Some(self.server_at(from));
+                source = Some(self.node_and_generation_of(from));
                 if matches!(action, NodeAction::Rewind { .. }) {
                     self.agent(node).memory.rewind_incomplete = true;
                     self.nodes[node].disk.broken = true;
@@ -71,7 +71,7 @@ impl World {
             }
             NodeAction::Restore { .. } => self.draw_duration(100 * MS, self.plan.longest_copy),
             NodeAction::SetDataAside { source: from, .. } => {
-                source = Some(self.server_at(from));
+                source = Some(self.node_and_generation_of(from));
                 self.rng.between(1, 10) * MS
             }
             NodeAction::RestoreInPlace {
@@ -296,7 +296,7 @@ impl World {
     }
 
     /// Returns the upstream's node and its server's current generation.
-    fn server_at(&self, upstream: &Upstream) -> (usize, u64) {
+    fn node_and_generation_of(&self, upstream: &Upstream) -> (usize, u64) {
         if upstream.outside {
             return (SOURCE, 0);
         }

@@ -35,7 +35,7 @@ pub struct Losses {
     /// The loss that each grant since the last promotion allows.
     allowed: BTreeMap<Epoch, AllowedLoss>,
     /// The latest epoch whose grant allows a loss.
-    lossy: Epoch,
+    latest_lossy_epoch: Epoch,
     /// The latest epoch whose accepted data loss also applies to the next grant, whatever the feature level is by then.
     loss_carries_over: Option<Epoch>,
 }
@@ -63,7 +63,7 @@ impl Losses {
             None => return,
         };
         self.allowed.insert(epoch, allowed);
-        self.lossy = epoch;
+        self.latest_lossy_epoch = epoch;
     }
 }
 
@@ -94,7 +94,7 @@ impl World {
         let epoch = self.nodes[node].server.epoch;
         // Only the lease stops an asynchronous primary from acknowledging more commits. So ignore the commit if a later
         // grant allows a loss and nothing enforces this server's lease (`unguarded`).
-        if self.checks.losses.lossy > epoch && self.nodes[node].unguarded {
+        if self.checks.losses.latest_lossy_epoch > epoch && self.nodes[node].unguarded {
             return;
         }
         // If a later epoch has already promoted a server, the commit must be somewhere on that promotion's WAL branch.

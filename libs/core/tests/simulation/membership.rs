@@ -22,7 +22,7 @@ use agent_core::ids::NodeId;
 use std::collections::BTreeSet;
 
 const MAX_NODES: usize = 5;
-const POLL: Time = 10 * MS;
+const POLL_INTERVAL: Time = 10 * MS;
 const TIMEOUT: Time = 90_000 * MS;
 /// The Raft leader abandons a removal after this time.
 const REMOVAL_TIMEOUT: Time = 15_000 * MS;
@@ -97,12 +97,12 @@ impl Case {
         run.boot(self.nodes);
         for (step, change) in self.changes.iter().enumerate() {
             if self.outage == Outage::StandbyBefore(step) || self.outage == Outage::PrimaryBefore(step) {
-                run.fail(self.outage == Outage::PrimaryBefore(step));
+                run.power_off_one_member(self.outage == Outage::PrimaryBefore(step));
             }
             run.world.trace(|| format!("--- {change:?}"));
             if matches!(change, Change::AddData | Change::AddWitness) {
                 run.add();
-            } else if let Some(node) = run.target(*change) {
+            } else if let Some(node) = run.removal_target(*change) {
                 run.remove(
                     node,
                     self.outage == Outage::PrimaryDuring(step),
@@ -142,17 +142,17 @@ impl Run {
         self.expect_healthy();
     }
 
-    fn responding(&self) -> BTreeSet<NodeId> {
+    fn running_members(&self) -> BTreeSet<NodeId> {
         let members = self.world.raft.newest().members.keys().copied();
         members
             .filter(|node| self.world.nodes[index(*node)].agent.is_some())
             .collect()
     }
 
-    /// Advances the simulation by `POLL`. Returns false after a violation.
+    /// Advances the simulation by `POLL_INTERVAL`. Returns false after a violation.
     fn advance(&mut self) -> bool {
         if self.world.checks.violation.is_none() {
-            self.world.after(POLL, Event::Yield);
+            self.world.after(POLL_INTERVAL, Event::Yield);
             self.world.run_events();
             self.world.finish_voter_change();
         }
@@ -165,7 +165,10 @@ impl Run {
         let deadline = self.world.now + TIMEOUT;
         while self.advance() {
             let mut voters = self.world.raft.membership[0].clone();
-            let learner = self.responding().into_iter().find(|node| !voters.contains(node));
+            let learner = self
+                .running_members()
+                .into_iter()
+                .find(|node| !voters.contains(node));
             if let Some(learner) = learner {
                 voters.insert(learner);
                 self.world.change_voters(voters);
@@ -206,7 +209,7 @@ impl Run {
     }
 
     /// Powers off the primary or another member. Does nothing if the cluster could not survive the failure.
-    fn fail(&mut self, primary: bool) {
+    fn power_off_one_member(&mut self, primary: bool) {
         self.expect_healthy();
         let state = self.world.raft.newest().clone();
         if state.members.len() < 3 || (primary && state.data_members().count() < 2) {
@@ -240,9 +243,12 @@ impl Run {
         }
     }
 
-    fn target(&self, change: Change) -> Option<NodeId> {
+    fn removal_target(&self, change: Change) -> Option<NodeId> {
         let holder = self.world.raft.newest().holder;
-        let mut running = self.responding().into_iter().filter(|node| holder != Some(*node));
+        let mut running = self
+            .running_members()
+            .into_iter()
+            .filter(|node| holder != Some(*node));
         match change {
             Change::RemoveOldest => running.next(),
             Change::RemoveNewest => running.next_back(),
@@ -275,8 +281,8 @@ impl Run {
             });
         }
         let remaining = self.world.raft.newest().members.len() - 1;
-        let running = self.responding().iter().filter(|it| **it != node).count();
-        let is_removed = self.lead_removal(node, crash_primary, deletes_early);
+        let running = self.running_members().iter().filter(|it| **it != node).count();
+        let is_removed = self.remove_as_raft_leader(node, crash_primary, deletes_early);
         // The removal must succeed exactly if a majority of the remaining members is running.
         if !crash_primary && is_removed != (running * 2 > remaining) {
             let text = format!("removed: {is_removed}, with {running} of {remaining} other nodes running");
@@ -294,7 +300,7 @@ impl Run {
 
     /// Performs the Raft leader's part of a removal, as in `agent/consensus/src/removal.rs`. Returns whether the member
     /// was deleted.
-    fn lead_removal(&mut self, node: NodeId, mut crash_primary: bool, deletes_early: bool) -> bool {
+    fn remove_as_raft_leader(&mut self, node: NodeId, mut crash_primary: bool, deletes_early: bool) -> bool {
         let command = Command::RemoveMember {
             request: self.world.next_request_id(),
             node,
@@ -311,7 +317,7 @@ impl Run {
             }
             // Apply the command to a copy of the state, to check that it would be accepted.
             let dry_run = (*state).clone().apply(&command);
-            match dry_run.and_then(|_| state.next_removal_step(node, &self.responding())) {
+            match dry_run.and_then(|_| state.next_removal_step(node, &self.running_members())) {
                 Err(_) => return false,
                 // The leader does not revoke its own vote, so hold an election first.
                 Ok(RemovalStep::RevokeVote) if leader == Some(index(node)) => self.world.elect(),

@@ -31,16 +31,16 @@ fn stopped(state: ControlState, path: &[(u32, u64)]) -> PgObservation {
 }
 
 /// Returns a stopped standby.
-fn follower(path: &[(u32, u64)]) -> PgObservation {
+fn stopped_standby(path: &[(u32, u64)]) -> PgObservation {
     stopped(ControlState::InArchiveRecovery, path)
 }
 
 /// Returns a stopped primary.
-fn writer(path: &[(u32, u64)]) -> PgObservation {
+fn stopped_primary(path: &[(u32, u64)]) -> PgObservation {
     stopped(ControlState::InProduction, path)
 }
 
-fn empty() -> PgObservation {
+fn empty_directory() -> PgObservation {
     observed(Server::NoData, ControlState::ShutDown, 1)
 }
 
@@ -60,44 +60,65 @@ fn choice(directories: [PgObservation; 3]) -> Result<NodeId, Reason> {
 #[test]
 fn the_directory_that_contains_all_others_is_chosen() {
     let cases = [
-        (follower(&[(1, 200)]), follower(&[(1, 300)])),
-        (follower(&[(1, 300)]), writer(&[(1, 300)])),
+        (stopped_standby(&[(1, 200)]), stopped_standby(&[(1, 300)])),
+        (stopped_standby(&[(1, 300)]), stopped_primary(&[(1, 300)])),
         // The former primary of a switchover, and a standby that missed it.
-        (writer(&[(1, 300)]), follower(&[(1, 300), (5, 400)])),
-        (follower(&[(1, 200)]), follower(&[(1, 300), (5, 400), (9, 500)])),
-        (follower(&[(1, 300), (2, 350)]), primary(at(2, 400), 300, 0, &[])),
+        (
+            stopped_primary(&[(1, 300)]),
+            stopped_standby(&[(1, 300), (5, 400)]),
+        ),
+        (
+            stopped_standby(&[(1, 200)]),
+            stopped_standby(&[(1, 300), (5, 400), (9, 500)]),
+        ),
+        (
+            stopped_standby(&[(1, 300), (2, 350)]),
+            primary(at(2, 400), 300, 0, &[]),
+        ),
     ];
     // The choice must not depend on which node has which directory.
     for (behind, ahead) in cases {
-        assert_eq!(choice([behind.clone(), ahead.clone(), empty()]), Ok(N2));
+        assert_eq!(choice([behind.clone(), ahead.clone(), empty_directory()]), Ok(N2));
         assert_eq!(choice([ahead, behind.clone(), behind]), Ok(N1));
     }
 }
 
 #[test]
 fn directories_that_may_have_diverged_are_refused() {
-    let mut other_record = writer(&[(1, 300)]);
+    let mut other_record = stopped_primary(&[(1, 300)]);
     if let Some(WalScan::End(end)) = &mut other_record.wal_scan {
         end.last_crc = Some(2);
     }
     let cases = [
         // One has WAL beyond the point where the other forked.
-        (follower(&[(1, 900)]), writer(&[(1, 300), (5, 400)])),
+        (
+            stopped_standby(&[(1, 900)]),
+            stopped_primary(&[(1, 300), (5, 400)]),
+        ),
         // They forked to different timelines, or to the same timeline at different points.
-        (follower(&[(1, 300), (2, 400)]), follower(&[(1, 300), (3, 400)])),
-        (follower(&[(1, 200), (2, 400)]), follower(&[(1, 300), (2, 500)])),
+        (
+            stopped_standby(&[(1, 300), (2, 400)]),
+            stopped_standby(&[(1, 300), (3, 400)]),
+        ),
+        (
+            stopped_standby(&[(1, 200), (2, 400)]),
+            stopped_standby(&[(1, 300), (2, 500)]),
+        ),
         // Both were primaries on one timeline, and differ in their end of WAL or in their last record.
-        (writer(&[(1, 300)]), writer(&[(1, 400)])),
-        (writer(&[(1, 300)]), other_record),
+        (stopped_primary(&[(1, 300)]), stopped_primary(&[(1, 400)])),
+        (stopped_primary(&[(1, 300)]), other_record),
         (
             primary(at(2, 400), 300, 0, &[]),
-            writer(&[(1, 300), (2, 400), (3, 500)]),
+            stopped_primary(&[(1, 300), (2, 400), (3, 500)]),
         ),
         // Two primaries are running.
         (primary(at(2, 400), 300, 0, &[]), primary(at(2, 400), 300, 0, &[])),
     ];
     for (one, other) in cases {
-        for directories in [[one.clone(), other.clone(), empty()], [empty(), other, one]] {
+        for directories in [
+            [one.clone(), other.clone(), empty_directory()],
+            [empty_directory(), other, one],
+        ] {
             assert_eq!(choice(directories).unwrap_err().id, "one-timeline-history");
         }
     }
@@ -109,7 +130,7 @@ fn nothing_is_chosen_until_every_directory_has_been_read() {
     damaged.wal_scan = Some(WalScan::Failed {
         error: "WAL is missing".to_owned(),
     });
-    let mut unreadable = empty();
+    let mut unreadable = empty_directory();
     unreadable.server = Server::Unusable {
         why: "permission denied".to_owned(),
     };
@@ -119,12 +140,14 @@ fn nothing_is_chosen_until_every_directory_has_been_read() {
         (unreadable.clone(), "data-nodes-reported"),
     ] {
         assert_eq!(
-            choice([writer(&[(1, 300)]), unknown, empty()]).unwrap_err().id,
+            choice([stopped_primary(&[(1, 300)]), unknown, empty_directory()])
+                .unwrap_err()
+                .id,
             id
         );
     }
     assert!(
-        choice([empty(), unreadable, empty()]).is_err(),
+        choice([empty_directory(), unreadable, empty_directory()]).is_err(),
         "an unreadable directory must also prevent initdb"
     );
 }
@@ -137,7 +160,7 @@ fn the_first_epoch_waits_if_the_chosen_server_recovers_less_than_another_has() {
     for (recovered, rule) in [(200, "compare-data-directories"), (300, "first-epoch")] {
         let reports = vec![
             report(N1, standby(at(1, recovered), false)),
-            report(N2, follower(&[(1, 300)])),
+            report(N2, stopped_standby(&[(1, 300)])),
         ];
         assert_eq!(decide(&coordinator_view(N1, &state, reports)).rule, rule);
     }

@@ -40,11 +40,11 @@ const BEHIND: Standby = Standby {
     ..HEALTHY
 };
 /// A standby whose archive backlog would fill its disk.
-const FILLING: Standby = Standby {
+const ARCHIVE_BACKLOG: Standby = Standby {
     unarchived: 7_000,
     ..HEALTHY
 };
-const SLOW: Standby = Standby {
+const REPLAY_BACKLOG: Standby = Standby {
     unreplayed: 64 << 20,
     ..HEALTHY
 };
@@ -100,7 +100,7 @@ fn promoted(mode: SyncMode, k: u32, n2: Standby, n3: Standby) -> NodeId {
 fn an_archive_or_replay_backlog_loses_to_an_equally_safe_standby() {
     assert_eq!(promoted(SyncMode::Quorum, 1, HEALTHY, HEALTHY), N2);
     assert_eq!(promoted(SyncMode::Quorum, 2, HEALTHY, BEHIND), N2);
-    for backlog in [FILLING, SLOW] {
+    for backlog in [ARCHIVE_BACKLOG, REPLAY_BACKLOG] {
         assert_eq!(promoted(SyncMode::Quorum, 1, backlog, HEALTHY), N3);
         assert_eq!(promoted(SyncMode::Quorum, 2, backlog, BEHIND), N3);
     }
@@ -108,7 +108,7 @@ fn an_archive_or_replay_backlog_loses_to_an_equally_safe_standby() {
 
 #[test]
 fn a_backlog_never_costs_a_commit_or_prevents_a_failover() {
-    for backlog in [FILLING, SLOW] {
+    for backlog in [ARCHIVE_BACKLOG, REPLAY_BACKLOG] {
         assert_eq!(promoted(SyncMode::Quorum, 1, backlog, BEHIND), N2);
         assert_eq!(promoted(SyncMode::Async, 2, backlog, BEHIND), N2);
         assert_eq!(promoted(SyncMode::Quorum, 1, backlog, backlog), N2);
@@ -118,7 +118,7 @@ fn a_backlog_never_costs_a_commit_or_prevents_a_failover() {
 #[test]
 fn a_filling_disk_outweighs_a_replay_backlog() {
     for k in [1, 2] {
-        assert_eq!(promoted(SyncMode::Quorum, k, FILLING, SLOW), N3);
+        assert_eq!(promoted(SyncMode::Quorum, k, ARCHIVE_BACKLOG, REPLAY_BACKLOG), N3);
     }
 }
 

@@ -29,7 +29,7 @@ use agent_core::view::FenceReceipt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-const AT: WallTime = WallTime(0);
+const COMMAND_TIME: WallTime = WallTime(0);
 /// The scheduled time of a procedure, in Unix milliseconds.
 const DUE: u64 = 1_000_000;
 const HOUR: u64 = 3_600_000;
@@ -48,7 +48,7 @@ fn cluster(mode: SyncMode, tags: &[(NodeId, &str, &str)]) -> ClusterState {
 fn pause(state: &mut ClusterState) {
     state.pause = Some(Pause {
         reason: "maintenance".to_owned(),
-        since: AT,
+        since: COMMAND_TIME,
         until: None,
     });
 }
@@ -57,7 +57,7 @@ fn switchover(to: NodeId) -> Command {
     Command::StartSwitchover {
         request: request("switchover"),
         to,
-        at: AT,
+        at: COMMAND_TIME,
     }
 }
 
@@ -65,7 +65,7 @@ fn restart(command: RestartCommand) -> Command {
     Command::Restart {
         request: matches!(command, RestartCommand::Request { .. }).then(|| request("restart")),
         action: command,
-        at: AT,
+        at: COMMAND_TIME,
     }
 }
 
@@ -86,7 +86,7 @@ fn proposal(view: &CoordinatorView<'_>) -> Option<Command> {
 }
 
 /// Returns the coordinator's view of a cluster in which both standbys stream from n1 and are caught up.
-fn healthy(state: &ClusterState) -> CoordinatorView<'_> {
+fn healthy_cluster_view(state: &ClusterState) -> CoordinatorView<'_> {
     let reports = vec![
         healthy_holder(N1, 1, primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)])),
         healthy_holder(N2, 1, standby(at(2, 300), true)),
@@ -97,7 +97,7 @@ fn healthy(state: &ClusterState) -> CoordinatorView<'_> {
 
 /// Returns the failover that the coordinator proposes after n1 has died and the nodes in `pledged` have reported these
 /// LSNs.
-fn failover(state: &ClusterState, pledged: &[(NodeId, u64)]) -> EpochChange {
+fn proposed_failover(state: &ClusterState, pledged: &[(NodeId, u64)]) -> EpochChange {
     let reports = [N2, N3].map(|node| report(node, standby(at(2, 300), false)));
     let mut view = coordinator_view(N2, state, reports.to_vec());
     // The receipt proves that n1 has stopped accepting writes.
@@ -139,14 +139,14 @@ fn a_switchover_in_preparation_does_not_block_a_failover() {
     state.sync = vec![rule(1, N1, 1, &[N2])];
     state.apply(&switchover(N2)).expect("accepted");
     // The switchover's target wins, although n3 is ahead.
-    let mut grant = failover(&state, &[(N2, 300), (N3, 301)]);
+    let mut grant = proposed_failover(&state, &[(N2, 300), (N3, 301)]);
     assert_eq!(grant.to, N2, "n3 is ahead by an unacknowledged commit");
 
     let mut state = cluster(SyncMode::Quorum, &[]);
     state.sync = vec![rule(1, N1, 1, &[N2])];
     state.apply(&switchover(N3)).expect("accepted");
     // The switchover's target is now n3, which never pledges.
-    grant = failover(&state, &[(N1, 299), (N2, 300)]);
+    grant = proposed_failover(&state, &[(N1, 299), (N2, 300)]);
     assert_eq!(grant.to, N2, "a silent target is not awaited");
 }
 
@@ -154,7 +154,7 @@ fn a_switchover_in_preparation_does_not_block_a_failover() {
 fn the_first_commit_does_not_wait_for_a_delayed_standby() {
     let pledged = [(N2, 300), (N3, 300)];
     // `k` is the number of standbys that the new primary's first commit waits for. Only n3 is left as a standby.
-    let first_rule = |mode, tags| failover(&cluster(mode, tags), &pledged).sync;
+    let first_rule = |mode, tags| proposed_failover(&cluster(mode, tags), &pledged).sync;
     assert_eq!(first_rule(SyncMode::Quorum, &[]).k, 1);
     assert_eq!(first_rule(SyncMode::Quorum, &[(N3, "delay", "1h")]).k, 0);
     assert_eq!(first_rule(SyncMode::Strict, &[(N3, "delay", "1h")]).k, 1);
@@ -256,7 +256,7 @@ fn a_scheduled_procedure_that_missed_its_window_does_not_run() {
             due: WallTime(DUE),
         }),
         why: String::new(),
-        at: AT,
+        at: COMMAND_TIME,
     };
     for scheduled in [planned, restart_n2(Some(DUE))] {
         for paused in [false, true] {
@@ -265,7 +265,7 @@ fn a_scheduled_procedure_that_missed_its_window_does_not_run() {
             if paused {
                 pause(&mut state);
             }
-            let mut view = healthy(&state);
+            let mut view = healthy_cluster_view(&state);
             view.wall = WallTime(DUE);
             // At the due time, the procedure starts unless the cluster is paused.
             assert_eq!(proposal(&view).is_none(), paused);
@@ -333,7 +333,7 @@ fn a_scheduled_switchover_is_dropped_once_its_start_was_rejected() {
         .requests
         .push_back((planned.switchover_request_id(), Err(refusal)));
     state.planned_switchover = Some(planned);
-    let mut view = healthy(&state);
+    let mut view = healthy_cluster_view(&state);
     view.wall = WallTime(DUE);
     let end = proposal(&view).expect("the coordinator ends the procedure");
     state.apply(&end).expect("accepted");
@@ -351,7 +351,7 @@ fn a_restart_ends_when_its_node_is_lost() {
                 .expect("accepted");
         }
         for (silence, ends) in [(10_000, false), (HOUR, true)] {
-            let mut view = healthy(&state);
+            let mut view = healthy_cluster_view(&state);
             // Let `silence` milliseconds pass, after which every node except n2 has just reported.
             view.now = MonoTime(view.now.0 + silence);
             for (node, (at, _)) in &mut view.reports.reports {
@@ -382,7 +382,7 @@ fn new_conflict_rules_require_feature_level() {
             copies_files: false,
             options: Default::default(),
         }),
-        at: AT,
+        at: COMMAND_TIME,
     };
     let restore = Command::Restore {
         request: Some(request("restore")),
@@ -390,7 +390,7 @@ fn new_conflict_rules_require_feature_level() {
             node: N2,
             target: target_lsn(150),
         }),
-        at: AT,
+        at: COMMAND_TIME,
     };
     // Each case has two commands, the ID with which the second is rejected, and whether that also happens at feature
     // level (protocol version) 2. `order-under-way` means that a requested change of primary is in progress.
@@ -449,7 +449,7 @@ fn other_agents_end_a_pooler_pause_only_after_its_epoch() {
     assert_eq!(owed(&state), [1, 0]);
     assert!(is_pending_after_resume(&mut state, 1));
     // After a failover, n2 is responsible too. Only a resume with the pause's own epoch ends it.
-    let grant = failover(&state, &[(N2, 300), (N3, 300)]);
+    let grant = proposed_failover(&state, &[(N2, 300), (N3, 300)]);
     state
         .apply(&Command::ChangeEpoch(Box::new(grant)))
         .expect("accepted");
@@ -470,11 +470,17 @@ fn a_switchover_can_be_canceled_only_before_the_shutdown() {
         if stopping {
             let request = request("switchover");
             state
-                .apply(&Command::StopForSwitchover { request, at: AT })
+                .apply(&Command::StopForSwitchover {
+                    request,
+                    at: COMMAND_TIME,
+                })
                 .expect("accepted");
         }
         let request = request("cancel");
-        let canceled = state.apply(&Command::CancelSwitchover { request, at: AT });
+        let canceled = state.apply(&Command::CancelSwitchover {
+            request,
+            at: COMMAND_TIME,
+        });
         assert_eq!(
             (canceled.is_err(), state.switchover.is_some()),
             (stopping, stopping)
@@ -488,7 +494,7 @@ fn a_local_standby_is_the_switchover_target_if_the_remote_one_cannot_be_promoted
     state.members.get_mut(&N3).expect("a member").nofailover = true;
     state.settings.sync_site = SyncSite::Other;
     state.sync = vec![rule(1, N1, 1, &[N3])];
-    let view = healthy(&state);
+    let view = healthy_cluster_view(&state);
     let target = choose_target(&state, &view.reports, |_| Some(Duration::ZERO));
     assert_eq!(target.ok(), Some(N2));
     let checks = switchover_checks(&state, &view.reports, view.now, N1, N2);

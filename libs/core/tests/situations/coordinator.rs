@@ -40,7 +40,7 @@ fn granted(actions: Vec<ClusterAction>) -> EpochChange {
     }
 }
 
-fn empty(node: NodeId) -> NodeReport {
+fn report_without_data(node: NodeId) -> NodeReport {
     report(node, observed(Server::NoData, ControlState::ShutDown, 1))
 }
 
@@ -84,7 +84,7 @@ fn after_the_fence<'a>(
 #[test]
 fn bootstrap_waits_for_all_data_nodes() {
     let state = bootstrapped(SyncMode::Quorum);
-    let view = coordinator_view(N1, &state, vec![empty(N1), empty(N2)]);
+    let view = coordinator_view(N1, &state, vec![report_without_data(N1), report_without_data(N2)]);
     assert!(assert_rule(&view, "wait-for-data-nodes").is_empty());
 }
 
@@ -92,7 +92,11 @@ fn bootstrap_waits_for_all_data_nodes() {
 fn bootstrap_chooses_node_with_data() {
     let state = bootstrapped(SyncMode::Quorum);
     let with_data = report(N3, observed(Server::Down, ControlState::ShutDown, 1));
-    let view = coordinator_view(N1, &state, vec![empty(N1), empty(N2), with_data]);
+    let view = coordinator_view(
+        N1,
+        &state,
+        vec![report_without_data(N1), report_without_data(N2), with_data],
+    );
     let actions = assert_rule(&view, "choose-creator");
     assert!(
         matches!(
@@ -109,7 +113,11 @@ fn bootstrap_rejects_different_system_ids() {
     let mut other = observed(Server::Down, ControlState::ShutDown, 1);
     other.control.as_mut().expect("has data").system_id = SystemId(SYSTEM.0 + 1);
     let with_data = report(N1, observed(Server::Down, ControlState::ShutDown, 1));
-    let view = coordinator_view(N1, &state, vec![with_data, report(N2, other), empty(N3)]);
+    let view = coordinator_view(
+        N1,
+        &state,
+        vec![with_data, report(N2, other), report_without_data(N3)],
+    );
     assert!(assert_rule(&view, "several-databases").is_empty());
 }
 

@@ -27,7 +27,7 @@ fn backup() -> RestorableBackup {
 }
 
 /// Returns the report of n3, which streams from n1 with the application name of `epoch`.
-fn following(epoch: u64) -> NodeReport {
+fn streaming_standby_report(epoch: u64) -> NodeReport {
     let mut pg = standby(at(2, 300), true);
     if let Server::Standby(view) = &mut pg.server {
         view.upstream = Some(Upstream {
@@ -42,13 +42,13 @@ fn following(epoch: u64) -> NodeReport {
 }
 
 /// Returns the view of n2, which has no data. n1 is the primary and has written up to `end`, and n3 streams from it.
-fn empty(state: &ClusterState, end: u64) -> NodeView<'_> {
+fn view_without_data(state: &ClusterState, end: u64) -> NodeView<'_> {
     let mut view = node_view(N2, state, observed(Server::NoData, ControlState::ShutDown, 1));
     // The lease holder is the primary. The arguments are its position, its fork LSN, its epoch and its standbys.
     view.holder = Some(report(N1, primary(at(2, end), 100, 1, &[(N3, end)])).into());
     view.peers = vec![
         report(N1, primary(at(2, end), 100, 1, &[(N3, end)])).into(),
-        following(1).into(),
+        streaming_standby_report(1).into(),
     ];
     view.backup = Some(Some(backup()));
     view
@@ -56,7 +56,7 @@ fn empty(state: &ClusterState, end: u64) -> NodeView<'_> {
 
 /// Returns the chosen backup or host, or the ID of the rule that waits instead.
 #[track_caller]
-fn source(view: &NodeView<'_>) -> String {
+fn chosen_source(view: &NodeView<'_>) -> String {
     let decision = decide(view);
     match decision.actions.as_slice() {
         [NodeAction::Restore { backup, .. }] => format!("backup {backup}"),
@@ -69,29 +69,33 @@ fn source(view: &NodeView<'_>) -> String {
 #[test]
 fn prefers_restoring_a_backup() {
     let state = serving(SyncMode::Quorum);
-    assert_eq!(source(&empty(&state, 300)), "backup b1");
+    assert_eq!(chosen_source(&view_without_data(&state, 300)), "backup b1");
 }
 
 #[test]
 fn waits_for_backup_lookup_before_copying() {
     let state = serving(SyncMode::Quorum);
-    let mut view = empty(&state, 300);
+    let mut view = view_without_data(&state, 300);
     view.backup = None;
-    assert_eq!(source(&view), "look-for-a-backup");
+    assert_eq!(chosen_source(&view), "look-for-a-backup");
 }
 
 #[test]
 fn copies_standby_without_suitable_backup() {
     let state = serving(SyncMode::Quorum);
-    let mut view = empty(&state, 300);
+    let mut view = view_without_data(&state, 300);
     view.backup = Some(None);
-    assert_eq!(source(&view), "n3", "there is no backup");
+    assert_eq!(chosen_source(&view), "n3", "there is no backup");
     view.backup = Some(Some(RestorableBackup {
         timeline: TimelineId(1),
         stop: Lsn(101),
         ..backup()
     }));
-    assert_eq!(source(&view), "n3", "the backup ends after the timeline fork");
+    assert_eq!(
+        chosen_source(&view),
+        "n3",
+        "the backup ends after the timeline fork"
+    );
     view.backup = Some(Some(RestorableBackup {
         timeline: TimelineId(1),
         start: Lsn(50),
@@ -99,36 +103,40 @@ fn copies_standby_without_suitable_backup() {
         ..backup()
     }));
     assert_eq!(
-        source(&view),
+        chosen_source(&view),
         "backup b1",
         "the backup ends before the timeline fork"
     );
     // The primary is about 300 MiB of WAL ahead of the backup, so the backup's size decides.
-    let far = empty(&state, 300 * MIB);
-    assert_eq!(source(&far), "n3", "the WAL to replay is larger than a copy");
-    let mut far = empty(&state, 300 * MIB);
+    let far = view_without_data(&state, 300 * MIB);
+    assert_eq!(
+        chosen_source(&far),
+        "n3",
+        "the WAL to replay is larger than a copy"
+    );
+    let mut far = view_without_data(&state, 300 * MIB);
     far.backup = Some(Some(RestorableBackup {
         bytes: 400 * MIB,
         ..backup()
     }));
     assert_eq!(
-        source(&far),
+        chosen_source(&far),
         "backup b1",
         "a copy is larger than the WAL to replay"
     );
     // A backup is not tried again after a restore has failed.
-    let mut failed = empty(&state, 300);
+    let mut failed = view_without_data(&state, 300);
     failed.memory.failed_copy_sources.insert(CopySource::Repository);
-    assert_eq!(source(&failed), "n3");
+    assert_eq!(chosen_source(&failed), "n3");
 }
 
 #[test]
 fn copies_primary_without_suitable_standby() {
     let mut state = serving(SyncMode::Quorum);
-    let mut view = empty(&state, 300);
+    let mut view = view_without_data(&state, 300);
     view.backup = Some(None);
     view.memory.failed_copy_sources.insert(CopySource::Standby);
-    assert_eq!(source(&view), "n1", "the copy of a standby failed");
+    assert_eq!(chosen_source(&view), "n1", "the copy of a standby failed");
     let decision = decide(&view);
     assert!(
         decision
@@ -138,14 +146,14 @@ fn copies_primary_without_suitable_standby() {
         "{decision:?}"
     );
     let source_with_peers = |peers: Vec<NodeReport>| {
-        let mut view = empty(&state, 300);
+        let mut view = view_without_data(&state, 300);
         view.backup = Some(None);
         view.peers = peers.into_iter().map(Into::into).collect();
-        source(&view)
+        chosen_source(&view)
     };
     assert_eq!(source_with_peers(Vec::new()), "n1");
     assert_eq!(
-        source_with_peers(vec![following(0)]),
+        source_with_peers(vec![streaming_standby_report(0)]),
         "n1",
         "n3 streams with the application name of an older epoch"
     );
@@ -155,29 +163,29 @@ fn copies_primary_without_suitable_standby() {
         "n3 is not streaming"
     );
     // A standby that keeps crashing is not copied.
-    let mut unhealthy = following(1);
+    let mut unhealthy = streaming_standby_report(1);
     unhealthy.pg.as_mut().expect("has a server").probes.crashes = 5;
     assert_eq!(source_with_peers(vec![unhealthy]), "n1");
     state.maintenance.insert(N3);
-    let mut view = empty(&state, 300);
+    let mut view = view_without_data(&state, 300);
     view.backup = Some(None);
-    assert_eq!(source(&view), "n1", "n3 is in maintenance");
+    assert_eq!(chosen_source(&view), "n1", "n3 is in maintenance");
 }
 
 #[test]
 fn failed_copy_backs_off() {
     let state = serving(SyncMode::Quorum);
-    let mut view = empty(&state, 300);
+    let mut view = view_without_data(&state, 300);
     // After one failure, the node waits under the rule `copy-failed`, and tries again within two seconds.
     view.memory.job_failed_at = Some(NOW);
     view.memory.jobs_failed = 1;
-    assert_eq!(source(&view), "copy-failed");
+    assert_eq!(chosen_source(&view), "copy-failed");
     view.now = NOW.plus(Duration::from_secs(2));
-    assert_ne!(source(&view), "copy-failed");
+    assert_ne!(chosen_source(&view), "copy-failed");
     // Each attempt loads the source, and the cause may need an operator.
     // The delay doubles with each failure.
     view.memory.jobs_failed = 4;
-    assert_eq!(source(&view), "copy-failed");
+    assert_eq!(chosen_source(&view), "copy-failed");
     view.now = NOW.plus(Duration::from_secs(16));
-    assert_ne!(source(&view), "copy-failed");
+    assert_ne!(chosen_source(&view), "copy-failed");
 }

@@ -22,7 +22,7 @@ use agent_core::pg::{ControlState, TimelineId};
 use agent_core::time::{MonoTime, WallTime};
 
 /// Raises the feature level (the protocol version of all agents) to 1, from which rules may list data IDs.
-const LEVEL: Command = Command::RaiseLevel {
+const RAISE_TO_LEVEL_1: Command = Command::RaiseLevel {
     level: 1,
     at: WallTime(0),
     auto_standbys: false,
@@ -49,7 +49,7 @@ fn with_data_ids(rule: SyncRule) -> SyncRule {
 /// Returns a cluster in which n1 holds epoch 1, commits wait for n2 or n3, and rules list data IDs.
 fn cluster_with_data_ids(mode: SyncMode) -> ClusterState {
     let mut state = serving(mode);
-    state.apply(&LEVEL).expect("raise the feature level");
+    state.apply(&RAISE_TO_LEVEL_1).expect("raise the feature level");
     state.sync = vec![with_data_ids(rule(1, N1, 1, &[N2, N3]))];
     state
 }
@@ -86,7 +86,7 @@ fn blocked_checks(state: &ClusterState, change: &EpochChange) -> Vec<String> {
 }
 
 /// Commits a grant as the coordinator does.
-fn commit(state: &mut ClusterState, change: EpochChange) {
+fn commit_grant(state: &mut ClusterState, change: EpochChange) {
     let checks = promotion_gate::check(state, &change);
     assert!(promotion_gate::all_passed(&checks), "{checks:?}");
     let change = change.with_gate_decision(state, &checks);
@@ -139,7 +139,7 @@ fn grant_skips_manually_created_timeline() {
         (N3, with_data(original_data_id(N3), pledged_at(2, 300))),
     ];
     let change = grant(&state, N2, &released);
-    commit(&mut state, change);
+    commit_grant(&mut state, change);
     // A grant leaves three numbers unused above the highest known timeline, which is 3 here.
     assert_eq!(state.timeline, TimelineId(7));
 }
@@ -152,7 +152,7 @@ fn grant_position_proves_earlier_commits() {
         (N3, with_data(original_data_id(N3), pledged_at(2, 250))),
     ];
     let change = grant(&state, N2, &both);
-    commit(&mut state, change);
+    commit_grant(&mut state, change);
     // n2 was never promoted. n1 and n3 have lost their disks.
     let only_n2 = [
         (N2, with_data(original_data_id(N2), pledged_at(2, 300))),
@@ -197,7 +197,7 @@ fn replaced_data_does_not_prove_holder_was_unpromoted() {
         (N3, with_data(original_data_id(N3), pledged_at(2, 300))),
     ];
     let change = grant(&state, N2, &both);
-    commit(&mut state, change);
+    commit_grant(&mut state, change);
     // n2 still reports the old timeline. That proves that it was never promoted only if it has its original data.
     let with_n2_data = |data| {
         [
@@ -239,7 +239,7 @@ fn rejects_grant_decided_on_outdated_state() {
             "{refused:?}"
         );
     }
-    commit(&mut state, change);
+    commit_grant(&mut state, change);
     assert_eq!(state.epoch, Epoch(2));
 }
 
@@ -278,7 +278,7 @@ fn holder_with_replaced_data_is_not_promoted() {
         (N3, with_data(original_data_id(N3), pledged_at(2, 300))),
     ];
     let change = grant(&state, N2, &both);
-    commit(&mut state, change);
+    commit_grant(&mut state, change);
     // An older copy may be exactly at the grant's position, yet lack everything written since.
     let decided = |data, diverged: Option<&str>| {
         let mut pg = standby(at(2, 300), false);
@@ -312,7 +312,7 @@ fn later_grant_does_not_legitimize_manual_timeline() {
         (N3, with_data(original_data_id(N3), pledged_at(2, 300))),
     ];
     let change = grant(&state, N2, &released);
-    commit(&mut state, change);
+    commit_grant(&mut state, change);
     assert_eq!(state.timeline, TimelineId(6));
     let mut control = down().control.expect("the server has a control file");
     // Only timelines 2 and 6 were granted. A primary on a timeline between them wrote without a grant.
@@ -407,7 +407,7 @@ fn an_accepted_loss_is_not_extended_by_the_next_failover() {
         may_lose_bytes: Some(0),
         ..grant(&state, N2, &released)
     };
-    commit(&mut state, manual);
+    commit_grant(&mut state, manual);
     // n2 fails before n3 has followed it. The loss of what n3 lacks was never accepted.
     let with_n3_at = |lsn| {
         [
@@ -437,14 +437,14 @@ fn unused_lossy_grant_proves_nothing() {
         may_lose_bytes: Some(200),
         ..grant(&state, N2, &behind)
     };
-    commit(&mut state, manual);
+    commit_grant(&mut state, manual);
     // n2 fails before its promotion, and n1 continues with all of its data.
     let back = [
         (N1, with_data(original_data_id(N1), pledged_at(2, 300))),
         (N3, with_data(original_data_id(N3), pledged_at(2, 100))),
     ];
     let back = grant(&state, N1, &back);
-    commit(&mut state, back);
+    commit_grant(&mut state, back);
     // n1 fails again. The loss accepted for the unused grant does not allow promoting n3, which is behind.
     let without_n1 = [
         (N2, Release::at(None)),
@@ -479,7 +479,7 @@ fn node_behind_its_grant_proves_nothing() {
     let mut state = cluster_with_data_ids(SyncMode::Quorum);
     let pledge = |node, lsn| (node, with_data(original_data_id(node), pledged_at(2, lsn)));
     let change = grant(&state, N2, &[pledge(N2, 300), pledge(N3, 250)]);
-    commit(&mut state, change);
+    commit_grant(&mut state, change);
     // n2 alone may have acknowledged the commits between 250 and 300.
     let short = grant(&state, N3, &[pledge(N2, 200), pledge(N3, 250)]);
     assert_eq!(blocked_checks(&state, &short), ["acknowledged-commits-are-kept"]);

@@ -340,7 +340,7 @@ fn a_paused_cluster_does_not_start_servers() {
 }
 
 /// Returns the view of n1, which accepts writes under its current rule and has these standbys.
-fn steady<'a>(
+fn serving_primary_view<'a>(
     state: &'a agent_core::cluster::ClusterState,
     names: &str,
     standbys: &[(NodeId, u64)],
@@ -356,13 +356,13 @@ fn steady<'a>(
 }
 
 /// The `synchronous_standby_names` under which commits wait for n2 or n3 in epoch 1.
-const BOTH: &str = "ANY 1 (\"n2_e1\", \"n3_e1\")";
+const ANY_ONE_OF_N2_N3: &str = "ANY 1 (\"n2_e1\", \"n3_e1\")";
 
 #[test]
 fn with_all_standbys_there_is_nothing_to_do() {
     let state = serving(SyncMode::Quorum);
     assert_decides(
-        &steady(&state, BOTH, &[(N2, 300), (NodeId(3), 300)]),
+        &serving_primary_view(&state, ANY_ONE_OF_N2_N3, &[(N2, 300), (NodeId(3), 300)]),
         "primary-serves",
         &[],
     );
@@ -372,7 +372,7 @@ fn with_all_standbys_there_is_nothing_to_do() {
 #[test]
 fn lost_standby_leaves_sync_set_after_timeout() {
     let state = serving(SyncMode::Quorum);
-    let mut view = steady(&state, BOTH, &[(N2, 300)]);
+    let mut view = serving_primary_view(&state, ANY_ONE_OF_N2_N3, &[(N2, 300)]);
     view.memory.absent_since.insert(NodeId(3), MonoTime(NOW.0 - 999));
     assert_decides(&view, "primary-serves", &[]);
     assert_eq!(decide(&view).wake_at.map(|(at, _)| at), Some(MonoTime(NOW.0 + 1)));
@@ -391,7 +391,7 @@ fn lost_standby_leaves_sync_set_after_timeout() {
 #[test]
 fn a_silent_standby_leaves_the_set_although_it_is_connected() {
     let state = serving(SyncMode::Quorum);
-    let mut view = steady(&state, BOTH, &[(N2, 300), (N3, 200)]);
+    let mut view = serving_primary_view(&state, ANY_ONE_OF_N2_N3, &[(N2, 300), (N3, 200)]);
     view.memory.standby_liveness.silent.insert(N3);
     view.memory.absent_since.insert(N3, MonoTime(NOW.0 - 1_000));
     let decision = decide(&view);
@@ -406,7 +406,7 @@ fn a_silent_standby_leaves_the_set_although_it_is_connected() {
 fn without_standbys_quorum_degrades_and_strict_waits() {
     let degrade = |mode| {
         let state = serving(mode);
-        let mut view = steady(&state, BOTH, &[]);
+        let mut view = serving_primary_view(&state, ANY_ONE_OF_N2_N3, &[]);
         for node in [N2, NodeId(3)] {
             view.memory.absent_since.insert(node, MonoTime(0));
         }
@@ -422,7 +422,7 @@ fn new_rule_is_recorded_before_it_is_configured() {
     let mut state = serving(SyncMode::Quorum);
     state.sync.push(rule(1, N1, 1, &[N2]));
     assert_decides(
-        &steady(&state, BOTH, &[(N2, 300)]),
+        &serving_primary_view(&state, ANY_ONE_OF_N2_N3, &[(N2, 300)]),
         "configure-primary",
         &["Configure"],
     );
@@ -434,7 +434,7 @@ fn old_rule_is_dropped_after_marker_is_confirmed() {
     let mut state = serving(SyncMode::Quorum);
     let newer = rule(1, N1, 1, &[N2]);
     state.sync.push(newer.clone());
-    let mut view = steady(&state, "ANY 1 (\"n2_e1\")", &[(N2, 300)]);
+    let mut view = serving_primary_view(&state, "ANY 1 (\"n2_e1\")", &[(N2, 300)]);
     assert_decides(&view, "mark-the-wal", &["MarkSync"]);
     view.memory.sync_mark = Some((newer.clone(), Lsn(301)));
     assert_decides(&view, "wait-for-the-mark", &[]);
@@ -446,7 +446,7 @@ fn old_rule_is_dropped_after_marker_is_confirmed() {
 #[test]
 fn first_commit_precedes_accepting_writes() {
     let state = serving(SyncMode::Quorum);
-    let mut view = steady(&state, BOTH, &[(N2, 300), (NodeId(3), 300)]);
+    let mut view = serving_primary_view(&state, ANY_ONE_OF_N2_N3, &[(N2, 300), (NodeId(3), 300)]);
     view.memory.client_gate_epoch = None;
     assert_decides(&view, "open-the-gate", &["OpenClientGate"]);
 }
@@ -462,7 +462,7 @@ fn switchover_checkpoints_then_stops_primary() {
     state.apply(&start).expect("a switchover starts");
     let standbys = [(N2, 300), (NodeId(3), 300)];
     assert_decides(
-        &steady(&state, BOTH, &standbys),
+        &serving_primary_view(&state, ANY_ONE_OF_N2_N3, &standbys),
         "checkpoint-for-switchover",
         &["Checkpoint"],
     );
@@ -472,7 +472,7 @@ fn switchover_checkpoints_then_stops_primary() {
     };
     state.apply(&stop).expect("the switchover is in progress");
     assert_decides(
-        &steady(&state, BOTH, &standbys),
+        &serving_primary_view(&state, ANY_ONE_OF_N2_N3, &standbys),
         "stop-for-switchover",
         &["Shutdown"],
     );
@@ -489,7 +489,7 @@ fn manual_failover_fences_primary_once_target_is_ready() {
         at: WallTime(0),
     };
     state.apply(&failover).expect("request a failover");
-    let mut view = steady(&state, BOTH, &[(N2, 300)]);
+    let mut view = serving_primary_view(&state, ANY_ONE_OF_N2_N3, &[(N2, 300)]);
     assert_decides(&view, "primary-serves", &[]);
     view.peers = vec![report(N2, down()).into()];
     assert_decides(&view, "primary-serves", &[]);

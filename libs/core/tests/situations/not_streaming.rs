@@ -52,7 +52,7 @@ fn refused(sqlstate: &str) -> StreamingDiagnosis {
 }
 
 /// Returns a diagnosis in which replay is blocked on the wait event `event`.
-fn waits(event: &str) -> StreamingDiagnosis {
+fn replay_waits_on(event: &str) -> StreamingDiagnosis {
     StreamingDiagnosis {
         replay_wait_event: Some(event.to_owned()),
         ..answer(UpstreamAnswer::Streams)
@@ -68,7 +68,7 @@ fn slot(slot: UpstreamSlotState) -> StreamingDiagnosis {
 
 /// Returns a diagnosis in which the primary has removed required WAL. `elsewhere` is whether the archive has it, if
 /// known.
-fn removed(elsewhere: Option<bool>) -> StreamingDiagnosis {
+fn wal_removed(elsewhere: Option<bool>) -> StreamingDiagnosis {
     let file = "000000020000000000000003".to_owned();
     answer(UpstreamAnswer::WalRemoved { file, elsewhere })
 }
@@ -145,14 +145,19 @@ fn only_unavailable_wal_causes_a_copy() {
         ),
         (
             "a configured apply delay",
-            waits("RecoveryApplyDelay"),
+            replay_waits_on("RecoveryApplyDelay"),
             "replay-goes-on",
             "wait",
         ),
-        ("paused", waits("RecoveryPause"), "replay-goes-on", "wait"),
+        (
+            "paused",
+            replay_waits_on("RecoveryPause"),
+            "replay-goes-on",
+            "wait",
+        ),
         (
             "a recovery conflict with a query",
-            waits("RecoveryConflictSnapshot"),
+            replay_waits_on("RecoveryConflictSnapshot"),
             "replay-goes-on",
             "wait",
         ),
@@ -206,19 +211,19 @@ fn only_unavailable_wal_causes_a_copy() {
         ),
         (
             "WAL is in the archive",
-            removed(Some(true)),
+            wal_removed(Some(true)),
             "wal-is-to-be-had",
             "wait",
         ),
         (
             "the archive does not answer",
-            removed(None),
+            wal_removed(None),
             "wal-is-to-be-had",
             "wait",
         ),
         (
             "the WAL is unavailable",
-            removed(Some(false)),
+            wal_removed(Some(false)),
             "wal-is-to-be-had",
             "copy",
         ),
@@ -308,7 +313,7 @@ fn starting_server_reports_what_blocks_it() {
         });
         view
     };
-    let replaying = decide(&starting(1, removed(Some(false))));
+    let replaying = decide(&starting(1, wal_removed(Some(false))));
     assert_eq!(
         outcome(&replaying),
         ("server-has-replayed", "wait"),
@@ -326,10 +331,10 @@ fn starting_server_reports_what_blocks_it() {
         ("primary-admits-standby", "wait")
     );
     assert_eq!(
-        outcome(&decide(&starting(20, removed(Some(false))))),
+        outcome(&decide(&starting(20, wal_removed(Some(false))))),
         ("wal-is-to-be-had", "wait")
     );
-    let mut lost = starting(90, removed(Some(false)));
+    let mut lost = starting(90, wal_removed(Some(false)));
     assert_eq!(outcome(&decide(&lost)), ("wal-is-to-be-had", "copy"));
     // The node has reported this data's position for a failover (pledged it), so the data must be kept.
     lost.pledge = Epoch(2);

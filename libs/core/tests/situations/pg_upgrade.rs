@@ -14,7 +14,7 @@ use agent_core::cluster::{
     ClusterState, Command, Rejected, SyncMode, TransferMode, UPGRADE_LEVEL, UpgradeCommand, UpgradePhase,
     UpgradeRequest, promotion_gate,
 };
-use agent_core::decide::cluster::{ClusterAction, decide as decide_for_all};
+use agent_core::decide::cluster::{ClusterAction, decide as decide_for_cluster};
 use agent_core::decide::node::{NodeAction, decide};
 use agent_core::ids::NodeId;
 use agent_core::pg::ControlState;
@@ -34,7 +34,7 @@ fn apply_upgrade(state: &mut ClusterState, upgrade_command: UpgradeCommand) -> R
 }
 
 /// Moves the upgrade to `phase`.
-fn reach(state: &mut ClusterState, phase: UpgradePhase) -> Result<(), Rejected> {
+fn enter_phase(state: &mut ClusterState, phase: UpgradePhase) -> Result<(), Rejected> {
     let upgrade_command = UpgradeCommand::Reach {
         id: request("u"),
         epoch: state.epoch,
@@ -50,14 +50,14 @@ fn request_action(state: &mut ClusterState, action: UpgradeRequest) -> Result<()
 }
 
 /// Reports that the voters `nodes` no longer support the old primary's lease.
-fn report_stopped(state: &mut ClusterState, nodes: &[NodeId]) -> Result<(), Rejected> {
+fn report_lease_released(state: &mut ClusterState, nodes: &[NodeId]) -> Result<(), Rejected> {
     let released = crate::fixtures::nodes(nodes);
     let id = request("u");
     apply_upgrade(state, UpgradeCommand::Stopped { id, released })
 }
 
 /// Reports that the new cluster's agent on `node` has stopped.
-fn report_ended(state: &mut ClusterState, node: NodeId) {
+fn report_new_agent_stopped(state: &mut ClusterState, node: NodeId) {
     let id = request("u");
     apply_upgrade(state, UpgradeCommand::Ended { id, node }).expect("an upgrade is in progress");
 }
@@ -80,7 +80,7 @@ fn ready() -> ClusterState {
         options: Default::default(),
     };
     apply_upgrade(&mut state, begin).expect("start the upgrade");
-    reach(&mut state, UpgradePhase::Ready).expect("enter the Ready phase");
+    enter_phase(&mut state, UpgradePhase::Ready).expect("enter the Ready phase");
     state
 }
 
@@ -88,13 +88,13 @@ fn ready() -> ClusterState {
 fn converting() -> ClusterState {
     let mut state = ready();
     request_action(&mut state, UpgradeRequest::Cutover).expect("request the cutover");
-    reach(&mut state, UpgradePhase::Stopping).expect("enter the Stopping phase");
-    report_stopped(&mut state, &[N1, N3]).expect("a majority suffices to stop");
+    enter_phase(&mut state, UpgradePhase::Stopping).expect("enter the Stopping phase");
+    report_lease_released(&mut state, &[N1, N3]).expect("a majority suffices to stop");
     state
 }
 
 /// Returns whether the upgrade allows n2 to be promoted in the old cluster. A check is `open` if it has passed.
-fn may_be_granted(state: &ClusterState) -> bool {
+fn upgrade_allows_promotion(state: &ClusterState) -> bool {
     let change = crate::promotion_gate::change(N2, &[(N1, pledged_at(2, 300)), (N2, pledged_at(2, 300))]);
     let checks = promotion_gate::check(state, &change);
     !checks
@@ -107,25 +107,25 @@ fn at_most_one_cluster_accepts_writes() {
     // Cut over. The new version may take over only after a majority of the voters has released the old primary.
     let mut state = ready();
     assert!(
-        reach(&mut state, UpgradePhase::Stopping).is_err(),
+        enter_phase(&mut state, UpgradePhase::Stopping).is_err(),
         "no cutover was requested"
     );
     request_action(&mut state, UpgradeRequest::Cutover).expect("request the cutover");
-    assert!(may_be_granted(&state));
-    reach(&mut state, UpgradePhase::Stopping).expect("enter the Stopping phase");
+    assert!(upgrade_allows_promotion(&state));
+    enter_phase(&mut state, UpgradePhase::Stopping).expect("enter the Stopping phase");
     assert!(
-        report_stopped(&mut state, &[N3]).is_err(),
+        report_lease_released(&mut state, &[N3]).is_err(),
         "one of three voters is not a majority"
     );
     assert!(
-        reach(&mut state, UpgradePhase::Switched).is_err(),
+        enter_phase(&mut state, UpgradePhase::Switched).is_err(),
         "the old primary may still write"
     );
-    report_stopped(&mut state, &[N1, N3]).expect("a majority suffices to stop");
-    assert!(!may_be_granted(&state));
+    report_lease_released(&mut state, &[N1, N3]).expect("a majority suffices to stop");
+    assert!(!upgrade_allows_promotion(&state));
 
-    reach(&mut state, UpgradePhase::Switched).expect("pg_upgrade is done");
-    assert!(!may_be_granted(&state) && state.clients.refused.is_some());
+    enter_phase(&mut state, UpgradePhase::Switched).expect("pg_upgrade is done");
+    assert!(!upgrade_allows_promotion(&state) && state.clients.refused.is_some());
     assert!(
         request_action(&mut state, UpgradeRequest::Abort).is_err(),
         "after the cutover, only a rollback may discard writes"
@@ -133,12 +133,15 @@ fn at_most_one_cluster_accepts_writes() {
     // Roll back. The old cluster may resume only when a majority of the new agents has stopped. A repeated report
     // counts once.
     request_action(&mut state, UpgradeRequest::Rollback).expect("request the rollback");
-    report_ended(&mut state, N1);
-    report_ended(&mut state, N1);
-    assert!(!may_be_granted(&state), "two of the new agents may have a lease");
-    report_ended(&mut state, N2);
+    report_new_agent_stopped(&mut state, N1);
+    report_new_agent_stopped(&mut state, N1);
+    assert!(
+        !upgrade_allows_promotion(&state),
+        "two of the new agents may have a lease"
+    );
+    report_new_agent_stopped(&mut state, N2);
     assert_eq!(phase(&state), UpgradePhase::Aborting);
-    assert!(may_be_granted(&state) && state.clients.refused.is_none());
+    assert!(upgrade_allows_promotion(&state) && state.clients.refused.is_none());
 
     // The old primary's files now belong to the new version, whatever position it has reported.
     let to_old_primary =
@@ -157,7 +160,7 @@ fn at_most_one_cluster_accepts_writes() {
             (N3, pledged_at(2, 300)),
         ],
     ));
-    let decided = decide_for_all(&view);
+    let decided = decide_for_cluster(&view);
     let Some(ClusterAction::Propose(Command::ChangeEpoch(change))) = decided.actions.first() else {
         panic!("{decided:?}");
     };
@@ -174,8 +177,8 @@ fn reverted_upgrade_keeps_old_version_and_reason() {
         pause_ms: None,
     };
     apply_upgrade(&mut state, note).expect("an upgrade is in progress");
-    reach(&mut state, UpgradePhase::Building).expect("the upgrade is reverted");
-    assert!(may_be_granted(&state));
+    enter_phase(&mut state, UpgradePhase::Building).expect("the upgrade is reverted");
+    assert!(upgrade_allows_promotion(&state));
     let upgrade = state.upgrade.as_ref().expect("an upgrade");
     assert_eq!(
         (upgrade.note.as_deref(), upgrade.pending_request),
@@ -185,14 +188,14 @@ fn reverted_upgrade_keeps_old_version_and_reason() {
     let mut state = converting();
     request_action(&mut state, UpgradeRequest::Abort)
         .expect("an abort is allowed before the new version accepts clients");
-    assert!(may_be_granted(&state));
+    assert!(upgrade_allows_promotion(&state));
 }
 
 #[test]
 fn primary_shuts_down_before_standbys_stop() {
     let mut state = ready();
     request_action(&mut state, UpgradeRequest::Cutover).expect("request the cutover");
-    reach(&mut state, UpgradePhase::Stopping).expect("enter the Stopping phase");
+    enter_phase(&mut state, UpgradePhase::Stopping).expect("enter the Stopping phase");
     // The primary is at LSN 300 of timeline 2, which forked at LSN 100. It is in epoch 1, and n2 has caught up.
     let serving = || primary(at(2, 300), 100, 1, &[(N2, 300)]);
     let first_action =
@@ -231,14 +234,14 @@ fn upgrade_is_reverted_if_converting_node_dies() {
         view
     };
     // The coordinator waits for 30 seconds (`CONVERTER_TIMEOUT`) before it reverts the upgrade.
-    let early = decide_for_all(&view(20));
+    let early = decide_for_cluster(&view(20));
     assert!(early.actions.is_empty(), "{early:?}");
-    let late = decide_for_all(&view(40));
+    let late = decide_for_cluster(&view(40));
     let Some(ClusterAction::Propose(revert)) = late.actions.first() else {
         panic!("{late:?}");
     };
     let mut state = state.clone();
     state.apply(revert).expect("the revert is accepted");
     assert_eq!(phase(&state), UpgradePhase::Building);
-    assert!(may_be_granted(&state));
+    assert!(upgrade_allows_promotion(&state));
 }

@@ -42,7 +42,7 @@ fn failing(message: &str) -> PgObservation {
 
 /// Applies the coordinator's proposals at `seconds` after the start until there is none, and returns how many there
 /// were.
-fn settle(state: &mut ClusterState, seconds: u64, pg: &PgObservation) -> usize {
+fn apply_proposals_at(state: &mut ClusterState, seconds: u64, pg: &PgObservation) -> usize {
     for count in 0..5 {
         match proposal(&view_with(state, seconds, pg)) {
             Some(command) => drop(state.apply(&command).unwrap()),
@@ -61,23 +61,26 @@ fn error(state: &ClusterState) -> Option<&StepError> {
 fn persistent_error_needs_operator_until_resumed() {
     let mut state = started("restart");
     let broken = failing("could not start the server");
-    settle(&mut state, 0, &broken);
+    apply_proposals_at(&mut state, 0, &broken);
     // An error is recorded only once it has lasted three seconds.
-    assert_eq!((settle(&mut state, 2, &broken), error(&state)), (0, None));
-    assert_eq!(settle(&mut state, 3, &broken), 1);
+    assert_eq!(
+        (apply_proposals_at(&mut state, 2, &broken), error(&state)),
+        (0, None)
+    );
+    assert_eq!(apply_proposals_at(&mut state, 3, &broken), 1);
     let expected = StepError::retry("node \"n2\": could not start the server");
     assert_eq!((error(&state), first_state(&state)), (Some(&expected), Running));
     // A new message is not recorded immediately. Two minutes after the error was recorded, an operator is needed.
-    assert_eq!(settle(&mut state, 5, &failing("another message")), 0);
-    assert_eq!(settle(&mut state, 122, &broken), 0);
-    assert_eq!(settle(&mut state, 123, &broken), 1);
+    assert_eq!(apply_proposals_at(&mut state, 5, &failing("another message")), 0);
+    assert_eq!(apply_proposals_at(&mut state, 122, &broken), 0);
+    assert_eq!(apply_proposals_at(&mut state, 123, &broken), 1);
     assert_eq!(first_state(&state), NeedsOperator);
 
     // Resuming restarts the retries, and the error is cleared once the node no longer reports it.
     control(&mut state, ProcedureControl::Resume).unwrap();
-    settle(&mut state, 124, &broken);
+    apply_proposals_at(&mut state, 124, &broken);
     assert_eq!((error(&state), first_state(&state)), (Some(&expected), Running));
-    settle(&mut state, 125, &down());
+    apply_proposals_at(&mut state, 125, &down());
     assert_eq!(error(&state), None);
 }
 
@@ -123,8 +126,8 @@ fn a_long_attempt_or_a_long_message_changes_nothing() {
         job: "copy".to_owned(),
     };
     // The oversized error is recorded once. It is not proposed again while the copy keeps running.
-    assert_eq!(settle(&mut state, 5, &pg), 1);
-    assert_eq!(settle(&mut state, 100, &pg), 0);
+    assert_eq!(apply_proposals_at(&mut state, 5, &pg), 1);
+    assert_eq!(apply_proposals_at(&mut state, 100, &pg), 0);
     assert_eq!(first_state(&state), Running);
 }
 

@@ -52,20 +52,20 @@ fn blocked_checks(state: &ClusterState, change: &EpochChange) -> Vec<String> {
         .collect()
 }
 
-const NONE: [&str; 0] = [];
+const NOTHING_BLOCKS: [&str; 0] = [];
 
 #[test]
 fn passes_with_both_sync_standbys() {
     let state = serving(SyncMode::Quorum);
     let change = change(N2, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))]);
-    assert_eq!(blocked_checks(&state, &change), NONE);
+    assert_eq!(blocked_checks(&state, &change), NOTHING_BLOCKS);
 }
 
 #[test]
 fn passes_with_one_standby_and_old_primary() {
     let state = serving(SyncMode::Quorum);
     let change = change(N1, &[(N1, pledged_at(2, 400)), (N3, pledged_at(2, 300))]);
-    assert_eq!(blocked_checks(&state, &change), NONE);
+    assert_eq!(blocked_checks(&state, &change), NOTHING_BLOCKS);
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn accepted_loss_allows_failover_while_degraded() {
     let mut change = change(N2, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 400))]);
     change.cause = Cause::ManualFailover;
     change.may_lose_bytes = Some(100);
-    assert_eq!(blocked_checks(&state, &change), NONE);
+    assert_eq!(blocked_checks(&state, &change), NOTHING_BLOCKS);
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn async_fails_over_within_its_bound_and_not_beyond() {
     state.settings.max_lag_bytes = 100;
     let mut change = change(N2, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))]);
     change.may_lose_bytes = Some(100);
-    assert_eq!(blocked_checks(&state, &change), NONE);
+    assert_eq!(blocked_checks(&state, &change), NOTHING_BLOCKS);
     change.may_lose_bytes = Some(101);
     assert_eq!(blocked_checks(&state, &change), ["acknowledged-commits-are-kept"]);
 }
@@ -139,7 +139,7 @@ fn later_timeline_beats_higher_lsn() {
     let behind = change(N2, &[(N2, pledged_at(1, 9_000)), (N3, pledged_at(2, 300))]);
     assert_eq!(blocked_checks(&state, &behind), ["target-is-furthest"]);
     let ahead = change(N3, &[(N2, pledged_at(1, 9_000)), (N3, pledged_at(2, 300))]);
-    assert_eq!(blocked_checks(&state, &ahead), NONE);
+    assert_eq!(blocked_checks(&state, &ahead), NOTHING_BLOCKS);
 }
 
 #[test]
@@ -164,7 +164,7 @@ fn later_holder_covers_earlier_epochs() {
     let mut change = change(N2, &[(N2, pledged_at(3, 400)), (N1, Release::at(None))]);
     change.from = Epoch(2);
     change.sync = rule(3, N2, 0, &[]);
-    assert_eq!(blocked_checks(&state, &change), NONE);
+    assert_eq!(blocked_checks(&state, &change), NOTHING_BLOCKS);
 }
 
 /// Returns a state in which epoch 2 was granted to the old primary again, without standbys, and never got a lease.
@@ -190,7 +190,7 @@ fn unused_grant() -> (ClusterState, EpochChange) {
 #[test]
 fn drops_rule_of_unpromoted_holder() {
     let (mut state, change) = unused_grant();
-    assert_eq!(blocked_checks(&state, &change), NONE);
+    assert_eq!(blocked_checks(&state, &change), NOTHING_BLOCKS);
     let grant = Command::ChangeEpoch(Box::new(change));
     state.apply(&grant).expect("the grant is accepted");
     let epochs: Vec<Epoch> = state.sync.iter().map(|rule| rule.epoch).collect();
@@ -231,7 +231,7 @@ fn pause_blocks_only_automatic_failover() {
     let mut change = change(N2, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))]);
     assert_eq!(blocked_checks(&state, &change), ["automation-is-on"]);
     change.cause = Cause::ManualFailover;
-    assert_eq!(blocked_checks(&state, &change), NONE);
+    assert_eq!(blocked_checks(&state, &change), NOTHING_BLOCKS);
 }
 
 #[test]
@@ -244,7 +244,7 @@ fn nofailover_and_maintenance_require_manual_promotion() {
     state.members.get_mut(&N2).expect("a member").nofailover = true;
     assert_eq!(blocked_checks(&state, &change), ["target-can-hold"]);
     change.cause = Cause::ManualFailover;
-    assert_eq!(blocked_checks(&state, &change), NONE);
+    assert_eq!(blocked_checks(&state, &change), NOTHING_BLOCKS);
 }
 
 #[test]

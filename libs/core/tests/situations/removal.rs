@@ -12,24 +12,24 @@ use agent_core::decide::node::{NodeAction, decide};
 use agent_core::ids::NodeId;
 
 /// Returns the next step in removing `node` if the agents in `responding` are reachable.
-fn step(state: &ClusterState, node: NodeId, responding: &[NodeId]) -> Result<RemovalStep, Rejected> {
+fn next_step(state: &ClusterState, node: NodeId, responding: &[NodeId]) -> Result<RemovalStep, Rejected> {
     state.next_removal_step(node, &nodes(responding))
 }
 
 #[test]
 fn a_running_node_is_deleted_only_after_the_lease_has_dropped_its_vote() {
     let mut state = serving(SyncMode::Quorum);
-    assert_eq!(conflict_id(step(&state, N3, &[N1, N3])), "majority-needed");
-    assert_eq!(step(&state, N3, &[N1, N2]), Ok(RemovalStep::RevokeVote));
+    assert_eq!(conflict_id(next_step(&state, N3, &[N1, N3])), "majority-needed");
+    assert_eq!(next_step(&state, N3, &[N1, N2]), Ok(RemovalStep::RevokeVote));
     // Revoke the vote of n3. The number is the version of the new voter set.
     state.apply_voters(9, &[nodes(&[N1, N2])]);
     // While the old set includes n3, it is deleted only if it is silent and the others form a majority.
-    assert_eq!(step(&state, N3, &[N1, N2, N3]), Ok(RemovalStep::AwaitLease));
-    assert_eq!(step(&state, N3, &[N1]), Ok(RemovalStep::AwaitLease));
-    assert_eq!(step(&state, N3, &[N1, N2]), Ok(RemovalStep::Delete));
+    assert_eq!(next_step(&state, N3, &[N1, N2, N3]), Ok(RemovalStep::AwaitLease));
+    assert_eq!(next_step(&state, N3, &[N1]), Ok(RemovalStep::AwaitLease));
+    assert_eq!(next_step(&state, N3, &[N1, N2]), Ok(RemovalStep::Delete));
     // Once the lease depends only on the new set, n3 is deleted even though it responds.
     state.voters.drop_old_sets(9);
-    assert_eq!(step(&state, N3, &[N1, N2, N3]), Ok(RemovalStep::Delete));
+    assert_eq!(next_step(&state, N3, &[N1, N2, N3]), Ok(RemovalStep::Delete));
 }
 
 #[test]
@@ -37,7 +37,7 @@ fn the_bootstrap_node_cannot_be_removed() {
     let mut state = bootstrapped(SyncMode::Quorum);
     state.creator = Some(N2);
     assert_eq!(
-        conflict_id(step(&state, N2, &[N1, N2, N3])),
+        conflict_id(next_step(&state, N2, &[N1, N2, N3])),
         "bootstrap-in-progress"
     );
 }

@@ -70,7 +70,7 @@ fn next_restart_command(view: &CoordinatorView<'_>) -> Option<RestartCommand> {
 }
 
 /// Both standbys, each with its flush LSN.
-const BOTH: [(NodeId, u64); 2] = [(N2, 300), (N3, 300)];
+const BOTH_STANDBYS: [(NodeId, u64); 2] = [(N2, 300), (N3, 300)];
 
 #[test]
 fn standbys_restart_first_without_blocking_commits() {
@@ -108,14 +108,14 @@ fn standbys_restart_first_without_blocking_commits() {
 #[test]
 fn the_primary_comes_last_and_another_node_takes_over() {
     let mut state = restart_requested(&[N1], false, None);
-    let view = coordinator_view(N2, &state, reports(&BOTH));
+    let view = coordinator_view(N2, &state, reports(&BOTH_STANDBYS));
     assert_eq!(
         next_restart_command(&view),
         Some(RestartCommand::Begin { node: N1 })
     );
     apply_restart(&mut state, RestartCommand::Begin { node: N1 });
     assert_eq!(state.switchover, None);
-    let view = coordinator_view(N2, &state, reports(&BOTH));
+    let view = coordinator_view(N2, &state, reports(&BOTH_STANDBYS));
     assert!(matches!(
         next_proposal(&view),
         Some(Command::StartSwitchover { .. })
@@ -125,7 +125,7 @@ fn the_primary_comes_last_and_another_node_takes_over() {
 #[test]
 fn in_place_restart_switches_primary_to_itself() {
     let mut state = restart_requested(&[N1, N2, N3], true, None);
-    let view = coordinator_view(N2, &state, reports(&BOTH));
+    let view = coordinator_view(N2, &state, reports(&BOTH_STANDBYS));
     assert_eq!(
         next_restart_command(&view),
         Some(RestartCommand::Begin { node: N1 })
@@ -133,7 +133,7 @@ fn in_place_restart_switches_primary_to_itself() {
     apply_restart(&mut state, RestartCommand::Begin { node: N1 });
     let running = state.switchover.clone().expect("a switchover");
     assert_eq!((running.from, running.to), (N1, N1));
-    let mut node_reports = reports(&BOTH);
+    let mut node_reports = reports(&BOTH_STANDBYS);
     // Once the primary reports that it is prepared, the coordinator stops it.
     node_reports[0].prepared_for = Some(running.request);
     let view = coordinator_view(N2, &state, node_reports);
@@ -148,7 +148,7 @@ fn in_place_restart_switches_primary_to_itself() {
 fn startup_failure_ends_the_restart() {
     let mut state = restart_requested(&[N2, N3], false, None);
     apply_restart(&mut state, RestartCommand::Begin { node: N2 });
-    let mut node_reports = reports(&BOTH);
+    let mut node_reports = reports(&BOTH_STANDBYS);
     node_reports[1].restarted = Some(RestartReport {
         request: request("order"),
         held: Some("the server does not start with huge_pages = on".to_owned()),
@@ -170,7 +170,7 @@ fn startup_failure_ends_the_restart() {
 #[test]
 fn scheduled_restart_runs_only_in_its_window() {
     let state = restart_requested(&[N2], false, Some(1_000_000));
-    let mut view = coordinator_view(N1, &state, reports(&BOTH));
+    let mut view = coordinator_view(N1, &state, reports(&BOTH_STANDBYS));
     view.wall = WallTime(999_999);
     assert_eq!(next_restart_command(&view), None);
     view.wall = WallTime(1_000_000);
@@ -179,7 +179,7 @@ fn scheduled_restart_runs_only_in_its_window() {
         Some(RestartCommand::Begin { node: N2 })
     );
     // An hour later, with only the primary reporting, the restart is given up.
-    let mut silent = coordinator_view(N1, &state, reports(&BOTH)[..1].to_vec());
+    let mut silent = coordinator_view(N1, &state, reports(&BOTH_STANDBYS)[..1].to_vec());
     silent.wall = WallTime(1_000_000 + 3_600_000);
     assert!(matches!(
         next_restart_command(&silent),
@@ -193,7 +193,7 @@ fn a_node_restarts_its_server_once_in_its_turn() {
     // Returns whether n2 decides to restart its server, given whether it has already done so for this request.
     let restarts = |state: &ClusterState, already_restarted: bool| {
         let mut view = node_view(N2, state, standby(at(2, 300), true));
-        view.holder = Some(report(N1, primary(at(2, 300), 100, 1, &BOTH)).into());
+        view.holder = Some(report(N1, primary(at(2, 300), 100, 1, &BOTH_STANDBYS)).into());
         view.memory.lineage = Some(Epoch(1));
         view.memory.restarted_for = already_restarted.then(|| request("order"));
         node::decide(&view).actions.contains(&NodeAction::Restart)
@@ -209,7 +209,7 @@ fn restart_schedule_applies_pending_restarts_once() {
     const DAY: u64 = 86_400_000;
     let mut state = serving(SyncMode::Quorum);
     state.settings.restart_schedule = "0 2 * * *".to_owned();
-    let mut node_reports = reports(&BOTH);
+    let mut node_reports = reports(&BOTH_STANDBYS);
     // `minute` is counted from midnight, so the restart is due at minute 120.
     let proposal_at = |state: &ClusterState, node_reports: &[NodeReport], minute: u64| {
         let mut view = coordinator_view(N1, state, node_reports.to_vec());
@@ -259,7 +259,7 @@ fn restart_schedule_applies_pending_restarts_once() {
 fn a_killed_server_fails_the_restart() {
     let mut state = restart_requested(&[N2, N3], false, None);
     apply_restart(&mut state, RestartCommand::Begin { node: N2 });
-    let mut node_reports = reports(&BOTH);
+    let mut node_reports = reports(&BOTH_STANDBYS);
     node_reports[1].restarted = Some(RestartReport {
         request: request("order"),
         held: None,
@@ -300,7 +300,7 @@ fn a_delayed_standby_is_back_before_it_streams() {
             .tags
             .insert(N2, [("delay".to_owned(), delay.to_owned())].into());
         apply_restart(&mut state, RestartCommand::Begin { node: N2 });
-        let mut reports = reports(&BOTH);
+        let mut reports = reports(&BOTH_STANDBYS);
         reports[1] = report(N2, standby(at(2, 300), false));
         reports[1].restarted = Some(RestartReport {
             request: request("order"),

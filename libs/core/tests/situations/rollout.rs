@@ -68,7 +68,7 @@ fn started(steps: usize) -> ClusterState {
 }
 
 /// Returns the command with which `node` records that it is about to execute `step`.
-fn intend(step: u32, epoch: Epoch, node: NodeId) -> RolloutCommand {
+fn record_intent(step: u32, epoch: Epoch, node: NodeId) -> RolloutCommand {
     RolloutCommand::RecordIntent {
         id: rollout(),
         step,
@@ -108,7 +108,7 @@ fn steps_run_in_order() {
     for number in 0..2 {
         assert_eq!(next_on_primary(&state), RolloutAction::RecordIntent(number));
         assert_eq!(
-            apply_rollout(&mut state, intend(number, E1, N1)),
+            apply_rollout(&mut state, record_intent(number, E1, N1)),
             Ok(Applied::Done)
         );
         assert_eq!(next_on_primary(&state), RolloutAction::Execute(number));
@@ -147,17 +147,17 @@ fn done_requires_intent_and_current_epoch() {
         "rollout-overtaken"
     );
     assert_eq!(
-        conflict_id(apply_rollout(&mut state, intend(1, E1, N1))),
+        conflict_id(apply_rollout(&mut state, record_intent(1, E1, N1))),
         "rollout-overtaken"
     );
-    apply_rollout(&mut state, intend(0, E1, N1)).expect("intended");
+    apply_rollout(&mut state, record_intent(0, E1, N1)).expect("intended");
     state.epoch = Epoch(2);
     assert_eq!(
         conflict_id(apply_rollout(&mut state, done(0, E1))),
         "epoch-is-over"
     );
     assert_eq!(
-        conflict_id(apply_rollout(&mut state, intend(0, E1, N1))),
+        conflict_id(apply_rollout(&mut state, record_intent(0, E1, N1))),
         "epoch-is-over"
     );
 }
@@ -165,9 +165,9 @@ fn done_requires_intent_and_current_epoch() {
 #[test]
 fn failover_verifies_steps_and_restarts_current_one() {
     let mut state = started(2);
-    apply_rollout(&mut state, intend(0, E1, N1)).expect("intended");
+    apply_rollout(&mut state, record_intent(0, E1, N1)).expect("intended");
     apply_rollout(&mut state, done(0, E1)).expect("done");
-    apply_rollout(&mut state, intend(1, E1, N1)).expect("intended");
+    apply_rollout(&mut state, record_intent(1, E1, N1)).expect("intended");
     state.epoch = Epoch(2);
     // n2 takes over while step 1 is in progress.
     state.holder = Some(N2);
@@ -202,10 +202,10 @@ fn failover_verifies_steps_and_restarts_current_one() {
 fn reverted_steps_no_longer_count_as_done() {
     let mut state = started(3);
     for number in 0..2 {
-        apply_rollout(&mut state, intend(number, E1, N1)).expect("intended");
+        apply_rollout(&mut state, record_intent(number, E1, N1)).expect("intended");
         apply_rollout(&mut state, done(number, E1)).expect("done");
     }
-    apply_rollout(&mut state, intend(2, E1, N1)).expect("intended");
+    apply_rollout(&mut state, record_intent(2, E1, N1)).expect("intended");
     let verified = RolloutCommand::Verified {
         id: rollout(),
         epoch: E1,
@@ -238,7 +238,7 @@ fn step_format_is_compatible_with_level_1() {
 #[test]
 fn finished_rollout_reopens_if_failover_lost_it() {
     let mut state = started(1);
-    apply_rollout(&mut state, intend(0, E1, N1)).expect("intended");
+    apply_rollout(&mut state, record_intent(0, E1, N1)).expect("intended");
     apply_rollout(&mut state, done(0, E1)).expect("done");
     let finished = RolloutCommand::Finished {
         id: rollout(),
@@ -315,9 +315,9 @@ fn rejects_empty_or_oversized_plans() {
 #[test]
 fn abort_cleans_up_and_optionally_undoes() {
     let mut state = started(2);
-    apply_rollout(&mut state, intend(0, E1, N1)).expect("intended");
+    apply_rollout(&mut state, record_intent(0, E1, N1)).expect("intended");
     apply_rollout(&mut state, done(0, E1)).expect("done");
-    apply_rollout(&mut state, intend(1, E1, N1)).expect("intended");
+    apply_rollout(&mut state, record_intent(1, E1, N1)).expect("intended");
     apply_rollout(
         &mut state,
         RolloutCommand::Abort {
@@ -332,7 +332,7 @@ fn abort_cleans_up_and_optionally_undoes() {
     refused.rollouts.current.as_mut().expect("a rollout").plan.steps[0]
         .undo
         .clear();
-    apply_rollout(&mut refused, intend(0, E1, N1)).expect("intended");
+    apply_rollout(&mut refused, record_intent(0, E1, N1)).expect("intended");
     let undo = RolloutCommand::Abort {
         id: rollout(),
         undo: true,
@@ -368,7 +368,7 @@ fn abort_cleans_up_and_optionally_undoes() {
 #[test]
 fn failed_step_is_retried_after_resume() {
     let mut state = started(1);
-    apply_rollout(&mut state, intend(0, E1, N1)).expect("intended");
+    apply_rollout(&mut state, record_intent(0, E1, N1)).expect("intended");
     // `begun: false` means that no part of the step was applied.
     let failed = RolloutCommand::Failed {
         id: rollout(),
@@ -393,9 +393,9 @@ fn partially_applied_step_needs_cleanup() {
     state.rollouts.current.as_mut().expect("a rollout").plan.steps[1]
         .undo
         .clear();
-    apply_rollout(&mut state, intend(0, E1, N1)).expect("intended");
+    apply_rollout(&mut state, record_intent(0, E1, N1)).expect("intended");
     apply_rollout(&mut state, done(0, E1)).expect("done");
-    apply_rollout(&mut state, intend(1, E1, N1)).expect("intended");
+    apply_rollout(&mut state, record_intent(1, E1, N1)).expect("intended");
     let failed = |begun| RolloutCommand::Failed {
         id: rollout(),
         step: 1,
@@ -440,7 +440,7 @@ fn partially_applied_step_needs_cleanup() {
 #[test]
 fn pause_finishes_current_step_and_starts_none() {
     let mut state = started(2);
-    apply_rollout(&mut state, intend(0, E1, N1)).expect("intended");
+    apply_rollout(&mut state, record_intent(0, E1, N1)).expect("intended");
     apply_rollout(&mut state, RolloutCommand::Pause { id: rollout() }).expect("paused");
     assert_eq!(next_on_primary(&state), RolloutAction::Idle);
     apply_rollout(&mut state, done(0, E1)).expect("a step that has started may finish during a pause");

@@ -71,19 +71,19 @@ fn view_at<'a>(state: &'a ClusterState, reports: Vec<NodeReport>, wall: WallTime
 }
 
 /// Returns the job commands that the coordinator proposes.
-fn changes(view: &CoordinatorView<'_>) -> Vec<JobCommand> {
+fn proposed_commands(view: &CoordinatorView<'_>) -> Vec<JobCommand> {
     let decided = decide(view).actions;
-    let changes = decided.into_iter().filter_map(|action| match action {
+    let proposed_commands = decided.into_iter().filter_map(|action| match action {
         ClusterAction::Propose(Command::Job(change)) => Some(*change),
         _ => None,
     });
-    changes.collect()
+    proposed_commands.collect()
 }
 
 /// Returns the job that the coordinator proposes to assign. Panics if it proposes anything else.
 #[track_caller]
-fn claim(view: &CoordinatorView<'_>) -> JobRun {
-    match changes(view).as_slice() {
+fn expect_claim(view: &CoordinatorView<'_>) -> JobRun {
+    match proposed_commands(view).as_slice() {
         [JobCommand::Claim { job }] => job.clone(),
         other => panic!("{other:?} instead of a claim: {:?}", decide(view)),
     }
@@ -115,26 +115,29 @@ fn ended(job: &JobRun, outcome: JobOutcome, at: WallTime) -> JobCommand {
 #[test]
 fn standby_claims_job_once_due() {
     let state = scheduled(|_| ());
-    assert_eq!(changes(&view_at(&state, reports(), after(0)))[..].len(), 1);
+    assert_eq!(
+        proposed_commands(&view_at(&state, reports(), after(0)))[..].len(),
+        1
+    );
     let before = WallTime(DUE.0 - 1);
     // The previous day's run has missed its window.
     assert!(matches!(
-        changes(&view_at(&state, reports(), before))[..],
+        proposed_commands(&view_at(&state, reports(), before))[..],
         [JobCommand::Skip { .. }]
     ));
-    let job = claim(&view_at(&state, reports(), after(MINUTE)));
+    let job = expect_claim(&view_at(&state, reports(), after(MINUTE)));
     assert_eq!((job.node, job.due, job.attempt), (N2, DUE, 1));
     let unscheduled = serving(SyncMode::Quorum);
-    assert!(changes(&view_at(&unscheduled, reports(), after(0))).is_empty());
+    assert!(proposed_commands(&view_at(&unscheduled, reports(), after(0))).is_empty());
 }
 
 #[test]
 fn ignores_runs_due_before_schedule_was_set() {
     let mut state = scheduled(|_| ());
     state.jobs.since.insert(JobKind::Backup, after(1));
-    assert!(changes(&view_at(&state, reports(), after(MINUTE))).is_empty());
+    assert!(proposed_commands(&view_at(&state, reports(), after(MINUTE))).is_empty());
     assert_eq!(
-        claim(&view_at(&state, reports(), after(24 * HOUR))).due,
+        expect_claim(&view_at(&state, reports(), after(24 * HOUR))).due,
         after(24 * HOUR)
     );
 }
@@ -142,7 +145,7 @@ fn ignores_runs_due_before_schedule_was_set() {
 #[test]
 fn job_is_claimed_and_run_only_once() {
     let mut state = scheduled(|_| ());
-    let job = claim(&view_at(&state, reports(), after(MINUTE)));
+    let job = expect_claim(&view_at(&state, reports(), after(MINUTE)));
     let other = JobRun {
         node: N3,
         id: "other".to_owned(),
@@ -154,12 +157,12 @@ fn job_is_claimed_and_run_only_once() {
     );
     assert!(apply(&mut state, JobCommand::Claim { job: other.clone() }).is_err());
     assert!(
-        changes(&view_at(&state, reports(), after(2 * MINUTE))).is_empty(),
+        proposed_commands(&view_at(&state, reports(), after(2 * MINUTE))).is_empty(),
         "a running job must not be claimed again"
     );
     apply(&mut state, ended(&job, JobOutcome::Done, after(3 * MINUTE))).expect("ends");
     assert!(
-        changes(&view_at(&state, reports(), after(4 * MINUTE))).is_empty(),
+        proposed_commands(&view_at(&state, reports(), after(4 * MINUTE))).is_empty(),
         "a completed job must not be claimed again"
     );
     assert!(
@@ -167,7 +170,7 @@ fn job_is_claimed_and_run_only_once() {
         "a second claim for a completed job must be rejected"
     );
     assert_eq!(
-        claim(&view_at(&state, reports(), after(24 * HOUR))).due,
+        expect_claim(&view_at(&state, reports(), after(24 * HOUR))).due,
         after(24 * HOUR)
     );
 }
@@ -175,7 +178,7 @@ fn job_is_claimed_and_run_only_once() {
 #[test]
 fn reassigns_job_of_lost_node() {
     let mut state = scheduled(|_| ());
-    let job = claim(&view_at(&state, reports(), after(MINUTE)));
+    let job = expect_claim(&view_at(&state, reports(), after(MINUTE)));
     apply(&mut state, JobCommand::Claim { job: job.clone() }).expect("claimed");
     let without_n2 = || {
         reports()
@@ -193,10 +196,10 @@ fn reassigns_job_of_lost_node() {
         view
     };
     assert!(
-        changes(&view_after_silence(29_000)).is_empty(),
+        proposed_commands(&view_after_silence(29_000)).is_empty(),
         "the node may still return"
     );
-    let lost = changes(&view_after_silence(30_000));
+    let lost = proposed_commands(&view_after_silence(30_000));
     assert!(
         matches!(&lost[..], [JobCommand::End { record }] if record.outcome == JobOutcome::Lost && record.id == job.id),
         "{lost:?}"
@@ -205,11 +208,11 @@ fn reassigns_job_of_lost_node() {
         apply(&mut state, change).expect("end the lost job");
     }
     assert!(
-        changes(&view_at(&state, without_n2(), after(2 * MINUTE + 1))).is_empty(),
+        proposed_commands(&view_at(&state, without_n2(), after(2 * MINUTE + 1))).is_empty(),
         "the retry must be delayed"
     );
     // After the delay, the other standby gets the job.
-    let second = claim(&view_at(&state, without_n2(), after(4 * MINUTE)));
+    let second = expect_claim(&view_at(&state, without_n2(), after(4 * MINUTE)));
     assert_eq!((second.node, second.attempt, second.due), (N3, 2, DUE));
     assert_ne!(second.id, job.id);
     // The first node returns, and its result is discarded.
@@ -231,7 +234,7 @@ fn reassigns_job_of_lost_node() {
 #[test]
 fn sealed_claim_has_longer_timeout() {
     let mut state = scheduled(|_| ());
-    let job = claim(&view_at(&state, reports(), after(MINUTE)));
+    let job = expect_claim(&view_at(&state, reports(), after(MINUTE)));
     let (kind, id, node) = (job.kind, job.id.clone(), job.node);
     apply(&mut state, JobCommand::Claim { job }).expect("claimed");
     apply(&mut state, JobCommand::Seal { kind, id, node }).expect("sealed");
@@ -240,7 +243,7 @@ fn sealed_claim_has_longer_timeout() {
     view.memory
         .job_unreported_since
         .insert(kind, MonoTime(NOW.0 - 60_000));
-    assert!(changes(&view).is_empty());
+    assert!(proposed_commands(&view).is_empty());
 }
 
 #[test]
@@ -250,14 +253,14 @@ fn failed_job_retries_elsewhere_up_to_limit() {
     // Five attempts fail, after which the run is skipped.
     let mut nodes = Vec::new();
     for _ in 0..5 {
-        let job = claim(&view_at(&state, reports(), wall));
+        let job = expect_claim(&view_at(&state, reports(), wall));
         nodes.push(job.node);
         apply(&mut state, JobCommand::Claim { job: job.clone() }).expect("claimed");
         apply(&mut state, ended(&job, JobOutcome::Failed, wall)).expect("ended");
         wall = WallTime(wall.0 + 5 * MINUTE);
     }
     assert_eq!(nodes[..2], [N2, N3], "the first retry must use another node");
-    let skipped = changes(&view_at(&state, reports(), wall));
+    let skipped = proposed_commands(&view_at(&state, reports(), wall));
     assert!(
         matches!(&skipped[..], [JobCommand::Skip { why, .. }] if why.contains("a test")),
         "the reason must include the last error: {skipped:?}"
@@ -265,7 +268,7 @@ fn failed_job_retries_elsewhere_up_to_limit() {
     for change in skipped {
         apply(&mut state, change).expect("skip the job");
     }
-    assert!(changes(&view_at(&state, reports(), wall)).is_empty());
+    assert!(proposed_commands(&view_at(&state, reports(), wall)).is_empty());
 }
 
 #[test]
@@ -293,7 +296,7 @@ fn backup_uses_primary_only_if_allowed() {
     // If one standby is unsuitable, the other takes the backup.
     let state = scheduled(|settings| settings.backup_lag_bytes = 100);
     assert_eq!(
-        claim(&view_at(
+        expect_claim(&view_at(
             &state,
             with_unsuitable(N2, "no repository"),
             after(MINUTE)
@@ -302,7 +305,7 @@ fn backup_uses_primary_only_if_allowed() {
         N3
     );
     assert_eq!(
-        claim(&view_at(
+        expect_claim(&view_at(
             &state,
             with_unsuitable(N2, "does not stream"),
             after(MINUTE)
@@ -311,12 +314,12 @@ fn backup_uses_primary_only_if_allowed() {
         N3
     );
     assert_eq!(
-        claim(&view_at(&state, with_unsuitable(N2, "behind"), after(MINUTE))).node,
+        expect_claim(&view_at(&state, with_unsuitable(N2, "behind"), after(MINUTE))).node,
         N3
     );
     // If both are behind, the backup waits at first, and has moved to the primary by the eleventh minute.
     let early = view_at(&state, with_unsuitable(N1, "behind"), after(MINUTE));
-    assert!(changes(&early).is_empty());
+    assert!(proposed_commands(&early).is_empty());
     let reason = decide(&early).reasons.pop().expect("the decision has a reason");
     assert!(
         reason.found.contains("\"n2\" is 899 B behind"),
@@ -324,7 +327,7 @@ fn backup_uses_primary_only_if_allowed() {
         reason.found
     );
     assert_eq!(
-        claim(&view_at(
+        expect_claim(&view_at(
             &state,
             with_unsuitable(N1, "behind"),
             after(11 * MINUTE)
@@ -338,7 +341,7 @@ fn backup_uses_primary_only_if_allowed() {
         assert!(settings.assign("backup_from", "standby-only").is_ok());
     });
     assert!(
-        changes(&view_at(
+        proposed_commands(&view_at(
             &standby_only,
             with_unsuitable(N1, "behind"),
             after(11 * MINUTE)
@@ -351,7 +354,7 @@ fn backup_uses_primary_only_if_allowed() {
         assert!(settings.assign("backup_from", "any").is_ok());
     });
     assert_eq!(
-        claim(&view_at(&any_node, with_unsuitable(N1, "behind"), after(MINUTE))).node,
+        expect_claim(&view_at(&any_node, with_unsuitable(N1, "behind"), after(MINUTE))).node,
         N1
     );
 }
@@ -360,22 +363,23 @@ fn backup_uses_primary_only_if_allowed() {
 fn skips_maintenance_node_and_only_sync_standby() {
     let mut state = scheduled(|_| ());
     state.maintenance.insert(N2);
-    assert_eq!(claim(&view_at(&state, reports(), after(MINUTE))).node, N3);
+    assert_eq!(expect_claim(&view_at(&state, reports(), after(MINUTE))).node, N3);
     state.maintenance.clear();
     // n2 is the only synchronous standby.
     state.sync = vec![crate::fixtures::rule(1, N1, 1, &[N2])];
-    assert_eq!(claim(&view_at(&state, reports(), after(MINUTE))).node, N3);
+    assert_eq!(expect_claim(&view_at(&state, reports(), after(MINUTE))).node, N3);
 }
 
 #[test]
 fn start_respects_jitter_and_window() {
     let state = scheduled(|settings| settings.backup_jitter_minutes = 30);
-    let begins = |minute: u64| !changes(&view_at(&state, reports(), after(minute * MINUTE))).is_empty();
+    let begins =
+        |minute: u64| !proposed_commands(&view_at(&state, reports(), after(minute * MINUTE))).is_empty();
     assert!(begins(30), "the jitter is at most 30 minutes");
     let first = (0..=30).find(|minute| begins(*minute)).expect("the job starts");
     assert!((first..=30).all(begins), "the job must stay due");
     let narrow = scheduled(|settings| settings.backup_window_minutes = 10);
-    let late = changes(&view_at(&narrow, reports(), after(10 * MINUTE)));
+    let late = proposed_commands(&view_at(&narrow, reports(), after(10 * MINUTE)));
     assert!(
         matches!(&late[..], [JobCommand::Skip { due: DUE, .. }]),
         "{late:?}"
@@ -386,7 +390,10 @@ fn start_respects_jitter_and_window() {
 fn a_node_without_the_encryption_key_is_reported_and_gets_no_backup() {
     let state = scheduled(|_| ());
     let mut reports = reports();
-    assert_eq!(claim(&view_at(&state, reports.clone(), after(MINUTE))).node, N2);
+    assert_eq!(
+        expect_claim(&view_at(&state, reports.clone(), after(MINUTE))).node,
+        N2
+    );
     reports[1].archive = Some(ArchiveReport {
         lacks_key: true,
         ..ArchiveReport::default()
@@ -394,13 +401,13 @@ fn a_node_without_the_encryption_key_is_reported_and_gets_no_backup() {
     let safety = agent_core::health::assess(&state, |node| reports.iter().find(|it| it.node == node));
     let about_key = safety.warnings.iter().filter(|it| it.contains("encryption key"));
     assert_eq!(about_key.count(), 1, "{safety:?}");
-    assert_eq!(claim(&view_at(&state, reports, after(MINUTE))).node, N3);
+    assert_eq!(expect_claim(&view_at(&state, reports, after(MINUTE))).node, N3);
 }
 
 #[test]
 fn restarted_agent_no_longer_counts_as_running_job() {
     let state = scheduled(|_| ());
-    let job = claim(&view_at(&state, reports(), after(MINUTE)));
+    let job = expect_claim(&view_at(&state, reports(), after(MINUTE)));
     let mut running_report = archiving(report(N2, standby(at(2, 900), true)));
     assert!(!is_reported(&job, None));
     assert!(
@@ -422,10 +429,10 @@ fn clock_jump_does_not_block_future_backups() {
     let mut state = scheduled(|_| ());
     // A run was recorded while the clock was far ahead.
     state.jobs.handled.insert(JobKind::Backup, after(1_000 * HOUR));
-    let job = claim(&view_at(&state, reports(), after(MINUTE)));
+    let job = expect_claim(&view_at(&state, reports(), after(MINUTE)));
     apply(&mut state, JobCommand::Claim { job: job.clone() }).expect("claimed");
     apply(&mut state, ended(&job, JobOutcome::Done, after(2 * MINUTE))).expect("ended");
-    assert!(changes(&view_at(&state, reports(), after(3 * MINUTE))).is_empty());
+    assert!(proposed_commands(&view_at(&state, reports(), after(3 * MINUTE))).is_empty());
 }
 
 #[test]
@@ -449,12 +456,12 @@ fn verify_job_runs_on_any_node_with_repository() {
     });
     let mut behind = reports();
     behind.retain(|report| report.node != N2);
-    let job = claim(&view_at(&state, behind, after(MINUTE)));
+    let job = expect_claim(&view_at(&state, behind, after(MINUTE)));
     assert_eq!((job.kind, job.node), (JobKind::Verify, N3));
     let mut primary_only = reports();
     primary_only.retain(|report| report.node == N1);
     assert_eq!(
-        claim(&view_at(&state, primary_only, after(MINUTE))).node,
+        expect_claim(&view_at(&state, primary_only, after(MINUTE))).node,
         N1,
         "the primary runs the job if no standby can"
     );
@@ -477,7 +484,7 @@ fn waiting_backup_does_not_block_other_jobs() {
         *report = archiving(crate::fixtures::report(report.node, standby(at(2, 1), true)));
     }
     assert_eq!(
-        claim(&view_at(&state, behind, after(MINUTE))).kind,
+        expect_claim(&view_at(&state, behind, after(MINUTE))).kind,
         JobKind::Expire
     );
 }
@@ -488,10 +495,10 @@ fn alarm_is_recorded_and_not_retried() {
         settings.backup_schedule.clear();
         settings.verify_schedule = "0 2 * * *".to_owned();
     });
-    let job = claim(&view_at(&state, reports(), after(MINUTE)));
+    let job = expect_claim(&view_at(&state, reports(), after(MINUTE)));
     apply(&mut state, JobCommand::Claim { job: job.clone() }).expect("claimed");
     apply(&mut state, ended(&job, JobOutcome::Alarm, after(2 * MINUTE))).expect("ended");
-    assert!(changes(&view_at(&state, reports(), after(HOUR))).is_empty());
+    assert!(proposed_commands(&view_at(&state, reports(), after(HOUR))).is_empty());
     assert!(
         !state.jobs.last_done.contains_key(&JobKind::Verify),
         "an alarm must not count as a success"
@@ -516,7 +523,7 @@ fn requested_job_retries_until_it_succeeds() {
     let mut wall = after(MINUTE);
     // Unlike a scheduled run, a request is not given up after five failures.
     for attempt in 1..=8 {
-        let job = claim(&view_at(&state, reports(), wall));
+        let job = expect_claim(&view_at(&state, reports(), wall));
         assert_eq!((job.due, job.attempt), (after(0), attempt));
         apply(&mut state, JobCommand::Claim { job: job.clone() }).expect("claimed");
         apply(&mut state, ended(&job, JobOutcome::Failed, wall)).expect("ended");
@@ -528,7 +535,7 @@ fn requested_job_retries_until_it_succeeds() {
         .jobs
         .handled
         .insert(JobKind::Backup, WallTime(wall.0 - MINUTE));
-    let job = claim(&view_at(&state, reports(), wall));
+    let job = expect_claim(&view_at(&state, reports(), wall));
     apply(&mut state, JobCommand::Claim { job: job.clone() }).expect("claimed");
     apply(
         &mut state,
@@ -543,13 +550,13 @@ fn requested_job_retries_until_it_succeeds() {
     )
     .expect("ended");
     assert!(state.jobs.requested.is_empty());
-    assert!(changes(&view_at(&state, reports(), WallTime(wall.0 + HOUR))).is_empty());
+    assert!(proposed_commands(&view_at(&state, reports(), WallTime(wall.0 + HOUR))).is_empty());
 }
 
 #[test]
 fn earlier_backup_does_not_satisfy_request() {
     let mut state = scheduled(|_| ());
-    let job = claim(&view_at(&state, reports(), after(MINUTE)));
+    let job = expect_claim(&view_at(&state, reports(), after(MINUTE)));
     apply(&mut state, JobCommand::Claim { job: job.clone() }).expect("claimed");
     let job_request = JobCommand::Request {
         kind: JobKind::Backup,
@@ -559,7 +566,7 @@ fn earlier_backup_does_not_satisfy_request() {
     apply(&mut state, job_request).expect("request a backup");
     apply(&mut state, ended(&job, JobOutcome::Done, after(3 * MINUTE))).expect("ended");
     assert_eq!(
-        claim(&view_at(&state, reports(), after(4 * MINUTE))).due,
+        expect_claim(&view_at(&state, reports(), after(4 * MINUTE))).due,
         after(2 * MINUTE)
     );
 }

@@ -44,7 +44,7 @@ fn proof(epoch: u64, node: NodeId) -> StonithProof {
     }
 }
 
-fn record(state: &mut ClusterState, proof: StonithProof) {
+fn record_proof(state: &mut ClusterState, proof: StonithProof) {
     let proof = Box::new(proof);
     state
         .apply(&Command::RecordStonith { request: None, proof })
@@ -73,7 +73,7 @@ fn change(to: NodeId, released: &[(NodeId, Release)]) -> EpochChange {
 }
 
 /// Returns a failover to n2, after n2 and n3 have released epoch 1 at the same WAL position.
-fn to_n2() -> EpochChange {
+fn failover_to_n2() -> EpochChange {
     change(N2, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))])
 }
 
@@ -102,17 +102,17 @@ fn blocked_checks(state: &ClusterState, change: &EpochChange) -> Vec<String> {
         .collect()
 }
 
-const NONE: [&str; 0] = [];
+const NO_CHECKS: [&str; 0] = [];
 
 #[test]
 fn lease_expiry_suffices_unless_stonith_is_required() {
     let mut state = serving(SyncMode::Quorum);
     for mode in [StonithMode::None, StonithMode::BestEffort] {
         state.settings.stonith = mode;
-        assert_eq!(blocked_checks(&state, &to_n2()), NONE, "{mode:?}");
+        assert_eq!(blocked_checks(&state, &failover_to_n2()), NO_CHECKS, "{mode:?}");
     }
     assert_eq!(
-        blocked_checks(&stonith_required(), &to_n2()),
+        blocked_checks(&stonith_required(), &failover_to_n2()),
         ["old-holder-is-off"]
     );
 }
@@ -127,15 +127,15 @@ fn proof_must_match_epoch_and_holder() {
         let refused = state.apply(&Command::RecordStonith { request: None, proof });
         assert!(refused.is_err(), "{wrong_proof:?} was accepted");
     }
-    assert_eq!(blocked_checks(&state, &to_n2()), ["old-holder-is-off"]);
-    record(&mut state, proof(1, N1));
-    assert_eq!(blocked_checks(&state, &to_n2()), NONE);
+    assert_eq!(blocked_checks(&state, &failover_to_n2()), ["old-holder-is-off"]);
+    record_proof(&mut state, proof(1, N1));
+    assert_eq!(blocked_checks(&state, &failover_to_n2()), NO_CHECKS);
 }
 
 #[test]
 fn a_proof_does_not_end_the_lease() {
     let mut state = stonith_required();
-    record(&mut state, proof(1, N1));
+    record_proof(&mut state, proof(1, N1));
     let minority = change(N2, &[(N2, pledged_at(2, 300))]);
     assert!(blocked_checks(&state, &minority).contains(&"old-holder-is-fenced".to_owned()));
 }
@@ -143,9 +143,9 @@ fn a_proof_does_not_end_the_lease() {
 #[test]
 fn proof_does_not_apply_to_next_epoch() {
     let mut state = stonith_required();
-    record(&mut state, proof(1, N1));
+    record_proof(&mut state, proof(1, N1));
     state
-        .apply(&Command::ChangeEpoch(Box::new(to_n2())))
+        .apply(&Command::ChangeEpoch(Box::new(failover_to_n2())))
         .expect("the grant is accepted");
     assert_eq!(
         state.history[0].stonith,
@@ -162,11 +162,11 @@ fn proof_does_not_apply_to_next_epoch() {
 #[test]
 fn holders_receipt_or_pledge_replaces_proof() {
     let state = stonith_required();
-    let mut with_receipt = to_n2();
+    let mut with_receipt = failover_to_n2();
     with_receipt.receipt = Some(receipt(1, N1));
     assert_eq!(
         blocked_checks(&state, &with_receipt),
-        NONE,
+        NO_CHECKS,
         "the old primary's receipt must replace the proof"
     );
     // A receipt of another epoch or another node does not count.
@@ -181,7 +181,7 @@ fn holders_receipt_or_pledge_replaces_proof() {
     let pledged = change(N2, &[(N1, pledged_at(2, 300)), (N2, pledged_at(2, 300))]);
     assert_eq!(
         blocked_checks(&state, &pledged),
-        NONE,
+        NO_CHECKS,
         "the old primary's pledge with a standby position must replace the proof"
     );
     let voter_only = change(
@@ -201,7 +201,7 @@ fn holders_receipt_or_pledge_replaces_proof() {
 
 #[test]
 fn manual_failover_also_requires_proof() {
-    let mut manual = to_n2();
+    let mut manual = failover_to_n2();
     manual.cause = Cause::ManualFailover;
     manual.may_lose_bytes = Some(100);
     assert_eq!(
@@ -211,17 +211,17 @@ fn manual_failover_also_requires_proof() {
 }
 
 /// Returns the coordinator's view after n1 has gone silent, and n2 and n3 have given up its epoch.
-fn lost_holder(state: &ClusterState) -> CoordinatorView<'_> {
+fn view_after_losing_primary(state: &ClusterState) -> CoordinatorView<'_> {
     let reports: Vec<NodeReport> = vec![
-        report(N2, standby(at_300(), false)),
-        report(N3, standby(at_300(), false)),
+        report(N2, standby(standby_position(), false)),
+        report(N3, standby(standby_position(), false)),
     ];
     let mut view = coordinator_view(N2, state, reports);
     view.memory.round = Some(round(2, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))]));
     view
 }
 
-fn at_300() -> agent_core::pg::Position {
+fn standby_position() -> agent_core::pg::Position {
     crate::fixtures::at(2, 300)
 }
 
@@ -251,10 +251,10 @@ fn grants(view: &CoordinatorView<'_>) -> bool {
 #[test]
 fn lost_holder_is_powered_off_before_promotion() {
     let mut state = stonith_required();
-    let view = lost_holder(&state);
+    let view = view_after_losing_primary(&state);
     assert!(turns_off(&view) && !grants(&view), "{:?}", decide(&view));
-    record(&mut state, proof(1, N1));
-    let view = lost_holder(&state);
+    record_proof(&mut state, proof(1, N1));
+    let view = view_after_losing_primary(&state);
     assert!(!turns_off(&view) && grants(&view), "{:?}", decide(&view));
 }
 
@@ -262,20 +262,20 @@ fn lost_holder_is_powered_off_before_promotion() {
 fn best_effort_turns_off_and_does_not_wait() {
     let mut state = serving(SyncMode::Quorum);
     state.settings.stonith = StonithMode::BestEffort;
-    let view = lost_holder(&state);
+    let view = view_after_losing_primary(&state);
     assert!(turns_off(&view) && grants(&view), "{:?}", decide(&view));
 }
 
 #[test]
 fn no_power_off_without_stonith() {
     let state = serving(SyncMode::Quorum);
-    assert!(!turns_off(&lost_holder(&state)));
+    assert!(!turns_off(&view_after_losing_primary(&state)));
 }
 
 #[test]
 fn receipt_makes_power_off_unnecessary() {
     let state = stonith_required();
-    let mut view = lost_holder(&state);
+    let mut view = view_after_losing_primary(&state);
     view.memory.receipt = Some(receipt(1, N1));
     assert!(!turns_off(&view) && grants(&view), "{:?}", decide(&view));
 }
@@ -283,7 +283,7 @@ fn receipt_makes_power_off_unnecessary() {
 #[test]
 fn ignores_receipt_of_previous_incarnation() {
     let state = stonith_required();
-    let mut view = lost_holder(&state);
+    let mut view = view_after_losing_primary(&state);
     view.memory.receipt = Some(receipt(1, N1));
     // The agent of n1 has restarted since the receipt: its incarnation has risen from 1 to 2.
     let mut later = report(N1, down());
@@ -297,7 +297,7 @@ fn ignores_receipt_of_previous_incarnation() {
 #[test]
 fn the_coordinator_does_not_turn_its_own_machine_off() {
     let state = stonith_required();
-    let mut view = lost_holder(&state);
+    let mut view = view_after_losing_primary(&state);
     view.me = N1;
     assert!(!turns_off(&view));
 }
@@ -305,7 +305,7 @@ fn the_coordinator_does_not_turn_its_own_machine_off() {
 #[test]
 fn attempts_are_serialized_and_retried_after_pause() {
     let state = stonith_required();
-    let mut view = lost_holder(&state);
+    let mut view = view_after_losing_primary(&state);
     let attempt = StonithProgress {
         epoch: Epoch(1),
         ..StonithProgress::default()
@@ -332,7 +332,7 @@ fn attempts_are_serialized_and_retried_after_pause() {
     // In contrast, best-effort STONITH gives up after that many failed attempts.
     let mut best_effort = state.clone();
     best_effort.settings.stonith = StonithMode::BestEffort;
-    let mut exhausted = lost_holder(&best_effort);
+    let mut exhausted = view_after_losing_primary(&best_effort);
     exhausted.memory.stonith = view.memory.stonith.clone();
     assert!(!turns_off(&exhausted));
 }
@@ -342,7 +342,7 @@ fn powered_off_holder_does_not_resume_its_epoch() {
     // n1 holds the epoch but has not completed its promotion, so it would otherwise promote its server.
     let mut state = stonith_required();
     state.promotion = None;
-    record(&mut state, proof(1, N1));
+    record_proof(&mut state, proof(1, N1));
     let view = node_view(N1, &state, standby(crate::fixtures::at(1, 100), false));
     let decision = node::decide(&view);
     assert_eq!(decision.rule, "turned-off-in-this-epoch");
@@ -366,7 +366,7 @@ fn fence(state: &mut ClusterState, node: NodeId) {
 fn manually_fenced_node_is_never_granted() {
     let mut state = serving(SyncMode::Quorum);
     fence(&mut state, N2);
-    let mut change = to_n2();
+    let mut change = failover_to_n2();
     assert_eq!(blocked_checks(&state, &change), ["target-can-hold"]);
     change.cause = Cause::ManualFailover;
     assert_eq!(blocked_checks(&state, &change), ["target-can-hold"]);
@@ -376,14 +376,14 @@ fn manually_fenced_node_is_never_granted() {
         at: WallTime(6),
     };
     assert_eq!(state.apply(&unfence), Ok(Applied::Done));
-    assert_eq!(blocked_checks(&state, &change), NONE);
+    assert_eq!(blocked_checks(&state, &change), NO_CHECKS);
 }
 
 #[test]
 fn failover_skips_manually_fenced_node() {
     let mut state = serving(SyncMode::Quorum);
     fence(&mut state, N2);
-    let mut view = lost_holder(&state);
+    let mut view = view_after_losing_primary(&state);
     view.memory.receipt = Some(receipt(1, N1));
     let decision = decide(&view);
     let granted = decision.actions.iter().find_map(|action| match action {
@@ -425,7 +425,7 @@ fn manually_fenced_standby_stays_stopped() {
         since: WallTime(0),
         until: None,
     });
-    let decision = node::decide(&node_view(N2, &state, standby(at_300(), true)));
+    let decision = node::decide(&node_view(N2, &state, standby(standby_position(), true)));
     assert!(
         matches!(&decision.actions[..], [NodeAction::Stop]),
         "{decision:?}"
@@ -483,7 +483,7 @@ fn a_required_watchdog_is_armed_before_the_promotion() {
 #[test]
 fn node_missing_required_watchdog_is_not_granted() {
     let state = serving(SyncMode::Quorum);
-    let mut view = lost_holder(&state);
+    let mut view = view_after_losing_primary(&state);
     view.memory.receipt = Some(receipt(1, N1));
     let remove_watchdog = |view: &mut CoordinatorView<'_>, node: NodeId| {
         let (_, report) = view

@@ -151,7 +151,7 @@ fn sync_set_respects_nosync_and_site_tags() {
 }
 
 /// Returns n3's upstream host and apply delay, given n2's report.
-fn source_of_n3(state: &ClusterState, n2_report: NodeReport) -> (String, u64) {
+fn upstream_and_delay_of_n3(state: &ClusterState, n2_report: NodeReport) -> (String, u64) {
     let mut view = node_view(N3, state, standby(at(2, 300), true));
     view.holder = Some(healthy_holder(N1, 1, primary(at(2, 300), 100, 1, &[(N2, 300)])).into());
     view.peers = vec![n2_report.into()];
@@ -182,7 +182,7 @@ fn cascades_only_while_upstream_standby_streams() {
     // The tag's two hours, in milliseconds.
     let delay = 2 * 3_600_000;
     assert_eq!(
-        source_of_n3(&state, report(N2, n2_server.clone())),
+        upstream_and_delay_of_n3(&state, report(N2, n2_server.clone())),
         ("n2".to_owned(), delay)
     );
     // In strict mode, also only while enough other standbys confirm commits.
@@ -190,11 +190,17 @@ fn cascades_only_while_upstream_standby_streams() {
     strict.settings.sync_mode = SyncMode::Strict;
     for (standbys, source) in [(1, "n2"), (2, "n1")] {
         strict.settings.sync_standbys = standbys;
-        assert_eq!(source_of_n3(&strict, report(N2, n2_server.clone())).0, source);
+        assert_eq!(
+            upstream_and_delay_of_n3(&strict, report(N2, n2_server.clone())).0,
+            source
+        );
     }
     // Once n2 stops streaming, n3 falls back to the primary.
     let cut_off = report(N2, standby(at(2, 300), false));
-    assert_eq!(source_of_n3(&state, cut_off), ("n1".to_owned(), delay));
+    assert_eq!(
+        upstream_and_delay_of_n3(&state, cut_off),
+        ("n1".to_owned(), delay)
+    );
 }
 
 #[test]

@@ -42,7 +42,7 @@ fn disk(free_bytes: u64) -> Disk {
 }
 
 /// Returns the report of a streaming standby whose disk has `free_bytes` left.
-fn peer(node: NodeId, free_bytes: u64) -> NodeReport {
+fn standby_report(node: NodeId, free_bytes: u64) -> NodeReport {
     let mut pg = standby(at(2, 300), true);
     pg.probes.disks = vec![disk(free_bytes)];
     report(node, pg)
@@ -67,7 +67,10 @@ fn primary_view(state: &ClusterState, probes: ProbeResults) -> NodeView<'_> {
     };
     configured(&mut view, conf);
     view.memory.client_gate_epoch = Some(Epoch(1));
-    view.peers = vec![peer(N2, 50 * GIB).into(), peer(N3, 50 * GIB).into()];
+    view.peers = vec![
+        standby_report(N2, 50 * GIB).into(),
+        standby_report(N3, 50 * GIB).into(),
+    ];
     view.pg.probes = probes;
     view
 }
@@ -96,7 +99,7 @@ fn stalled(ms: u64) -> ProbeResults {
 }
 
 /// Returns the probes of a server whose disk has only 1 MiB left, which counts as full.
-fn full() -> ProbeResults {
+fn nearly_full_disk() -> ProbeResults {
     ProbeResults {
         disks: vec![disk(1 << 20)],
         ..ProbeResults::default()
@@ -289,8 +292,8 @@ fn stalled_primary_steps_down_only_for_a_successor() {
 fn no_failover_when_all_disks_stall() {
     let state = serving(SyncMode::Quorum);
     let mut view = primary_view(&state, stalled(60_000));
-    for peer in &mut view.peers {
-        let pg = peer.pg.as_mut().expect("a server");
+    for standby_report in &mut view.peers {
+        let pg = standby_report.pg.as_mut().expect("a server");
         pg.probes = stalled(60_000);
     }
     assert_only_reported(
@@ -369,22 +372,22 @@ fn exhausted_connections_are_no_failure() {
 #[test]
 fn full_wal_volume_switches_to_node_with_space() {
     let state = serving(SyncMode::Quorum);
-    let mut view = primary_view(&state, full());
+    let mut view = primary_view(&state, nearly_full_disk());
     let proposed_switchover = |view: &NodeView<'_>| match decide(view).actions.into_iter().next() {
         Some(NodeAction::Propose(Command::StartSwitchover { to, request, .. })) => Some((to, request)),
         _ => None,
     };
     assert_eq!(proposed_switchover(&view).map(|(to, _)| to), Some(N2));
     // n2 cannot archive either, and will be full soon.
-    let mut filling = peer(N2, 1 << 30);
+    let mut filling = standby_report(N2, 1 << 30);
     filling.archive.get_or_insert_default().ready = 100;
     view.peers[0] = filling.into();
     assert_eq!(proposed_switchover(&view).map(|(to, _)| to), Some(N3));
     // n2 is just as full.
-    view.peers[0] = peer(N2, 1 << 20).into();
+    view.peers[0] = standby_report(N2, 1 << 20).into();
     assert_eq!(proposed_switchover(&view).map(|(to, _)| to), Some(N3));
     // A target needs more free space than just enough not to count as full.
-    view.peers[1] = peer(N3, 100 << 20).into();
+    view.peers[1] = standby_report(N3, 100 << 20).into();
     assert_only_reported(&view, "disk-has-room", &["cannot move", "Free disk space"]);
 }
 
@@ -392,7 +395,7 @@ fn full_wal_volume_switches_to_node_with_space() {
 fn disk_full_switchover_is_rate_limited_and_pausable() {
     let state = serving(SyncMode::Quorum);
     let request = |now_ms: u64| {
-        let mut view = primary_view(&state, full());
+        let mut view = primary_view(&state, nearly_full_disk());
         view.now = MonoTime(now_ms);
         match decide(&view).actions.into_iter().next() {
             Some(NodeAction::Propose(Command::StartSwitchover { request, .. })) => request,
@@ -407,7 +410,7 @@ fn disk_full_switchover_is_rate_limited_and_pausable() {
         .requests
         .push_back((request(NOW.0), Ok(agent_core::cluster::Applied::Done)));
     assert_only_reported(
-        &primary_view(&requested, full()),
+        &primary_view(&requested, nearly_full_disk()),
         "disk-has-room",
         &["\"n2\" takes over"],
     );
@@ -418,7 +421,7 @@ fn disk_full_switchover_is_rate_limited_and_pausable() {
         until: None,
     });
     assert_only_reported(
-        &primary_view(&paused, full()),
+        &primary_view(&paused, nearly_full_disk()),
         "disk-has-room",
         &["Free disk space"],
     );
@@ -427,7 +430,7 @@ fn disk_full_switchover_is_rate_limited_and_pausable() {
 #[test]
 fn full_data_volume_causes_no_switchover() {
     let state = serving(SyncMode::Quorum);
-    let mut probes = full();
+    let mut probes = nearly_full_disk();
     probes.disks[0].wal = false;
     probes.disks.push(Disk {
         data: false,
@@ -555,7 +558,10 @@ fn failover_avoids_unhealthy_nodes() {
     ];
     let healthy = ProbeResults::default;
     assert_eq!(granted_to(&all, [healthy(), healthy(), healthy()]).0, N2);
-    assert_eq!(granted_to(&all, [healthy(), full(), healthy()]), (N3, 1));
+    assert_eq!(
+        granted_to(&all, [healthy(), nearly_full_disk(), healthy()]),
+        (N3, 1)
+    );
     assert_eq!(granted_to(&all, [healthy(), stalled(5_000), healthy()]).0, N3);
     let looping = ProbeResults {
         crashes: 3,
@@ -571,15 +577,33 @@ fn full_primary_stays_if_all_disks_are_full() {
         (N2, pledged_at(2, 300)),
         (N3, pledged_at(2, 300)),
     ];
-    assert_eq!(granted_to(&all, [full(), full(), full()]).0, N1);
-    assert_eq!(granted_to(&all, [full(), full(), ProbeResults::default()]).0, N3);
+    assert_eq!(
+        granted_to(&all, [nearly_full_disk(), nearly_full_disk(), nearly_full_disk()]).0,
+        N1
+    );
+    assert_eq!(
+        granted_to(
+            &all,
+            [nearly_full_disk(), nearly_full_disk(), ProbeResults::default()]
+        )
+        .0,
+        N3
+    );
 }
 
 #[test]
 fn full_node_is_promoted_to_keep_commits() {
     let ahead = [(N2, pledged_at(2, 300)), (N3, pledged_at(2, 299))];
     assert_eq!(
-        granted_to(&ahead, [ProbeResults::default(), full(), ProbeResults::default()]).0,
+        granted_to(
+            &ahead,
+            [
+                ProbeResults::default(),
+                nearly_full_disk(),
+                ProbeResults::default()
+            ]
+        )
+        .0,
         N2
     );
 }

@@ -48,7 +48,7 @@ fn upgrade_of(state: &ClusterState) -> &Upgrade {
 }
 
 /// Returns the command that moves the upgrade to `phase`.
-fn reach(state: &ClusterState, phase: UpgradePhase) -> Command {
+fn reach_phase_command(state: &ClusterState, phase: UpgradePhase) -> Command {
     upgrade(UpgradeCommand::Reach {
         id: request("u"),
         epoch: state.epoch,
@@ -96,22 +96,22 @@ struct World {
     /// The number of acknowledged rows.
     acknowledged: u32,
     /// How many of the rows the old cluster has.
-    old_has: u32,
+    rows_in_old: u32,
     /// How many of the rows the new cluster has.
-    new_has: u32,
+    rows_in_new: u32,
     /// The messages in flight to the old cluster.
     to_old: Vec<Command>,
     to_new: Vec<Command>,
     /// The number of the attempt that this executor started, and may therefore complete.
-    begun: Option<u64>,
+    own_attempt: Option<u64>,
 }
 
 impl World {
     /// Writes a row to the new or the old cluster if it accepts clients, and asserts that it has all earlier rows.
     fn write(&mut self, new: bool) {
         let (cluster, has) = match new {
-            true => (&self.new, &mut self.new_has),
-            false => (&self.old, &mut self.old_has),
+            true => (&self.new, &mut self.rows_in_new),
+            false => (&self.old, &mut self.rows_in_old),
         };
         if cluster.clients.refused.is_none() {
             assert_eq!(
@@ -142,25 +142,25 @@ impl World {
             // In `Following`, the new cluster replicates from the old one. In `Switched`, it serves the clients.
             (UpgradePhase::Following, Some(UpgradeRequest::Cutover)) => {
                 // The executor waits for its own log entry, whose number identifies the attempt.
-                let begin_command = reach(&self.old, UpgradePhase::CuttingOver);
-                self.begun = self
+                let begin_command = reach_phase_command(&self.old, UpgradePhase::CuttingOver);
+                self.own_attempt = self
                     .old
                     .apply(&begin_command)
                     .ok()
                     .map(|_| self.old.clients.sequence);
                 return;
             }
-            (UpgradePhase::CuttingOver, _) if self.begun == Some(sequence) => {
+            (UpgradePhase::CuttingOver, _) if self.own_attempt == Some(sequence) => {
                 // Replication drains, so the new cluster has every row.
-                self.new_has = self.old_has;
+                self.rows_in_new = self.rows_in_old;
                 UpgradePhase::Switched
             }
             (UpgradePhase::CuttingOver, _) => UpgradePhase::Following,
             (UpgradePhase::Switched, action) => {
                 self.notify_new_cluster();
                 if action == Some(UpgradeRequest::Rollback) {
-                    let begin_command = reach(&self.old, UpgradePhase::RollingBack);
-                    self.begun = self
+                    let begin_command = reach_phase_command(&self.old, UpgradePhase::RollingBack);
+                    self.own_attempt = self
                         .old
                         .apply(&begin_command)
                         .ok()
@@ -169,21 +169,21 @@ impl World {
                 }
                 return;
             }
-            (UpgradePhase::RollingBack, _) if self.begun == Some(sequence) => {
+            (UpgradePhase::RollingBack, _) if self.own_attempt == Some(sequence) => {
                 let wanted = upgrade_of(&self.old).new_cluster_admission();
                 if self.new.clients.sequence != wanted.sequence {
                     // The new cluster has not yet confirmed that it has no clients.
                     return self.notify_new_cluster();
                 }
                 // Reverse replication drains, so the old cluster has every row.
-                self.old_has = self.new_has;
+                self.rows_in_old = self.rows_in_new;
                 UpgradePhase::Following
             }
             (UpgradePhase::RollingBack, _) => UpgradePhase::Switched,
             (UpgradePhase::Following, _) => return,
             (other, _) => panic!("unexpected phase {other:?}"),
         };
-        self.to_old.push(reach(&self.old, next));
+        self.to_old.push(reach_phase_command(&self.old, next));
     }
 
     /// Delivers one message. `index` counts through `to_old` and then `to_new`, and wraps around.
@@ -215,11 +215,11 @@ proptest! {
             old: upgrade_started(),
             new,
             acknowledged: 0,
-            old_has: 0,
-            new_has: 0,
+            rows_in_old: 0,
+            rows_in_new: 0,
             to_old: Vec::new(),
             to_new: Vec::new(),
-            begun: None,
+            own_attempt: None,
         };
         for event in events {
             match event {
@@ -228,11 +228,11 @@ proptest! {
                     let _ = world.old.apply(&upgrade(UpgradeCommand::Request { action }));
                 }
                 ModelEvent::Step => world.step(),
-                ModelEvent::ExecutorDies => world.begun = None,
+                ModelEvent::ExecutorDies => world.own_attempt = None,
                 ModelEvent::Deliver { index, duplicate } => world.deliver(index, duplicate),
                 ModelEvent::NextEpoch => {
                     world.old.epoch = world.old.epoch.next();
-                    world.begun = None;
+                    world.own_attempt = None;
                 }
             }
             let both = world.old.clients.refused.is_none() && world.new.clients.refused.is_none();
@@ -276,7 +276,7 @@ fn aborted_upgrade_is_remembered() {
     state
         .apply(&abort)
         .expect("an abort is allowed before the cutover");
-    let aborting = reach(&state, UpgradePhase::Aborting);
+    let aborting = reach_phase_command(&state, UpgradePhase::Aborting);
     state.apply(&aborting).expect("enter the Aborting phase");
     let gone = upgrade(UpgradeCommand::CleanedUp {
         id: request("u"),
@@ -302,7 +302,9 @@ fn an_abort_survives_the_steps_that_were_already_running() {
         UpgradePhase::Following,
         UpgradePhase::Copying,
     ] {
-        state.apply(&reach(&state, phase)).expect("accepted");
+        state
+            .apply(&reach_phase_command(&state, phase))
+            .expect("accepted");
     }
     let failed_cutover = UpgradeCommand::Note {
         id: request("u"),
@@ -313,6 +315,6 @@ fn an_abort_survives_the_steps_that_were_already_running() {
     state.apply(&upgrade(failed_cutover)).expect("accepted");
     assert_eq!(upgrade_of(&state).pending_request, Some(UpgradeRequest::Abort));
     state
-        .apply(&reach(&state, UpgradePhase::Aborting))
+        .apply(&reach_phase_command(&state, UpgradePhase::Aborting))
         .expect("accepted");
 }

@@ -29,7 +29,7 @@ fn apply_upgrade(state: &mut ClusterState, upgrade_command: UpgradeCommand) {
 }
 
 /// Submits the operator's request `action`, if any, then moves the upgrade through `phases`.
-fn reach(state: &mut ClusterState, action: Option<UpgradeRequest>, phases: &[UpgradePhase]) {
+fn advance_upgrade(state: &mut ClusterState, action: Option<UpgradeRequest>, phases: &[UpgradePhase]) {
     if let Some(action) = action {
         apply_upgrade(state, UpgradeCommand::Request { action });
     }
@@ -50,7 +50,7 @@ fn update(state: &mut ClusterState, update: UpgradeUpdate) {
 }
 
 fn cut_over(old: &mut ClusterState) {
-    reach(
+    advance_upgrade(
         old,
         Some(UpgradeRequest::Cutover),
         &[UpgradePhase::CuttingOver, UpgradePhase::Switched],
@@ -75,11 +75,11 @@ fn clusters() -> (ClusterState, ClusterState) {
         },
     };
     apply_upgrade(&mut old, begin);
-    reach(&mut old, None, &[UpgradePhase::Copying, UpgradePhase::Following]);
+    advance_upgrade(&mut old, None, &[UpgradePhase::Copying, UpgradePhase::Following]);
     (old, new)
 }
 
-fn set(state: &mut ClusterState, key: &str, value: &str) {
+fn change_setting(state: &mut ClusterState, key: &str, value: &str) {
     let mut settings = Box::new(state.settings.clone());
     settings.assign(key, value).expect("valid");
     let command = Command::ChangeSettings {
@@ -102,7 +102,7 @@ fn revoke(state: &mut ClusterState, name: &str) {
 }
 
 /// Returns the message in which the old cluster passes its settings, tags and credentials to the new one.
-fn message(old: &ClusterState) -> Predecessor {
+fn predecessor_message(old: &ClusterState) -> Predecessor {
     old.as_predecessor().expect("an upgrade")
 }
 
@@ -114,20 +114,20 @@ fn inherit(new: &mut ClusterState, from: Predecessor) {
 #[test]
 fn inherits_changes_in_order_and_keeps_local_ones() {
     let (mut old, mut new) = clusters();
-    set(&mut old, "postgres.work_mem", "7MB");
-    set(&mut old, "postgres.archive_command", "cp %p /archive");
+    change_setting(&mut old, "postgres.work_mem", "7MB");
+    change_setting(&mut old, "postgres.archive_command", "cp %p /archive");
     old.tags
         .insert(N2, [("delay".to_owned(), "1h".to_owned())].into());
     old.maintenance.insert(N3);
-    let earlier = message(&old);
+    let earlier = predecessor_message(&old);
     inherit(&mut new, earlier.clone());
     assert_eq!((&new.tags, &new.maintenance), (&old.tags, &old.maintenance));
 
-    set(&mut new, "postgres.work_mem", "9MB");
-    set(&mut old, "dump_keep", "3");
+    change_setting(&mut new, "postgres.work_mem", "9MB");
+    change_setting(&mut old, "dump_keep", "3");
     revoke(&mut old, "ann");
     old.tags.clear();
-    inherit(&mut new, message(&old));
+    inherit(&mut new, predecessor_message(&old));
     // A delayed older message changes nothing.
     inherit(&mut new, earlier);
     // The new cluster keeps its own `work_mem`, and has not inherited `archive_command`.
@@ -140,18 +140,18 @@ fn inherits_changes_in_order_and_keeps_local_ones() {
 #[test]
 fn only_the_cluster_with_the_clients_inherits_stonith() {
     let (mut old, mut new) = clusters();
-    set(&mut old, "stonith", "required");
-    inherit(&mut new, message(&old));
+    change_setting(&mut old, "stonith", "required");
+    inherit(&mut new, predecessor_message(&old));
     assert_eq!(new.settings.stonith, StonithMode::None);
     cut_over(&mut old);
-    inherit(&mut new, message(&old));
+    inherit(&mut new, predecessor_message(&old));
     assert_eq!(new.settings.stonith, old.settings.stonith);
-    reach(
+    advance_upgrade(
         &mut old,
         Some(UpgradeRequest::Rollback),
         &[UpgradePhase::RollingBack, UpgradePhase::Following],
     );
-    inherit(&mut new, message(&old));
+    inherit(&mut new, predecessor_message(&old));
     assert_eq!(new.settings.stonith, StonithMode::None);
 }
 
@@ -160,11 +160,11 @@ fn a_rollback_keeps_what_was_changed_on_the_new_cluster() {
     let (mut old, mut new) = clusters();
     revoke(&mut old, "ann");
     cut_over(&mut old);
-    inherit(&mut new, message(&old));
+    inherit(&mut new, predecessor_message(&old));
     revoke(&mut new, "bob");
-    set(&mut new, "dump_keep", "3");
+    change_setting(&mut new, "dump_keep", "3");
     // The old cluster adopts the differences between what it passed on and what the new cluster has now.
-    let inherited = Box::new(message(&old).inheritance);
+    let inherited = Box::new(predecessor_message(&old).inheritance);
     update(
         &mut old,
         UpgradeUpdate::Adopt(inherited, Box::new(new.inheritance(true))),
@@ -185,7 +185,7 @@ fn old_standbys_bypass_forwarded_ports_until_replaced() {
     // The old port now forwards to the new cluster, so the old servers replicate on another one: the old port plus
     // twice the `port_offset` of 1.
     assert_eq!((port(&old), old.stopped_by_upgrade()), (base_port + 2, None));
-    reach(
+    advance_upgrade(
         &mut old,
         Some(UpgradeRequest::Finish),
         &[UpgradePhase::Finishing, UpgradePhase::Finished],
@@ -198,11 +198,11 @@ fn upgrade_from_older_release_keeps_new_settings() {
     let (mut old, mut new) = clusters();
     // An upgrade that an older release started has no options.
     old.upgrade.as_mut().expect("an upgrade").options = UpgradeOptions::default();
-    set(&mut new, "dump_keep", "3");
+    change_setting(&mut new, "dump_keep", "3");
     revoke(&mut old, "ann");
-    inherit(&mut new, message(&old));
-    set(&mut old, "dump_jobs", "4");
-    inherit(&mut new, message(&old));
+    inherit(&mut new, predecessor_message(&old));
+    change_setting(&mut old, "dump_jobs", "4");
+    inherit(&mut new, predecessor_message(&old));
     assert_eq!((new.settings.dump_keep, new.settings.dump_jobs), (3, 4));
     assert!(new.credentials.revoked.contains_key("ann"));
 }

@@ -82,7 +82,7 @@ pub struct BackupWriter {
     stores: UploadTargets,
     uploads: Uploads,
     /// Parses the archive and passes its entries to `visitors`.
-    walker: TarParser,
+    tar_parser: TarParser,
     visitors: ArchiveVisitors,
     /// `None` if the parent's block indexes are not known, because this backup's indexes would then be incomplete.
     blocks: Option<BlockIndexInfo>,
@@ -169,7 +169,7 @@ impl BackupWriter {
                 checksums: reuse.checksums,
             }),
             uploads: Uploads::new(parts, stored_bytes),
-            walker: TarParser::default(),
+            tar_parser: TarParser::default(),
             visitors: ArchiveVisitors {
                 splitter,
                 manifest: ManifestCollector::default(),
@@ -205,7 +205,7 @@ impl BackupWriter {
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
         self.bytes += bytes.len() as u64;
         for piece in bytes.chunks(WRITE_MAX) {
-            let result = self.walker.feed(piece, &mut self.visitors);
+            let result = self.tar_parser.feed(piece, &mut self.visitors);
             result.map_err(|why| self.stores.refused(why))?;
             self.upload_finished_parts().await?;
         }
@@ -255,7 +255,7 @@ impl BackupWriter {
     /// Fails if a part or the metadata cannot be written, or the archive is truncated. The parts already written
     /// remain, without metadata.
     pub async fn finish(mut self, ended_ms: i64) -> Result<BackupMetadata, Error> {
-        self.walker.finish().map_err(|why| self.stores.refused(why))?;
+        self.tar_parser.finish().map_err(|why| self.stores.refused(why))?;
         self.flush().await?;
         let range = self.visitors.manifest.range();
         let (range, manifest_hash) = range.map_err(|why| self.stores.refused(why))?;

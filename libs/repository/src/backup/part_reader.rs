@@ -37,7 +37,7 @@ pub(crate) async fn fetch(
     part: &Part,
     ranges: &[Range<u64>],
 ) -> Result<FetchedPart, Error> {
-    let frames = merged(ranges.iter().map(frames_of));
+    let frames = merge_ranges(ranges.iter().map(frames_overlapping));
     let needed_frames: u64 = frames.iter().map(|frames| frames.end - frames.start).sum();
     let fetch_all = 2 * needed_frames > part.bytes.div_ceil(FRAME_BYTES as u64);
     // Read either the whole object, or just enough of its beginning to parse the header.
@@ -80,12 +80,12 @@ pub(crate) async fn fetch(
 }
 
 /// Returns the numbers of the frames that overlap a byte range of the uncompressed content.
-fn frames_of(range: &Range<u64>) -> Range<u64> {
+fn frames_overlapping(range: &Range<u64>) -> Range<u64> {
     range.start / FRAME_BYTES as u64..range.end.div_ceil(FRAME_BYTES as u64)
 }
 
 /// Joins overlapping and adjacent ranges, which must be in ascending order.
-fn merged(ranges: impl Iterator<Item = Range<u64>>) -> Vec<Range<u64>> {
+fn merge_ranges(ranges: impl Iterator<Item = Range<u64>>) -> Vec<Range<u64>> {
     let mut all: Vec<Range<u64>> = Vec::new();
     for range in ranges {
         match all.last_mut() {
@@ -128,7 +128,7 @@ fn stored_ranges(header: &Header, frames: &[Range<u64>]) -> Vec<Range<u64>> {
         .iter()
         .map(|frames| offset_of(frames.start)..offset_of(frames.end));
     // For an encrypted part, convert each range to the encrypted bytes that cover it.
-    merged(compressed.map(|range| match header.cipher {
+    merge_ranges(compressed.map(|range| match header.cipher {
         Some(_) => cipher::sealed_range(range, header.stored),
         None => range,
     }))
@@ -187,7 +187,7 @@ impl PartReader {
     /// Returns the content of `range`, which must be within a fetched range.
     pub(crate) fn read(&mut self, range: Range<u64>) -> Result<&[u8], Damage> {
         if let Some(offsets) = &self.offsets {
-            let frames = frames_of(&range);
+            let frames = frames_overlapping(&range);
             let first_frame_start = frames.start * FRAME_BYTES as u64;
             // Discard the frames before the range (all frames when reading backward), then decompress the missing ones.
             let bytes_to_discard = first_frame_start

@@ -50,7 +50,7 @@ pub(super) async fn verified_dump_ids(case: &str, repository: &Repository) -> Ve
 }
 
 /// Keeps the newest `keep` dumps whose IDs start with `dump-`, and deletes the other such dumps.
-async fn delete_old_dumps(repositories: &[Repository], keep: usize) -> Result<(), Error> {
+async fn keep_newest_dumps(repositories: &[Repository], keep: usize) -> Result<(), Error> {
     for repository in repositories {
         expire_dumps(repository, &incarnation(), "dump-", keep, ALL_UNFINISHED).await?;
     }
@@ -76,7 +76,7 @@ async fn crashed_dump_is_atomic_and_its_leftovers_are_deleted() {
         dump(&repositories, "dump-2-1-shop-0", 2_000)
             .await
             .expect("write the dump");
-        delete_old_dumps(&repositories, 1)
+        keep_newest_dumps(&repositories, 1)
             .await
             .expect("delete the old dumps");
         for repository in &repositories {
@@ -106,7 +106,7 @@ async fn deleting_dumps_survives_any_crash() {
             .expect("write the dump");
     }
     let clean = base.fork();
-    delete_old_dumps(&clean.open().await, 1)
+    keep_newest_dumps(&clean.open().await, 1)
         .await
         .expect("delete the old dumps");
     let expected = clean.normalized_keys().await;
@@ -119,7 +119,7 @@ async fn deleting_dumps_survives_any_crash() {
                 "{case}: {remaining:?}"
             );
         }
-        delete_old_dumps(&repositories, 1)
+        keep_newest_dumps(&repositories, 1)
             .await
             .expect("resume deleting the old dumps");
         assert_eq!(fixture.normalized_keys().await, expected, "{case}");
@@ -127,7 +127,7 @@ async fn deleting_dumps_survives_any_crash() {
     let crashes = base
         .crash_at_each_call(
             EVERY_CALL,
-            async |repositories: &[Repository]| delete_old_dumps(repositories, 1).await,
+            async |repositories: &[Repository]| keep_newest_dumps(repositories, 1).await,
             check,
         )
         .await;

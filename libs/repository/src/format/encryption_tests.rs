@@ -69,7 +69,7 @@ impl Fixture {
     }
 
     /// Counts the objects that contain `ROWS` in plaintext.
-    async fn readable_objects(&self) -> usize {
+    async fn plaintext_object_count(&self) -> usize {
         let all = self
             .open(NO_KEY)
             .await
@@ -128,7 +128,7 @@ fn problem<T>(result: Result<T, Error>) -> KeyProblem {
     }
 }
 
-fn different(current: u8, configured: u8) -> KeyProblem {
+fn wrong_key(current: u8, configured: u8) -> KeyProblem {
     KeyProblem::Different {
         current: secret(current).id(),
         configured: secret(configured).id(),
@@ -157,7 +157,7 @@ async fn only_the_current_key_writes_whether_the_record_is_intact_missing_or_dam
         }
         // Without a key or with the wrong one, every kind of write is rejected and stores nothing.
         let before = fixture.open(1).await.list("").await.expect("list the repository");
-        for (key, expected) in [(NO_KEY, KeyProblem::Missing), (2, different(1, 2))] {
+        for (key, expected) in [(NO_KEY, KeyProblem::Missing), (2, wrong_key(1, 2))] {
             let writer = fixture.open(key).await;
             let problems = [
                 problem(writer.check_key(&incarnation()).await),
@@ -189,7 +189,7 @@ async fn only_the_current_key_writes_whether_the_record_is_intact_missing_or_dam
             .expect("inspect the repository");
         // `lines` has one entry for each incarnation.
         assert_eq!(found.lines[0].current_key, Some(secret(1).id()), "{record}");
-        assert_eq!(fixture.readable_objects().await, 0);
+        assert_eq!(fixture.plaintext_object_count().await, 0);
     }
 }
 
@@ -210,7 +210,7 @@ async fn open_writers_stop_when_the_repository_becomes_encrypted() {
         assert_eq!(problem(archive(&keyless, 4).await), KeyProblem::Missing);
         assert_eq!(problem(running.finish(1).await), KeyProblem::Missing);
         assert!(keyless.was_rejected());
-        assert_eq!(fixture.readable_objects().await, 0);
+        assert_eq!(fixture.plaintext_object_count().await, 0);
     }
 }
 
@@ -229,9 +229,9 @@ async fn a_rotation_stops_writers_with_the_old_key() {
     rekey(&fixture.config(2), &secret(1), |_| {})
         .await
         .expect("rotate the key");
-    assert_eq!(problem(archive(&outdated, 5).await), different(2, 1));
-    assert_eq!(problem(running.finish(1).await), different(2, 1));
-    assert_eq!(problem(fixture.archiver(1).await), different(2, 1));
+    assert_eq!(problem(archive(&outdated, 5).await), wrong_key(2, 1));
+    assert_eq!(problem(running.finish(1).await), wrong_key(2, 1));
+    assert_eq!(problem(fixture.archiver(1).await), wrong_key(2, 1));
     archive(&fixture.archiver(2).await.expect("open the repository"), 5)
         .await
         .expect("archive the segment");
@@ -269,7 +269,7 @@ async fn several_keys_of_a_released_version_stay_valid_until_a_rotation() {
     rekey(&fixture.config(2), &secret(1), |_| {})
         .await
         .expect("rotate the key");
-    assert_eq!(problem(fixture.archiver(1).await), different(2, 1));
+    assert_eq!(problem(fixture.archiver(1).await), wrong_key(2, 1));
     assert_eq!(fixture.findings(2).await, []);
 }
 
@@ -333,7 +333,7 @@ async fn verification_reports_plaintext_and_a_repair_encrypts_it() {
     }
     let header = keyed.header(&part).await.expect("inspect the part");
     assert!(!keyed.can_reuse(&part, &header).await.expect("check the part"));
-    assert_eq!(fixture.readable_objects().await, 2);
+    assert_eq!(fixture.plaintext_object_count().await, 2);
 
     // Only a writer with the key can repair the findings. `mended_from` is set on each repaired one.
     let mut findings = fixture.findings(1).await;
@@ -344,7 +344,7 @@ async fn verification_reports_plaintext_and_a_repair_encrypts_it() {
         .expect("encrypt the plaintext objects");
     assert!(findings.iter().all(|it| it.mended_from.is_some()));
     assert_eq!(fixture.findings(1).await, []);
-    assert_eq!(fixture.readable_objects().await, 0);
+    assert_eq!(fixture.plaintext_object_count().await, 0);
     let (header, rows) = fixture.open(1).await.read(&part).await.expect("read the part");
     assert_eq!((header.hash, rows), (hash(ROWS), ROWS.to_vec()));
 }

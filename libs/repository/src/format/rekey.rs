@@ -94,13 +94,17 @@ struct Rotation<'a> {
 impl Rotation<'_> {
     /// Decrypts the data key that is stored at the path `key`, if it still needs the old repository key. Returns `None`
     /// if it already uses the new one. `wrapped` is `None` if the stored object is damaged.
-    fn pending(&self, key: &str, wrapped: Option<&WrappedKey>) -> Result<Option<Secret>, Error> {
+    fn unwrap_if_not_rotated(
+        &self,
+        key: &str,
+        wrapped: Option<&WrappedKey>,
+    ) -> Result<Option<Secret>, Error> {
         let wrapped =
             wrapped.ok_or_else(|| Error::key(self.repository, KeyError::DataKeyDamaged(key.to_owned())))?;
-        if self.new.unwrap_key(&wrapped.wrapped, name_of(key)).is_some() {
+        if self.new.unwrap_key(&wrapped.wrapped, file_name_of(key)).is_some() {
             return Ok(None);
         }
-        let data_key = self.old.unwrap_key(&wrapped.wrapped, name_of(key));
+        let data_key = self.old.unwrap_key(&wrapped.wrapped, file_name_of(key));
         data_key.map(Some).ok_or_else(|| {
             let why = KeyError::NeitherKey {
                 key: key.to_owned(),
@@ -114,7 +118,7 @@ impl Rotation<'_> {
 
     /// Encrypts a data key with the new repository key, and encodes it as the object to store at the path `key`.
     fn seal(&self, key: &str, data_key: &Secret) -> Result<Bytes, Error> {
-        let name = name_of(key);
+        let name = file_name_of(key);
         let sealed = keys::wrap(&self.new, data_key, name).and_then(|json| {
             envelope::seal(Kind::Key, name, BTreeMap::new(), &json, None, &Encoding::plain())
         });
@@ -125,7 +129,7 @@ impl Rotation<'_> {
 }
 
 /// Returns the last component of an object's path.
-fn name_of(key: &str) -> &str {
+fn file_name_of(key: &str) -> &str {
     key.rsplit('/').next().unwrap_or_default()
 }
 
@@ -166,7 +170,7 @@ async fn rotate(
             }
             // Fail unless the old or the new key decrypts every data key.
             for (key, wrapped) in &keys {
-                rotation.pending(key, wrapped.as_ref())?;
+                rotation.unwrap_if_not_rotated(key, wrapped.as_ref())?;
             }
         }
         encrypted.push((incarnation, recorded_key_id));
@@ -183,7 +187,7 @@ async fn rotate(
         }
         for (key, wrapped) in data_keys(store, incarnation).await? {
             progress(counts);
-            match rotation.pending(&key, wrapped.as_ref()) {
+            match rotation.unwrap_if_not_rotated(&key, wrapped.as_ref()) {
                 Ok(None) => counts.already += 1,
                 Ok(Some(data_key)) => {
                     store.replace(&key, rotation.seal(&key, &data_key)?).await?;

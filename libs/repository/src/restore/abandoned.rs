@@ -32,12 +32,12 @@ enum TimeLocation {
     /// The time is on this abandoned timeline.
     Abandoned(TimelineId),
     /// The time is after the last archived commit of this abandoned timeline, so the operator must choose.
-    Unknown(TimelineId, Ambiguous),
+    AfterLastCommit(TimelineId, Ambiguous),
 }
 
 impl Inventory {
     /// Returns the WAL of `timeline` from the point where it forked from its parent.
-    fn own_branch(&self, timeline: TimelineId) -> Branch {
+    fn branch_since_fork(&self, timeline: TimelineId) -> Branch {
         let fork = self
             .histories
             .get(&timeline)
@@ -70,7 +70,7 @@ impl Inventory {
             .filter(|timeline| *timeline != current);
         let branches = others.map(|timeline| match self.fork_from(timeline, current) {
             Some(from) => Branch { timeline, from },
-            None => self.own_branch(timeline),
+            None => self.branch_since_fork(timeline),
         });
         branches
             .filter(|branch| !self.segments_of(*branch).is_empty())
@@ -105,7 +105,7 @@ pub(crate) async fn check_timeline(
     else {
         return Ok(None);
     };
-    let search = Branches {
+    let search = BranchSearch {
         read,
         inventory,
         current,
@@ -116,12 +116,12 @@ pub(crate) async fn check_timeline(
         (RecoveryTarget::Time(time), None) => match search.locate_time(*time).await.map_err(unreadable)? {
             TimeLocation::InHistory(note) => Ok(note),
             TimeLocation::Abandoned(timeline) => Ok(Some(TimelineNote::Abandoned { timeline })),
-            TimeLocation::Unknown(_, ambiguous) => Err(ambiguous.into()),
+            TimeLocation::AfterLastCommit(_, ambiguous) => Err(ambiguous.into()),
         },
         // Unreadable WAL of another timeline must not prevent this restore.
         (RecoveryTarget::Time(time), Some(_)) => Ok(match search.locate_time(*time).await {
             Ok(TimeLocation::InHistory(note)) => note,
-            Ok(TimeLocation::Abandoned(timeline) | TimeLocation::Unknown(timeline, _)) => {
+            Ok(TimeLocation::Abandoned(timeline) | TimeLocation::AfterLastCommit(timeline, _)) => {
                 Some(TimelineNote::Bypassed { timeline })
             }
             Err(_) => None,
@@ -130,7 +130,10 @@ pub(crate) async fn check_timeline(
         (RecoveryTarget::Latest | RecoveryTarget::Immediate, _) | (_, Some(_)) => Ok(None),
         // An LSN, a transaction ID or a restore point, without a chosen timeline.
         (target, None) => {
-            let mut abandoned = search.containing(target).await.map_err(unreadable)?;
+            let mut abandoned = search
+                .abandoned_timelines_containing(target)
+                .await
+                .map_err(unreadable)?;
             abandoned.retain(|timeline| {
                 requested_backup.is_none_or(|backup| backup.can_reach(inventory, *timeline))
             });
@@ -159,14 +162,14 @@ pub(crate) async fn check_timeline(
 }
 
 /// Searches the archived WAL of the timelines. Times are in Unix microseconds.
-struct Branches<'a, 'r> {
+struct BranchSearch<'a, 'r> {
     read: &'a ReadSegment<'r>,
     inventory: &'a Inventory,
     /// The timeline whose history a recovery would follow.
     current: TimelineId,
 }
 
-impl Branches<'_, '_> {
+impl BranchSearch<'_, '_> {
     /// Returns the first result that `visit` yields for a record of `branch`.
     async fn find<T>(
         &self,
@@ -213,7 +216,9 @@ impl Branches<'_, '_> {
             {
                 return Ok(Some(*timeline));
             }
-            let first = self.find(inventory.own_branch(*timeline), |_, record| commit_time(record));
+            let first = self.find(inventory.branch_since_fork(*timeline), |_, record| {
+                commit_time(record)
+            });
             if first.await?.is_some_and(|first| first <= time) {
                 return Ok(Some(*timeline));
             }
@@ -231,7 +236,7 @@ impl Branches<'_, '_> {
         else {
             return Ok(TimeLocation::InHistory(None));
         };
-        let branch = inventory.own_branch(timeline);
+        let branch = inventory.branch_since_fork(timeline);
         let fork = inventory.fork_from(timeline, current);
         // The cluster was on another timeline. Whether that matters depends on its last commit (an LSN and a time).
         let mut last = self.last_commit(branch).await?;
@@ -267,7 +272,7 @@ impl Branches<'_, '_> {
         }
         // The time is on an abandoned branch. If it is after that branch's last commit, the intent is unclear.
         Ok(match last {
-            Some((last, last_commit_us)) if last_commit_us <= time => TimeLocation::Unknown(
+            Some((last, last_commit_us)) if last_commit_us <= time => TimeLocation::AfterLastCommit(
                 timeline,
                 Ambiguous::AfterEnd {
                     timeline,
@@ -282,7 +287,10 @@ impl Branches<'_, '_> {
 
     /// Returns the timelines outside the history of `current` on which a recovery would find `target`, which is an LSN,
     /// a transaction or a restore point.
-    async fn containing(&self, target: &RecoveryTarget) -> Result<Vec<TimelineId>, Error> {
+    async fn abandoned_timelines_containing(
+        &self,
+        target: &RecoveryTarget,
+    ) -> Result<Vec<TimelineId>, Error> {
         let mut found = Vec::new();
         for mut branch in self.inventory.branches_outside(self.current) {
             if let RecoveryTarget::Lsn(lsn) = target {

@@ -14,7 +14,7 @@ use agent_core::pg::{Lsn, TimelineHistory, TimelineId, TimelineSwitch};
 use futures::FutureExt;
 use std::collections::BTreeMap;
 
-const BYTES: u64 = SEGMENT as u64;
+const SEGMENT_BYTES: u64 = SEGMENT as u64;
 
 #[derive(Default)]
 struct Archive {
@@ -26,11 +26,11 @@ impl Archive {
     /// Adds a timeline that forks from timeline 1 at the start of `first_segment`, with one segment for each element of
     /// `seconds`. Each segment has a commit at that second, whose transaction ID is the segment number, and the restore
     /// points `at SECOND` and `in SEGMENT`.
-    fn with(mut self, timeline: u32, first_segment: u32, seconds: &[i64]) -> Archive {
-        self.inventory.segment_bytes = BYTES;
+    fn with_timeline(mut self, timeline: u32, first_segment: u32, seconds: &[i64]) -> Archive {
+        self.inventory.segment_bytes = SEGMENT_BYTES;
         let timeline = TimelineId(timeline);
         for (number, second) in (first_segment..).zip(seconds) {
-            let segment = Segment::numbered(timeline, number.into(), BYTES);
+            let segment = Segment::numbered(timeline, number.into(), SEGMENT_BYTES);
             let records = [
                 commit(number, second * 1_000),
                 restore_point(&format!("at {second}")),
@@ -38,12 +38,13 @@ impl Archive {
             ];
             // The records follow 192 bytes of filler, and the segment is archived 500 ms after its commit.
             self.wal.insert(segment, wal(192, &records).0);
-            self.inventory.insert(segment, second * 1_000 + 500, BYTES);
+            self.inventory
+                .insert(segment, second * 1_000 + 500, SEGMENT_BYTES);
         }
         if timeline.0 > 1 {
             let fork = TimelineSwitch {
                 timeline: TimelineId(1),
-                end: Lsn(u64::from(first_segment) * BYTES),
+                end: Lsn(u64::from(first_segment) * SEGMENT_BYTES),
             };
             self.inventory
                 .histories
@@ -67,7 +68,7 @@ impl Archive {
             timeline: timeline.map(TimelineId),
         };
         // The arguments are the ID, the timeline, the start and stop LSNs, and the end time.
-        let backups = [entry("b", 1, BYTES, BYTES + 64, 0)];
+        let backups = [entry("b", 1, SEGMENT_BYTES, SEGMENT_BYTES + 64, 0)];
         plan_reading(&read, &backups, &self.inventory, &request, &|_| ()).await
     }
 }
@@ -78,8 +79,10 @@ impl Archive {
 /// * Timeline 2 has segments 3 and 4, with commits at seconds 100 and 110.
 /// * Timeline 3, the current one, has segments 4 to 6, with commits at seconds 200 to 220.
 fn restored_twice() -> Archive {
-    let archive = Archive::default().with(1, 1, &[10, 20, 30, 40, 50]);
-    archive.with(2, 3, &[100, 110]).with(3, 4, &[200, 210, 220])
+    let archive = Archive::default().with_timeline(1, 1, &[10, 20, 30, 40, 50]);
+    archive
+        .with_timeline(2, 3, &[100, 110])
+        .with_timeline(3, 4, &[200, 210, 220])
 }
 
 /// Returns the warning that a plan follows the abandoned `timeline`.
@@ -147,7 +150,9 @@ async fn a_chosen_timeline_is_followed_with_a_warning() {
 
 #[tokio::test]
 async fn a_time_during_a_failover_warns_of_unarchived_commits() {
-    let archive = Archive::default().with(1, 1, &[10, 20]).with(2, 3, &[100]);
+    let archive = Archive::default()
+        .with_timeline(1, 1, &[10, 20])
+        .with_timeline(2, 3, &[100]);
     let plan = archive
         .plan(RecoveryTarget::time_ms(25_000), None, None)
         .await
@@ -164,8 +169,8 @@ async fn a_target_that_can_occur_on_several_timelines_is_rejected() {
     let name = |name: &str| RecoveryTarget::Name(name.to_owned());
     // Each of these targets also occurs on the listed abandoned timelines, so the operator must choose one.
     for (target, abandoned_timelines) in [
-        (RecoveryTarget::Lsn(Lsn(3 * BYTES + 100)), vec![2]),
-        (RecoveryTarget::Lsn(Lsn(4 * BYTES + 100)), vec![1, 2]),
+        (RecoveryTarget::Lsn(Lsn(3 * SEGMENT_BYTES + 100)), vec![2]),
+        (RecoveryTarget::Lsn(Lsn(4 * SEGMENT_BYTES + 100)), vec![1, 2]),
         (RecoveryTarget::Xid(4), vec![1, 2]),
         (RecoveryTarget::Xid(5), vec![1]),
         (name("in 5"), vec![1]),
@@ -185,8 +190,8 @@ async fn a_target_that_can_occur_on_several_timelines_is_rejected() {
     }
     // These targets occur in only one history.
     for (target, timeline, note) in [
-        (RecoveryTarget::Lsn(Lsn(2 * BYTES + 100)), 1, None),
-        (RecoveryTarget::Lsn(Lsn(6 * BYTES + 100)), 3, None),
+        (RecoveryTarget::Lsn(Lsn(2 * SEGMENT_BYTES + 100)), 1, None),
+        (RecoveryTarget::Lsn(Lsn(6 * SEGMENT_BYTES + 100)), 3, None),
         (RecoveryTarget::Xid(6), 3, None),
         (name("at 210"), 3, None),
         (name("at 40"), 1, abandoned(1)),

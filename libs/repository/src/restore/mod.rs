@@ -217,7 +217,7 @@ async fn extract_archives(
             is_last: index + 1 == chain.len(),
             open: None,
             links,
-            listed: link_paths(data_dir, mappings),
+            archive_paths: link_paths(data_dir, mappings),
             changed: BTreeSet::new(),
             flush: EarlyFlush::start()
                 .map_err(ArchiveError::io("start flush thread"))
@@ -229,7 +229,8 @@ async fn extract_archives(
         // since. After the last one, make the label and the manifest those of a full backup.
         if let Some(parent) = parent {
             incremental::check_parent(data_dir, parent).map_err(failed)?;
-            incremental::remove_all_but(data_dir, &extractor.listed).map_err(|error| failed(error.into()))?;
+            incremental::remove_all_but(data_dir, &extractor.archive_paths)
+                .map_err(|error| failed(error.into()))?;
             if extractor.is_last {
                 incremental::convert_to_full(data_dir, &extractor.changed)
                     .map_err(|error| failed(error.into()))?;
@@ -244,7 +245,8 @@ async fn extract_archives(
             .map_err(failed)?;
         // A delta restore removes the existing files that the full backup does not have.
         if extractor.is_delta {
-            incremental::remove_all_but(data_dir, &extractor.listed).map_err(|error| failed(error.into()))?;
+            incremental::remove_all_but(data_dir, &extractor.archive_paths)
+                .map_err(|error| failed(error.into()))?;
         }
         links = extractor.links;
         stats.files = extractor.stats.files;
@@ -343,7 +345,7 @@ struct Extractor {
     open: Option<OutputFile>,
     links: TablespaceLinks,
     /// The destination path of every entry in the archive.
-    listed: BTreeSet<PathBuf>,
+    archive_paths: BTreeSet<PathBuf>,
     /// The files that the archive has as `INCREMENTAL.` files.
     changed: BTreeSet<String>,
     flush: EarlyFlush,
@@ -366,7 +368,7 @@ impl Extractor {
         if let Some(name) = incremental::target_path(&entry.path).filter(|_| self.is_incremental) {
             let path = self.data_dir.join(&name);
             let changed = IncrementalFile::open(&path, entry.mode & 0o700)?;
-            self.listed.insert(path);
+            self.archive_paths.insert(path);
             self.changed.insert(name);
             return Ok(OutputFile::Incremental(changed));
         }
@@ -379,7 +381,7 @@ impl Extractor {
         let create_error = |error| FileError::of("create file", &path)(error);
         if self.is_delta && path.is_file() {
             let existing = DeltaFile::open(&path, entry.mode & 0o700).map_err(create_error)?;
-            self.listed.insert(path);
+            self.archive_paths.insert(path);
             return Ok(OutputFile::Delta(existing));
         }
         if let Some(dir) = path.parent() {
@@ -391,7 +393,7 @@ impl Extractor {
         let mut options = File::options();
         options.write(true).create_new(true).mode(entry.mode & 0o700);
         let file = os_account::scope(|| options.open(&path)).map_err(create_error)?;
-        self.listed.insert(path);
+        self.archive_paths.insert(path);
         Ok(OutputFile::New(file))
     }
 }
@@ -405,7 +407,7 @@ impl Visitor for Extractor {
                 let create_error = |error| FileError::of("create directory", &path)(error);
                 os_account::create_dir_all(&path).map_err(create_error)?;
                 os_account::set_permissions(&path, Permissions::from_mode(0o700)).map_err(create_error)?;
-                self.listed.insert(path);
+                self.archive_paths.insert(path);
             }
             EntryKind::Link(to) => self.links.record_link(&entry.path, to)?,
             EntryKind::File => self.open = Some(self.begin_file(entry)?),

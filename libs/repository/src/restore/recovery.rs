@@ -30,7 +30,7 @@ const OPEN_RECORD_FILE: &str = "pgctl.open-record";
 /// The expensive part of [`RecoveryPlan::validate_segment`], which depends only on the segment and can be done in advance.
 pub(crate) struct SegmentScan {
     /// The tablespaces that the segment creates.
-    found: TablespaceScan,
+    tablespace_scan: TablespaceScan,
     /// The record that continues in the next segment, if any, or the damage found in the segment.
     records: Result<Option<OpenRecord>, WalDamage>,
 }
@@ -212,7 +212,7 @@ impl RecoveryPlan {
 
     pub(crate) fn scan(&self, segment: Segment, content: &[u8]) -> SegmentScan {
         SegmentScan {
-            found: scan_segment(content),
+            tablespace_scan: scan_segment(content),
             records: check_records(segment.start(self.segment_bytes.max(1)), content, None),
         }
     }
@@ -223,13 +223,16 @@ impl RecoveryPlan {
         repository: &Repository,
         segment: Segment,
         content: &[u8],
-        SegmentScan { found, records }: SegmentScan,
+        SegmentScan {
+            tablespace_scan,
+            records,
+        }: SegmentScan,
         data_dir: &Path,
     ) -> Result<(), Error> {
         self.reject_damage(segment, content, records, data_dir)?;
-        let mut created = found.created;
+        let mut created = tablespace_scan.created;
         // A record that creates a tablespace may continue in the next segment, which is then needed to read it.
-        if let Some(beginning) = found.cut_off {
+        if let Some(beginning) = tablespace_scan.cut_off {
             let next = Segment::numbered(
                 segment.timeline,
                 segment.number(self.segment_bytes.max(1)) + 1,
@@ -296,7 +299,6 @@ impl RecoveryPlan {
         match check_continuation(segment.start(segment_bytes), content, open_record, records) {
             Ok(None) => Ok(()),
             Err(damage) if is_unread(damage.at) => Ok(()),
-            // {XX => x
             Ok(Some(open)) => {
                 // Store the unfinished record for the check of the next segment.
                 let json = serde_json::json!((segment.timeline, open)).to_string();

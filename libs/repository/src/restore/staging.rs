@@ -45,7 +45,7 @@ impl RecoveryPlan {
         let marker = marker.ok_or_else(|| source.damaged(MARKER, "the file was removed"))?;
         let directory = destination.path.clone().unwrap_or_default();
         let destination = destination.clone();
-        let local_repository = joined(spawn_as_account(&directory, async move {
+        let local_repository = join_task(spawn_as_account(&directory, async move {
             Store::connect(&destination).await?.create(MARKER, marker).await?;
             Repository::open(&destination).await
         }))
@@ -67,7 +67,7 @@ impl RecoveryPlan {
                     name,
                     file,
                 );
-                joined(spawn_as_account(&directory, storing)).await?;
+                join_task(spawn_as_account(&directory, storing)).await?;
             }
         }
 
@@ -105,12 +105,12 @@ impl RecoveryPlan {
             if storing.len() > CONCURRENCY
                 && let Some(oldest) = storing.pop_front()
             {
-                joined(oldest).await?;
+                join_task(oldest).await?;
             }
             copied += 1;
         }
         for task in storing {
-            joined(task).await?;
+            join_task(task).await?;
         }
         Ok(copied)
     }
@@ -136,7 +136,7 @@ impl RecoveryPlan {
 
 /// Blocks until `work` has written to `directory` with the rights of the server's account, which owns it. The store
 /// opens files on a runtime's threads, so `work` gets its own runtime, whose threads inherit those rights.
-fn as_account<T: Send>(
+fn block_on_as_account<T: Send>(
     directory: &std::path::Path,
     work: impl Future<Output = Result<T, Error>> + Send,
 ) -> Result<T, Error> {
@@ -155,17 +155,17 @@ fn as_account<T: Send>(
         .map_err(Error::file("write to", directory))?
 }
 
-/// Starts `as_account` on a blocking thread.
+/// Starts `block_on_as_account` on a blocking thread.
 fn spawn_as_account<T: Send + 'static>(
     directory: &std::path::Path,
     work: impl Future<Output = Result<T, Error>> + Send + 'static,
 ) -> JoinHandle<Result<T, Error>> {
     let directory = directory.to_owned();
-    tokio::task::spawn_blocking(move || as_account(&directory, work))
+    tokio::task::spawn_blocking(move || block_on_as_account(&directory, work))
 }
 
 /// Awaits a task, and propagates its panic.
-async fn joined<T>(task: JoinHandle<T>) -> T {
+async fn join_task<T>(task: JoinHandle<T>) -> T {
     task.await
         .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }

@@ -53,7 +53,13 @@ impl Fixture {
 
     /// Stores a backup that starts at LSN `start` and consists of the tar entries `files`, a control file and a
     /// manifest.
-    async fn take(&self, id: &str, start: u64, parent: Option<&str>, files: &[Vec<u8>]) -> BackupMetadata {
+    async fn store_backup(
+        &self,
+        id: &str,
+        start: u64,
+        parent: Option<&str>,
+        files: &[Vec<u8>],
+    ) -> BackupMetadata {
         let manifest = format!(
             r#"{{"PostgreSQL-Backup-Manifest-Version": 2, "System-Identifier": 77, "Files": [],
                 "WAL-Ranges": [{{"Timeline": 1, "Start-LSN": "{}", "End-LSN": "{}"}}], "Manifest-Checksum": "x"}}"#,
@@ -104,7 +110,7 @@ impl Fixture {
             entry("backup_label", b'0', b"START WAL LOCATION: x\n"),
             entry("pg_tblspc", b'5', b""),
         ];
-        self.take("full", 4 * MIB, None, &files).await
+        self.store_backup("full", 4 * MIB, None, &files).await
     }
 
     /// Takes an incremental backup based on the one from `full`. One page has changed, one file and one tablespace are
@@ -133,7 +139,8 @@ impl Fixture {
             entry("backup_label", b'0', label.as_bytes()),
             entry("pg_tblspc", b'5', b""),
         ];
-        self.take("increment", 5 * MIB, Some("full"), &files).await
+        self.store_backup("increment", 5 * MIB, Some("full"), &files)
+            .await
     }
 
     /// Maps each tablespace to `spaces/OID`.

@@ -245,7 +245,7 @@ impl SimulatedCluster {
 }
 
 /// Returns the segments that can be replayed from `entry` along `timeline`. This is a naive reference implementation.
-fn replayable(
+fn replayable_segments(
     entry: &BackupMetadata,
     inventory: &Inventory,
     timeline: TimelineId,
@@ -281,12 +281,12 @@ fn recovery_paths<'a>(
 ) -> RecoveryPaths<'a> {
     complete_backups(backups, inventory)
         .into_iter()
-        .map(|entry| (entry, replayable(entry, inventory, timeline)))
+        .map(|entry| (entry, replayable_segments(entry, inventory, timeline)))
         .collect()
 }
 
 /// Returns the backups from which recovery can reach the end of segment `at`.
-fn restorable<'a>(paths: &RecoveryPaths<'a>, at: (TimelineId, u64)) -> Vec<&'a BackupMetadata> {
+fn backups_reaching<'a>(paths: &RecoveryPaths<'a>, at: (TimelineId, u64)) -> Vec<&'a BackupMetadata> {
     paths
         .iter()
         .filter(|(entry, _)| entry.stop.0 <= (at.1 + 1) * MIB)
@@ -355,7 +355,7 @@ fn check_seed(seed: u64) {
         let paths_before = recovery_paths(&cluster.backups, &cluster.inventory, timeline);
         let paths_after = recovery_paths(&kept, &remaining_wal, timeline);
         for (segment, completed_ms) in &cluster.completed_ms {
-            let backups_before = restorable(&paths_before, *segment);
+            let backups_before = backups_reaching(&paths_before, *segment);
             let is_within_period = !backups_before.is_empty()
                 && period_start_ms.is_some_and(|period_start_ms| *completed_ms > period_start_ms);
             let is_kept_by_last = policy.last.is_some()
@@ -364,7 +364,7 @@ fn check_seed(seed: u64) {
                 });
             if is_within_period || is_kept_by_last {
                 assert!(
-                    !restorable(&paths_after, *segment).is_empty(),
+                    !backups_reaching(&paths_after, *segment).is_empty(),
                     "{}",
                     message(format!(
                         "segment {segment:?} is no longer restorable along timeline {timeline}"

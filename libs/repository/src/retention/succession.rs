@@ -15,7 +15,7 @@ use crate::wal::listing::inventory_for;
 use serde::{Deserialize, Serialize};
 
 /// How long the old servers may still archive after the upgrade has finished.
-const LAST_WRITES_MS: i64 = 600_000;
+const LATE_ARCHIVING_GRACE_MS: i64 = 600_000;
 
 /// The record, stored in the old incarnation, that names the new one. `at_ms` is the time of the replacement, in Unix
 /// milliseconds.
@@ -135,7 +135,7 @@ pub(crate) async fn successor_backups(
         return Ok(found);
     };
     // WAL that was archived well after the upgrade shows that the incarnation is in use again.
-    let ended_ms = record.at_ms.saturating_add(LAST_WRITES_MS);
+    let ended_ms = record.at_ms.saturating_add(LATE_ARCHIVING_GRACE_MS);
     if wal.written_ms.values().any(|written| *written > ended_ms) {
         return Ok(found);
     }

@@ -132,7 +132,7 @@ impl UnlistedDirectories {
                     .add_directories(repository, incarnation, vec![(timeline, log)])
                     .await?;
                 unlisted.remove(&(timeline, log));
-                finished_timeline = partial.has_any_in((timeline, log)).then_some(timeline);
+                finished_timeline = partial.has_segment_in((timeline, log)).then_some(timeline);
             }
         }
         for directory in backups.iter().flat_map(|backup| partial.directories_of(backup)) {
@@ -149,7 +149,8 @@ impl UnlistedDirectories {
         spans: &[SegmentRange],
         partial: &mut Inventory,
     ) -> Result<(), Error> {
-        let is_covered = |directory: &WalDirectory| partial.span_of(*directory).without(spans).is_empty();
+        let is_covered =
+            |directory: &WalDirectory| partial.segment_range_of(*directory).without(spans).is_empty();
         let (covered, outside): (BTreeSet<_>, BTreeSet<_>) = self.0.iter().copied().partition(is_covered);
         self.0 = covered;
         partial
@@ -236,7 +237,7 @@ impl Inventory {
     }
 
     /// Returns the range of segments that belong in a directory.
-    fn span_of(&self, (timeline, log): WalDirectory) -> SegmentRange {
+    fn segment_range_of(&self, (timeline, log): WalDirectory) -> SegmentRange {
         let segments = (1 << 32) / self.segment_bytes;
         SegmentRange {
             timeline,
@@ -245,8 +246,8 @@ impl Inventory {
         }
     }
 
-    fn has_any_in(&self, directory: WalDirectory) -> bool {
-        let span = self.span_of(directory);
+    fn has_segment_in(&self, directory: WalDirectory) -> bool {
+        let span = self.segment_range_of(directory);
         let numbers = self.segments.get(&span.timeline);
         numbers.is_some_and(|numbers| numbers.range(span.first..=span.last).next().is_some())
     }

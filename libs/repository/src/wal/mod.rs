@@ -62,7 +62,7 @@ pub struct WalSource {
 
 impl WalSource {
     /// Returns the informational fields for the object header.
-    fn about(&self) -> BTreeMap<String, String> {
+    fn header_fields(&self) -> BTreeMap<String, String> {
         BTreeMap::from([
             ("node".to_owned(), self.node.clone()),
             ("epoch".to_owned(), self.epoch.to_string()),
@@ -207,7 +207,7 @@ impl Repository {
     pub async fn put_wal(&self, file: &WalFileContent, source: &WalSource) -> Result<PutOutcome, Error> {
         let key = file.key(source);
         // Check first. On all nodes but the fastest the object already exists, and a check is cheaper than compressing.
-        match self.conflicting_hash(&key, file).await {
+        match self.stored_hash_if_different(&key, file).await {
             Ok(differing_hash) => return self.handle_existing(differing_hash, &key, file, source).await,
             Err(error) if error.is_missing() => {}
             // The object exists but is damaged, so try to replace it with this file.
@@ -225,7 +225,7 @@ impl Repository {
         }
         let (created, bytes) = self.create_wal_object(key.clone(), file, source).await?;
         // Confirm the result, whatever the store replied, because the server recycles the file afterward.
-        let differing_hash = match self.conflicting_hash(&key, file).await {
+        let differing_hash = match self.stored_hash_if_different(&key, file).await {
             Err(error) if error.is_missing() => return Err(self.lost_write_error(&key)),
             differing_hash => differing_hash?,
         };
@@ -256,7 +256,7 @@ impl Repository {
             .incarnation
             .quarantine(&name.to_string(), &source.node, &file.hash);
         self.create_wal_object(key.clone(), &file, source).await?;
-        match self.conflicting_hash(&key, &file).await? {
+        match self.stored_hash_if_different(&key, &file).await? {
             None => Ok(key),
             Some(_) => Err(self.damaged(&key, "content does not match the hash in its name")),
         }
@@ -267,7 +267,7 @@ impl Repository {
     /// # Errors
     /// Fails if the store is unavailable or the object is damaged.
     pub async fn has_wal(&self, file: &WalFileContent, source: &WalSource) -> Result<bool, Error> {
-        match self.conflicting_hash(&file.key(source), file).await {
+        match self.stored_hash_if_different(&file.key(source), file).await {
             Ok(differing_hash) => Ok(differing_hash.is_none()),
             Err(error) if error.is_missing() => Ok(false),
             Err(error) => Err(error),
@@ -276,7 +276,11 @@ impl Repository {
 
     /// Compares the object `key` with the file. Returns `None` if they match, and otherwise the object's hash. A
     /// missing object is an error.
-    async fn conflicting_hash(&self, key: &str, file: &WalFileContent) -> Result<Option<String>, Error> {
+    async fn stored_hash_if_different(
+        &self,
+        key: &str,
+        file: &WalFileContent,
+    ) -> Result<Option<String>, Error> {
         let header = self.header(key).await?;
         let same = header.hash == *file.hash && header.bytes == file.content.len() as u64;
         Ok((!same).then_some(header.hash))
@@ -318,8 +322,15 @@ impl Repository {
     ) -> Result<(CreateOutcome, u64), Error> {
         let content = SharedContent(Arc::clone(&file.content));
         let (name, known_hash) = (file.name.to_string(), Some(file.hash.to_string()));
-        self.create_hashed(key, file.kind(), &name, source.about(), content, known_hash)
-            .await
+        self.create_hashed(
+            key,
+            file.kind(),
+            &name,
+            source.header_fields(),
+            content,
+            known_hash,
+        )
+        .await
     }
 
     /// Replaces a damaged object with the file.
@@ -330,8 +341,14 @@ impl Repository {
         source: &WalSource,
     ) -> Result<u64, Error> {
         let content = SharedContent(Arc::clone(&file.content));
-        self.replace_object(key, file.kind(), &file.name.to_string(), source.about(), content)
-            .await
+        self.replace_object(
+            key,
+            file.kind(),
+            &file.name.to_string(),
+            source.header_fields(),
+            content,
+        )
+        .await
     }
 
     /// Fetches and verifies a segment or history file.

@@ -23,7 +23,7 @@ pub struct ReadAhead {
     /// The prefetches whose segments have not been requested yet.
     pending: Vec<(Segment, Fetch)>,
     /// Whether prefetched segments are also scanned in advance for damage and tablespace creations. `serve` sets this.
-    scans: bool,
+    scans_in_advance: bool,
 }
 
 impl ReadAhead {
@@ -32,7 +32,7 @@ impl ReadAhead {
         ReadAhead {
             source: Arc::new((plan, repository)),
             pending: Vec::new(),
-            scans: false,
+            scans_in_advance: false,
         }
     }
 
@@ -55,7 +55,7 @@ impl ReadAhead {
         // Start the missing ones. `source.0` is the plan, and `source.1` is the repository.
         for segment in next {
             if self.pending.iter().all(|(pending, _)| *pending != segment) {
-                let (source, scans) = (Arc::clone(&self.source), self.scans);
+                let (source, scans_in_advance) = (Arc::clone(&self.source), self.scans_in_advance);
                 let fetch = async move {
                     let fetched = source
                         .0
@@ -63,7 +63,7 @@ impl ReadAhead {
                         .await
                         .ok()??;
                     let scanning = move || {
-                        let scan = scans.then(|| source.0.scan(segment, &fetched.content));
+                        let scan = scans_in_advance.then(|| source.0.scan(segment, &fetched.content));
                         (fetched, scan)
                     };
                     tokio::task::spawn_blocking(scanning).await.ok()
@@ -100,7 +100,7 @@ impl ReadAhead {
         name: WalName,
         data_dir: &std::path::Path,
     ) -> Result<Option<FetchedWal>, Error> {
-        self.scans = true;
+        self.scans_in_advance = true;
         let Some((fetched, scan)) = self.take(name).await? else {
             return Ok(None);
         };

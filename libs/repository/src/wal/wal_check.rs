@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 const OVERWRITE_CONTRECORD: u16 = 8;
 /// `XLP_ALL_FLAGS`: all valid flags of a page header.
 const ALL_FLAGS: u16 = 15;
-const RECORD_HEADER: usize = 24;
+const RECORD_HEADER_BYTES: usize = 24;
 /// The offset of the CRC, the last field of a record's header.
 const CHECKSUM_OFFSET: usize = 20;
 /// The resource manager ID and record type of a WAL switch (`RM_XLOG_ID`, `XLOG_SWITCH`). The rest of its segment is
@@ -57,7 +57,7 @@ impl RecordState {
     fn new(start: Option<Lsn>, left: usize) -> RecordState {
         RecordState {
             start,
-            header: Vec::with_capacity(RECORD_HEADER),
+            header: Vec::with_capacity(RECORD_HEADER_BYTES),
             checksum: 0,
             left,
         }
@@ -65,7 +65,11 @@ impl RecordState {
 
     /// Consumes the record's next bytes: they first complete the header, and the rest goes into the CRC.
     fn read(&mut self, bytes: &[u8]) {
-        let (header, data) = bytes.split_at(bytes.len().min(RECORD_HEADER.saturating_sub(self.header.len())));
+        let (header, data) = bytes.split_at(
+            bytes
+                .len()
+                .min(RECORD_HEADER_BYTES.saturating_sub(self.header.len())),
+        );
         self.header.extend_from_slice(header);
         self.checksum = crc32c::crc32c_append(self.checksum, data);
         self.left -= bytes.len();
@@ -152,14 +156,16 @@ pub fn check_records(
         while at < page.len() {
             let mut record = match (unfinished.take(), read_le::<4>(page, at) as usize) {
                 (Some(record), _) => record,
-                (None, length) if length >= RECORD_HEADER => RecordState::new(Some(lsn(offset + at)), length),
+                (None, length) if length >= RECORD_HEADER_BYTES => {
+                    RecordState::new(Some(lsn(offset + at)), length)
+                }
                 // Zeros follow the end of a record that began in an unchecked segment. That end was short enough to
                 // belong to a switch record, after which the segment is empty.
                 (None, 0)
                     if index == 0
                         && continues
-                        && continuation_bytes < RECORD_HEADER
-                        && at <= LONG_HEADER_BYTES + RECORD_HEADER =>
+                        && continuation_bytes < RECORD_HEADER_BYTES
+                        && at <= LONG_HEADER_BYTES + RECORD_HEADER_BYTES =>
                 {
                     return Ok(None);
                 }
@@ -243,10 +249,10 @@ pub(crate) mod tests {
             let mut record = vec![7; *length];
             record[..4].copy_from_slice(&(*length as u32).to_le_bytes());
             let checksum = crc32c::crc32c_append(
-                crc32c::crc32c(&record[RECORD_HEADER..]),
+                crc32c::crc32c(&record[RECORD_HEADER_BYTES..]),
                 &record[..CHECKSUM_OFFSET],
             );
-            record[CHECKSUM_OFFSET..RECORD_HEADER].copy_from_slice(&checksum.to_le_bytes());
+            record[CHECKSUM_OFFSET..RECORD_HEADER_BYTES].copy_from_slice(&checksum.to_le_bytes());
             begin_page(&mut bytes, 0);
             positions.push(bytes.len());
             for (done, byte) in record.iter().enumerate() {

@@ -99,7 +99,7 @@ impl<'a> RecordReader<'a> {
     }
 
     /// Returns the flags of the page at offset `at`, and the remaining length of the record that continues on it.
-    fn flags(&self, at: usize) -> (u16, usize) {
+    fn page_flags(&self, at: usize) -> (u16, usize) {
         let header = self
             .bytes
             .get(at..at + SHORT_HEADER_BYTES)
@@ -117,18 +117,18 @@ impl<'a> RecordReader<'a> {
         if !self.offset.is_multiple_of(self.page_bytes) {
             return true;
         }
-        let (flags, _) = self.flags(self.offset);
-        self.offset += if flags & LONG_HEADER != 0 {
+        let (page_flags, _) = self.page_flags(self.offset);
+        self.offset += if page_flags & LONG_HEADER != 0 {
             LONG_HEADER_BYTES
         } else {
             SHORT_HEADER_BYTES
         };
-        flags & FIRST_IS_CONTRECORD != 0
+        page_flags & FIRST_IS_CONTRECORD != 0
     }
 
     /// Advances over `length` bytes of one record, skipping page headers and stopping at the end of the segment.
     /// Returns at most the first `RECORD_MAX` of them, and whether the record is intact rather than abandoned.
-    fn take(&mut self, length: usize) -> (Vec<u8>, bool) {
+    fn consume_record_bytes(&mut self, length: usize) -> (Vec<u8>, bool) {
         let mut taken = Vec::new();
         let mut remaining = length;
         while remaining > 0 && self.offset < self.bytes.len() {
@@ -163,12 +163,12 @@ impl<'a> RecordReader<'a> {
         if self.offset >= self.bytes.len() {
             return Vec::new();
         }
-        let (flags, length) = self.flags(0);
-        if flags & FIRST_IS_CONTRECORD == 0 {
+        let (page_flags, length) = self.page_flags(0);
+        if page_flags & FIRST_IS_CONTRECORD == 0 {
             return Vec::new();
         }
         self.offset = LONG_HEADER_BYTES;
-        let (rest, _) = self.take(length);
+        let (rest, _) = self.consume_record_bytes(length);
         rest
     }
 
@@ -189,7 +189,7 @@ impl<'a> RecordReader<'a> {
                 return None;
             }
             let at = self.offset;
-            let (bytes, is_intact) = self.take(length);
+            let (bytes, is_intact) = self.consume_record_bytes(length);
             if is_intact {
                 let is_truncated = bytes.len() < length.min(RECORD_MAX);
                 return Some(Record {
@@ -223,8 +223,8 @@ pub(crate) mod tests {
                 SHORT_HEADER_BYTES
             };
             let mut header = vec![0; length];
-            let flags = u16::from(rest > 0) * FIRST_IS_CONTRECORD + u16::from(first) * LONG_HEADER;
-            header[2..4].copy_from_slice(&flags.to_le_bytes());
+            let page_flags = u16::from(rest > 0) * FIRST_IS_CONTRECORD + u16::from(first) * LONG_HEADER;
+            header[2..4].copy_from_slice(&page_flags.to_le_bytes());
             header[16..20].copy_from_slice(
                 &u32::try_from(rest)
                     .expect("the length should fit into a u32")

@@ -72,7 +72,7 @@ pub async fn replace_backups(workspace: Workspace) -> Result<(), Error> {
     let mut worker = start_worker(workspace, 1).await?;
     for old in pins(&worker.near, &incarnation()).await? {
         worker.workspace.record(&format!("unpinned {}", old.backup));
-        for repository in worker.both() {
+        for repository in worker.repositories() {
             unpin(&repository, &incarnation(), &old.backup, LEGAL_HOLD).await?;
         }
     }
@@ -106,7 +106,7 @@ pub async fn run_worker(workspace: Workspace, seed: u64) -> Result<(), Error> {
     loop {
         // The kill can interrupt any of these.
         match worker.rng.below(12) {
-            0 => worker.push().await?,
+            0 => worker.archive_next_segment().await?,
             1 | 2 => worker.back_up().await?,
             3 | 4 => worker.expire().await?,
             5 | 6 => worker.dump().await?,
@@ -145,7 +145,7 @@ async fn finish_rekey(workspace: &Workspace, key: u64) -> Result<(), Error> {
 }
 
 impl Worker {
-    fn both(&self) -> [Repository; 2] {
+    fn repositories(&self) -> [Repository; 2] {
         [self.near.clone(), self.far.clone()]
     }
 
@@ -163,7 +163,7 @@ impl Worker {
             .into_iter()
             .filter(|it| !archived.contains(it))
         {
-            self.push_one(number).await?;
+            self.archive_segment(number).await?;
         }
         let settled = [
             entries_for::<String>(&journal, "made"),
@@ -174,16 +174,17 @@ impl Worker {
             .into_iter()
             .filter(|id| !settled.contains(id))
         {
-            let finished = finish_backup(&self.both(), &incarnation(), std::slice::from_ref(&id)).await?;
+            let finished =
+                finish_backup(&self.repositories(), &incarnation(), std::slice::from_ref(&id)).await?;
             let outcome = if finished.is_some() { "made" } else { "lost" };
             self.workspace.record(&format!("{outcome} {id}"));
         }
         Ok(())
     }
 
-    async fn push_one(&self, number: u64) -> Result<(), Error> {
+    async fn archive_segment(&self, number: u64) -> Result<(), Error> {
         let file = segment(number);
-        for repository in self.both() {
+        for repository in self.repositories() {
             repository.put_wal(&file, &source()).await?;
         }
         self.workspace.record(&format!("archived {number}"));
@@ -191,15 +192,15 @@ impl Worker {
     }
 
     /// Archives the next WAL segment in both repositories.
-    async fn push(&mut self) -> Result<(), Error> {
+    async fn archive_next_segment(&mut self) -> Result<(), Error> {
         let last = entries_for::<u64>(&self.workspace.read_journal(), "segment").pop();
         let number = last.unwrap_or(2) + 1;
         self.workspace.record(&format!("segment {number}"));
-        self.push_one(number).await
+        self.archive_segment(number).await
     }
 
     async fn back_up(&mut self) -> Result<(), Error> {
-        self.push().await?;
+        self.archive_next_segment().await?;
         let first = entries_for::<u64>(&self.workspace.read_journal(), "segment")
             .pop()
             .expect("the journal should list the segment that was just archived");
@@ -216,14 +217,14 @@ impl Worker {
             begun_ms: now_ms(),
             parent: None,
         };
-        let mut writer = BackupWriter::begin(&self.both(), identity).await?;
+        let mut writer = BackupWriter::begin(&self.repositories(), identity).await?;
         let archive = archive(&id, first);
         // Write in small chunks, as a server sends them.
         for piece in archive.chunks(60_000) {
             writer.write(piece).await?;
         }
         // The backup needs the next segment to be complete.
-        self.push().await?;
+        self.archive_next_segment().await?;
         // Backups that end in the same millisecond would have no order.
         tokio::time::sleep(std::time::Duration::from_millis(2)).await;
         writer.finish(now_ms()).await?;
@@ -241,7 +242,7 @@ impl Worker {
         // No backup is running, so time may advance until unfinished ones count as abandoned.
         let days = 3 * i64::try_from(self.rng.below(2)).expect("the number should fit");
         let dry_run = false;
-        for repository in self.both() {
+        for repository in self.repositories() {
             expire(
                 &repository,
                 &incarnation(),
@@ -266,13 +267,13 @@ impl Worker {
             begun_ms: now_ms(),
             ..Dump::new(&id, &incarnation())
         };
-        let mut writer = DumpWriter::begin(&self.both(), &incarnation(), metadata).await?;
+        let mut writer = DumpWriter::begin(&self.repositories(), &incarnation(), metadata).await?;
         writer.write(id.as_bytes()).await?;
         tokio::time::sleep(std::time::Duration::from_millis(2)).await;
         writer.finish(now_ms()).await?;
         self.workspace.record(&format!("dumped {id}"));
         // The time limit `i64::MAX` makes every unfinished dump count as abandoned.
-        for repository in self.both() {
+        for repository in self.repositories() {
             expire_dumps(&repository, &incarnation(), "dump-", DUMPS_KEPT, i64::MAX).await?;
         }
         Ok(())
@@ -305,7 +306,7 @@ impl Worker {
             for old in pinned {
                 // From this journal entry on, the backup may be deleted.
                 self.workspace.record(&format!("unpinned {}", old.backup));
-                for repository in self.both() {
+                for repository in self.repositories() {
                     unpin(&repository, &incarnation(), &old.backup, LEGAL_HOLD).await?;
                 }
             }
@@ -317,7 +318,7 @@ impl Worker {
             reason: String::new(),
             at_ms: now_ms(),
         };
-        for repository in self.both() {
+        for repository in self.repositories() {
             // In the second repository, the backup may be deleted already, or its deletion begun.
             match pin(&repository, &incarnation(), &new_pin).await {
                 Ok(()) => {}

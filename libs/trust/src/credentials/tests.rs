@@ -41,7 +41,7 @@ fn agent(file: &Path) -> Credentials {
 
 /// Loads a user's credentials. With a cluster secret, the user is the admin `annb`. With a credential file, its name
 /// and role apply.
-fn admin(file: &Path) -> Credentials {
+fn user_credentials(file: &Path) -> Credentials {
     Credentials::open(file, Principal::Admin("Ann B.".to_owned())).expect("the credentials should load")
 }
 
@@ -79,7 +79,7 @@ async fn agents_and_admins_with_same_secret_authenticate() {
         .await
         .expect("the handshake should succeed");
     assert_eq!(caller.role, Role::Agent);
-    let caller = handshake(&admin(&secret_file), &agent(&secret_file))
+    let caller = handshake(&user_credentials(&secret_file), &agent(&secret_file))
         .await
         .expect("the handshake should succeed");
     assert_eq!(caller.to_string(), "annb (admin)");
@@ -102,7 +102,7 @@ async fn check_released(commit: &str) {
     let ca = fs::read_to_string(dir.join("server-ca.crt")).expect("the file should be readable");
     assert_eq!(server.server_ca_pem(), ca);
     for role in ["viewer", "operator", "admin"] {
-        let client = admin(&dir.join(format!("{role}.access")));
+        let client = user_credentials(&dir.join(format!("{role}.access")));
         let caller = handshake(&client, &server)
             .await
             .expect("the handshake should succeed");
@@ -112,7 +112,7 @@ async fn check_released(commit: &str) {
 
 /// Writes the files of an external PKI, with a certificate for `name`. `authority` is the result of `external_ca`. Each
 /// call overwrites the previous files.
-fn pki(
+fn write_pki_files(
     files: &Files,
     authority: &(rcgen::Certificate, rcgen::Issuer<'static, rcgen::KeyPair>),
     name: &str,
@@ -144,7 +144,7 @@ fn external_ca() -> (rcgen::Certificate, rcgen::Issuer<'static, rcgen::KeyPair>)
 #[tokio::test]
 async fn authenticates_with_external_pki() {
     let (files, authority) = (Files::new(), external_ca());
-    let agent_files = pki(&files, &authority, Caller::AGENT);
+    let agent_files = write_pki_files(&files, &authority, Caller::AGENT);
     let agent = Credentials::from_pki(agent_files.clone()).expect("the credentials should load");
     let caller = handshake(&agent, &agent)
         .await
@@ -152,20 +152,20 @@ async fn authenticates_with_external_pki() {
     assert_eq!(caller.role, Role::Agent);
     // A user's file contains the certificate, the key and the CA.
     let (other_files, other_authority) = (Files::new(), external_ca());
-    let ann = pki(&other_files, &authority, "ann.viewer.pgctl.internal");
+    let ann = write_pki_files(&other_files, &authority, "ann.viewer.pgctl.internal");
     let text = [&ann.certificate, &ann.key, &ann.ca]
         .map(|file| fs::read_to_string(file).expect("the file should be readable"));
-    let ann = admin(&other_files.write("ann", &text.concat()));
+    let ann = user_credentials(&other_files.write("ann", &text.concat()));
     let caller = handshake(&ann, &agent)
         .await
         .expect("the handshake should succeed");
     assert_eq!(caller.to_string(), "ann (viewer)");
     // An agent whose certificate comes from another authority is rejected.
-    let foreign_agent = Credentials::from_pki(pki(&other_files, &other_authority, Caller::AGENT))
+    let foreign_agent = Credentials::from_pki(write_pki_files(&other_files, &other_authority, Caller::AGENT))
         .expect("the credentials should load");
     assert!(handshake(&foreign_agent, &agent).await.is_err());
     // A certificate for another name does not authenticate an agent.
-    let wrong = Credentials::from_pki(pki(&other_files, &authority, "www.example.com")).err();
+    let wrong = Credentials::from_pki(write_pki_files(&other_files, &authority, "www.example.com")).err();
     let wrong = wrong
         .expect("a certificate for another name should be rejected")
         .to_string();
@@ -178,7 +178,7 @@ async fn authenticates_with_external_pki() {
         handshake(&agent, &agent).await.is_ok(),
         "the previous certificate remains in use"
     );
-    pki(&files, &authority, Caller::AGENT);
+    write_pki_files(&files, &authority, Caller::AGENT);
     assert!(agent.refresh().expect("the renewed certificate should load"));
     assert!(handshake(&agent, &agent).await.is_ok());
 }
@@ -208,7 +208,7 @@ async fn user_credential_has_role_and_expiration() {
     };
     let later = SystemTime::UNIX_EPOCH + Duration::from_secs(50_000_000_000);
     let file = issue(Role::Operator, later);
-    let caller = handshake(&admin(&file), &agent(&secret_file))
+    let caller = handshake(&user_credentials(&file), &agent(&secret_file))
         .await
         .expect("the handshake should succeed");
     assert_eq!(
@@ -221,7 +221,7 @@ async fn user_credential_has_role_and_expiration() {
     );
     let expired = SystemTime::UNIX_EPOCH + Duration::from_secs(1);
     let file = issue(Role::Operator, expired);
-    let refused = handshake(&admin(&file), &agent(&secret_file))
+    let refused = handshake(&user_credentials(&file), &agent(&secret_file))
         .await
         .expect_err("an expired credential should be rejected");
     assert!(
@@ -317,7 +317,7 @@ async fn expiry_and_secret_removal_affect_connected_users_only() {
     let end = SystemTime::UNIX_EPOCH + Duration::from_millis(end_ms);
     let credential =
         issue_credential(&secret_file, "ann", Role::Viewer, end).expect("the credential should be issued");
-    let ann = handshake(&admin(&files.write("ann", &credential)), &server)
+    let ann = handshake(&user_credentials(&files.write("ann", &credential)), &server)
         .await
         .expect("the handshake should succeed");
     let peer = handshake(&agent(&secret_file), &server)

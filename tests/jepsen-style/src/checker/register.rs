@@ -90,7 +90,7 @@ pub fn check(ops: &[Op], budget: u64) -> Finding {
 
 /// Returns the value after applying `op` to a register that holds `value`, or `None` if the observed result is
 /// impossible there.
-fn step(op: &Op, value: u64) -> Option<u64> {
+fn value_after(op: &Op, value: u64) -> Option<u64> {
     match (op.call, op.reply) {
         (Call::Read, Reply::Value(read)) => (read == value).then_some(value),
         (Call::Write(to), Reply::Written | Reply::Unknown) => Some(to),
@@ -161,7 +161,7 @@ impl<'a> Search<'a> {
                 return None;
             }
             let op = self.ops[index];
-            let Some(value) = step(op, state.value) else {
+            let Some(value) = value_after(op, state.value) else {
                 continue;
             };
             // The call can take effect here. Descend, unless the same calls have led to the same value before.

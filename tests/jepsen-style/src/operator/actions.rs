@@ -34,7 +34,7 @@ pub async fn perform(session: &Session, action: Action, mut rng: Rng) {
         Action::Restart => restart(session, node, rng).await,
         Action::RestartInPlace => drop(session.run(&["restart", "--yes", "--in-place"]).await),
         Action::Reinit => {
-            let delete = optional("--delete-old-data", rng);
+            let delete = maybe_option("--delete-old-data", rng);
             session
                 .run(&[&["reinit", standby, "--yes"], &delete[..]].concat())
                 .await;
@@ -128,7 +128,7 @@ async fn on_standby_cluster(session: &Session, args: &[&str]) {
 }
 
 /// Returns `option` in half of the cases, and no argument otherwise.
-fn optional(option: &'static str, rng: &mut Rng) -> Vec<&'static str> {
+fn maybe_option(option: &'static str, rng: &mut Rng) -> Vec<&'static str> {
     if rng.chance(50) { vec![option] } else { Vec::new() }
 }
 
@@ -152,7 +152,7 @@ async fn random_standby(session: &Session, rng: &mut Rng) -> String {
 }
 
 /// Returns the time `seconds` from now, in a format that `pgctl` accepts.
-async fn time_in(session: &Session, seconds: i64) -> Option<String> {
+async fn time_from_now(session: &Session, seconds: i64) -> Option<String> {
     let query = format!("SELECT (now() + interval '{seconds} s')::timestamptz(3)");
     sql::value(session.setup().clock, &query).await.ok()
 }
@@ -181,7 +181,7 @@ async fn cancel_scheduled(session: &Session, field: &str, cancel: &[&str]) {
 }
 
 async fn switchover_at(session: &Session, target: &str, rng: &mut Rng) {
-    let Some(at) = time_in(session, rng.between(2, 6) as i64).await else {
+    let Some(at) = time_from_now(session, rng.between(2, 6) as i64).await else {
         return;
     };
     session
@@ -200,7 +200,7 @@ async fn switchover_cancel(session: &Session, target: &str, rng: &mut Rng) {
             sleep(delay).await;
             session.run(&cancel).await
         });
-    } else if let Some(at) = time_in(session, 3_600).await {
+    } else if let Some(at) = time_from_now(session, 3_600).await {
         session.support(&[&start[..], &["--at", &at]].concat()).await;
         sleep(Duration::from_millis(rng.between(500, 3_000))).await;
         session.run(&cancel).await;
@@ -236,7 +236,7 @@ async fn restart(session: &Session, node: &str, rng: &mut Rng) {
     match rng.below(4) {
         0 => drop(session.run(&["restart", "--yes", node]).await),
         1 => {
-            let Some(at) = time_in(session, rng.between(2, 6) as i64).await else {
+            let Some(at) = time_from_now(session, rng.between(2, 6) as i64).await else {
                 return;
             };
             session.run(&["restart", "--yes", "--at", &at]).await;
@@ -277,7 +277,7 @@ async fn rollout(session: &Session, rng: &mut Rng) {
 
 /// Starts an in-place restore of the running cluster, and aborts it.
 async fn restore(session: &Session, node: &str, rng: &mut Rng) {
-    let time = time_in(session, -(rng.between(2, 10) as i64)).await;
+    let time = time_from_now(session, -(rng.between(2, 10) as i64)).await;
     // The recovery target is either a time a few seconds ago or the end of the backup.
     let mut args = vec!["restore", "--in-place", "--yes"];
     match &time {
@@ -367,17 +367,17 @@ async fn interrupt_procedure(session: &Session, hold: Duration, rng: &mut Rng) {
     // This records an error in the log if `pgctl` lacks the command.
     session.support(&["procedure", "list"]).await;
     if let Some(id) = session.poll_for(Duration::from_secs(3), pick_procedure).await {
-        return control(session, &id, cancel, hold).await;
+        return cancel_or_pause(session, &id, cancel, hold).await;
     }
     tokio::join!(session.support(&["restart", "--yes"]), async {
         if let Some(id) = session.poll_for(Duration::from_secs(10), pick_procedure).await {
-            control(session, &id, cancel, hold).await;
+            cancel_or_pause(session, &id, cancel, hold).await;
         }
     });
 }
 
 /// Cancels the procedure `id` if `cancel` is set. Otherwise pauses it for `hold` and resumes it.
-async fn control(session: &Session, id: &str, cancel: bool, hold: Duration) {
+async fn cancel_or_pause(session: &Session, id: &str, cancel: bool, hold: Duration) {
     if cancel {
         session.run(&["procedure", "cancel", "--yes", id]).await;
         return;

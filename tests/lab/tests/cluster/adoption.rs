@@ -95,10 +95,10 @@ impl Baseline {
     }
 }
 
-fn logs(cluster: &Cluster) -> String {
+fn agent_logs(cluster: &Cluster) -> String {
     let nodes = cluster.nodes().iter();
-    let logs = nodes.map(|node| format!("--- {}\n{}", node.name(), node.log_tail(40)));
-    logs.collect::<Vec<_>>().join("\n")
+    let agent_logs = nodes.map(|node| format!("--- {}\n{}", node.name(), node.log_tail(40)));
+    agent_logs.collect::<Vec<_>>().join("\n")
 }
 
 /// Returns a node's Patroni configuration, which uses Patroni's built-in Raft as its store. `rest` is the address of
@@ -167,8 +167,9 @@ async fn adopts_patroni_cluster_without_restart() -> Result<()> {
         patronis.push(start_patroni(host, name)?);
     }
     let patroni_logs = || {
-        let logs = ["n1", "n2"].map(|name| lab.dir().join(format!("{name}-patroni.log")));
-        logs.map(|log| std::fs::read_to_string(log).unwrap_or_default())
+        let agent_logs = ["n1", "n2"].map(|name| lab.dir().join(format!("{name}-patroni.log")));
+        agent_logs
+            .map(|log| std::fs::read_to_string(log).unwrap_or_default())
             .join("\n---\n")
     };
     let first_primary = wait_for_patroni_primary(&cluster)
@@ -198,7 +199,7 @@ async fn adopts_patroni_cluster_without_restart() -> Result<()> {
     // The agents adopt the running servers and keep the primary.
     cluster.start().await?;
     let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await;
-    ensure!(primary.with_context(|| logs(&cluster))? == first_primary);
+    ensure!(primary.with_context(|| agent_logs(&cluster))? == first_primary);
     before.verify_unchanged(&cluster).await?;
 
     // Roll back to Patroni. It must run the servers again, with the row that was written under pgctl.
@@ -339,7 +340,7 @@ async fn adopts_primary_and_standby_without_restart() -> Result<()> {
 
     cluster.start().await?;
     let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await;
-    ensure!(primary.with_context(|| logs(&cluster))? == "n1");
+    ensure!(primary.with_context(|| agent_logs(&cluster))? == "n1");
     before.verify_unchanged(&cluster).await?;
 
     // From now on, the cluster fails over like any other.

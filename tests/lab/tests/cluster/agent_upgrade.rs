@@ -58,7 +58,7 @@ async fn replace_agent(fixture: &mut Fixture, name: &str, bin_dir: Option<&Path>
 }
 
 /// Powers off the primary, waits for a failover, and restarts the node.
-async fn lose_the_primary(fixture: &mut Fixture) -> Result<()> {
+async fn force_failover(fixture: &mut Fixture) -> Result<()> {
     let primary = fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     let powered_off_at = fixture.cluster.node_mut(&primary).power_off()?;
     let new_primary = fixture.writable_after(powered_off_at).await?;
@@ -136,7 +136,7 @@ fn released_pgctl(released_dir: &Path, cluster: &Cluster, args: &[&str]) -> Resu
 }
 
 /// Starts a cluster whose agents all run the released binaries, with clients that write continuously.
-async fn old_cluster(lab: &Lab, name: &str, released_dir: &Path) -> Result<Fixture> {
+async fn start_released_cluster(lab: &Lab, name: &str, released_dir: &Path) -> Result<Fixture> {
     let mut builder = Cluster::builder(lab, name).timing("default").sync_mode("strict");
     if released_dir.ends_with(FIRST_RELEASE) {
         builder = builder.without_secret("the first release does not support one");
@@ -173,7 +173,7 @@ async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
         return Ok(());
     };
     let lab = Lab::new()?;
-    let mut fixture = old_cluster(&lab, "upgrade", &released_dir).await?;
+    let mut fixture = start_released_cluster(&lab, "upgrade", &released_dir).await?;
     let (first_primary, first_standby, second_standby) = (
         fixture.first_primary.clone(),
         fixture.standbys[0].clone(),
@@ -206,9 +206,9 @@ async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
     }
 
     // Fail over with one upgraded agent, and again with two.
-    lose_the_primary(&mut fixture).await?;
+    force_failover(&mut fixture).await?;
     replace_agent(&mut fixture, &second_standby, None).await?;
-    lose_the_primary(&mut fixture).await?;
+    force_failover(&mut fixture).await?;
     // Upgrade the last agent, whatever its role is by now.
     replace_agent(&mut fixture, &first_primary, None).await?;
     wait_until("the feature level is the newest", RECOVERY_TIMEOUT, || async {
@@ -234,7 +234,7 @@ async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
     // The released `pgctl` can still switch over, and the fully upgraded cluster still fails over.
     released_pgctl(&released_dir, &fixture.cluster, &["switchover", "--yes"])?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    lose_the_primary(&mut fixture).await?;
+    force_failover(&mut fixture).await?;
 
     if level_rises {
         check_old_agent_is_rejected(&mut fixture, &released_dir).await?;
@@ -294,7 +294,7 @@ async fn generate_released_fixtures() -> Result<()> {
         .context("the directory is named after the commit")?;
     let released_dir = released_bin_dir(&commit.to_string_lossy()).context("no released binaries")?;
     let lab = Lab::new()?;
-    let mut fixture = old_cluster(&lab, "released", &released_dir).await?;
+    let mut fixture = start_released_cluster(&lab, "released", &released_dir).await?;
     let run = |fixture: &Fixture, args: &str| {
         let args: Vec<&str> = args.split(' ').collect();
         released_pgctl(&released_dir, &fixture.cluster, &args)
@@ -324,7 +324,7 @@ async fn generate_released_fixtures() -> Result<()> {
         Workload::start(&fixture.cluster, &released_dir, &primary).await?;
         run(&fixture, "procedure pause rollout")?;
     }
-    lose_the_primary(&mut fixture).await?;
+    force_failover(&mut fixture).await?;
     // Add records of fencing and maintenance for a node that is a standby after the failover.
     let new_primary = fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     let standby = fixture

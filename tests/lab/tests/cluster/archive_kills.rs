@@ -169,7 +169,7 @@ impl Round<'_> {
             let cluster = &self.fixture.cluster;
             let command_future = async {
                 match job {
-                    Job::Push => push(cluster, &primary).await,
+                    Job::Push => switch_wal_repeatedly(cluster, &primary).await,
                     _ => cluster.pgctl(&command).await.map(Some),
                 }
             };
@@ -188,7 +188,7 @@ impl Round<'_> {
             }
             // The helper, the agent and the server are processes on the node, and get `SIGKILL`.
             if !matches!(victim, Victim::Machine | Victim::Store | Victim::Command) {
-                kill_in(cluster, &node_name, victim).await?;
+                kill_process_on_node(cluster, &node_name, victim).await?;
             }
             // Give a command that is still running some time to finish, unless it or the machine is the victim.
             // Leaving this block drops the command, which kills it.
@@ -228,7 +228,7 @@ impl Round<'_> {
 }
 
 /// Switches WAL a few times, so that segments get archived. Returns `None` in place of a command's output.
-async fn push(cluster: &Cluster, primary: &str) -> Result<Option<Output>> {
+async fn switch_wal_repeatedly(cluster: &Cluster, primary: &str) -> Result<Option<Output>> {
     for _ in 0..6 {
         // Errors are ignored, because the primary may be the victim.
         let address = cluster.node(primary).pg_address()?;
@@ -239,7 +239,7 @@ async fn push(cluster: &Cluster, primary: &str) -> Result<Option<Output>> {
 }
 
 /// Sends `SIGKILL` to the victim process on a node.
-async fn kill_in(cluster: &Cluster, node_name: &str, victim: Victim) -> Result<()> {
+async fn kill_process_on_node(cluster: &Cluster, node_name: &str, victim: Victim) -> Result<()> {
     let node = cluster.node(node_name);
     match victim {
         Victim::Agent => node.signal_agent(Signal::SIGKILL).map(drop),

@@ -12,7 +12,7 @@ use nix::sys::signal::Signal;
 use std::net::SocketAddr;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
-const COUNT: &str = "SELECT count(*) FROM goods";
+const COUNT_GOODS: &str = "SELECT count(*) FROM goods";
 const INSERT: &str = "INSERT INTO goods VALUES (0)";
 
 #[allow(clippy::disallowed_methods, reason = "an independent client")]
@@ -32,7 +32,7 @@ async fn paused_databases(console: &Client) -> Result<Vec<String>> {
     Ok(paused.map(str::to_owned).collect())
 }
 
-async fn until_paused(console: &Client, expected: &[&str]) -> Result<()> {
+async fn wait_for_paused_databases(console: &Client, expected: &[&str]) -> Result<()> {
     wait_until("the expected databases are paused", RECOVERY_TIMEOUT, || async {
         let paused = paused_databases(console).await?;
         ensure!(paused == expected, "{paused:?}");
@@ -97,7 +97,7 @@ async fn switchover_pauses_only_own_pools_and_always_resumes_them() -> Result<()
     // Neither an open transaction on another server nor an unreachable pooler prevents the switchover.
     cluster.pgctl_ok(&["switchover", "--to", "n2", "--yes"]).await?;
     client.batch_execute(INSERT).await?;
-    until_paused(&console, &["held"]).await?;
+    wait_for_paused_databases(&console, &["held"]).await?;
     wait_for_explanation(&cluster, "n1", &["poolers-respond"], RECOVERY_TIMEOUT).await?;
     wait_until(
         "status and the metrics show the pooler that is down",
@@ -124,21 +124,21 @@ async fn switchover_pauses_only_own_pools_and_always_resumes_them() -> Result<()
     // Cancel the switchover while it waits. It must fail, and resume the pool that it paused.
     let switchover = ["switchover", "--to", "n3", "--yes"];
     let cancel = async {
-        until_paused(&console, &["held", "postgres"]).await?;
+        wait_for_paused_databases(&console, &["held", "postgres"]).await?;
         cluster.pgctl_ok(&["switchover", "--cancel"]).await
     };
     let (canceled, _) = tokio::try_join!(cluster.pgctl(&switchover), cancel)?;
     ensure!(canceled.status.code() == Some(1), "{canceled:?}");
-    until_paused(&console, &["held"]).await?;
+    wait_for_paused_databases(&console, &["held"]).await?;
 
     // The primary loses power while it has the pool paused. The surviving agents must resume the pool.
     tokio::select! {
         output = cluster.pgctl(&switchover) => anyhow::bail!("nothing was paused: {output:?}"),
-        paused = until_paused(&console, &["held", "postgres"]) => paused?,
+        paused = wait_for_paused_databases(&console, &["held", "postgres"]) => paused?,
     }
     cluster.node_mut("n2").power_off()?;
-    until_paused(&console, &["held"]).await?;
-    wait_for_value(pooler.address, COUNT, "1001").await?;
+    wait_for_paused_databases(&console, &["held"]).await?;
+    wait_for_value(pooler.address, COUNT_GOODS, "1001").await?;
     foreign.batch_execute("COMMIT").await?;
 
     // The dead primary has recorded which databases it paused. That record must not cause an operator's pause to be
@@ -185,7 +185,7 @@ async fn strict_mode_survives_pause_and_failover_during_password_rotation() -> R
         RECOVERY_TIMEOUT,
     )
     .await?;
-    reader.batch_execute(COUNT).await?;
+    reader.batch_execute(COUNT_GOODS).await?;
     sql::query(primary, "SELECT pg_drop_replication_slot('cdc')").await?;
     // A switchover is allowed during a pause, and the former primary must rejoin.
     cluster
@@ -238,20 +238,20 @@ async fn standby_cluster_without_rewind_follows_failover_and_reinitializes() -> 
     );
     standby_cluster.start().await?;
     let follower = standby_cluster.node("n1").pg_address()?;
-    wait_for_value(follower, COUNT, "1000").await?;
+    wait_for_value(follower, COUNT_GOODS, "1000").await?;
 
     // Only the standby cluster receives this commit.
     stall_standbys(source.node("n1"), "^n2").await?;
     sql::query(old_primary, &format!("SET synchronous_commit = local; {INSERT}")).await?;
-    wait_for_value(follower, COUNT, "1001").await?;
+    wait_for_value(follower, COUNT_GOODS, "1001").await?;
     // After the failover, the standby cluster has diverged from the new primary, and must follow it nevertheless.
     source.node_mut("n1").power_off()?;
     source.wait_for_primary(RECOVERY_TIMEOUT).await?;
     sql::query(new_primary, "DELETE FROM goods WHERE id > 10").await?;
-    wait_for_value(follower, COUNT, "10").await?;
+    wait_for_value(follower, COUNT_GOODS, "10").await?;
 
     // The standby cluster must also keep replicating after a manual reinitialization.
     standby_cluster.pgctl_ok(&["reinit", "n1", "--yes"]).await?;
     sql::query(new_primary, INSERT).await?;
-    wait_for_value(follower, COUNT, "11").await
+    wait_for_value(follower, COUNT_GOODS, "11").await
 }

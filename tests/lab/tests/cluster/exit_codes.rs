@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 /// The fake agent's behavior.
 #[derive(Default)]
-struct Script {
+struct FakeAgentScript {
     /// The segments and history files that it serves.
     files: BTreeMap<String, Vec<u8>>,
     /// The file names for which it returns an error.
@@ -30,7 +30,7 @@ struct Script {
 }
 
 /// Starts a fake agent that replies to `pgctl-wal` according to `script`.
-fn start_fake_agent(socket: &Path, script: Arc<Mutex<Script>>) -> Result<()> {
+fn start_fake_agent(socket: &Path, script: Arc<Mutex<FakeAgentScript>>) -> Result<()> {
     let listener = UnixListener::bind(socket)?;
     fs::set_permissions(socket, fs::Permissions::from_mode(0o666))?;
     std::thread::spawn(move || {
@@ -143,7 +143,7 @@ struct RecoveryFixture {
     socket: PathBuf,
     /// The path of `pgctl-wal`.
     helper: PathBuf,
-    script: Arc<Mutex<Script>>,
+    script: Arc<Mutex<FakeAgentScript>>,
     /// The archived segments, oldest first. The last one contains the last rows.
     segments: Vec<String>,
 }
@@ -250,10 +250,10 @@ impl RecoveryFixture {
         }
         let segments: Vec<String> = files.keys().filter(|name| name.len() == 24).cloned().collect();
         ensure!(segments.len() >= 3, "{segments:?}");
-        let script = Arc::new(Mutex::new(Script {
+        let script = Arc::new(Mutex::new(FakeAgentScript {
             files,
             accepts_pushes: true,
-            ..Script::default()
+            ..FakeAgentScript::default()
         }));
         let socket = home.join("s");
         start_fake_agent(&socket, Arc::clone(&script))?;
@@ -323,7 +323,7 @@ impl RecoveryFixture {
     }
 
     /// Changes the fake agent's behavior.
-    fn script(&self, change: impl FnOnce(&mut Script)) {
+    fn script(&self, change: impl FnOnce(&mut FakeAgentScript)) {
         change(&mut self.script.lock().expect("not poisoned"));
     }
 }

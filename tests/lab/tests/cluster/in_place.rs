@@ -32,7 +32,7 @@ pub(crate) struct RestoreFixture {
 pub(crate) const RESTORE_POINT: &str = "before the sale";
 /// A digest of the table `goods`: its row count and the sum of its IDs. The `DIGEST_` constants are its expected
 /// results.
-const CONTENT: &str = "SELECT count(*) || ' ' || coalesce(sum(id), 0) FROM goods";
+const DIGEST_SQL: &str = "SELECT count(*) || ' ' || coalesce(sum(id), 0) FROM goods";
 pub(crate) const DIGEST_1000_ROWS: &str = "1000 500500";
 pub(crate) const DIGEST_2000_ROWS: &str = "2000 2001000";
 pub(crate) const DIGEST_2500_ROWS: &str = "2500 3126250";
@@ -102,7 +102,7 @@ impl RestoreFixture {
     pub(crate) async fn expect_read_only_rows(&self, node: &str, digest: &str) -> Result<()> {
         let address = self.cluster.node(node).pg_address()?;
         let read = wait_until("the restored server shows its rows", RECOVERY_TIMEOUT, || async {
-            let found = sql::value(address, CONTENT).await?;
+            let found = sql::value(address, DIGEST_SQL).await?;
             ensure!(found == digest, "{found} instead of {digest}");
             Ok(())
         })
@@ -124,11 +124,11 @@ impl RestoreFixture {
         Ok(())
     }
 
-    /// Waits until `CONTENT` returns `content` on every data node.
-    async fn all_have(&self, content: &str) -> Result<()> {
+    /// Waits until `DIGEST_SQL` returns `content` on every data node.
+    async fn wait_for_digest_on_all_nodes(&self, content: &str) -> Result<()> {
         for node in self.cluster.data_nodes() {
             wait_until("every node has the restored rows", RECOVERY_TIMEOUT, || async {
-                let found = sql::value(node.pg_address()?, CONTENT).await?;
+                let found = sql::value(node.pg_address()?, DIGEST_SQL).await?;
                 ensure!(found == content, "{}: {found} instead of {content}", node.name());
                 Ok(())
             })
@@ -139,7 +139,7 @@ impl RestoreFixture {
     }
 
     /// Kills a node's agent and starts it again.
-    async fn kill_agent(&mut self, name: &str) -> Result<()> {
+    async fn kill_and_restart_agent(&mut self, name: &str) -> Result<()> {
         self.cluster.node(name).signal_agent(Signal::SIGKILL)?;
         wait_until("the agent is gone", RECOVERY_TIMEOUT, || async {
             ensure!(
@@ -231,9 +231,9 @@ async fn restore_steps_both_ways_and_survives_agent_kills() -> Result<()> {
         Ok(())
     })
     .await?;
-    fixture.kill_agent(&node).await?;
+    fixture.kill_and_restart_agent(&node).await?;
     if leader != node {
-        fixture.kill_agent(&leader).await?;
+        fixture.kill_and_restart_agent(&leader).await?;
     }
     fixture.wait_for_inspecting().await?;
     // The command may have lost its connection to the agents, so ignore its exit status.
@@ -242,7 +242,7 @@ async fn restore_steps_both_ways_and_survives_agent_kills() -> Result<()> {
     // The restore also survives a restart of every agent.
     let names: Vec<String> = fixture.cluster.names();
     for name in &names {
-        fixture.kill_agent(name).await?;
+        fixture.kill_and_restart_agent(name).await?;
     }
     fixture.wait_for_inspecting().await?;
     fixture.expect_read_only_rows(&node, DIGEST_2000_ROWS).await?;
@@ -256,7 +256,7 @@ async fn restore_steps_both_ways_and_survives_agent_kills() -> Result<()> {
         .await
         .with_context(|| fixture.logs())?;
     ensure!(primary == node, "{primary} became the primary");
-    fixture.all_have(DIGEST_2000_ROWS).await?;
+    fixture.wait_for_digest_on_all_nodes(DIGEST_2000_ROWS).await?;
     for kind in [
         "restore-begins",
         "restore-stopped",
@@ -282,7 +282,7 @@ async fn restore_steps_both_ways_and_survives_agent_kills() -> Result<()> {
     .with_context(|| fixture.logs())?;
     let next = fixture.fail_over(&primary).await?;
     let address = fixture.cluster.node(&next).pg_address()?;
-    let found = sql::value(address, CONTENT).await?;
+    let found = sql::value(address, DIGEST_SQL).await?;
     // The 2000 restored rows, and the row with ID 5.
     ensure!(found == "2001 2001005", "{found}");
     fixture.cluster.node_mut(&primary).start().await?;
@@ -379,7 +379,7 @@ async fn restore_to_before_failover(name: &str, segments: u32) -> Result<()> {
         .wait_all_in_sync(RECOVERY_TIMEOUT)
         .await
         .with_context(|| fixture.logs())?;
-    fixture.all_have(DIGEST_2500_ROWS).await?;
+    fixture.wait_for_digest_on_all_nodes(DIGEST_2500_ROWS).await?;
     // The restored timeline must branch off before the failover, so its history must not include the failover's
     // timeline.
     let newest = "(SELECT max(name) FROM pg_ls_waldir() WHERE name LIKE '%.history')";
@@ -395,7 +395,7 @@ async fn restore_to_before_failover(name: &str, segments: u32) -> Result<()> {
     let next = fixture.fail_over(&new_primary).await?;
     let address = fixture.cluster.node(&next).pg_address()?;
     sql::query(address, "INSERT INTO goods VALUES (5)").await?;
-    let found = sql::value(address, CONTENT).await?;
+    let found = sql::value(address, DIGEST_SQL).await?;
     // The 2500 restored rows, and the row with ID 5.
     ensure!(found == "2501 3126255", "{found}");
     fixture.cluster.node_mut(&new_primary).start().await?;
@@ -428,7 +428,7 @@ async fn aborted_restore_leaves_data_unchanged() -> Result<()> {
         .await?;
     ensure!(reached["node"] == node.as_str(), "{reached}");
     fixture.expect_read_only_rows(&node, DIGEST_2000_ROWS).await?;
-    fixture.kill_agent(&node).await?;
+    fixture.kill_and_restart_agent(&node).await?;
     fixture.abort().await?;
     let leftovers: Vec<String> = std::fs::read_dir(
         fixture
@@ -485,13 +485,13 @@ async fn extracts_table_and_blocks_copy_from_archiving() -> Result<()> {
     let load_table = ["--table", "postgres.public.goods", "--dbname", &target];
     restore_host.pgctl(&[&scratch_restore[..], &load_table[..]].concat())?;
     ensure!(
-        sql::value(address, CONTENT).await? == DIGEST_2000_ROWS,
+        sql::value(address, DIGEST_SQL).await? == DIGEST_2000_ROWS,
         "the table must have the rows that it had at the target"
     );
     let again = restore_host.pgctl(&[&scratch_restore[..], &load_table[..]].concat());
     ensure!(again.is_err(), "an existing table was overwritten");
     ensure!(
-        sql::value(address, CONTENT).await? == DIGEST_2000_ROWS,
+        sql::value(address, DIGEST_SQL).await? == DIGEST_2000_ROWS,
         "a failed load must change nothing"
     );
     // Extract a whole database into a dump file. No temporary server's directory may remain.
@@ -525,7 +525,7 @@ async fn extracts_table_and_blocks_copy_from_archiving() -> Result<()> {
         Ok(())
     })
     .await?;
-    let rows = sql::value(restore_host.address, CONTENT)
+    let rows = sql::value(restore_host.address, DIGEST_SQL)
         .await
         .with_context(|| restore_host.log_tail())?;
     ensure!(rows == DIGEST_2000_ROWS, "{rows}");

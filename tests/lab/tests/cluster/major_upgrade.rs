@@ -45,7 +45,7 @@ UPDATE pg_extension SET extconfig = ARRAY['shop.jobs'::regclass::oid], extcondit
 INSERT INTO shop.jobs VALUES (3, 'hourly');";
 
 /// A digest that must be equal in both clusters.
-const CONTENT: &str =
+const CONTENT_DIGEST_SQL: &str =
     "SELECT (SELECT count(*) || md5(string_agg(o::text, ',' ORDER BY id)) FROM shop.orders o)
     || (SELECT count(*) FROM shop.parts) || (SELECT last_value FROM shop.unowned)
     || (SELECT last_value FROM shop.orders_id_seq) || (SELECT count(*) FROM shop.runs)";
@@ -137,7 +137,7 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
     crash_agent_during_cutover(&mut fixture, "cutover-clients-closed", "following", &old_servers).await?;
     let compared = fixture.cluster.pgctl_ok(&["upgrade", "compare"]).await?;
     ensure!(compared.contains("postgres: shop.orders, "), "{compared}");
-    let content = sql::query(writable_server(&old_servers).await?, CONTENT).await?;
+    let content = sql::query(writable_server(&old_servers).await?, CONTENT_DIGEST_SQL).await?;
 
     crash_agent_during_cutover(&mut fixture, "cutover-recorded", "switched", &new_addresses).await?;
     fixture
@@ -146,7 +146,7 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
         .await?;
     let final_primary = writable_server(&all_servers).await?;
     ensure!(
-        sql::query(final_primary, CONTENT).await? == content,
+        sql::query(final_primary, CONTENT_DIGEST_SQL).await? == content,
         "the old and the new cluster differ"
     );
     // Finishing removes the upgrade's objects and unfreezes the schema.
@@ -242,10 +242,11 @@ struct LogicalConsumer {
 const DROP_CONSUMER_SLOT: &str =
     "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = 'reader'";
 /// Selects the rows in the output format of `test_decoding`.
-const ROWS: &str = "SELECT format('client[integer]:%s seq[bigint]:%s\n', client, seq) FROM lab_writes";
+const WRITTEN_ROWS_SQL: &str =
+    "SELECT format('client[integer]:%s seq[bigint]:%s\n', client, seq) FROM lab_writes";
 
 async fn rows(server: SocketAddr) -> Result<HashSet<String>> {
-    let rows = sql::query(server, ROWS).await?;
+    let rows = sql::query(server, WRITTEN_ROWS_SQL).await?;
     Ok(rows.into_iter().flatten().flatten().collect())
 }
 

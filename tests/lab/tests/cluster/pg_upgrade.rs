@@ -21,7 +21,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 /// Objects that logical replication would not copy.
-const CONTENT: &str = "
+const UNREPLICATED_OBJECTS: &str = "
 CREATE ROLE app LOGIN;
 CREATE TABLE without_a_key (x int);
 INSERT INTO without_a_key SELECT generate_series(1, 100);
@@ -52,7 +52,7 @@ async fn pg_upgrade_cuts_over_and_rolls_back() -> Result<()> {
     let new_addresses = new_servers(&old_servers);
     let all_servers = [old_servers.clone(), new_addresses.clone()].concat();
     let old_primary = fixture.cluster.node(&fixture.first_primary).pg_address()?;
-    sql::query(old_primary, CONTENT).await?;
+    sql::query(old_primary, UNREPLICATED_OBJECTS).await?;
     sql::query(old_primary, "ALTER SYSTEM SET work_mem = '7MB'").await?;
     sql::query(old_primary, "SELECT pg_reload_conf()").await?;
 

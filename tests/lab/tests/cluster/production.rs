@@ -33,7 +33,7 @@ async fn cluster_with_timing(lab: &Lab, name: &str, timing: &str) -> Result<Clus
 
 /// Opens a session, runs `statements`, and leaves it open.
 #[allow(clippy::disallowed_methods, reason = "an independent client")]
-async fn session(node: &Node, database: &str, statements: &str) -> Result<Client> {
+async fn open_session(node: &Node, database: &str, statements: &str) -> Result<Client> {
     let (client, connection) = sql::config(node.pg_address()?)
         .dbname(database)
         .connect(NoTls)
@@ -43,7 +43,7 @@ async fn session(node: &Node, database: &str, statements: &str) -> Result<Client
     Ok(client)
 }
 
-async fn until_true(client: &Client, query: &str) -> Result<()> {
+async fn wait_until_query_is_true(client: &Client, query: &str) -> Result<()> {
     wait_until(query, RECOVERY_TIMEOUT, || async {
         ensure!(client.query_one(query, &[]).await?.get::<_, bool>(0));
         Ok(())
@@ -52,7 +52,7 @@ async fn until_true(client: &Client, query: &str) -> Result<()> {
 }
 
 /// Waits for a standby whose `/primary` check passes, and returns its name. Needs no database login.
-async fn successor(cluster: &Cluster) -> Result<&'static str> {
+async fn wait_for_promoted_standby(cluster: &Cluster) -> Result<&'static str> {
     wait_until("a standby is promoted", RECOVERY_TIMEOUT, || async {
         for name in ["n2", "n3"] {
             if cluster.node(name).endpoint_is_ok("/primary").await {
@@ -69,10 +69,10 @@ async fn successor(cluster: &Cluster) -> Result<&'static str> {
 async fn lock_catalog(cluster: &Cluster, catalog: &str) -> Result<(Client, Client)> {
     let primary = cluster.node("n1");
     primary.sql("CREATE DATABASE shop").await?;
-    let shop = session(primary, "shop", "CREATE TABLE goods (id int)").await?;
-    let locker = session(primary, "postgres", &format!("BEGIN; LOCK {catalog}")).await?;
+    let shop = open_session(primary, "shop", "CREATE TABLE goods (id int)").await?;
+    let locker = open_session(primary, "postgres", &format!("BEGIN; LOCK {catalog}")).await?;
     shop.batch_execute(INSERT).await?;
-    until_true(
+    wait_until_query_is_true(
         &shop,
         "SELECT count(*) = 2 FROM pg_stat_get_wal_senders() WHERE replay_lsn = pg_current_wal_flush_lsn()",
     )
@@ -115,8 +115,8 @@ async fn catalog_lock_causes_no_failover_and_no_stuck_restart() -> Result<()> {
     // The locking session has survived, and writes still work. A new database does not get pgctl's schema.
     locker.batch_execute("LOCK pg_class").await?;
     shop.batch_execute("CREATE DATABASE afterward").await?;
-    let created = session(cluster.node("n1"), "afterward", "").await?;
-    until_true(&created, "SELECT to_regnamespace('pgctl') IS NULL").await?;
+    let created = open_session(cluster.node("n1"), "afterward", "").await?;
+    wait_until_query_is_true(&created, "SELECT to_regnamespace('pgctl') IS NULL").await?;
     assert_eq!(epoch(&cluster).await?, epoch_before);
 
     // The cluster must also start again after losing power while the lock is held.
@@ -135,7 +135,7 @@ async fn a_lock_on_shared_catalogs_does_not_prevent_a_failover() -> Result<()> {
     let _sessions = lock_catalog(&cluster, "pg_authid, pg_database").await?;
     cluster.node_mut("n1").power_off()?;
     cluster
-        .node(successor(&cluster).await?)
+        .node(wait_for_promoted_standby(&cluster).await?)
         .sql(INSERT)
         .await
         .map(drop)
@@ -148,9 +148,9 @@ async fn a_failover_needs_no_new_login() -> Result<()> {
     // Wait until each standby's agent has had its sessions open for a second, and open one for the test.
     let mut clients = std::collections::BTreeMap::new();
     for name in ["n2", "n3"] {
-        let client = session(cluster.node(name), "postgres", "").await?;
+        let client = open_session(cluster.node(name), "postgres", "").await?;
         let opened = "SELECT count(*) >= 3 FROM pg_stat_activity WHERE application_name = 'pgctl-agent' AND backend_start < now() - interval '1 s'";
-        until_true(&client, opened).await?;
+        wait_until_query_is_true(&client, opened).await?;
         clients.insert(name, client);
     }
     // Block only the agents' logins, because a standby must still connect to its new primary.
@@ -158,7 +158,9 @@ async fn a_failover_needs_no_new_login() -> Result<()> {
     cluster.node("n1").sql(refuse).await?;
     wait_for_explanation(&cluster, "n1", &["server-works"], RECOVERY_TIMEOUT).await?;
     cluster.node_mut("n1").power_off()?;
-    Ok(clients[successor(&cluster).await?].batch_execute(INSERT).await?)
+    Ok(clients[wait_for_promoted_standby(&cluster).await?]
+        .batch_execute(INSERT)
+        .await?)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -168,7 +170,7 @@ async fn replaced_configuration_files_are_repaired_without_a_failover() -> Resul
     let epoch_before = epoch(&cluster).await?;
     // Lock each agent out: remove its entries from `pg_hba.conf`, and end its sessions.
     for node in cluster.nodes() {
-        let client = session(node, "postgres", "").await?;
+        let client = open_session(node, "postgres", "").await?;
         std::fs::write(node.data_dir()?.join("pg_hba.conf"), "host all all all trust\n")?;
         let lock_out = "SELECT pg_reload_conf(); SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'pgctl-agent'";
         client.batch_execute(lock_out).await?;
@@ -197,27 +199,30 @@ async fn standby_reports_do_not_block_strict_failover() -> Result<()> {
     let (mut reports, mut idle) = (Vec::new(), Vec::new());
     for name in ["n2", "n3"] {
         // This report does not show in the activity columns of `pg_stat_activity`.
-        let report = session(cluster.node(name), "postgres", "SET track_activities = off").await?;
+        let report = open_session(cluster.node(name), "postgres", "SET track_activities = off").await?;
         report
             .batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
             .await?;
         reports.push(report);
-        idle.push(session(cluster.node(name), "postgres", "").await?);
+        idle.push(open_session(cluster.node(name), "postgres", "").await?);
     }
     for statement in ["DELETE FROM goods", "VACUUM goods", INSERT] {
         cluster.node("n1").sql(statement).await?;
     }
     for client in &idle {
-        until_true(
+        wait_until_query_is_true(
             client,
             "SELECT count(*) = 1 FROM pg_stat_activity WHERE wait_event = 'RecoveryConflictSnapshot'",
         )
         .await?;
     }
     cluster.node_mut("n1").power_off()?;
-    cluster.node(successor(&cluster).await?).sql(INSERT).await?;
+    cluster
+        .node(wait_for_promoted_standby(&cluster).await?)
+        .sql(INSERT)
+        .await?;
     for client in &idle {
-        until_true(client, "SELECT count(*) = 2 FROM goods").await?;
+        wait_until_query_is_true(client, "SELECT count(*) = 2 FROM goods").await?;
     }
     Ok(())
 }
@@ -228,8 +233,8 @@ async fn switchover_rejects_paused_target_and_terminates_report() -> Result<()> 
     let cluster = cluster(&lab, "backlog").await?;
     let (primary, target) = (cluster.node("n1"), cluster.node("n2"));
     let switchover = ["switchover", "--to", "n2", "--yes"];
-    let client = session(primary, "postgres", "").await?;
-    let report = session(
+    let client = open_session(primary, "postgres", "").await?;
+    let report = open_session(
         target,
         "postgres",
         &format!("BEGIN; {COUNT}; SELECT pg_wal_replay_pause()"),
@@ -311,7 +316,7 @@ async fn stuck_consumer_archiver_or_client_cannot_block_switchover() -> Result<(
 
     // A frozen client backend must not block the next switchover either.
     let new_primary = cluster.node("n2");
-    let client = session(new_primary, "postgres", "").await?;
+    let client = open_session(new_primary, "postgres", "").await?;
     let backend = client.query_one("SELECT pg_backend_pid()", &[]).await?.get(0);
     lab::processes::signal(
         new_primary
@@ -362,7 +367,7 @@ async fn failover_completes_with_slow_standby_queries() -> Result<()> {
     .await?;
     ensure!(strace.try_wait()?.is_none(), "strace could not delay the servers");
     strace.kill().await?;
-    let primary = successor(&cluster).await?;
+    let primary = wait_for_promoted_standby(&cluster).await?;
     wait_for_value(cluster.node(primary).pg_address()?, COUNT, "1000").await
 }
 
@@ -376,12 +381,12 @@ async fn slow_restore_command_restarts_no_standby() -> Result<()> {
         .pgctl_ok(&["config", "set", &format!("postgres.restore_command={slow}")])
         .await?;
     // These sessions must survive a switchover and a failover. A restart of their server would end them.
-    let reader = session(cluster.node("n3"), "postgres", "").await?;
-    let target = session(cluster.node("n2"), "postgres", "").await?;
+    let reader = open_session(cluster.node("n3"), "postgres", "").await?;
+    let target = open_session(cluster.node("n2"), "postgres", "").await?;
     cluster.pgctl_ok(&["switchover", "--to", "n2", "--yes"]).await?;
     target.batch_execute(INSERT).await?;
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     cluster.node_mut("n2").power_off()?;
     cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
-    until_true(&reader, "SELECT count(*) = 1001 FROM goods").await
+    wait_until_query_is_true(&reader, "SELECT count(*) = 1001 FROM goods").await
 }

@@ -19,7 +19,7 @@ use std::time::Duration;
 const JOB_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Runs `pgctl` with `args`, and parses its output as JSON.
-async fn json(cluster: &Cluster, args: &[&str]) -> Result<Value> {
+async fn pgctl_json(cluster: &Cluster, args: &[&str]) -> Result<Value> {
     Ok(serde_json::from_str(&cluster.pgctl_ok(args).await?)?)
 }
 
@@ -175,7 +175,7 @@ async fn backup_with_discarded_wal_fails_and_is_retaken() -> Result<()> {
     // Once the store works again, a new backup completes, and the first one stays incomplete.
     remote_store.reset_script();
     let done = wait_until("another backup is complete", JOB_TIMEOUT, || async {
-        let schedule = json(&cluster, &["backup", "schedule", "show", "-o", "json"]).await?;
+        let schedule = pgctl_json(&cluster, &["backup", "schedule", "show", "-o", "json"]).await?;
         let done = schedule["work"][0]["last_done"].clone();
         ensure!(done["id"].is_string(), "{schedule}");
         Ok(done)
@@ -192,7 +192,7 @@ async fn backup_with_discarded_wal_fails_and_is_retaken() -> Result<()> {
         "-o",
         "json",
     ];
-    let listed = json(&cluster, &listing).await?;
+    let listed = pgctl_json(&cluster, &listing).await?;
     let listed = listed.as_array().context("a list")?;
     let newest = listed.last().context("a backup")?;
     ensure!(newest["state"] == "complete", "{done}: {listed:?}");
@@ -271,7 +271,7 @@ async fn runs_expire_verify_and_dump_on_schedule() -> Result<()> {
         ])
         .await?;
     let alarms = wait_until("every scheduled job has run", JOB_TIMEOUT, || async {
-        let schedule = json(&cluster, &["backup", "schedule", "show", "-o", "json"]).await?;
+        let schedule = pgctl_json(&cluster, &["backup", "schedule", "show", "-o", "json"]).await?;
         let work = schedule["work"].as_array().context("a list")?;
         for kind in ["expire", "dump"] {
             let done = work
@@ -295,12 +295,12 @@ async fn runs_expire_verify_and_dump_on_schedule() -> Result<()> {
         "pgctl_verify_alarm is not 1"
     );
     let config = cluster.config_path("n1");
-    let listed = json(&cluster, &["backup", "list", "-o", "json", "--config", &config]).await?;
+    let listed = pgctl_json(&cluster, &["backup", "list", "-o", "json", "--config", &config]).await?;
     ensure!(
         listed.as_array().is_some_and(|all| all.len() == 1),
         "the older backup was not expired: {listed}"
     );
-    let dumps = json(&cluster, &["dump", "list", "-o", "json", "--config", &config]).await?;
+    let dumps = pgctl_json(&cluster, &["dump", "list", "-o", "json", "--config", &config]).await?;
     ensure!(dumps.as_array().is_some_and(|all| all.len() >= 2), "{dumps}");
     Ok(())
 }

@@ -18,7 +18,7 @@ const EVENTS_NEW_ROWS: u64 = 501;
 const NOTES_ROWS: u64 = 3;
 
 /// Returns the number of rows that a restore reports, over all tables.
-fn total(report: &Value) -> u64 {
+fn total_rows(report: &Value) -> u64 {
     let counts = report["row_counts"].as_array().into_iter().flatten();
     counts.filter_map(|count| count["rows"].as_u64()).sum()
 }
@@ -96,7 +96,7 @@ async fn tables_come_back_complete_from_a_backup_and_from_a_dump() -> Result<()>
         // Dropped tables come back with the same definitions, rows and sequences.
         query_shop(DROP_TABLES).await?;
         let report = restore(source, &both_tables)?;
-        ensure!(total(&report) == EVENTS_ROWS + NOTES_ROWS, "{report}");
+        ensure!(total_rows(&report) == EVENTS_ROWS + NOTES_ROWS, "{report}");
         let missing = report["missing"].to_string();
         ensure!(
             missing.contains("public.recent") && missing.contains("refunds_event_fkey"),
@@ -119,7 +119,7 @@ async fn tables_come_back_complete_from_a_backup_and_from_a_dump() -> Result<()>
         query_shop("DELETE FROM events WHERE id > 900").await?;
         let report = restore(source, &["--table", "events_new", "--clean", "--dbname", &target])?;
         ensure!(
-            total(&report) == EVENTS_NEW_ROWS && dump_shop()? == original,
+            total_rows(&report) == EVENTS_NEW_ROWS && dump_shop()? == original,
             "{source:?}: {report}"
         );
 
@@ -175,7 +175,7 @@ async fn tables_come_back_complete_from_a_backup_and_from_a_dump() -> Result<()>
     let file = format!("{scratch_dir}/events.dump");
     let report = restore(&from_backup, &["--table", "events", "--dump", &file])?;
     ensure!(
-        total(&report) == EVENTS_ROWS && report["missing"].to_string().contains("public.state"),
+        total_rows(&report) == EVENTS_ROWS && report["missing"].to_string().contains("public.state"),
         "{report}"
     );
     Ok(())

@@ -32,7 +32,7 @@ fn commands() -> impl Iterator<Item = &'static str> {
 }
 
 /// The commands from the manual of release 0.2.0, on which users may have based scripts.
-const RELEASED: [&str; 9] = [
+const RELEASED_COMMANDS: [&str; 9] = [
     "pgctl upgrade plan --to 18",
     "pgctl upgrade start --to 18",
     "pgctl --endpoint 10.0.0.1:7433 list",
@@ -81,7 +81,7 @@ async fn released_runbook_works_and_forwards_old_ports() -> Result<()> {
     sql::query(old_primary, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
     switch_writer(&mut fixture, &all).await?;
 
-    run_commands(&mut fixture, RELEASED.into_iter(), "following").await?;
+    run_commands(&mut fixture, RELEASED_COMMANDS.into_iter(), "following").await?;
     fixture
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)
@@ -215,7 +215,7 @@ async fn run_commands(
                     node.config_file = Some(state_dir.join(&new_major).join("node.toml"));
                 }
             }
-            ("systemctl", ["restart", "pgctl-agent"]) => restart(fixture).await?,
+            ("systemctl", ["restart", "pgctl-agent"]) => restart_agents(fixture).await?,
             _ => anyhow::bail!("the test cannot run this command: {line}"),
         }
     }
@@ -234,7 +234,7 @@ async fn run_pgctl(fixture: &Fixture, args: &[&str]) -> Result<()> {
 }
 
 /// Restarts the agents one at a time.
-async fn restart(fixture: &mut Fixture) -> Result<()> {
+async fn restart_agents(fixture: &mut Fixture) -> Result<()> {
     for name in fixture.cluster.names() {
         let node = fixture.cluster.node_mut(&name);
         node.signal_agent(Signal::SIGTERM)?;

@@ -303,7 +303,7 @@ async fn secured_cluster_fails_over_and_enforces_roles() -> Result<()> {
 }
 
 /// Sets each node's `[security]` section and restarts its agent, one node at a time.
-async fn restart_with(fixture: &mut Fixture, section: &toml::Table) -> Result<()> {
+async fn restart_agents_with_security(fixture: &mut Fixture, section: &toml::Table) -> Result<()> {
     for name in ["n1", "n2", "n3"] {
         let node = fixture.cluster.node_mut(name);
         node.config.security = section.clone();
@@ -336,17 +336,17 @@ async fn authentication_is_enabled_and_disabled_under_load() -> Result<()> {
     // During the transition, agents have the secret but still accept plaintext, so that both kinds can communicate.
     let mut transitional = secured.clone();
     transitional.insert("plaintext".to_owned(), "accepted".into());
-    restart_with(&mut fixture, &transitional).await?;
+    restart_agents_with_security(&mut fixture, &transitional).await?;
     fixture.cluster.secret = Some(secret);
-    restart_with(&mut fixture, &secured).await?;
+    restart_agents_with_security(&mut fixture, &secured).await?;
     wait_for_open_ports_warning(&fixture.cluster, false).await?;
     let (code, output) = pgctl_as(&mut fixture.cluster, None, &["list"]).await?;
     ensure!(code == 4, "{output}");
 
     // Disable authentication again, through the same transition.
-    restart_with(&mut fixture, &transitional).await?;
+    restart_agents_with_security(&mut fixture, &transitional).await?;
     fixture.cluster.secret = None;
-    restart_with(&mut fixture, &toml::Table::new()).await?;
+    restart_agents_with_security(&mut fixture, &toml::Table::new()).await?;
     fixture.finish().await?;
     Ok(())
 }

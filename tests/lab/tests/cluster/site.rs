@@ -15,7 +15,7 @@ use lab::{Cluster, ClusterBuilder, Lab, sql, wait_until};
 use nix::sys::signal::Signal;
 
 /// A digest of the table: its row count and the sum of its IDs.
-const ROWS: &str = "SELECT count(*) || ' ' || coalesce(sum(id), 0) FROM goods";
+const DIGEST_SQL: &str = "SELECT count(*) || ' ' || coalesce(sum(id), 0) FROM goods";
 /// Creates the replication role, with a name and a password that need quoting.
 const ROLE: &str = "CREATE ROLE \"second site\" REPLICATION LOGIN PASSWORD 'it''s a secret'";
 
@@ -67,7 +67,7 @@ fn logs(cluster: &Cluster) -> String {
 async fn wait_until_all_follow(cluster: &Cluster, expected: &str) -> Result<()> {
     for node in cluster.data_nodes().filter(|node| node.host().is_on()) {
         let caught_up = wait_until("the standby cluster has every row", RECOVERY_TIMEOUT, || async {
-            let found = sql::value(node.pg_address()?, ROWS).await?;
+            let found = sql::value(node.pg_address()?, DIGEST_SQL).await?;
             ensure!(
                 found == expected,
                 "{}: {found} instead of {expected}",
@@ -152,7 +152,7 @@ async fn standby_cluster_follows_takes_over_and_hands_back() -> Result<()> {
     ensure!(promoted.contains("accepts writes"), "{promoted}");
     let west_primary = west.wait_for_primary(RECOVERY_TIMEOUT).await?;
     let west_primary = west.node(&west_primary).pg_address()?;
-    ensure!(sql::value(west_primary, ROWS).await? == "1002 502503");
+    ensure!(sql::value(west_primary, DIGEST_SQL).await? == "1002 502503");
     sql::query(west_primary, "INSERT INTO goods VALUES (1003)").await?;
     wait_until_all_follow(&east, "1003 503506").await?;
     west.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
@@ -182,7 +182,7 @@ async fn standby_cluster_follows_takes_over_and_hands_back() -> Result<()> {
     pgctl_with_timeout(&west, &["site", "promote", "--yes"]).await?;
     let primary = west.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let west_primary = west.node(&primary).pg_address()?;
-    ensure!(sql::value(west_primary, ROWS).await? == "1004 504510");
+    ensure!(sql::value(west_primary, DIGEST_SQL).await? == "1004 504510");
 
     // The old source restarts, unaware of the promotion, and accepts a diverging write.
     sql::query(west_primary, "INSERT INTO goods VALUES (1005)").await?;
@@ -238,7 +238,7 @@ async fn migrates_from_unmanaged_server_with_short_downtime() -> Result<()> {
     server.wait().await?;
     pgctl_with_timeout(&new, &["site", "promote", "--yes"]).await?;
     let primary = new.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    ensure!(sql::value(new.node(&primary).pg_address()?, ROWS).await? == "1001 501501");
+    ensure!(sql::value(new.node(&primary).pg_address()?, DIGEST_SQL).await? == "1001 501501");
     Ok(())
 }
 

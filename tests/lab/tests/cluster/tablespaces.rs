@@ -11,7 +11,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Summarizes the rows of `goods`, which is in the tablespace, and of `plain`, which is not, in one comparable value.
-const CONTENT: &str =
+const CONTENT_DIGEST_SQL: &str =
     "SELECT (SELECT count(*) || ' ' || sum(id) || ' ' || md5(string_agg(t, ',' ORDER BY id)) FROM goods)
     || ' ' || (SELECT count(*) FROM plain)";
 
@@ -106,7 +106,7 @@ impl TablespaceFixture {
     async fn wait_until_all_nodes_have(&self, content: &str) -> Result<()> {
         for node in self.cluster.data_nodes() {
             let same = wait_until("every node has the rows", RECOVERY_TIMEOUT, || async {
-                let found = sql::value(node.pg_address()?, CONTENT).await?;
+                let found = sql::value(node.pg_address()?, CONTENT_DIGEST_SQL).await?;
                 ensure!(found == content, "{}: {found} instead of {content}", node.name());
                 Ok(())
             });
@@ -116,7 +116,7 @@ impl TablespaceFixture {
     }
 
     /// Lists a node's tablespace directory.
-    fn listing(&self, node: &str) -> Result<Vec<String>> {
+    fn list_tablespace_dir(&self, node: &str) -> Result<Vec<String>> {
         let dir = self.tablespace_dir.to_str().context("the path is not UTF-8")?;
         let output = run_on_host(self.cluster.node(node), "ls", &["-A", dir])?;
         Ok(output.lines().map(str::to_owned).collect())
@@ -165,7 +165,7 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
             "{incremental} is not an incremental backup based on {full}"
         );
     }
-    let content = fixture.value(CONTENT).await?;
+    let content = fixture.value(CONTENT_DIGEST_SQL).await?;
     wait_until_archived(&fixture.cluster, &fixture.primary).await?;
     // Runs a command that reads the repository directly.
     let read = |arguments: &[&str]| {
@@ -242,7 +242,7 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
         restore_host.restore(&["--backup", backup, "--tablespace-map", &map])?;
         restore_host.start().await?;
         let same = wait_until("the restored server has every row", DEADLINE, || async {
-            let restored = sql::value(restore_host.address, CONTENT).await?;
+            let restored = sql::value(restore_host.address, CONTENT_DIGEST_SQL).await?;
             ensure!(restored == content, "{restored} instead of {content}");
             Ok(())
         });
@@ -272,7 +272,7 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
         .await
         .with_context(|| restore_host.log_tail())?;
     let same = wait_until("the restored server has every row", DEADLINE, || async {
-        let restored = sql::value(restore_host.address, CONTENT).await?;
+        let restored = sql::value(restore_host.address, CONTENT_DIGEST_SQL).await?;
         ensure!(restored == content, "{restored} instead of {content}");
         Ok(())
     });
@@ -289,11 +289,11 @@ async fn tablespace_survives_in_place_restore_and_reinit() -> Result<()> {
     fixture.json(&["backup", "create"]).await?;
     // Record the content and the WAL position to restore to, and then delete most rows.
     let (original, original_lsn) = (
-        fixture.value(CONTENT).await?,
+        fixture.value(CONTENT_DIGEST_SQL).await?,
         fixture.value("SELECT pg_current_wal_lsn()").await?,
     );
     fixture.sql("DELETE FROM goods WHERE id > 500").await?;
-    let after_delete = fixture.value(CONTENT).await?;
+    let after_delete = fixture.value(CONTENT_DIGEST_SQL).await?;
     wait_until_archived(&fixture.cluster, &fixture.primary).await?;
     let (node, target) = (fixture.primary.clone(), ["--yes", "--to-lsn", &original_lsn]);
 
@@ -304,10 +304,10 @@ async fn tablespace_survives_in_place_restore_and_reinit() -> Result<()> {
     ensure!(reached["phase"] == "inspecting", "{reached}");
     let address = fixture.cluster.node(&node).pg_address()?;
     ensure!(
-        sql::value(address, CONTENT).await? == original,
+        sql::value(address, CONTENT_DIGEST_SQL).await? == original,
         "the rows do not match the recovery target"
     );
-    let entries = fixture.listing(&node)?;
+    let entries = fixture.list_tablespace_dir(&node)?;
     ensure!(
         entries.iter().any(|name| name.contains(".before-restore-")),
         "{entries:?}"
@@ -319,7 +319,7 @@ async fn tablespace_survives_in_place_restore_and_reinit() -> Result<()> {
         .await
         .with_context(|| fixture.logs())?;
     fixture.wait_until_all_nodes_have(&after_delete).await?;
-    let entries = fixture.listing(&node)?;
+    let entries = fixture.list_tablespace_dir(&node)?;
     ensure!(
         entries.len() == 1 && !entries[0].contains(".before"),
         "{entries:?}"
@@ -354,10 +354,10 @@ async fn tablespace_survives_in_place_restore_and_reinit() -> Result<()> {
         .await
         .with_context(|| fixture.logs())?;
     fixture.sql("INSERT INTO goods VALUES (0, 'new')").await?;
-    let newest = fixture.value(CONTENT).await?;
+    let newest = fixture.value(CONTENT_DIGEST_SQL).await?;
     fixture.wait_until_all_nodes_have(&newest).await?;
     // A backup from before the restore is unusable, so the node's first attempt may have been set aside.
-    let entries = fixture.listing(lost)?;
+    let entries = fixture.list_tablespace_dir(lost)?;
     let in_use: Vec<&String> = entries
         .iter()
         .filter(|name| !name.contains(".diverged-"))

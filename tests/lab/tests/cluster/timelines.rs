@@ -33,7 +33,7 @@ fn directory(lab: &Lab, name: &str) -> Result<PathBuf> {
 }
 
 /// Archives with the command from PostgreSQL's manual, which fails on a file that is in the archive already.
-fn with_cp(cluster: ClusterBuilder, archive: &Path) -> ClusterBuilder {
+fn archive_with_cp(cluster: ClusterBuilder, archive: &Path) -> ClusterBuilder {
     let command = format!("test ! -f {0}/%f && cp %p {0}/%f", archive.display());
     cluster
         .parameter("archive_mode", "on")
@@ -108,7 +108,7 @@ async fn recover(copy: &mut PlainServer, settings: &str) -> Result<String> {
 }
 
 /// Returns the `postgresql.conf` line that restores WAL from `archive`.
-fn cp_from(archive: &Path) -> String {
+fn restore_with_cp(archive: &Path) -> String {
     format!("restore_command = 'cp {}/%f %p'", archive.display())
 }
 
@@ -165,7 +165,7 @@ async fn pgbackrest_restores_across_a_switchover_and_a_failover() -> Result<()> 
 async fn repairs_timeline_history_gaps_of_earlier_release() -> Result<()> {
     let lab = Lab::new()?;
     let archive = directory(&lab, "wal")?;
-    let mut cluster = with_cp(
+    let mut cluster = archive_with_cp(
         Cluster::builder(&lab, "gaps").data_nodes(2).witnesses(1),
         &archive,
     )
@@ -202,7 +202,7 @@ async fn repairs_timeline_history_gaps_of_earlier_release() -> Result<()> {
     )
     .await?;
     write_and_archive(&cluster, 3).await?;
-    assert_eq!(recover(&mut copy, &cp_from(&archive)).await?, "1,2,3");
+    assert_eq!(recover(&mut copy, &restore_with_cp(&archive)).await?, "1,2,3");
     Ok(())
 }
 
@@ -211,7 +211,7 @@ async fn a_restore_follows_the_promotion_of_a_standby_cluster() -> Result<()> {
     let lab = Lab::new()?;
     let archive = directory(&lab, "wal")?;
     // `west` is the standby cluster of `east`. Both use the same archive.
-    let (east, west) = two_sites(&lab, |cluster| with_cp(cluster, &archive)).await?;
+    let (east, west) = two_sites(&lab, |cluster| archive_with_cp(cluster, &archive)).await?;
     let mut copy = base_backup(&east).await?;
     write_and_archive(&east, 1).await?;
     // Swap the roles of the two clusters.
@@ -219,6 +219,6 @@ async fn a_restore_follows_the_promotion_of_a_standby_cluster() -> Result<()> {
         .await?;
     west.pgctl_ok(&["site", "promote", "--yes"]).await?;
     write_and_archive(&west, 2).await?;
-    assert_eq!(recover(&mut copy, &cp_from(&archive)).await?, "1,2");
+    assert_eq!(recover(&mut copy, &restore_with_cp(&archive)).await?, "1,2");
     Ok(())
 }

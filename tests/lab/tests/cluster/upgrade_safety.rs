@@ -17,12 +17,18 @@ use nix::sys::signal::Signal;
 use std::net::SocketAddr;
 use std::path::Path;
 
-const COUNT: &str = "SELECT count(*) FROM goods";
-const TABLES: &str = "CREATE TABLE goods (id serial PRIMARY KEY, t text, amount int); ALTER TABLE lab_writes REPLICA IDENTITY FULL";
-const INSERT: &str = "INSERT INTO goods (t) SELECT 'same' FROM generate_series(1, 100)";
+const COUNT_GOODS: &str = "SELECT count(*) FROM goods";
+const CREATE_TABLES: &str = "CREATE TABLE goods (id serial PRIMARY KEY, t text, amount int); ALTER TABLE lab_writes REPLICA IDENTITY FULL";
+const INSERT_100_GOODS: &str = "INSERT INTO goods (t) SELECT 'same' FROM generate_series(1, 100)";
 
 /// Waits until `query`, run over the Unix socket of the node's server on `port`, returns `expected`.
-async fn until_locally(lab: &Lab, node: &Node, port: u16, query: &str, expected: &str) -> Result<()> {
+async fn wait_for_value_via_socket(
+    lab: &Lab,
+    node: &Node,
+    port: u16,
+    query: &str,
+    expected: &str,
+) -> Result<()> {
     wait_until(query, RECOVERY_TIMEOUT, || async {
         let found = query_via_socket(lab, node, port, query)?;
         ensure!(found == expected, "{found}");
@@ -33,7 +39,7 @@ async fn until_locally(lab: &Lab, node: &Node, port: u16, query: &str, expected:
 
 /// Fails the subscribing cluster over to a standby that lacks the 100 rows which `publisher` commits meanwhile. The
 /// subscriber's primary runs on the node `name`, at `port`.
-async fn subscriber_loses_rows(
+async fn fail_over_subscriber_losing_rows(
     cluster: &mut Cluster,
     name: &str,
     port: u16,
@@ -55,7 +61,7 @@ async fn subscriber_loses_rows(
         .find(|process| process.inner_pid == sender);
     processes::signal(sender.context("a WAL sender")?.pid, Signal::SIGSTOP)?;
     // Commit the rows, and wait until they have reached the subscriber's primary.
-    sql::query(publisher, INSERT).await?;
+    sql::query(publisher, INSERT_100_GOODS).await?;
     let end = sql::value(publisher, "SELECT pg_current_wal_lsn()").await?;
     let confirmed = format!(
         "SELECT bool_and(confirmed_flush_lsn >= '{end}') FROM pg_replication_slots WHERE slot_type = 'logical'"
@@ -80,20 +86,20 @@ async fn subscriber_loses_rows(
         .data_nodes()
         .find(|node| node.name() != name)
         .context("a standby")?;
-    until_locally(lab, other, port, "SELECT pg_is_in_recovery()", "f").await?;
+    wait_for_value_via_socket(lab, other, port, "SELECT pg_is_in_recovery()", "f").await?;
     cluster.node_mut(name).start().await
 }
 
 /// Starts an upgrade whose old primary is on n2 and whose new primary is on n1, and waits for the phase `following`.
 /// `old` and `new` select the PostgreSQL versions. Also returns the old primary's address.
-async fn following_across_nodes(lab: &Lab, old: &Path, new: &Path) -> Result<(Fixture, SocketAddr)> {
+async fn start_upgrade_across_nodes(lab: &Lab, old: &Path, new: &Path) -> Result<(Fixture, SocketAddr)> {
     let fixture = Fixture::start(lab, "gap", |cluster| upgradable_cluster(cluster, old)).await?;
     fixture
         .cluster
         .pgctl_ok(&["switchover", "--to", "n2", "--yes"])
         .await?;
     let primary = fixture.cluster.node("n2").pg_address()?;
-    sql::query(primary, TABLES).await?;
+    sql::query(primary, CREATE_TABLES).await?;
     start_upgrade(&fixture, new, &[]).await?;
     wait_for_phase(&fixture, "following").await?;
     let agent = new_servers(&[fixture.cluster.node("n1").peer_address()])[0].to_string();
@@ -122,7 +128,7 @@ async fn following_across_nodes(lab: &Lab, old: &Path, new: &Path) -> Result<(Fi
 async fn an_asynchronous_subscriber_that_fails_over_is_copied_again() -> Result<()> {
     let (old, new) = &two_versions()?;
     let lab = Lab::with_hosts()?;
-    let (mut fixture, primary) = following_across_nodes(&lab, old, new).await?;
+    let (mut fixture, primary) = start_upgrade_across_nodes(&lab, old, new).await?;
     // Make the subscription asynchronous, as under heavy load or in an upgrade that an earlier release started.
     query_via_socket(
         &lab,
@@ -130,12 +136,12 @@ async fn an_asynchronous_subscriber_that_fails_over_is_copied_again() -> Result<
         5433,
         "SET application_name = 'pgctl-upgrade'; ALTER SUBSCRIPTION pgctl_upgrade SET (synchronous_commit = off)",
     )?;
-    subscriber_loses_rows(&mut fixture.cluster, "n1", 5433, primary).await?;
-    until_locally(&lab, fixture.cluster.node("n2"), 5433, COUNT, "100").await?;
+    fail_over_subscriber_losing_rows(&mut fixture.cluster, "n1", 5433, primary).await?;
+    wait_for_value_via_socket(&lab, fixture.cluster.node("n2"), 5433, COUNT_GOODS, "100").await?;
     wait_for_phase(&fixture, "following").await?;
     fixture.cluster.pgctl_ok(&["upgrade", "cutover", "--yes"]).await?;
     let serving = writable_server(&new_servers(&fixture.cluster.pg_addresses())).await?;
-    assert_eq!(sql::value(serving, COUNT).await?, "100");
+    assert_eq!(sql::value(serving, COUNT_GOODS).await?, "100");
     Ok(())
 }
 
@@ -143,7 +149,7 @@ async fn an_asynchronous_subscriber_that_fails_over_is_copied_again() -> Result<
 async fn a_rollback_after_a_failover_of_the_old_cluster_has_every_row() -> Result<()> {
     let (old, new) = &two_versions()?;
     let lab = Lab::with_hosts()?;
-    let (mut fixture, _) = following_across_nodes(&lab, old, new).await?;
+    let (mut fixture, _) = start_upgrade_across_nodes(&lab, old, new).await?;
     // Cut over, and wait until the old cluster subscribes to the new one with synchronous commits.
     let old_servers = fixture.cluster.pg_addresses();
     fixture.cluster.pgctl_ok(&["upgrade", "cutover", "--yes"]).await?;
@@ -155,15 +161,15 @@ async fn a_rollback_after_a_failover_of_the_old_cluster_has_every_row() -> Resul
     )
     .await?;
     let mode = "SELECT obj_description('pgctl_upgrade.mark'::regclass)::json ->> 'commits'";
-    until_locally(&lab, fixture.cluster.node("n2"), 5432, mode, "synchronous").await?;
+    wait_for_value_via_socket(&lab, fixture.cluster.node("n2"), 5432, mode, "synchronous").await?;
     // Despite the old cluster's failover, the rollback must bring back every row.
-    subscriber_loses_rows(&mut fixture.cluster, "n2", 5432, primary).await?;
+    fail_over_subscriber_losing_rows(&mut fixture.cluster, "n2", 5432, primary).await?;
     fixture
         .cluster
         .pgctl_ok(&["upgrade", "rollback", "--yes"])
         .await?;
     assert_eq!(
-        sql::value(writable_server(&old_servers).await?, COUNT).await?,
+        sql::value(writable_server(&old_servers).await?, COUNT_GOODS).await?,
         "100"
     );
     Ok(())
@@ -189,8 +195,8 @@ async fn migrates_database_settings_and_compares_all_columns() -> Result<()> {
         ALTER DATABASE "my app" SET default_transaction_read_only = on; ALTER DATABASE postgres SET work_mem = '5MB';
         ALTER ROLE report IN DATABASE "my app" SET statement_timeout = '1s'"#;
     for statement in [
-        TABLES,
-        INSERT,
+        CREATE_TABLES,
+        INSERT_100_GOODS,
         r#"CREATE DATABASE "my app" CONNECTION LIMIT 20"#,
         settings_before_upgrade,
     ] {
@@ -237,7 +243,7 @@ async fn upgrade_leaves_all_tables_publication_unchanged() -> Result<()> {
     .await?;
     let old_server = fixture.cluster.node("n1").pg_address()?;
     let new_server = new_servers(&[old_server])[0];
-    sql::query(old_server, TABLES).await?;
+    sql::query(old_server, CREATE_TABLES).await?;
     sql::query(old_server, "CREATE PUBLICATION everything FOR ALL TABLES").await?;
     start_upgrade(&fixture, new, &[]).await?;
     wait_for_phase(&fixture, "following").await?;
@@ -252,9 +258,9 @@ async fn upgrade_leaves_all_tables_publication_unchanged() -> Result<()> {
         (old_server, new_server, "cutover", "100"),
         (new_server, old_server, "rollback", "200"),
     ] {
-        sql::query(from, INSERT).await?;
+        sql::query(from, INSERT_100_GOODS).await?;
         fixture.cluster.pgctl_ok(&["upgrade", command, "--yes"]).await?;
-        assert_eq!(sql::value(to, COUNT).await?, rows);
+        assert_eq!(sql::value(to, COUNT_GOODS).await?, rows);
         assert_eq!(sql::value(to, PUBLISHED).await?, "public");
     }
     fixture.writer.stop().await;
@@ -265,8 +271,8 @@ async fn upgrade_leaves_all_tables_publication_unchanged() -> Result<()> {
 async fn a_failover_right_after_a_rollback_does_not_empty_the_old_cluster() -> Result<()> {
     let (old, new) = &two_versions()?;
     let lab = Lab::with_hosts()?;
-    let (mut fixture, primary) = following_across_nodes(&lab, old, new).await?;
-    sql::query(primary, INSERT).await?;
+    let (mut fixture, primary) = start_upgrade_across_nodes(&lab, old, new).await?;
+    sql::query(primary, INSERT_100_GOODS).await?;
     let cluster = &mut fixture.cluster;
     cluster.pgctl_ok(&["upgrade", "cutover", "--yes"]).await?;
     cluster.node("n2").arm_failpoint("rollback-recorded")?;
@@ -283,10 +289,10 @@ async fn a_failover_right_after_a_rollback_does_not_empty_the_old_cluster() -> R
     let node = fixture.cluster.node("n1");
     // Wait until the new cluster has copied every table (state `r`). Both clusters must then have the rows.
     let copied = "SELECT count(*) > 0 AND bool_and(srsubstate = 'r') FROM pg_subscription_rel";
-    until_locally(&lab, node, 5433, copied, "t").await?;
+    wait_for_value_via_socket(&lab, node, 5433, copied, "t").await?;
     wait_for_phase(&fixture, "following").await?;
-    assert_eq!(sql::value(node.pg_address()?, COUNT).await?, "100");
-    assert_eq!(query_via_socket(&lab, node, 5433, COUNT)?, "100");
+    assert_eq!(sql::value(node.pg_address()?, COUNT_GOODS).await?, "100");
+    assert_eq!(query_via_socket(&lab, node, 5433, COUNT_GOODS)?, "100");
     Ok(())
 }
 
@@ -296,7 +302,7 @@ async fn handles_late_keyless_table_and_user_subscription() -> Result<()> {
                              WITH (connect = false); ALTER SUBSCRIPTION feed ENABLE";
     let (old, new) = &two_versions()?;
     let lab = Lab::with_hosts()?;
-    let (fixture, primary) = following_across_nodes(&lab, old, new).await?;
+    let (fixture, primary) = start_upgrade_across_nodes(&lab, old, new).await?;
     let cluster = &fixture.cluster;
     // A database created during the upgrade inherits a table without a key. The status must name the table, which must
     // stay writable until it gets one.

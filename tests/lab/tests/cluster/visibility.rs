@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::io::Write;
 
 /// The command that restarts the servers on which a changed parameter is waiting for a restart.
-const RESTART: [&str; 3] = ["restart", "--pending", "--yes"];
+const RESTART_PENDING: [&str; 3] = ["restart", "--pending", "--yes"];
 
 /// Asserts that each agent's JSON status has the value `expected` at the JSON pointer `pointer`.
 async fn every_agent_reports(cluster: &Cluster, pointer: &str, expected: Value) -> Result<()> {
@@ -53,14 +53,14 @@ async fn a_script_needs_no_wait_between_commands() -> Result<()> {
         .pgctl_ok(&["config", "set", "postgres.wal_buffers=2MB"])
         .await?;
     every_agent_reports(&cluster, "/members/2/pending_restart", json!(["wal_buffers"])).await?;
-    cluster.pgctl_ok(&RESTART).await?;
+    cluster.pgctl_ok(&RESTART_PENDING).await?;
     every_server_has(&cluster, "wal_buffers", "2MB").await?;
 
     // The lab sets this parameter in every `node.toml`, which overrides the cluster's value. The restart reports that.
     cluster
         .pgctl_ok(&["config", "set", "postgres.shared_buffers=48MB"])
         .await?;
-    expect_error_id(&cluster, &RESTART, "setting-overridden", &[]).await?;
+    expect_error_id(&cluster, &RESTART_PENDING, "setting-overridden", &[]).await?;
 
     // After each switchover, the new primary is writable at once.
     for target in ["n1", "n2", "n1"] {
@@ -91,7 +91,9 @@ async fn a_script_needs_no_wait_between_commands() -> Result<()> {
     node.signal_agent(Signal::SIGKILL)?;
     node.start().await?;
     let server = node.pg_address()?;
-    cluster.pgctl_ok(&[&RESTART[..], &["n3"]].concat()).await?;
+    cluster
+        .pgctl_ok(&[&RESTART_PENDING[..], &["n3"]].concat())
+        .await?;
     assert_eq!(sql::value(server, "SHOW max_files_per_process").await?, "800");
 
     // A server whose agent is down keeps running with the old value.
@@ -101,7 +103,7 @@ async fn a_script_needs_no_wait_between_commands() -> Result<()> {
         .await?;
     expect_error_id(
         &cluster,
-        &[&RESTART[..], &["n3"]].concat(),
+        &[&RESTART_PENDING[..], &["n3"]].concat(),
         "settings-not-applied",
         &[],
     )

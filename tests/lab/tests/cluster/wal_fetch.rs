@@ -14,7 +14,7 @@ use std::net::TcpListener;
 use std::path::PathBuf;
 
 /// More than a server keeps for a rewind (256 MiB) and for a slot (64 MiB here), in segments of 16 MiB.
-const SEGMENTS: usize = 26;
+const SEGMENTS_BEYOND_RETENTION: usize = 26;
 
 async fn wal_status(cluster: &Cluster, node: &str) -> Result<Value> {
     let all: Value = serde_json::from_str(&cluster.pgctl_ok(&["wal", "status", "-o", "json"]).await?)?;
@@ -51,7 +51,7 @@ async fn lagging_standby_catches_up_from_archive() -> Result<()> {
         sql::query(primary, "SELECT pg_switch_wal()").await?;
         Ok(())
     };
-    for _ in 0..SEGMENTS {
+    for _ in 0..SEGMENTS_BEYOND_RETENTION {
         fill_a_segment().await?;
     }
     let running = [fixture.first_primary.clone(), fixture.standbys[0].clone()];
@@ -282,7 +282,7 @@ async fn a_standby_that_crosses_a_promotion_through_the_repository_keeps_archivi
     let (new_primary, lagging) = (others[0].clone(), others[1].clone());
 
     // Write WAL until the standby has recycled segments.
-    until_wal_is_removed(&cluster, &first_primary, &[&lagging]).await?;
+    write_wal_until_removed_from(&cluster, &first_primary, &[&lagging]).await?;
     // While the standby is off, switch to a new timeline and remove the WAL around the fork from both running nodes.
     // The standby must then fetch it from the repository.
     cluster.node_mut(&lagging).power_off()?;
@@ -291,10 +291,10 @@ async fn a_standby_that_crosses_a_promotion_through_the_repository_keeps_archivi
         cluster.pgctl_ok(&switchover)
     })
     .await?;
-    until_wal_is_removed(&cluster, &new_primary, &[&first_primary, &new_primary]).await?;
+    write_wal_until_removed_from(&cluster, &new_primary, &[&first_primary, &new_primary]).await?;
     cluster.node_mut(&lagging).start().await?;
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    until_wal_is_removed(&cluster, &new_primary, &[&lagging]).await?;
+    write_wal_until_removed_from(&cluster, &new_primary, &[&lagging]).await?;
 
     // A recycled file that has the name of an old-timeline segment holds stale WAL. The standby must skip it, and must
     // not archive it or report it as damaged.
@@ -310,7 +310,7 @@ async fn a_standby_that_crosses_a_promotion_through_the_repository_keeps_archivi
 }
 
 /// Writes WAL until `nodes` have removed every segment up to the primary's current one, on all timelines.
-async fn until_wal_is_removed(cluster: &Cluster, primary: &str, nodes: &[&str]) -> Result<()> {
+async fn write_wal_until_removed_from(cluster: &Cluster, primary: &str, nodes: &[&str]) -> Result<()> {
     let primary = cluster.node(primary).pg_address()?;
     // Drop the first eight digits of a segment's name, which are its timeline.
     let current = sql::value(primary, "SELECT substr(pg_walfile_name(pg_current_wal_lsn()), 9)").await?;

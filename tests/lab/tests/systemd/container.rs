@@ -8,7 +8,7 @@ use lab::wait_until;
 
 /// A script that imitates a container runtime. It starts the agent of node `$1` as `postgres` in new namespaces, with
 /// the image's variables and those that the manual shows. `/volumes/$1` is the container's persistent volume.
-const RUN: &str = r#"#!/bin/sh -e
+const RUN_CONTAINER_SCRIPT: &str = r#"#!/bin/sh -e
 exec unshare --pid --mount --ipc --fork --kill-child --mount-proc sh -ec '
   mount -t tmpfs -o ro none /sys/fs/cgroup; mount -t tmpfs -o mode=755 none /run; mount -t tmpfs none /tmp
   install -d -o postgres /volumes/$1; mount --bind /volumes/$1 /var/lib/postgresql; cd /
@@ -49,7 +49,7 @@ fn node_variables(number: usize) -> Result<String> {
         .collect())
 }
 
-fn start(machine: &Machine<'_>) -> Result<String> {
+fn start_container(machine: &Machine<'_>) -> Result<String> {
     machine.run(&format!(
         "systemd-run -q --collect -u container /run-container {}",
         machine.name
@@ -57,7 +57,7 @@ fn start(machine: &Machine<'_>) -> Result<String> {
 }
 
 /// Returns the primary's index once both standbys are in sync. The JSON output calls the primary the `holder`.
-async fn settled(machine: &Machine<'_>) -> Result<usize> {
+async fn wait_for_sync_and_find_primary(machine: &Machine<'_>) -> Result<usize> {
     wait_until("two standbys are in sync", MACHINE_TIMEOUT, || async {
         let cluster: serde_json::Value =
             serde_json::from_str(&machine.run(&format!("{PGCTL} list -o json"))?)?;
@@ -77,7 +77,7 @@ async fn settled(machine: &Machine<'_>) -> Result<usize> {
 /// Stops the primary's container, which must switch over and shut down cleanly. Then starts it again and kills the
 /// agent and the server inside it.
 async fn stop_and_crash(machines: &[Machine<'_>]) -> Result<()> {
-    let primary = &machines[settled(&machines[0]).await?];
+    let primary = &machines[wait_for_sync_and_find_primary(&machines[0]).await?];
     // The kernel lease, a packet filter that blocks an expired primary, needs privileges that the container lacks.
     let log = primary.run("journalctl --no-pager -u container -o cat")?;
     ensure!(
@@ -95,8 +95,8 @@ async fn stop_and_crash(machines: &[Machine<'_>]) -> Result<()> {
     ensure!(state.contains("shut down"), "{state}");
     let history = primary.run(&format!("{PGCTL} history --last 1"))?;
     ensure!(history.contains("switchover"), "{history}");
-    start(primary)?;
-    settled(primary).await?;
+    start_container(primary)?;
+    wait_for_sync_and_find_primary(primary).await?;
 
     // The container outlives its agent, and reaps the children of a crashed server.
     primary.run(&format!(
@@ -108,7 +108,7 @@ async fn stop_and_crash(machines: &[Machine<'_>]) -> Result<()> {
         || async { primary.run("pg_isready -h 127.0.0.1; ! ps -eo stat= | grep Z") },
     )
     .await?;
-    settled(primary).await.map(drop)
+    wait_for_sync_and_find_primary(primary).await.map(drop)
 }
 
 #[tokio::test]
@@ -119,7 +119,7 @@ async fn a_container_switches_over_when_it_is_stopped() -> Result<()> {
     let mut machines = [testbed.machine(1)?, testbed.machine(2)?, testbed.machine(3)?];
     for (machine, number) in machines.iter_mut().zip(1..) {
         machine.boot().await?;
-        machine.write("/run-container", RUN, 0o755)?;
+        machine.write("/run-container", RUN_CONTAINER_SCRIPT, 0o755)?;
         machine.write("/image.env", &image_variables()?, 0o644)?;
         machine.write(&format!("/n{number}.env"), &node_variables(number)?, 0o644)?;
         machine.run("install -t /usr/local/bin $BUILT/pgctl $BUILT/pgctl-agent $BUILT/pgctl-wal")?;
@@ -128,7 +128,7 @@ async fn a_container_switches_over_when_it_is_stopped() -> Result<()> {
     for machine in &machines {
         machine.write("/etc/pgctl/cluster.key", &secret, 0o600)?;
         machine.run("chown postgres /etc/pgctl/cluster.key")?;
-        start(machine)?;
+        start_container(machine)?;
     }
     let result = stop_and_crash(&machines).await;
     // Show the containers' logs if the test has failed.

@@ -15,7 +15,7 @@ use std::time::Duration;
 const STAGING_TIMEOUT: Duration = Duration::from_secs(3);
 /// The shorter limit for a data directory that is not a fresh base backup, because a failover may be waiting for that
 /// server.
-const CONSISTENT_STAGING_TIMEOUT: Duration = Duration::from_secs(1);
+const EXISTING_DATA_STAGING_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl LogicalSlots<'_> {
     /// Stages the missing slots, and returns whether there are any to install. The configuration must have been
@@ -35,7 +35,7 @@ impl LogicalSlots<'_> {
         let timeout = if is_fresh_base_backup {
             STAGING_TIMEOUT
         } else {
-            CONSISTENT_STAGING_TIMEOUT
+            EXISTING_DATA_STAGING_TIMEOUT
         };
         if let Ok(Err(error)) = tokio::time::timeout(timeout, self.stage_all(upstream)).await {
             tracing::debug!(%error, "could not copy the logical replication slots before the start");

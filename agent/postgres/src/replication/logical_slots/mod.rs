@@ -63,7 +63,7 @@ pub(crate) struct LogicalSlotCopies(Mutex<CopyState>);
 struct CopyState {
     last_sync: Option<Instant>,
     /// The postmaster whose slots were last compared with the primary's.
-    compared: Option<i32>,
+    compared_postmaster: Option<i32>,
     /// The primary that was last queried (`.0`), and the names of all slots that it is known to have had (`.1`).
     seen_on_primary: (Option<Upstream>, BTreeSet<String>),
     /// Since when each of the primary's slots has had no local copy.
@@ -126,7 +126,7 @@ impl LogicalSlotCopies {
         MissingSlots {
             names: state.missing.keys().cloned().collect(),
             at_start: !state.staged.is_empty(),
-            unchecked: state.compared != postmaster,
+            unchecked: state.compared_postmaster != postmaster,
         }
     }
 }
@@ -159,7 +159,7 @@ impl LogicalSlots<'_> {
         // A primary, or a server without `wal_level = logical`, has no slots to copy.
         let Some(slot_settings) = read_slot_settings(&session).await? else {
             self.instance.slot_copies().reset();
-            self.instance.slot_copies().lock().compared = postmaster;
+            self.instance.slot_copies().lock().compared_postmaster = postmaster;
             return Ok(());
         };
         let primary_session = self.instance.remote_servers().open_source(primary).await?;
@@ -211,7 +211,7 @@ impl LogicalSlots<'_> {
                 (name, since.unwrap_or_else(Instant::now))
             };
             state.missing = missing.map(since).collect();
-            state.compared = postmaster;
+            state.compared_postmaster = postmaster;
             sync_plan
         };
         // Execute the plan: drop stale copies, stage missing ones, and advance the rest.

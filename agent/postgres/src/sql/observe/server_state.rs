@@ -19,9 +19,9 @@ impl Observer<'_> {
         };
         self.with_disk_timeout(move || {
             if status.standby {
-                instance.observer().as_standby(status)
+                instance.observer().standby_state(status)
             } else {
-                instance.observer().as_primary(status)
+                instance.observer().primary_state(status)
             }
         })
         .await
@@ -30,7 +30,7 @@ impl Observer<'_> {
 
     /// A standby whose end of WAL is not known yet counts as starting. Reporting too low a position could lose an
     /// acknowledged commit beyond it.
-    fn as_standby(self, status: StatusRow) -> Server {
+    fn standby_state(self, status: StatusRow) -> Server {
         let Some(position) = self.position_of(&status) else {
             return Server::Starting;
         };
@@ -47,7 +47,7 @@ impl Observer<'_> {
         })
     }
 
-    fn as_primary(self, status: StatusRow) -> Server {
+    fn primary_state(self, status: StatusRow) -> Server {
         let sync_names_differ = |confirmed: &ConfirmedConf| {
             confirmed.conf.synchronous_standby_names != status.synchronous_standby_names
         };

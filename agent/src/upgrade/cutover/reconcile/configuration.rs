@@ -46,12 +46,12 @@ const MANAGED_PARAMETERS: [&str; 30] = [
 
 /// Selects the last configured value of each parameter. Paths next to the data directory and the archive helper's
 /// socket differ by design, so they are normalized.
-const SETTINGS: &str = "SELECT DISTINCT ON (lower(name)) lower(name), \
+const CONFIGURED_VALUES_SQL: &str = "SELECT DISTINCT ON (lower(name)) lower(name), \
     CASE WHEN name = 'archive_command' AND setting LIKE '%pgctl-wal%' THEN 'pgctl-wal' \
     WHEN starts_with(setting, own || '/') THEN substr(setting, length(own) + 2) \
     WHEN starts_with(setting, own || '.') THEN '$PGDATA' || substr(setting, length(own) + 1) ELSE setting END \
     FROM pg_file_settings, current_setting('data_directory') own WHERE name IS NOT NULL ORDER BY lower(name), seqno DESC";
-const PARAMETERS: &str = "SELECT lower(name), pending_restart FROM pg_settings";
+const PENDING_RESTART_SQL: &str = "SELECT lower(name), pending_restart FROM pg_settings";
 
 /// Returns a query for the entries of the file that `setting` names, without comments, extra whitespace, and the lines
 /// that end with `PREVIEW_MARK`.
@@ -71,8 +71,11 @@ pub(super) struct ConfigComparison {
 }
 
 pub(super) async fn compare(from: &Session, to: &Session) -> Result<ConfigComparison, UpgradeError> {
-    let (source, target) = tokio::try_join!(query_pairs(from, SETTINGS), query_pairs(to, SETTINGS))?;
-    let mut compared = compare_settings(&source, &target, &query_pairs(to, PARAMETERS).await?);
+    let (source, target) = tokio::try_join!(
+        query_pairs(from, CONFIGURED_VALUES_SQL),
+        query_pairs(to, CONFIGURED_VALUES_SQL)
+    )?;
+    let mut compared = compare_settings(&source, &target, &query_pairs(to, PENDING_RESTART_SQL).await?);
     for (setting, file) in [("hba_file", "pg_hba.conf"), ("ident_file", "pg_ident.conf")] {
         let sql = entries_query(setting);
         if query_without_timeout(from, &sql).await? != query_without_timeout(to, &sql).await? {

@@ -3,7 +3,7 @@
 //!
 //! * `pass` runs while clients are still active. It copies what logical replication leaves out, such as large objects
 //!   and the *globals* (cluster-wide objects such as roles).
-//! * `pass_again` runs while clients are paused, and copies only what has changed since.
+//! * `pass_while_paused` runs while clients are paused, and copies only what has changed since.
 //!
 //! Each difference that remains blocks the operation unless the operator accepts it by name.
 
@@ -184,7 +184,7 @@ impl UpgradeGate<'_> {
     }
 
     /// While clients are paused: copies the roles, settings and large objects that have changed since [`UpgradeGate::pass`].
-    pub async fn pass_again(
+    pub async fn pass_while_paused(
         &self,
         snapshot: &GateSnapshot,
         pairs: &[DatabasePair],

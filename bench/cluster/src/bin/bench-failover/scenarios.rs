@@ -142,7 +142,7 @@ async fn run_scenario<S: System>(
             settle(system, plan).await?;
             silent_standby(system, plan, samples).await
         }
-        Scenario::Busy => Box::pin(compare_busy(system, plan, samples)).await,
+        Scenario::Busy => Box::pin(measure_busy_overhead(system, plan, samples)).await,
         Scenario::PostmasterKill => {
             settle(system, plan).await?;
             postmaster_kill(system, samples).await
@@ -175,7 +175,7 @@ async fn settle<S: System>(system: &S, plan: &Plan) -> Result<()> {
 }
 
 /// Measures each change of primary twice under the same pgbench load, and reports the difference.
-async fn compare_busy<S: System>(system: &mut S, plan: &Plan, samples: &mut Samples) -> Result<()> {
+async fn measure_busy_overhead<S: System>(system: &mut S, plan: &Plan, samples: &mut Samples) -> Result<()> {
     let servers = system.servers();
     let primary = servers[in_sync(system).await?];
     let _load = match plan.pgbench {
@@ -398,7 +398,7 @@ async fn agent_frozen<S: System>(system: &mut S, duration: Duration, samples: &m
     combined_history.acks.extend(pinned.acks);
     combined_history.unknown.extend(pinned.unknown);
     let verdict = verify(system.servers()[new], &combined_history).await?;
-    count_lost("agent frozen", &verdict, samples);
+    record_verdict("agent frozen", &verdict, samples);
     empty_table(system, new).await
 }
 
@@ -426,7 +426,7 @@ async fn check_history<S: System>(
     samples: &mut Samples,
 ) -> Result<()> {
     let verdict = verify(system.servers()[primary], history).await?;
-    count_lost(label, &verdict, samples);
+    record_verdict(label, &verdict, samples);
     let two_writers_seen = history.two_writers().is_some();
     samples.add(
         &format!("{label}: two writers seen"),
@@ -437,7 +437,7 @@ async fn check_history<S: System>(
 }
 
 /// Records the number of lost rows, and a failure if the table has duplicate rows or rows that no client sent.
-fn count_lost(label: &str, verdict: &Verdict, samples: &mut Samples) {
+fn record_verdict(label: &str, verdict: &Verdict, samples: &mut Samples) {
     samples.add(
         &format!("{label}: acknowledged rows lost"),
         "rows",

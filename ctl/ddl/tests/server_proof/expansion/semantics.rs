@@ -25,7 +25,7 @@ ALTER TABLE t ALTER COLUMN a TYPE numeric USING a * 10;
 ";
 
 /// Runs the expansion for `CHANGE`, after which both versions can be used.
-async fn open(fixture: &Fixture) {
+async fn open_new_version(fixture: &Fixture) {
     let overrides = Overrides {
         null_becomes_default: true,
         ..Overrides::default()
@@ -44,7 +44,7 @@ async fn open(fixture: &Fixture) {
 fn each_version_reads_writes_of_the_other() {
     on_each_version(async |server| {
         let fixture = Fixture::new(&server, SETUP).await;
-        open(&fixture).await;
+        open_new_version(&fixture).await;
         // Each case holds some writes, and the value of `a` in row 3 as the old and the new application then read it.
         // An empty string stands for NULL.
         for (writes, old, new) in [

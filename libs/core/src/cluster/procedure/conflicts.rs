@@ -40,7 +40,7 @@ const CONDITIONS: [Condition; 7] = [
 
 /// Returns the feature level from which `condition` blocks `procedure`; `None` if it never does. Released agents and
 /// their logs follow only the rules of level 0.
-fn blocks(condition: Condition, procedure: ProcedureKind) -> Option<u64> {
+fn blocking_level(condition: Condition, procedure: ProcedureKind) -> Option<u64> {
     use ProcedureKind::{
         Job, ManualFailover, PasswordRotation, Reinit, Restart, Restore, Rollout, SiteFollow, SitePromote,
         Switchover, Upgrade,
@@ -164,7 +164,7 @@ impl ClusterState {
 
     fn check_conflicts(&self, procedure: ProcedureKind, level: u64) -> Result<(), Rejected> {
         let applies = |condition: &Condition| {
-            blocks(*condition, procedure).is_some_and(|rule_level| rule_level <= level)
+            blocking_level(*condition, procedure).is_some_and(|rule_level| rule_level <= level)
                 && condition.holds(self)
         };
         CONDITIONS

@@ -50,7 +50,7 @@ fn new_record(id: u64, status: &ProcedureStatus, at: WallTime) -> ProcedureRecor
 
 impl ProcedureRecord {
     /// Moves the record to `step`, and clears the error of the previous step.
-    fn enter(&mut self, step: &str, at: WallTime) {
+    fn enter_step(&mut self, step: &str, at: WallTime) {
         if self.step != step {
             step.clone_into(&mut self.step);
             self.step_since = at;
@@ -109,7 +109,7 @@ impl ClusterState {
             match ending {
                 Ending::Promotion => {
                     record.awaited_epoch = Some(self.epoch);
-                    record.enter("promoting", at);
+                    record.enter_step("promoting", at);
                 }
                 Ending::Outcome(state, message) => {
                     record.error = None;
@@ -141,7 +141,7 @@ impl ClusterState {
             record.outcome = None;
             record.subject = truncate_text(&status.subject);
             record.paused &= status.can_pause;
-            record.enter(&status.step, at);
+            record.enter_step(&status.step, at);
         } else {
             procedures.last_id = procedures.last_id.saturating_add(1);
             procedures

@@ -126,8 +126,8 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
     let avoid_filling = view.state.settings.sync_mode != SyncMode::Async
         && with_position
             .clone()
-            .any(|(node, _)| usable(*node) && !fills_up(view, *node));
-    let filling = |node: NodeId| avoid_filling && fills_up(view, node);
+            .any(|(node, _)| usable(*node) && !is_disk_filling(view, *node));
+    let filling = |node: NodeId| avoid_filling && is_disk_filling(view, node);
     let some_are_filling = round.released.keys().any(|node| filling(*node));
     let preferred = |node: NodeId| usable(node) && !filling(node);
     // Avoid a node whose priority is below the highest among the preferred nodes.
@@ -313,7 +313,7 @@ pub(super) fn awaited_slot_owner(
 }
 
 /// Returns whether unarchived WAL is filling the node's disk.
-fn fills_up(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+fn is_disk_filling(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     view.fresh_report(node).is_some_and(is_filling_up)
 }
 
@@ -411,7 +411,7 @@ fn best_candidate(
                 is_eligible(view, *node),
                 is_healthy(view, *node),
                 view.state.holder != Some(*node),
-                !fills_up(view, *node),
+                !is_disk_filling(view, *node),
                 !lacks_slots(view, *node),
                 view.state.priority(*node),
                 std::cmp::Reverse(replay_backlog(view, *node).unwrap_or(u64::MAX)),

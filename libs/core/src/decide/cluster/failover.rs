@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long the coordinator waits for the pledges of responsive nodes once it could proceed without them.
-const WAIT_FOR_ANSWERS: Duration = Duration::from_millis(300);
+const PLEDGE_GRACE: Duration = Duration::from_millis(300);
 /// How long the target of a switchover, or the only standby with the logical slots, may take to pledge.
 const WAIT_FOR_TARGET: Duration = Duration::from_secs(5);
 /// A node that has reported within this time is expected to reply.
@@ -213,10 +213,10 @@ fn grant_or_wait(
     if let Some(decision) = wait_for_target(view, round, &change, since_last_request, &request_pledges) {
         return decision;
     }
-    if !responsive_pending_nodes.is_empty() && view.now.since(round.started) < WAIT_FOR_ANSWERS {
+    if !responsive_pending_nodes.is_empty() && view.now.since(round.started) < PLEDGE_GRACE {
         // Wait briefly for the responsive nodes: they may have more WAL, and they would enlarge the next synchronous
         // set.
-        let until = round.started.plus(WAIT_FOR_ANSWERS);
+        let until = round.started.plus(PLEDGE_GRACE);
         return Decision {
             reasons: checks,
             ..Decision::idle("wait-for-answers")

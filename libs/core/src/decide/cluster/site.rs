@@ -26,7 +26,7 @@ pub(super) fn command(view: &CoordinatorView<'_>, site_command: SiteCommand) -> 
 /// Appoints or keeps the standby leader. Returns `None` unless this is a standby cluster.
 pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> {
     let following = view.state.following.as_ref()?;
-    let best = best_leader(view).filter(|node| !may_find_data(view, following, *node));
+    let best = best_leader(view).filter(|node| !should_wait_for_node_with_data(view, following, *node));
     Some(match ensure_leader(view, best) {
         Ok(_) => Decision::idle("follows-the-other-site"),
         Err(decision) => *decision,
@@ -58,7 +58,11 @@ pub(super) fn ensure_leader(
 
 /// Returns whether `best` would copy the source cluster although a node that has not reported yet may hold a restored
 /// backup.
-fn may_find_data(view: &CoordinatorView<'_>, following: &StandbyClusterState, best: NodeId) -> bool {
+fn should_wait_for_node_with_data(
+    view: &CoordinatorView<'_>,
+    following: &StandbyClusterState,
+    best: NodeId,
+) -> bool {
     let best_has_no_data = server(view, best).is_some_and(|pg| pg.control.is_none());
     let cluster_is_new =
         view.state.creator.is_none() && view.wall.0.abs_diff(following.since.0) < DATA_WAIT_MS;

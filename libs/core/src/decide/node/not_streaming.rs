@@ -59,7 +59,7 @@ pub(super) fn remedy_for_upstream(
         return Some(remedy);
     }
     match diagnosis.answer.as_ref()? {
-        UpstreamAnswer::Streams => Some(local_cause(view, diagnosis, name)),
+        UpstreamAnswer::Streams => Some(standby_or_slot_remedy(view, diagnosis, name)),
         answer => remedy_for_answer(answer, name),
     }
 }
@@ -200,7 +200,7 @@ fn rejection_reason(sqlstate: &str, why: &str, name: &str) -> Reason {
 }
 
 /// Finds the cause when the upstream is able to stream. The problem must then be this standby or its replication slot.
-fn local_cause(view: &NodeView<'_>, diagnosis: &StreamingDiagnosis, name: &str) -> Remedy {
+fn standby_or_slot_remedy(view: &NodeView<'_>, diagnosis: &StreamingDiagnosis, name: &str) -> Remedy {
     if let Some(outdated) = diagnosis.outdated {
         let version = |number: u32| format!("{}.{}", number / 10_000, number % 10_000);
         return Remedy::Restart(Reason::blocked(

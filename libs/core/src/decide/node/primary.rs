@@ -98,7 +98,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
         Server::NoData => wait_for_new_epoch(view),
         // Shut down for a switchover even if the server does not respond. The shutdown has a deadline, and nothing else
         // would replace a server that hangs at this step.
-        Server::Starting | Server::Unresponsive { .. } if !fenced && view.lease.valid && must_stop(view) => {
+        Server::Starting | Server::Unresponsive { .. } if !fenced && view.lease.valid && switchover_requires_shutdown(view) => {
             stop_for_switchover(view)
         }
         Server::Starting => Decision::idle("server-starting"),
@@ -111,7 +111,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
 }
 
 /// Returns whether a switchover has reached the shutdown of this node's server.
-fn must_stop(view: &NodeView<'_>) -> bool {
+fn switchover_requires_shutdown(view: &NodeView<'_>) -> bool {
     view.state.switchover.as_ref().is_some_and(|running| {
         running.from == view.me
             && running.epoch == view.state.epoch
@@ -321,7 +321,7 @@ fn writable_conf(view: &NodeView<'_>) -> Conf {
 fn maintain_primary(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
     if !(view.lease.valid && view.lease.epoch == epoch) {
-        return adopt(view);
+        return await_lease_for_running_primary(view);
     }
     if primary.position.timeline < view.state.timeline {
         return Decision::execute(
@@ -332,7 +332,7 @@ fn maintain_primary(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Node
             },
         );
     }
-    if must_stop(view) {
+    if switchover_requires_shutdown(view) {
         return stop_for_switchover(view);
     }
     if let Some(fence) = yield_to_manual_failover(view) {
@@ -383,7 +383,7 @@ fn maintain_primary(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Node
 
 /// Decides about a writable server whose lease this agent does not hold yet, because the agent has restarted while the
 /// server kept running. The server may continue only if a majority still supports its epoch.
-fn adopt(view: &NodeView<'_>) -> Decision<NodeAction> {
+fn await_lease_for_running_primary(view: &NodeView<'_>) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
     let timing = view.state.settings.timing;
     // A longer timeout is safe if the guard process still enforces the previous agent's deadline.

@@ -20,7 +20,7 @@ use crate::time::WallTime;
 use crate::view::{Server, StandbyView};
 
 /// The ID of the check that `pgctl explain` shows as blocked during the restore.
-const ID: &str = "no-restore-in-the-way";
+const RESTORE_CHECK_ID: &str = "no-restore-in-the-way";
 
 impl RestoredData {
     /// Returns whether this node may offer the restored data's WAL position for a promotion, which requires that the
@@ -86,7 +86,10 @@ fn wait(view: &NodeView<'_>, detail: &str) -> Decision<NodeAction> {
         None => detail.to_owned(),
     };
     let hint = "Check \"pgctl restore --status\", then use --commit, --step or --abort.";
-    Decision::wait("restore-under-way", Reason::blocked(ID, detail, hint))
+    Decision::wait(
+        "restore-under-way",
+        Reason::blocked(RESTORE_CHECK_ID, detail, hint),
+    )
 }
 
 /// Stops the primary and confirms that to the other nodes, which can then proceed immediately. A running primary is

@@ -16,7 +16,7 @@ use crate::view::{Server, StandbyView, Upstream};
 use std::time::Duration;
 
 /// The ID of the check that `pgctl explain` shows as blocked in a standby cluster.
-const ID: &str = "no-other-site-is-followed";
+const BLOCKED_CHECK_ID: &str = "no-other-site-is-followed";
 /// How long to wait for one server of the source cluster before trying the next.
 const SOURCE_SERVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a server must stay diverged before it is rewound. The source cluster may change its primary again
@@ -31,7 +31,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     if following.phase == SitePhase::Stopping {
         let stopped = |detail: &str| {
             let hint = "The servers restart as standbys after a majority of the voters confirms the stop.";
-            Decision::wait("site-stopping", Reason::blocked(ID, detail, hint))
+            Decision::wait("site-stopping", Reason::blocked(BLOCKED_CHECK_ID, detail, hint))
         };
         let why = "the cluster is stopped to become a standby cluster";
         let is_holder = view.state.holder == Some(view.me);
@@ -39,7 +39,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     }
     let Some(leader) = view.state.creator else {
         let reason = Reason::blocked(
-            ID,
+            BLOCKED_CHECK_ID,
             format!("this cluster is a standby cluster of {}", following.site),
             "Start the agents on the data nodes, so that one can be chosen to stream from the source \
              cluster.",
@@ -80,19 +80,19 @@ fn decide_for_server(
     conf: Conf,
 ) -> Decision<NodeAction> {
     if view.can_reinitialize() {
-        return set_aside(source_upstream, super::REINIT_REQUESTED.to_owned());
+        return set_data_aside(source_upstream, super::REINIT_REQUESTED.to_owned());
     }
     match &view.pg.server {
-        Server::NoData => copy(view, leader, source_upstream),
+        Server::NoData => copy_data_directory(view, leader, source_upstream),
         Server::Down => start_or_repair(view, source_upstream, conf),
         Server::Standby(_) if view.conf.as_ref() != Some(&conf) => Decision::execute(
             "follow-the-other-site",
             NodeAction::Configure { conf, lineage: None },
         ),
-        Server::Standby(standby) => stream(view, leader, source_upstream, standby),
+        Server::Standby(standby) => decide_for_running_standby(view, leader, source_upstream, standby),
         // The server was promoted manually. Its writes are detected later, by comparison with the source cluster.
         Server::Primary(_) => Decision::execute("writable-without-the-epoch", NodeAction::Stop),
-        Server::Starting => recover(view, &conf),
+        Server::Starting => decide_for_starting_server(view, &conf),
         Server::Unresponsive { why } => Decision::wait(
             "server-unresponsive",
             Reason::blocked(
@@ -106,7 +106,7 @@ fn decide_for_server(
 }
 
 /// Decides for a server that is still starting. Until it is consistent, it can change its upstream only by a restart.
-fn recover(view: &NodeView<'_>, wanted: &Conf) -> Decision<NodeAction> {
+fn decide_for_starting_server(view: &NodeView<'_>, wanted: &Conf) -> Decision<NodeAction> {
     let Some(diagnosis) = &view.pg.not_streaming else {
         return Decision::idle("server-starting");
     };
@@ -154,9 +154,13 @@ fn choose_source_server(view: &NodeView<'_>, site: &SourceSite) -> Upstream {
 }
 
 /// Copies a data directory: the standby leader copies from the source cluster, and the other nodes from the leader.
-fn copy(view: &NodeView<'_>, leader: NodeId, source_upstream: &Upstream) -> Decision<NodeAction> {
+fn copy_data_directory(
+    view: &NodeView<'_>,
+    leader: NodeId,
+    source_upstream: &Upstream,
+) -> Decision<NodeAction> {
     if let Err(at) = view.may_copy() {
-        return failed(view).recheck_at(at, "try to copy again");
+        return wait_after_failed_job(view).recheck_at(at, "try to copy again");
     }
     let epoch = view.state.epoch;
     if leader == view.me {
@@ -184,7 +188,7 @@ fn copy(view: &NodeView<'_>, leader: NodeId, source_upstream: &Upstream) -> Deci
 }
 
 /// Returns the decision that waits after a failed job, such as a copy or rewind, with its error.
-fn failed(view: &NodeView<'_>) -> Decision<NodeAction> {
+fn wait_after_failed_job(view: &NodeView<'_>) -> Decision<NodeAction> {
     let decision = Decision::idle("job-failed");
     match &view.pg.last_error {
         Some(error) => decision.with_reason(Reason::blocked(
@@ -197,7 +201,7 @@ fn failed(view: &NodeView<'_>) -> Decision<NodeAction> {
 }
 
 /// Returns the decision that moves the data directory out of the way, so that a new copy can be made.
-fn set_aside(source_upstream: &Upstream, why: String) -> Decision<NodeAction> {
+fn set_data_aside(source_upstream: &Upstream, why: String) -> Decision<NodeAction> {
     let source = source_upstream.clone();
     Decision::execute("set-data-aside", NodeAction::SetDataAside { why, source })
 }
@@ -206,7 +210,7 @@ fn set_aside(source_upstream: &Upstream, why: String) -> Decision<NodeAction> {
 /// and otherwise starts it.
 fn start_or_repair(view: &NodeView<'_>, source_upstream: &Upstream, conf: Conf) -> Decision<NodeAction> {
     if let Err(at) = view.may_retry() {
-        return failed(view).recheck_at(at, "try again");
+        return wait_after_failed_job(view).recheck_at(at, "try again");
     }
     let epoch = view.state.epoch;
     if view.memory.rewind_incomplete || view.memory.rewind_failed == Some(epoch) {
@@ -215,7 +219,7 @@ fn start_or_repair(view: &NodeView<'_>, source_upstream: &Upstream, conf: Conf) 
             .last_error
             .clone()
             .unwrap_or_else(|| "see the agent's log".to_owned());
-        return set_aside(
+        return set_data_aside(
             source_upstream,
             format!("could not rewind the data directory to the source cluster: {error}"),
         );
@@ -228,7 +232,7 @@ fn start_or_repair(view: &NodeView<'_>, source_upstream: &Upstream, conf: Conf) 
 }
 
 /// Decides for a running standby whose configuration is current. If it does not stream, chooses the remedy.
-fn stream(
+fn decide_for_running_standby(
     view: &NodeView<'_>,
     leader: NodeId,
     source_upstream: &Upstream,
@@ -297,7 +301,7 @@ fn stream(
             Decision::execute("restart-to-stream", NodeAction::Stop).with_reason(reason)
         }
         Some(Remedy::Reinitialize(reason)) if waited > REMEDY_DELAY => {
-            set_aside(source_upstream, reason.found.clone()).with_reason(reason)
+            set_data_aside(source_upstream, reason.found.clone()).with_reason(reason)
         }
         Some(remedy) => Decision::wait("not-streaming", remedy.reason()),
         None => Decision::wait(

@@ -57,7 +57,7 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
             restarts::restart_if_due(view).unwrap_or_else(|| follow(view, holder, standby))
         }
         // `needs_wal` means that rewound or restored data needs WAL from an upstream to become consistent.
-        Server::Starting if view.memory.needs_wal && !pledged => complete_or_stop(view, holder),
+        Server::Starting if view.memory.needs_wal && !pledged => continue_or_stop_recovery(view, holder),
         // If recovery has stalled and another upstream has the WAL, stop the server to restart it with that one.
         Server::Starting => match conf_for_stalled_recovery(view, holder) {
             Some(conf)
@@ -108,10 +108,10 @@ fn stay_disconnected(view: &NodeView<'_>) -> Decision<NodeAction> {
             NodeAction::Configure { conf, lineage: None },
         );
     }
-    wait_for_the_next_epoch(view)
+    wait_for_next_epoch(view)
 }
 
-fn wait_for_the_next_epoch(view: &NodeView<'_>) -> Decision<NodeAction> {
+fn wait_for_next_epoch(view: &NodeView<'_>) -> Decision<NodeAction> {
     Decision::wait(
         "pledged",
         Reason::blocked(
@@ -159,7 +159,7 @@ fn start_or_repair(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decisi
     // Rewound or restored data must first get the WAL that makes it consistent.
     if view.memory.needs_wal {
         return match missing_wal_source(view, holder) {
-            _ if pledged => wait_for_the_next_epoch(view),
+            _ if pledged => wait_for_next_epoch(view),
             MissingWalSource::From(conf) => {
                 Decision::execute("start-to-complete", NodeAction::Start { conf: *conf })
             }
@@ -268,7 +268,7 @@ fn has_upstream_of(view: &NodeView<'_>, conf: &Conf) -> bool {
 }
 
 /// Stops a recovering server whose upstream must change. Until it accepts connections, only a restart can change that.
-fn complete_or_stop(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
+fn continue_or_stop_recovery(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
     match missing_wal_source(view, holder) {
         MissingWalSource::From(conf) if view.conf.as_ref() == Some(&*conf) => {
             wait_for_startup(view, holder, false)
@@ -366,7 +366,7 @@ fn follow(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) -> Decisio
                     lineage: Some(epoch),
                 },
             ),
-            Some(_) => stream(view, holder, standby),
+            Some(_) => ensure_streaming(view, holder, standby),
         },
     }
 }
@@ -386,7 +386,7 @@ fn wait_for_history(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction>
 }
 
 /// Decides for a standby whose upstream is configured. If it does not stream, chooses the remedy.
-fn stream(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) -> Decision<NodeAction> {
+fn ensure_streaming(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) -> Decision<NodeAction> {
     if let Some(remedy) = view
         .pg
         .not_streaming

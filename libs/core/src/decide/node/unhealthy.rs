@@ -74,7 +74,7 @@ pub fn fence_if_unhealthy(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
                 epoch,
                 why: format!(
                     "the health probe for {probe_name} has had no answer for {}: {}",
-                    seconds(probe.silent_ms),
+                    format_seconds(probe.silent_ms),
                     probe.why
                 ),
             },
@@ -143,7 +143,7 @@ fn stalled_disk(view: &NodeView<'_>) -> Option<(String, String)> {
     let probes = &view.pg.probes;
     let disk = probes.disks.iter().max_by_key(|disk| probes.stalled_ms(disk))?;
     (probes.stalled_ms(disk) >= view.state.settings.io_stall_after_ms).then(|| {
-        let silent = seconds(disk.write_probe.silent_ms);
+        let silent = format_seconds(disk.write_probe.silent_ms);
         (
             disk.path.clone(),
             format!("has not completed a write for {silent}: {}", disk.write_probe.why),
@@ -192,7 +192,7 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
     if probe.is_late() {
         let detail = format!(
             "the health probe for {probe_name} has had no answer for {}: {}",
-            seconds(probe.silent_ms),
+            format_seconds(probe.silent_ms),
             probe.why
         );
         let hint = match (no_action_hint(view), is_primary) {
@@ -206,7 +206,7 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
                     Ok(to) => format!(
                         "Node \"{}\" takes over only if PostgreSQL serves no one for {}.",
                         view.state.name_of(to),
-                        seconds(view.state.settings.hang_after_ms)
+                        format_seconds(view.state.settings.hang_after_ms)
                     ),
                     Err(why) => format!("No node can take over, because {why}."),
                 }
@@ -224,7 +224,7 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
             "the disk of \"{}\" ({}) has not completed a write for {}: {}",
             disk.path,
             disk.purpose(),
-            seconds(disk.write_probe.silent_ms),
+            format_seconds(disk.write_probe.silent_ms),
             disk.write_probe.why
         );
         let hint = match (no_action_hint(view), is_primary) {
@@ -232,7 +232,7 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
             (None, true) => match successor(view) {
                 Ok(to) => format!(
                     "If the stall lasts {}, node \"{}\" takes over.",
-                    seconds(view.state.settings.io_stall_after_ms),
+                    format_seconds(view.state.settings.io_stall_after_ms),
                     view.state.name_of(to)
                 ),
                 Err(why) => format!("Check the disk. Failover is not possible, because {why}."),
@@ -263,7 +263,7 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
             format!(
                 "PostgreSQL exited shortly after startup {} times within {}",
                 probes.crashes,
-                seconds(CRASH_WINDOW_MS)
+                format_seconds(CRASH_WINDOW_MS)
             ),
             "Fix the error shown in the server log. The agent restarts PostgreSQL after a delay.",
         ));
@@ -320,6 +320,6 @@ fn full_disk_reasons(view: &NodeView<'_>, is_primary: bool) -> Vec<Reason> {
 }
 
 /// Formats milliseconds as seconds with one decimal place.
-fn seconds(ms: u64) -> String {
+fn format_seconds(ms: u64) -> String {
     format!("{}.{} s", ms / 1_000, ms % 1_000 / 100)
 }

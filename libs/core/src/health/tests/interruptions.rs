@@ -12,7 +12,7 @@ use crate::view::{PrimaryView, Server, StandbyView};
 const READERS: &str = "/replica?replication_state=streaming&lag=1MB";
 
 /// Returns the snapshot that follows `previous` when a probe at `now` observes `server`.
-fn next(previous: &HealthSnapshot, server: Server, now: RequestTime) -> HealthSnapshot {
+fn after_probe(previous: &HealthSnapshot, server: Server, now: RequestTime) -> HealthSnapshot {
     HealthSnapshot {
         last_known: LastKnown::after(previous),
         probe: Some(Probe {
@@ -44,7 +44,7 @@ fn disconnected() -> Server {
 
 #[test]
 fn unresponsive_primary_needs_lease_and_open_client_gate() {
-    let mut slow = next(&primary_snapshot(), unresponsive(), NOW);
+    let mut slow = after_probe(&primary_snapshot(), unresponsive(), NOW);
     assert_status("/primary", &slow, 200);
     assert_status("/readiness", &slow, 200);
     assert_status("/health", &slow, 503);
@@ -61,9 +61,9 @@ fn slow_probes_do_not_make_a_read_only_primary_pass() {
         read_only: true,
         ..primary_view()
     });
-    let mut node = next(&primary_snapshot(), read_only, NOW);
+    let mut node = after_probe(&primary_snapshot(), read_only, NOW);
     for _ in 0..2 {
-        node = next(&node, unresponsive(), NOW);
+        node = after_probe(&node, unresponsive(), NOW);
         assert_primary_fails(&node, NOW, "server-takes-writes");
     }
 }
@@ -75,7 +75,7 @@ fn standby_without_primary_serves_reads_during_grace_period() {
     node.view = Arc::default();
     for (seconds, expected) in [(1, 200), (30, 200), (31, 503)] {
         let now = later(Duration::from_secs(seconds));
-        node = next(&node, disconnected(), now);
+        node = after_probe(&node, disconnected(), now);
         assert_eq!(http_get(READERS, &node, now).0, expected, "{seconds}");
         // A limit of one byte on the lag is not met, and the standby does not count as synchronous.
         assert_eq!(http_get("/replica?lag=1", &node, now).0, 503);
@@ -86,7 +86,7 @@ fn standby_without_primary_serves_reads_during_grace_period() {
 #[test]
 fn the_grace_period_ends_if_the_same_primary_keeps_serving() {
     let now = later(Duration::from_secs(4));
-    let mut node = next(&standby_snapshot(), disconnected(), now);
+    let mut node = after_probe(&standby_snapshot(), disconnected(), now);
     assert_eq!(http_get(READERS, &node, now).0, 200);
     refresh_primary_report(&mut node, now);
     assert_eq!(http_get(READERS, &node, now).0, 503);
@@ -94,8 +94,8 @@ fn the_grace_period_ends_if_the_same_primary_keeps_serving() {
 
 #[test]
 fn a_restarted_standby_has_no_grace_period() {
-    let down = next(&standby_snapshot(), Server::Down, NOW);
-    assert_status(READERS, &next(&down, disconnected(), NOW), 503);
+    let down = after_probe(&standby_snapshot(), Server::Down, NOW);
+    assert_status(READERS, &after_probe(&down, disconnected(), NOW), 503);
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn slow_standby_serves_reads_during_grace_period() {
     let mut node = standby_snapshot();
     for (seconds, expected) in [(1, 200), (30, 200), (31, 503)] {
         let now = later(Duration::from_secs(seconds));
-        node = next(&node, unresponsive(), now);
+        node = after_probe(&node, unresponsive(), now);
         refresh_primary_report(&mut node, now);
         for path in ["/replica", "/replica?replication_state=streaming"] {
             assert_eq!(http_get(path, &node, now).0, expected, "{path} {seconds}");
@@ -115,12 +115,16 @@ fn slow_standby_serves_reads_during_grace_period() {
 
 #[test]
 fn replica_check_rejects_stopped_standby_and_slow_primary() {
-    let mut node = next(&standby_snapshot(), unresponsive(), NOW);
+    let mut node = after_probe(&standby_snapshot(), unresponsive(), NOW);
     let probe = node.probe.as_mut().expect("a probe");
     // The postmaster itself has not responded for a minute, so the standby is not merely slow.
     Arc::make_mut(&mut probe.pg).probes.postmaster.silent_ms = 60_000;
     assert_status("/replica", &node, 503);
-    assert_status("/replica", &next(&primary_snapshot(), unresponsive(), NOW), 503);
+    assert_status(
+        "/replica",
+        &after_probe(&primary_snapshot(), unresponsive(), NOW),
+        503,
+    );
 }
 
 #[test]

@@ -35,12 +35,12 @@ pub static KINDS: &[Kind] = &[
         start: |world| {
             Some(Command::StartSwitchover {
                 request: world.next_request_id(),
-                to: id(standby(world)),
+                to: id(eligible_standby(world)),
                 at: world.wall(),
             })
         },
         next_command: no_next_command,
-        succeeded: |world, before| moved_by(world, before, Cause::Switchover),
+        succeeded: |world, before| primary_changed_by(world, before, Cause::Switchover),
     },
     Kind {
         name: "scheduled switchover",
@@ -48,8 +48,8 @@ pub static KINDS: &[Kind] = &[
             let request = world.next_request_id();
             let planned = PlannedSwitchover {
                 request: request.clone(),
-                to: Some(id(standby(world))),
-                due: soon(world),
+                to: Some(id(eligible_standby(world))),
+                due: in_one_second(world),
             };
             Some(Command::PlanSwitchover {
                 request: Some(request),
@@ -59,35 +59,35 @@ pub static KINDS: &[Kind] = &[
             })
         },
         next_command: no_next_command,
-        succeeded: |world, before| moved_by(world, before, Cause::Switchover),
+        succeeded: |world, before| primary_changed_by(world, before, Cause::Switchover),
     },
     Kind {
         name: "manual failover",
         start: |world| {
             Some(Command::RequestFailover {
                 request: world.next_request_id(),
-                to: id(standby(world)),
+                to: id(eligible_standby(world)),
                 accept_data_loss: false,
                 at: world.wall(),
             })
         },
         next_command: no_next_command,
-        succeeded: |world, before| moved_by(world, before, Cause::ManualFailover),
+        succeeded: |world, before| primary_changed_by(world, before, Cause::ManualFailover),
     },
     Kind {
         name: "rolling restart",
         start: |world| {
             let (due, in_place) = (None, false);
-            restart(world, due, in_place)
+            restart_command(world, due, in_place)
         },
         next_command: no_next_command,
-        succeeded: |world, before| restarted(world) && moved_by(world, before, Cause::Switchover),
+        succeeded: |world, before| restarted(world) && primary_changed_by(world, before, Cause::Switchover),
     },
     Kind {
         name: "scheduled restart in place",
         start: |world| {
-            let (due, in_place) = (Some(soon(world)), true);
-            restart(world, due, in_place)
+            let (due, in_place) = (Some(in_one_second(world)), true);
+            restart_command(world, due, in_place)
         },
         next_command: no_next_command,
         succeeded: |world, before| restarted(world) && world.raft.newest().holder == before.holder,
@@ -96,21 +96,21 @@ pub static KINDS: &[Kind] = &[
         name: "committed restore",
         start: begin_restore,
         next_command: |world, state| {
-            let round = inspected_round(state)?;
-            restore(world, RestoreCommand::Commit { round })
+            let round = round_awaiting_inspection(state)?;
+            restore_command(world, RestoreCommand::Commit { round })
         },
-        succeeded: |world, before| moved_by(world, before, Cause::Restore),
+        succeeded: |world, before| primary_changed_by(world, before, Cause::Restore),
     },
     Kind {
         name: "aborted restore",
         start: begin_restore,
         // After the first round of recovery, request a second one. Then abort.
-        next_command: |world, state| match inspected_round(state)? {
+        next_command: |world, state| match round_awaiting_inspection(state)? {
             1 => {
                 let target = first_backup();
-                restore(world, RestoreCommand::Step { target })
+                restore_command(world, RestoreCommand::Step { target })
             }
-            _ => restore(world, RestoreCommand::Abort { why: String::new() }),
+            _ => restore_command(world, RestoreCommand::Abort { why: String::new() }),
         },
         succeeded: |world, _| {
             world
@@ -126,20 +126,23 @@ pub static KINDS: &[Kind] = &[
         name: "rollout",
         start: |world| Some(world.new_rollout()),
         next_command: no_next_command,
-        succeeded: |world, _| rollout_in(world.raft.newest(), RolloutPhase::Done).is_some(),
+        succeeded: |world, _| rollout_in_phase(world.raft.newest(), RolloutPhase::Done).is_some(),
     },
     Kind {
         name: "undone rollout",
         start: |world| Some(world.new_rollout()),
         next_command: |world, state| {
             /// Abort and undo the rollout once it has completed a step, or when it is paused.
-            let begun = rollout_in(state, RolloutPhase::Running).filter(|it| it.next_index() > 0);
-            let id = begun.or(rollout_in(state, RolloutPhase::Paused))?.id.clone();
+            let begun = rollout_in_phase(state, RolloutPhase::Running).filter(|it| it.next_index() > 0);
+            let id = begun
+                .or(rollout_in_phase(state, RolloutPhase::Paused))?
+                .id
+                .clone();
             rollout(world, RolloutCommand::Abort { id, undo: true })
         },
         succeeded: |world, before| {
             let primary = index(before.holder.expect("the cluster has a primary"));
-            let aborted = rollout_in(world.raft.newest(), RolloutPhase::Aborted);
+            let aborted = rollout_in_phase(world.raft.newest(), RolloutPhase::Aborted);
             /// Neither of the rollout's two steps may remain in the database.
             aborted.is_some_and(|it| (0..2).all(|step| !world.step_is_applied(primary, it, step)))
         },
@@ -199,11 +202,11 @@ pub static KINDS: &[Kind] = &[
     },
     Kind {
         name: "reinit",
-        start: |world| Some(world.reinit_request(standby(world))),
+        start: |world| Some(world.reinit_request(eligible_standby(world))),
         next_command: no_next_command,
         succeeded: |world, before| {
             /// Only the reinitialized standby has lost its data directory, and the primary has not changed.
-            let node = standby(world);
+            let node = eligible_standby(world);
             !world.lost_data.is_empty()
                 && world.lost_data.iter().all(|(of, _)| *of == node)
                 && world.raft.newest().epoch == before.epoch
@@ -216,7 +219,7 @@ fn no_next_command(_: &mut World, _: &ClusterState) -> Option<Command> {
 }
 
 /// The first node that is not the primary and may be promoted.
-fn standby(world: &World) -> usize {
+fn eligible_standby(world: &World) -> usize {
     let state = world.raft.newest();
     let nodes = state.data_members().map(|(node, _)| node);
     let mut standbys = nodes.filter(|node| state.holder != Some(*node) && state.is_auto_promotable(*node));
@@ -224,12 +227,12 @@ fn standby(world: &World) -> usize {
 }
 
 /// Returns the time one second from now.
-fn soon(world: &World) -> WallTime {
+fn in_one_second(world: &World) -> WallTime {
     WallTime(world.wall().0 + 1_000)
 }
 
 /// Returns whether another node has become primary since `before`, in an epoch with this `cause`.
-fn moved_by(world: &World, before: &ClusterState, cause: Cause) -> bool {
+fn primary_changed_by(world: &World, before: &ClusterState, cause: Cause) -> bool {
     let state = world.raft.newest();
     state.holder != before.holder
         && state
@@ -240,7 +243,7 @@ fn moved_by(world: &World, before: &ClusterState, cause: Cause) -> bool {
 
 /// Returns a command that restarts all data nodes, at `due` if given. With `in_place`, the primary is restarted without
 /// a switchover.
-fn restart(world: &mut World, due: Option<WallTime>, in_place: bool) -> Option<Command> {
+fn restart_command(world: &mut World, due: Option<WallTime>, in_place: bool) -> Option<Command> {
     let nodes = (0..world.plan.data_nodes()).map(id).collect();
     Some(Command::Restart {
         request: Some(world.next_request_id()),
@@ -267,17 +270,17 @@ fn first_backup() -> RestoreTarget {
 }
 
 fn begin_restore(world: &mut World) -> Option<Command> {
-    let (node, target) = (id(standby(world)), first_backup());
-    restore(world, RestoreCommand::Begin { node, target })
+    let (node, target) = (id(eligible_standby(world)), first_backup());
+    restore_command(world, RestoreCommand::Begin { node, target })
 }
 
 /// Returns the round of the restore in progress, if it is waiting for the operator to inspect the data.
-fn inspected_round(state: &ClusterState) -> Option<u32> {
+fn round_awaiting_inspection(state: &ClusterState) -> Option<u32> {
     let running = state.restores.running.as_ref()?;
     (running.phase == RestorePhase::Inspecting).then_some(running.round)
 }
 
-fn restore(world: &mut World, command: RestoreCommand) -> Option<Command> {
+fn restore_command(world: &mut World, command: RestoreCommand) -> Option<Command> {
     Some(Command::Restore {
         request: Some(world.next_request_id()),
         action: Box::new(command),
@@ -286,7 +289,7 @@ fn restore(world: &mut World, command: RestoreCommand) -> Option<Command> {
 }
 
 /// Returns the current rollout if it is in `phase`.
-fn rollout_in(state: &ClusterState, phase: RolloutPhase) -> Option<&Rollout> {
+fn rollout_in_phase(state: &ClusterState, phase: RolloutPhase) -> Option<&Rollout> {
     state
         .rollouts
         .current

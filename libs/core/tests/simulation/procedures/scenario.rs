@@ -85,7 +85,7 @@ pub struct Scenario {
     /// The operator's commands that are not in the log yet, and when each was last submitted.
     unanswered: Vec<(Command, Time)>,
     /// The command that `Injection::RepeatLate` will commit again.
-    late_copy: Option<Command>,
+    delayed_duplicate: Option<Command>,
     /// The procedure that the operator has paused, and when to resume it.
     resume: Option<(u64, Time)>,
     outage: Option<Outage>,
@@ -100,7 +100,7 @@ impl Scenario {
             steps: Vec::new(),
             commands: 0,
             unanswered: Vec::new(),
-            late_copy: None,
+            delayed_duplicate: None,
             resume: None,
             outage: None,
         }
@@ -137,9 +137,9 @@ impl World {
         // for new commits.
         if !idle || !self.convergence_blocker().is_empty() {
             self.checks.commits_at_convergence = None;
-        } else if let Some(command) = self.scenario().late_copy.take() {
+        } else if let Some(command) = self.scenario().delayed_duplicate.take() {
             // No step followed the one that `Injection::RepeatLate` repeats, so commit the duplicate now.
-            self.commit_unobserved(&command);
+            self.commit_duplicate(&command);
             self.checks.commits_at_convergence = None;
         } else {
             self.done = self.acknowledges_commits();
@@ -249,8 +249,8 @@ impl World {
         if accepted && before != after {
             let command = command.clone();
             scenario.steps.push(Step { number, command });
-            if let Some(copy) = scenario.late_copy.take() {
-                self.commit_unobserved(&copy);
+            if let Some(copy) = scenario.delayed_duplicate.take() {
+                self.commit_duplicate(&copy);
             }
         }
         // Apply the injections that follow the commit.
@@ -258,9 +258,9 @@ impl World {
             Some(Injection::CrashAfter) => self.crash_proposer(proposer),
             Some(Injection::Repeat) => {
                 self.check_idempotent(command, &after);
-                self.commit_unobserved(command);
+                self.commit_duplicate(command);
             }
-            Some(Injection::RepeatLate) => self.scenario().late_copy = Some(command.clone()),
+            Some(Injection::RepeatLate) => self.scenario().delayed_duplicate = Some(command.clone()),
             Some(Injection::KillPrimaryAfter) => self.kill_primary(),
             Some(Injection::Start(kind)) => {
                 self.scenario().kinds.push(kind);
@@ -279,7 +279,7 @@ impl World {
     }
 
     /// Commits a duplicate, for whose result no agent waits.
-    fn commit_unobserved(&mut self, command: &Command) {
+    fn commit_duplicate(&mut self, command: &Command) {
         let _ = self.append(command);
     }
 
@@ -321,7 +321,7 @@ impl World {
         if lasted >= SHORTEST_OUTAGE && others_serve && !self.effects.pooler_paused {
             self.coverage
                 .count("the others served while the killed primary was down");
-        } else if lasted >= SHORTEST_OUTAGE && !others_serve && self.depends_on(&outage) {
+        } else if lasted >= SHORTEST_OUTAGE && !others_serve && self.must_wait_for_killed_node(&outage) {
             self.coverage
                 .count("the cluster had to wait for the killed primary");
         } else if lasted >= LONGEST_OUTAGE {
@@ -339,7 +339,7 @@ impl World {
 
     /// Returns whether the cluster has to wait for the killed node, because a failover would be unsafe or a restore
     /// runs on that node.
-    fn depends_on(&self, outage: &Outage) -> bool {
+    fn must_wait_for_killed_node(&self, outage: &Outage) -> bool {
         let state = self.raft.newest();
         let restores = &state.restores;
         if let Some(running) = &restores.running {

@@ -16,7 +16,7 @@ use agent_core::redact::Secret;
 use agent_core::view::Progress;
 
 /// A new primary sets the password without waiting further if its first commit takes this long.
-const ROLES_AFTER: Time = 500 * MS;
+const SLOW_FIRST_COMMIT: Time = 500 * MS;
 
 /// Every `ALTER ROLE`, on any timeline, oldest first.
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ pub struct Task {
     /// Since when a new primary has waited for its first commit to be acknowledged.
     first_commit_since: Option<Time>,
     /// The epoch after whose first commit this agent has set the password.
-    ensured: Option<Epoch>,
+    password_set_in_epoch: Option<Epoch>,
 }
 
 impl World {
@@ -102,9 +102,9 @@ impl World {
         task.first_commit_since = task.first_commit_since.or(Some(now)).filter(|_| opening);
         let first_commit_is_slow = task
             .first_commit_since
-            .is_some_and(|since| now - since >= ROLES_AFTER);
+            .is_some_and(|since| now - since >= SLOW_FIRST_COMMIT);
         let began_to_accept_clients =
-            std::mem::replace(&mut task.ensured, client_gate_epoch) != client_gate_epoch;
+            std::mem::replace(&mut task.password_set_in_epoch, client_gate_epoch) != client_gate_epoch;
         // This defect is a deliberate bug that the tests must detect.
         let first_commit_is_slow =
             first_commit_is_slow && self.plan.defect != Some(Defect::PasswordAfterFirstCommit);

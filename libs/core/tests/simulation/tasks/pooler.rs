@@ -46,7 +46,7 @@ pub struct Client {
 }
 
 /// Returns whether the record lists a database that has not been resumed yet.
-fn names_the_database(pause: &PoolerPause) -> bool {
+fn has_unresumed_database(pause: &PoolerPause) -> bool {
     pause.pending(ADDRESS).is_some_and(|names| !names.is_empty())
 }
 
@@ -78,7 +78,8 @@ impl World {
         }
         // The agent attributes a pause without a record to an operator, and does not resume it. Its own record then
         // lists no database.
-        let may_resume = !self.effects.pooler_paused || state.pooler_pauses.values().any(names_the_database);
+        let may_resume =
+            !self.effects.pooler_paused || state.pooler_pauses.values().any(has_unresumed_database);
         let client = &mut self.tasks(node).pooler;
         client.paused |= may_resume;
         client.hold = Some((owner, Pause::Pending));
@@ -139,7 +140,7 @@ impl World {
         // pooler if it paused it, or if there is a record that it has not acted on yet.
         let pauses = || state.pooler_pauses_for(id(node));
         let has_unresumed_record = pauses()
-            .any(|(owner, pause)| names_the_database(pause) && client.resumed.get(&owner) != Some(pause));
+            .any(|(owner, pause)| has_unresumed_database(pause) && client.resumed.get(&owner) != Some(pause));
         client.resumed = pauses().map(|(owner, pause)| (owner, pause.clone())).collect();
         if std::mem::take(&mut client.paused)
             || (has_unresumed_record && self.plan.defect != Some(Defect::PauseRecordsIgnored))
@@ -149,7 +150,7 @@ impl World {
         }
         // Record in the log that the pauses of other agents have ended.
         for (owner, pause) in
-            pauses().filter(|(owner, pause)| *owner != id(node) && names_the_database(pause))
+            pauses().filter(|(owner, pause)| *owner != id(node) && has_unresumed_database(pause))
         {
             let (epoch, address) = (pause.epoch, ADDRESS.to_owned());
             self.propose(

@@ -17,7 +17,7 @@ pub struct RestoreMark {
     /// The restore's ID, round and backup, and whether its files are complete.
     pub data: RestoredData,
     /// The data directory from before the restore.
-    aside: Option<Data>,
+    previous_data: Option<Data>,
 }
 
 impl World {
@@ -32,9 +32,9 @@ impl World {
         let current = self.nodes[node].server.data.take();
         let earlier_mark = self.nodes[node].disk.restore.take();
         // In a later round of the same restore, the data directory from before the first round stays set aside.
-        let aside = earlier_mark
+        let previous_data = earlier_mark
             .filter(|mark| mark.data.id == *id)
-            .map_or(current, |mark| mark.aside);
+            .map_or(current, |mark| mark.previous_data);
         self.lost_data.extend(current.map(|data| (node, data)));
         let data = RestoredData {
             id: id.clone(),
@@ -45,7 +45,7 @@ impl World {
                 .clone()
                 .expect("the simulated operator names a backup"),
         };
-        self.set_restore_mark(node, Some(RestoreMark { data, aside }));
+        self.set_restore_mark(node, Some(RestoreMark { data, previous_data }));
         self.forget_lineage(node);
     }
 
@@ -66,7 +66,7 @@ impl World {
     /// Puts the data directory from before the restore back.
     pub fn revert_restore(&mut self, node: usize) {
         if let Some(mark) = self.nodes[node].disk.restore.take() {
-            self.nodes[node].server.data = mark.aside;
+            self.nodes[node].server.data = mark.previous_data;
         }
         self.set_restore_mark(node, None);
     }

@@ -28,7 +28,7 @@ pub struct Ledger(Vec<Row>);
 struct Row {
     rollout: RequestId,
     step: u32,
-    place: WalPoint,
+    commit_position: WalPoint,
     /// False if the transaction reverted the step.
     applied: bool,
 }
@@ -39,7 +39,7 @@ pub struct Confirmation {
     /// The rollout, the epoch, the step, and whether it is applied or reverted.
     key: (RequestId, Epoch, u32, bool),
     /// The earliest time at which the step counts as done.
-    until: Time,
+    earliest_done_at: Time,
     lsn: u64,
     /// Identifies the run of the server that wrote the commit.
     server_generation: u64,
@@ -69,12 +69,12 @@ impl World {
         let wal_end = self.nodes[node].server.position();
         let rows = self.effects.ledger.0.iter().rev();
         let mut rows = rows.filter(|row| row.rollout == rollout.id && row.step == step);
-        rows.find(|row| wal_end.is_some_and(|wal_end| self.wal.contains(wal_end, row.place)))
+        rows.find(|row| wal_end.is_some_and(|wal_end| self.wal.contains(wal_end, row.commit_position)))
             .is_some_and(|row| row.applied)
     }
 
     /// The number of consecutive steps that are in the database of `node`.
-    fn applied_steps(&self, node: usize, rollout: &Rollout) -> u32 {
+    fn count_applied_steps(&self, node: usize, rollout: &Rollout) -> u32 {
         (0..)
             .find(|step| !self.step_is_applied(node, rollout, *step))
             .expect("a rollout has few steps")
@@ -96,7 +96,7 @@ impl World {
             RolloutAction::Verify => RolloutCommand::Verified {
                 id,
                 epoch,
-                kept: self.applied_steps(node, rollout).min(rollout.next_index()),
+                kept: self.count_applied_steps(node, rollout).min(rollout.next_index()),
                 reverted: false,
             },
             RolloutAction::RecordIntent(step) => RolloutCommand::RecordIntent {
@@ -158,26 +158,26 @@ impl World {
         // If an earlier call has committed this change on the same run of the server, only check on that commit.
         let waiting = self.tasks(node).rollout.as_ref();
         let waiting = waiting.filter(|it| it.key == key && it.server_generation == server_generation);
-        if let Some((lsn, until)) = waiting.map(|it| (it.lsn, it.until)) {
+        if let Some((lsn, earliest_done_at)) = waiting.map(|it| (it.lsn, it.earliest_done_at)) {
             let mut commits = self.nodes[node].server.waiting.iter();
-            return self.now >= until && !commits.any(|commit| commit.position.lsn == lsn);
+            return self.now >= earliest_done_at && !commits.any(|commit| commit.position.lsn == lsn);
         }
         // If the ledger already shows the change, it stays as it is, but a new commit must still be acknowledged.
         let already_in_ledger = self.step_is_applied(node, rollout, step) == applied;
-        if let Some(place) = self.commit(node, STEP_COMMIT_BYTES, CommitOrigin::Client) {
+        if let Some(commit_position) = self.commit(node, STEP_COMMIT_BYTES, CommitOrigin::Client) {
             if !already_in_ledger {
                 self.coverage.count("a rollout step was executed");
                 self.effects.ledger.0.push(Row {
                     rollout: rollout.id.clone(),
                     step,
-                    place,
+                    commit_position,
                     applied,
                 });
             }
             self.tasks(node).rollout = Some(Confirmation {
                 key,
-                until: self.now + MIN_STEP_DURATION,
-                lsn: place.lsn,
+                earliest_done_at: self.now + MIN_STEP_DURATION,
+                lsn: commit_position.lsn,
                 server_generation,
             });
         }
@@ -193,7 +193,7 @@ impl World {
             state.holder,
         ) {
             (Some(rollout), Some(holder)) => {
-                self.applied_steps(index(holder), rollout) == rollout.next_index()
+                self.count_applied_steps(index(holder), rollout) == rollout.next_index()
             }
             _ => true,
         }

@@ -14,9 +14,9 @@ use agent_core::ids::{NodeId, RequestId};
 use agent_core::view::{Preparation, Server};
 
 /// A rehearsal this short is not repeated.
-const QUICK: Time = 1_000 * MS;
+const QUICK_REHEARSAL: Time = 1_000 * MS;
 /// The longest acceptable rehearsal is `switchover_deadline_ms` divided by this.
-const DEADLINE_PER_PAUSE: Time = 6;
+const REHEARSAL_LIMIT_DIVISOR: Time = 6;
 /// How long clients stay paused if the coordinator does not proceed.
 const PAUSE_TIMEOUT: Time = 5_000 * MS;
 
@@ -131,10 +131,10 @@ impl World {
                 let previous = preparer.previous.replace(took);
                 // The rehearsal is short enough, and took over half as long as the previous one, so another would gain
                 // little.
-                let has_stopped_improving = took <= deadline / DEADLINE_PER_PAUSE
+                let has_stopped_improving = took <= deadline / REHEARSAL_LIMIT_DIVISOR
                     && previous.is_some_and(|previous_took| took * 2 > previous_took);
                 // If `from` equals `to`, the primary only restarts in place, and one rehearsal is enough.
-                if took <= QUICK
+                if took <= QUICK_REHEARSAL
                     || has_stopped_improving
                     || preparer.switchover.from == preparer.switchover.to
                 {

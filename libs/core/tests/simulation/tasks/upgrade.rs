@@ -21,9 +21,9 @@ use agent_core::ids::{Epoch, NodeId, RequestId};
 use std::collections::BTreeSet;
 
 /// The time limit for switching clients between the clusters.
-const CUTOVER_WITHIN: Time = 5_000 * MS;
+const CUTOVER_TIMEOUT: Time = 5_000 * MS;
 /// How long `pg_upgrade` takes.
-const PG_UPGRADE: Time = 500 * MS;
+const PG_UPGRADE_DURATION: Time = 500 * MS;
 
 /// The new version's data directory on one node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -57,18 +57,18 @@ pub struct Executor {
 
 /// The cluster state on which a proposal is based: the epoch, and the number of the last change to whether clients are
 /// accepted.
-type Basis = (Epoch, u64);
+type ProposalBasis = (Epoch, u64);
 
 #[derive(Debug, Clone, Copy, Default)]
 enum Stage {
     #[default]
     Idle,
     /// Pauses the connection pooler before entering the phase.
-    Pausing(UpgradePhase, Basis),
+    Pausing(UpgradePhase, ProposalBasis),
     /// Has proposed the phase at the given time, and waits until it is applied.
     Entering(UpgradePhase, Epoch, Time),
     /// Switches clients to the other cluster, in a cutover or rollback that began at the given time.
-    MovingClients(UpgradePhase, Basis, Time),
+    MovingClients(UpgradePhase, ProposalBasis, Time),
     /// Runs `pg_upgrade` until the given time.
     Converting(Time),
 }
@@ -87,7 +87,7 @@ impl World {
         &mut self,
         node: usize,
         upgrade: &Upgrade,
-        (epoch, sequence): Basis,
+        (epoch, sequence): ProposalBasis,
         phase: UpgradePhase,
     ) {
         let id = upgrade.id.clone();
@@ -158,16 +158,16 @@ impl World {
                 return Stage::MovingClients(phase, (epoch, state.clients.sequence), since);
             }
             // The phase has not been applied yet.
-            Stage::Entering(phase, _, since) if upgrade.phase != phase && now - since < CUTOVER_WITHIN => {
+            Stage::Entering(phase, _, since) if upgrade.phase != phase && now - since < CUTOVER_TIMEOUT => {
                 return stage;
             }
             // A rollback closes the new cluster to clients. A cutover waits until the old primary refuses them.
             Stage::MovingClients(phase, basis, since)
-                if upgrade.phase == phase && now - since < CUTOVER_WITHIN =>
+                if upgrade.phase == phase && now - since < CUTOVER_TIMEOUT =>
             {
                 let server = &self.nodes[node].server;
                 if phase == UpgradePhase::RollingBack {
-                    self.control_new_cluster(upgrade);
+                    self.update_new_cluster_admission(upgrade);
                     self.propose_phase(node, upgrade, basis, UpgradePhase::Following);
                 } else if server.run == RunState::Primary && server.options.refuses_clients {
                     self.propose_phase(node, upgrade, basis, UpgradePhase::Switched);
@@ -222,13 +222,13 @@ impl World {
             (Converting, _) => match conversion {
                 Conversion::Empty => {
                     self.nodes[node].disk.conversion = Conversion::Partial;
-                    return Stage::Converting(self.now + PG_UPGRADE);
+                    return Stage::Converting(self.now + PG_UPGRADE_DURATION);
                 }
                 Conversion::Complete => Switched,
                 Conversion::Missing | Conversion::Partial => Building,
             },
             (Switched, action) => {
-                self.control_new_cluster(upgrade);
+                self.update_new_cluster_admission(upgrade);
                 self.tasks(node).pooler.new_cluster_serves = Some(upgrade.new_cluster_sequence);
                 return match action {
                     Some(UpgradeRequest::Rollback) => Stage::Pausing(RollingBack, basis),
@@ -261,7 +261,7 @@ impl World {
     }
 
     /// Sets whether the new cluster accepts clients. An outdated request is ignored.
-    fn control_new_cluster(&mut self, upgrade: &Upgrade) {
+    fn update_new_cluster_admission(&mut self, upgrade: &Upgrade) {
         let (wanted, cluster) = (upgrade.new_cluster_admission(), self.new_cluster(upgrade));
         if wanted.sequence > cluster.sequence {
             cluster.sequence = wanted.sequence;

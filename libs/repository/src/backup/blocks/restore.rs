@@ -31,7 +31,7 @@ use tokio::sync::Semaphore;
 const WINDOW_BLOCKS: usize = 64;
 /// Bounds on the number of parts fetched concurrently. Within these bounds, a restore fetches as many parts as fit into
 /// `FETCH_BYTES` at their average stored size.
-const STREAMS: Range<u64> = 4..12;
+const CONCURRENT_FETCHES: Range<u64> = 4..12;
 const FETCH_BYTES: u64 = 96 << 20;
 const MAX_THREADS: usize = 8;
 
@@ -101,7 +101,8 @@ pub(crate) async fn restore(
             part_numbers.reverse();
         }
         let average_part_bytes = backup.stored_bytes / backup.parts.len().max(1) as u64;
-        let concurrent_fetches = (FETCH_BYTES / average_part_bytes.max(1)).clamp(STREAMS.start, STREAMS.end);
+        let concurrent_fetches =
+            (FETCH_BYTES / average_part_bytes.max(1)).clamp(CONCURRENT_FETCHES.start, CONCURRENT_FETCHES.end);
         let disk = &disk;
         let mut parts = index::read_all(repository, incarnation, &backup.id, &backup.parts, part_numbers)
             .map_ok(|(number, runs)| {
@@ -367,14 +368,14 @@ impl RestoreDisk {
                 // First keep what the destination already has, and then look for the remaining blocks in the seed.
                 let mut differing = vec![run.clone()];
                 if self.is_delta {
-                    differing = differences(run, &file, &mut buffer).0;
+                    differing = differing_blocks(run, &file, &mut buffer).0;
                 }
                 for run in differing {
                     let Some(seed) = &seed else {
                         missing.push(run);
                         continue;
                     };
-                    let (rest, content) = differences(&run, seed, &mut buffer);
+                    let (rest, content) = differing_blocks(&run, seed, &mut buffer);
                     // Copy the seed's whole range. The blocks that differ are fetched and overwritten later.
                     file.write_all_at(content, run.file_range().start)
                         .map_err(with_path(path))?;
@@ -419,7 +420,7 @@ impl RestoreDisk {
 }
 
 /// Returns the blocks of `run` that differ in `file`, and the file's content in the run's range.
-fn differences<'a>(run: &Run, file: &File, buffer: &'a mut [u8]) -> (Vec<Run>, &'a [u8]) {
+fn differing_blocks<'a>(run: &Run, file: &File, buffer: &'a mut [u8]) -> (Vec<Run>, &'a [u8]) {
     let length = file.read_at(&mut buffer[..run.bytes() as usize], run.file_range().start);
     let content = &buffer[..length.unwrap_or(0)];
     // `select` asks about each block in order. A block beyond the end of `content` counts as differing.

@@ -59,9 +59,9 @@ struct OpenFile {
     /// manifest's checksum.
     combined: bool,
     /// The number of complete blocks received.
-    received: u32,
+    complete_blocks: u32,
     /// The number of bytes received of the next block. They are at the end of the buffer.
-    pending: usize,
+    partial_block_bytes: usize,
 }
 
 impl Splitter {
@@ -99,7 +99,7 @@ impl Splitter {
     }
 
     /// Adds a block, stored at `offset` in the current part, to that part's index.
-    fn record(&mut self, file: &OpenFile, block: u32, offset: u32, digest: Digest) {
+    fn index_block(&mut self, file: &OpenFile, block: u32, offset: u32, digest: Digest) {
         // The block extends the last run if it follows that run both in the same file and in the part.
         let continues = |run: &Run| {
             let next = run.part_range().map(|range| range.end);
@@ -121,21 +121,21 @@ impl Splitter {
     /// it, removed from the buffer again.
     fn read_blocks(&mut self, file: &mut OpenFile, mut piece: &[u8]) {
         while !piece.is_empty() {
-            let block = file.received;
+            let block = file.complete_blocks;
             // The file's last block may be shorter than `BLOCK`.
             let block_bytes = (file.bytes - u64::from(block) * BLOCK).min(BLOCK) as usize;
             // Start a new part if the next block would not fit.
-            if file.pending == 0 && self.buffer.len() + block_bytes > PART_BYTES {
+            if file.partial_block_bytes == 0 && self.buffer.len() + block_bytes > PART_BYTES {
                 self.finish_part();
             }
-            let (chunk, rest) = piece.split_at(piece.len().min(block_bytes - file.pending));
+            let (chunk, rest) = piece.split_at(piece.len().min(block_bytes - file.partial_block_bytes));
             self.buffer.extend_from_slice(chunk);
-            (file.pending, piece) = (file.pending + chunk.len(), rest);
-            if file.pending < block_bytes {
+            (file.partial_block_bytes, piece) = (file.partial_block_bytes + chunk.len(), rest);
+            if file.partial_block_bytes < block_bytes {
                 break;
             }
             // The block is complete, and is at the end of the buffer.
-            (file.pending, file.received) = (0, file.received + 1);
+            (file.partial_block_bytes, file.complete_blocks) = (0, file.complete_blocks + 1);
             let block_start = self.buffer.len() - block_bytes;
             let digest = Digest::of(&self.buffer[block_start..], file.is_main_fork);
             match file.stored_digests.get(block as usize) {
@@ -146,7 +146,7 @@ impl Splitter {
                     file.combined = true;
                     self.buffer.truncate(block_start);
                 }
-                _ => self.record(file, block, block_start as u32, digest),
+                _ => self.index_block(file, block, block_start as u32, digest),
             }
         }
     }
@@ -185,8 +185,8 @@ impl Visitor for Splitter {
                     bytes: entry.bytes,
                     stored_digests: stored_digests.map_err(ArchiveError::io("read the block hashes"))?,
                     combined: false,
-                    received: 0,
-                    pending: 0,
+                    complete_blocks: 0,
+                    partial_block_bytes: 0,
                 });
                 return Ok(());
             }

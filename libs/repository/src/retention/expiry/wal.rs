@@ -205,7 +205,7 @@ async fn sweep_related_files(
                 .and_then(|numbers| numbers.last())
                 // An old timeline ends in a partial segment, which immediately follows the deleted ones.
                 .is_some_and(|last| number <= last.saturating_add(1));
-            if is_in_deleted_range && !snapshot.still_has(segment.timeline, number, deleted) {
+            if is_in_deleted_range && !snapshot.may_still_have(segment.timeline, number, deleted) {
                 sweeper.deleted.stored_bytes += listed.bytes;
                 keys.push(listed.key);
             }
@@ -216,7 +216,7 @@ async fn sweep_related_files(
 
 impl RetentionSnapshot {
     /// Returns whether the segment may still be in the archive after `deleted` is removed.
-    fn still_has(
+    fn may_still_have(
         &self,
         timeline: TimelineId,
         number: u64,

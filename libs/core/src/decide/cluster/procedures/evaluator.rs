@@ -76,7 +76,7 @@ impl<'a> ProcedureEvaluator<'a> {
                 None
             }
             Step::Execute(decision) => Some(decision),
-            Step::Start(start) => self.execute(procedure, self.claim(procedure, start)),
+            Step::Start(start) => self.execute(procedure, self.start_if_allowed(procedure, start)),
             Step::Wait(wait) => Some(self.wait(procedure, wait)),
             Step::Fail(why) => Some(self.fail(procedure, why)),
         }
@@ -84,7 +84,7 @@ impl<'a> ProcedureEvaluator<'a> {
 
     /// Decides whether new work may start now. Scheduled work fails once its window has passed, unless it continues a
     /// procedure that started in time and nothing holds it back.
-    fn claim(&self, procedure: Procedure<'_>, start: Start) -> Step {
+    fn start_if_allowed(&self, procedure: Procedure<'_>, start: Start) -> Step {
         let now = self.view.wall;
         if start.due.is_some_and(|due| now < due) {
             return Step::Idle;

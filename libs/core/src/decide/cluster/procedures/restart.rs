@@ -84,7 +84,7 @@ pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, rolling: &Rolling
     match rolling.turn {
         None => start_next(view, holder, rolling),
         Some(_) if view.state.pause.is_some() => Step::Idle,
-        Some(node) => restarting(view, holder, rolling, node),
+        Some(node) => continue_turn(view, holder, rolling, node),
     }
 }
 
@@ -104,7 +104,7 @@ fn start_next(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingResta
 }
 
 /// Returns the step while it is the turn of `node`: complete the turn, fail, switch over, or keep waiting.
-fn restarting(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestart, node: NodeId) -> Step {
+fn continue_turn(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestart, node: NodeId) -> Step {
     let report = view.fresh_report(node);
     let restarted = report
         .and_then(|report| report.restarted.as_ref())
@@ -195,7 +195,7 @@ fn has_missed_its_window(view: &CoordinatorView<'_>, rolling: &RollingRestart) -
 
 /// Restarts the primary by a switchover. Its server restarts when it rejoins as a standby.
 fn switch_over(view: &CoordinatorView<'_>, rolling: &RollingRestart) -> Step {
-    const ID: &str = "another-node-takes-over";
+    const TAKEOVER_CHECK_ID: &str = "another-node-takes-over";
     let request = rolling.switchover_request_id();
     let last_switchover = view.state.last_switchover.as_ref();
     // The switchover has ended, but this node is still the primary.
@@ -221,7 +221,11 @@ fn switch_over(view: &CoordinatorView<'_>, rolling: &RollingRestart) -> Step {
         return Step::Fail("the scheduled time window has passed: no standby could take over".to_owned());
     }
     if let Err(rejected) = view.state.may_start(ProcedureKind::Switchover) {
-        let reason = Reason::blocked(ID, rejected.to_string(), "The restart continues afterward.");
+        let reason = Reason::blocked(
+            TAKEOVER_CHECK_ID,
+            rejected.to_string(),
+            "The restart continues afterward.",
+        );
         return Step::Wait(blocked(reason));
     }
     match super::switchover::select_target(view, None) {
@@ -230,7 +234,7 @@ fn switch_over(view: &CoordinatorView<'_>, rolling: &RollingRestart) -> Step {
             Step::propose("restart-hands-over", Command::StartSwitchover { request, to, at })
         }
         Err(error) => Step::Wait(blocked(Reason::blocked(
-            ID,
+            TAKEOVER_CHECK_ID,
             error.detail,
             "Wait for an eligible standby, or cancel the restart and run \"pgctl restart --in-place\". Writes \
              are unavailable during an in-place restart.",

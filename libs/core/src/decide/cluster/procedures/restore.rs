@@ -19,13 +19,13 @@ use crate::ids::NodeId;
 use crate::reason::Reason;
 
 /// The ID of the check that `pgctl explain` shows as blocked during the restore.
-const ID: &str = "no-restore-in-the-way";
+const RESTORE_CHECK_ID: &str = "no-restore-in-the-way";
 
 /// Returns the step while the primary, `holder`, still has its lease: wait for it to shut down.
 pub(super) fn stopping(view: &CoordinatorView<'_>, holder: NodeId) -> Step {
     let shutdown = Shutdown {
         rule: "restore-stopping",
-        reason: ID,
+        reason: RESTORE_CHECK_ID,
         purpose: "for an in-place restore",
         cancel: "pgctl restore --abort",
     };
@@ -46,7 +46,7 @@ pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, restore: 
         }),
         RestorePhase::Restoring | RestorePhase::Inspecting => {
             let reason = Reason::blocked(
-                ID,
+                RESTORE_CHECK_ID,
                 format!(
                     "an in-place restore is in progress on node \"{}\" ({})",
                     view.name(restore.node),
