@@ -5,7 +5,8 @@
 //! recorded. `path(reader, key, true)` reads a required path, and `false` makes it optional. `listen` is the address to
 //! bind, and `advertise` the one at which others reach it. A *witness* is a member without PostgreSQL.
 
-use super::model::{Cluster, ClusterMember, Listener, Log, LogFormat, Node, NodeConfig, Postgres, Security};
+use super::addresses::{Advertise, address_unless_wildcard, advertise, http, listen, peer};
+use super::model::{Cluster, ClusterMember, Log, LogFormat, Node, NodeConfig, Postgres, Security};
 use super::reader::{Reader, scalar};
 use super::server;
 use super::{HostPort, closest_match, cross_checks};
@@ -13,7 +14,6 @@ use ::config::{Value, ValueKind};
 use agent_core::cluster::{AssignError, SETTING_KEYS, Settings, SettingsError, SourceSite, normalize_tag};
 use agent_ports::source_conninfo;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::path::{Component, Path, PathBuf};
 use trust::PkiFiles;
 
@@ -239,45 +239,6 @@ fn check_members(reader: &mut Reader, members: &[ClusterMember]) {
             "all members are witnesses; at least one must run PostgreSQL",
         );
     }
-}
-
-/// Reads the addresses for connections from other agents. `own_member` is this node's entry in `cluster.members`, and
-/// `is_unlisted` means that it is known to have none.
-fn peer(reader: &mut Reader, own_member: Option<&ClusterMember>, is_unlisted: bool) -> Option<Listener> {
-    let listen = listen(reader, "peer.listen", "0.0.0.0:7432")?;
-    let advertise = match (advertise(reader, "peer.advertise"), own_member) {
-        (Advertise::Valid(given), _) => given,
-        (Advertise::Invalid, _) => return None,
-        (Advertise::Unset, Some(own_member)) => own_member.peer.clone(),
-        (Advertise::Unset, None) => match address_unless_wildcard(listen) {
-            Some(address) => address,
-            None if !is_unlisted => return None,
-            None => {
-                reader.add_problem(
-                    "peer.advertise",
-                    "required key is missing; specify the host:port at which other agents reach this \
-                     node, because it is not in cluster.members and listens on all addresses",
-                );
-                return None;
-            }
-        },
-    };
-    Some(Listener { listen, advertise })
-}
-
-fn http(reader: &mut Reader, peer: Option<&Listener>) -> Option<Listener> {
-    let listen = listen(reader, "http.listen", "0.0.0.0:8008")?;
-    let advertise = match advertise(reader, "http.advertise") {
-        Advertise::Valid(given) => given,
-        Advertise::Invalid => return None,
-        Advertise::Unset => address_unless_wildcard(listen).or_else(|| {
-            peer.map(|peer| HostPort {
-                host: peer.advertise.host.clone(),
-                port: listen.port(),
-            })
-        })?,
-    };
-    Some(Listener { listen, advertise })
 }
 
 fn security(reader: &mut Reader) -> Security {
@@ -550,54 +511,4 @@ pub(super) fn path(reader: &mut Reader, key: &str, required: bool) -> Option<Pat
         return None;
     }
     Some(path)
-}
-
-fn listen(reader: &mut Reader, key: &str, default: &str) -> Option<SocketAddr> {
-    let text = if reader.is_set(key) {
-        reader.text(key)?
-    } else {
-        default.to_owned()
-    };
-    match text.parse::<SocketAddr>() {
-        Ok(address) if address.port() > 0 => Some(address),
-        _ => {
-            reader.add_problem(
-                key,
-                format!("must be IP:port, such as {default} (0.0.0.0 for all addresses)"),
-            );
-            None
-        }
-    }
-}
-
-enum Advertise {
-    Valid(HostPort),
-    Unset,
-    Invalid,
-}
-
-fn advertise(reader: &mut Reader, key: &str) -> Advertise {
-    if !reader.is_set(key) {
-        return Advertise::Unset;
-    }
-    let Some(text) = reader.text(key) else {
-        return Advertise::Invalid;
-    };
-    match HostPort::parse(&text) {
-        Some(given) if !matches!(given.host.as_str(), "0.0.0.0" | "::" | "*") => Advertise::Valid(given),
-        _ => {
-            reader.add_problem(
-                key,
-                "must be the host:port at which other hosts reach this node, such as 10.0.0.1:5432",
-            );
-            Advertise::Invalid
-        }
-    }
-}
-
-fn address_unless_wildcard(listen: SocketAddr) -> Option<HostPort> {
-    (!listen.ip().is_unspecified()).then(|| HostPort {
-        host: listen.ip().to_string(),
-        port: listen.port(),
-    })
 }

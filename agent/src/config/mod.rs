@@ -3,6 +3,7 @@
 //! [`load`] validates everything and reports all problems together. It has no side effects. Cluster-wide settings are
 //! stored in the replicated state; `[bootstrap]` only supplies their initial values.
 
+mod addresses;
 mod archive;
 mod build;
 mod ca_file;
