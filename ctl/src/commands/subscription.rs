@@ -267,7 +267,8 @@ async fn publisher_lag(conninfo: &str, slot: &str) -> Option<u64> {
 async fn sequences(subscription: &str, connection_string: &str, ahead: u32) -> Result<(), Failure> {
     let client = Server::parse(connection_string)?.connect(None).await?;
     let conninfo = format!(
-        "SELECT subconninfo FROM pg_subscription WHERE subname = {}",
+        "SELECT subconninfo FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
+         WHERE d.datname = current_database() AND s.subname = {}",
         literal(subscription)
     );
     let conninfo = rows(&client, &conninfo)

@@ -69,6 +69,11 @@ async fn replicates_database_after_preflight_checks_pass() -> Result<()> {
         "INSERT INTO goods SELECT nextval('goods_id_seq') FROM generate_series(1, 41)",
     )
     .await?;
+    // A subscription of the same name in another database must not be mistaken for ours.
+    sql::query(to.address, "CREATE DATABASE other").await?;
+    let namesake =
+        "CREATE SUBSCRIPTION copy CONNECTION 'host=/nonexistent' PUBLICATION other WITH (connect = false)";
+    sql::query_in(to.address, "other", namesake).await?;
     let (succeeded, output) = pgctl(&subscribe)?;
     ensure!(succeeded, "{output}");
     wait_until("the rows are replicated", DEADLINE, || async {
