@@ -130,10 +130,7 @@ impl Application {
             // Add 7 cents to one of this application's rows, and append to its note.
             let (chosen, (expected_cents, expected_note)) = own_rows
                 .iter_mut()
-                .nth(
-                    usize::try_from(round * 7).expect("the round number should fit in usize")
-                        % usize::try_from(round).expect("the round number should fit in usize"),
-                )
+                .nth(usize::try_from(round / 2).expect("the round number should fit in usize"))
                 .expect("the chosen row should exist");
             *expected_cents += 7;
             expected_note.push('x');
