@@ -54,7 +54,7 @@ impl Ports<'_> {
     }
 
     /// Returns the redirects to this cluster from the ports of the clusters that it replaced.
-    fn from_earlier_clusters(&self, state: &ClusterState) -> Vec<Redirect> {
+    fn inherited_redirects(&self, state: &ClusterState) -> Vec<Redirect> {
         // The `predecessor` is the cluster that this one replaced. `refused` is set while this cluster rejects clients.
         let is_wanted = state.predecessor.as_ref().is_some_and(|it| it.forwards_ports);
         match is_wanted && state.clients.refused.is_none() {
@@ -142,7 +142,7 @@ pub async fn forward_ports(
     loop {
         let state = states.borrow_and_update().clone();
         // First update the redirects from earlier clusters to this one.
-        let mut result = own_table.set(ports.from_earlier_clusters(&state)).await;
+        let mut result = own_table.set(ports.inherited_redirects(&state)).await;
         let upgrade = state
             .upgrade
             .as_ref()
@@ -309,7 +309,7 @@ mod tests {
             ..ClusterState::default()
         };
         assert_eq!(
-            pairs(ports.from_earlier_clusters(&state)),
+            pairs(ports.inherited_redirects(&state)),
             [(5432, 5433), (8008, 8009)]
         );
 
@@ -319,7 +319,7 @@ mod tests {
         });
         let mut upgrade: Upgrade = serde_json::from_value(upgrade).expect("an upgrade");
         state.clients.refused = Some("replaced".to_owned());
-        assert_eq!(ports.from_earlier_clusters(&state), []);
+        assert_eq!(ports.inherited_redirects(&state), []);
         let to_new_cluster = [(5433, 5434), (5432, 5434), (8009, 8010), (8008, 8010)];
         assert_eq!(pairs(ports.to_new_cluster(&upgrade)), to_new_cluster);
         upgrade.phase = UpgradePhase::RollingBack;

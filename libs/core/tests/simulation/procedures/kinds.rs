@@ -132,7 +132,7 @@ pub static KINDS: &[Kind] = &[
         name: "undone rollout",
         start: |world| Some(world.new_rollout()),
         next_command: |world, state| {
-            /// Abort and undo the rollout once it has completed a step, or when it is paused.
+            // Abort and undo the rollout once it has completed a step, or when it is paused.
             let begun = rollout_in_phase(state, RolloutPhase::Running).filter(|it| it.next_index() > 0);
             let id = begun
                 .or(rollout_in_phase(state, RolloutPhase::Paused))?
@@ -143,7 +143,7 @@ pub static KINDS: &[Kind] = &[
         succeeded: |world, before| {
             let primary = index(before.holder.expect("the cluster has a primary"));
             let aborted = rollout_in_phase(world.raft.newest(), RolloutPhase::Aborted);
-            /// Neither of the rollout's two steps may remain in the database.
+            // Neither of the rollout's two steps may remain in the database.
             aborted.is_some_and(|it| (0..2).all(|step| !world.step_is_applied(primary, it, step)))
         },
     },
@@ -151,7 +151,7 @@ pub static KINDS: &[Kind] = &[
         name: "logical upgrade and rollback",
         start: |world| begin_upgrade(world, None),
         next_command: cut_over_and_roll_back,
-        /// The new cluster is told to accept clients at the cutover, and to refuse them at the rollback.
+        // The new cluster is told to accept clients at the cutover, and to refuse them at the rollback.
         succeeded: |world, _| world.coverage.times("an upgrade moved clients") == 2,
     },
     Kind {
@@ -205,7 +205,7 @@ pub static KINDS: &[Kind] = &[
         start: |world| Some(world.reinit_request(eligible_standby(world))),
         next_command: no_next_command,
         succeeded: |world, before| {
-            /// Only the reinitialized standby has lost its data directory, and the primary has not changed.
+            // Only the reinitialized standby has lost its data directory, and the primary has not changed.
             let node = eligible_standby(world);
             !world.lost_data.is_empty()
                 && world.lost_data.iter().all(|(of, _)| *of == node)
