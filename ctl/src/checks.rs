@@ -1,6 +1,7 @@
 //! Runs SQL checks against a server and reports their findings. Used by `pgctl audit` and `pgctl doctor`.
 //!
-//! Two JSON fields keep their released names: `mend` is the hint, and `unanswered` lists the checks that could not run.
+//! Two field names are part of the JSON output and cannot change: `mend` is the hint on how to fix a problem, and
+//! `unanswered` lists the checks that could not run.
 
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -129,6 +130,7 @@ impl Report {
     async fn run_checks(&mut self, client: &Client, database: Option<&str>, checks: &[Check]) {
         let database_name = || database.map(str::to_owned);
         for check in checks {
+            // Skip the checks that do not belong to this pass.
             let ((Source::Server(sql), None) | (Source::Database(sql), Some(_))) = (check.source, database)
             else {
                 continue;
@@ -208,6 +210,7 @@ pub async fn run(format: Format, args: &CheckArgs, checks: &[Check]) -> Result<E
         .findings
         .iter()
         .any(|finding| finding.severity >= args.threshold);
+    // The exit code is 1 if a finding reaches the threshold or a check could not run, and otherwise 0.
     Ok(ExitCode::from(u8::from(
         reached_threshold || !report.unanswered.is_empty(),
     )))
@@ -225,6 +228,8 @@ pub async fn metrics(name: &str, args: &CheckArgs, checks: &[Check]) -> Result<E
     ))?;
     output::line(format!("# TYPE {name} gauge"))?;
     for check in checks {
+        // Omit a check that did not run. A failed connection to a database is recorded under the ID `connect`, and
+        // omits every check.
         let was_skipped = matches!(check.source, Source::Host(_)) && args.has_connection_string();
         if was_skipped
             || report
@@ -260,6 +265,7 @@ async fn collect_report(args: &CheckArgs, checks: &[Check]) -> Result<Report, Fa
     }
     let names = client.rows(DATABASES).await;
     let names = names.map_err(|error| Failure::refused("no-databases", cause(&error)))?;
+    // Flatten the rows and their nullable values into database names.
     for name in names.into_iter().flatten().flatten() {
         match server.connect(Some(&name)).await {
             Ok(client) => report.run_checks(&client, Some(&name), checks).await,

@@ -1,7 +1,8 @@
 //! Decides whether an UPDATE has the same result when it runs in separately committed batches.
 //!
 //! The check is conservative and rejects everything that it cannot prove safe, because a batch that reads the output of
-//! an earlier batch would write wrong values.
+//! an earlier batch would write wrong values. It collects the relations that the update changes, including through
+//! triggers (`changed`). `find_dependency` then tells whether the body of a function or view may read one of them.
 
 use crate::catalog::functions::{FunctionKind, function_kind};
 use crate::catalog::{Catalog, UnsafeTrigger};
@@ -109,7 +110,8 @@ pub enum Unbatchable {
 /// Returns the reason why the update must run as one statement.
 pub fn split_update(sql: &str, table: &Name, catalog: &Catalog) -> Result<UpdateParts, Unbatchable> {
     let mut parts = update_parts(sql).ok_or(Unbatchable::NotSimple)?;
-    // No function or subquery may read a relation that the update changes.
+    // No function or subquery may read a relation that the update changes. `combined_expr` holds the SET and WHERE
+    // clauses as one expression.
     let changed = catalog.changed_by_update(table)?;
     check_calls(&parts.combined_expr.calls, &changed, catalog)?;
     // Any expression may call the functions behind user-defined operators and casts, so check them all.
@@ -132,6 +134,7 @@ pub fn split_update(sql: &str, table: &Name, catalog: &Catalog) -> Result<Update
     if let Some(time) = relative_times.iter().find(|time| lower.contains(**time)) {
         return Err(Unbatchable::RelativeTime(time));
     }
+    // The word `DEFAULT` evaluates a column's default expression, which needs checks of its own.
     if parts.combined_expr.names.iter().any(|name| name == "default") {
         check_defaults(&parts.columns, table, &changed, catalog)?;
     }
@@ -146,6 +149,8 @@ pub fn split_update(sql: &str, table: &Name, catalog: &Catalog) -> Result<Update
 fn check_calls(names: &[String], changed: &BTreeSet<String>, catalog: &Catalog) -> Result<(), Unbatchable> {
     for call in names {
         let name = call.rsplit('.').next().unwrap_or_default();
+        // `function_kind` knows only built-in functions and those of common extensions. For a user-defined function,
+        // inspect its body.
         let user_function = catalog
             .functions
             .get(name)
@@ -186,7 +191,8 @@ fn check_subquery(
 ) -> Result<(), Unbatchable> {
     for name in &query.reads {
         let lower = name.name.to_lowercase();
-        // Model the read as the query `FROM name`, so that the search for dependencies follows views.
+        // Model the read as the query `FROM name`, so that the search for dependencies follows views. A `Body` is the
+        // set of words in a query, and is `opaque` only if it cannot be analyzed.
         let relation = Body {
             words: BTreeSet::from(["from".to_owned(), lower.clone()]),
             opaque: false,
@@ -232,6 +238,7 @@ fn check_defaults(
             .and_then(|column| column.default.as_ref());
         let Some(default) = default else { continue };
         check_calls(&default.calls, changed, catalog)?;
+        // `pin_current_time` changes the text only if the default reads the current time.
         if pin_current_time(&default.sql, START_TIME_SQL) != default.sql {
             return Err(Unbatchable::CurrentTimeInDefault(column.clone()));
         }
@@ -259,6 +266,7 @@ fn check_constraints(columns: &[String], table: &Name, catalog: &Catalog) -> Res
             ConstraintKind::ForeignKey { columns, parent, .. } => {
                 parent == table && columns.iter().any(is_updated)
             }
+            // CHECK, NOT NULL and primary key constraints are not rejected here.
             _ => false,
         };
         if at_risk {

@@ -401,7 +401,7 @@ impl<'o> Session<'o> {
                 safe_sql: safe_sql.to_owned(),
             });
         };
-        // H64: an enum value cannot be used in the transaction that adds it.
+        // A transaction boundary only resets the state. H64: a new enum value cannot be used before it is committed.
         match &statement.kind {
             StatementKind::Commit | StatementKind::Rollback | StatementKind::Begin => {
                 self.held_locks.clear();
@@ -496,7 +496,7 @@ impl<'o> Session<'o> {
             report("H76", Severity::Advice, message, "SET lock_timeout = '100ms';");
         }
         if let (Some(timeout), Some(fix)) = (&self.lock_timeout, &mut analysis.fix) {
-            // Disable the timeout around each CONCURRENTLY command: it would cancel it and leave an invalid index.
+            // Make the fix suspend the timeout around each CONCURRENTLY command. Canceling one leaves an invalid index.
             *fix = std::mem::take(fix)
                 .into_iter()
                 .flat_map(|step| {

@@ -1,5 +1,6 @@
-//! Tests linting a migration history, which a migration tool applies file by file. Strings such as `H45` are lint rule
-//! IDs (see `docs/ddl-rules.md`).
+//! Tests linting a migration history, which a migration tool applies file by file. Strings such as `H45` (a `CREATE
+//! INDEX` that blocks writes) are lint rule IDs; see `docs/ddl-rules.md`. A statement's `verdict` holds its locks,
+//! scans, rewrites and findings.
 
 use ddl::analysis::Severity;
 use ddl::catalog::Catalog;
@@ -161,13 +162,16 @@ fn detects_tools_that_wrap_files_in_transactions() {
     let mark = |mark: &str| format!("{mark}\n{build}");
     // The expected value is the severity of `H77` (CONCURRENTLY inside a transaction), or `None` if it is not reported.
     for (path, text, expected) in [
+        // No tool is recognized.
         ("1.sql", build.to_owned(), None),
+        // goose, dbmate and sql-migrate are recognized by their comments, which can also disable the transaction.
         ("1.sql", mark("-- +goose Up"), Some(Severity::Danger)),
         ("1.sql", mark("-- +goose NO TRANSACTION\n-- +goose Up"), None),
         ("1.sql", mark("-- migrate:up"), Some(Severity::Danger)),
         ("1.sql", mark("-- migrate:up transaction:false"), None),
         ("1.sql", mark("-- +migrate Up"), Some(Severity::Danger)),
         ("1.sql", mark("-- +migrate Up notransaction"), None),
+        // Other tools are recognized by the path. Most of them use a transaction only for several statements.
         (
             "2020-01-01-000000_x/up.sql",
             build.to_owned(),
@@ -177,6 +181,7 @@ fn detects_tools_that_wrap_files_in_transactions() {
         ("1_x.up.sql", two_statements.clone(), Some(Severity::Danger)),
         ("V1__x.sql", build.to_owned(), None),
         ("V1__x.sql", two_statements.clone(), Some(Severity::Danger)),
+        // Only some versions of this tool use a transaction, so the finding is just a warning.
         ("20200101_x/migration.sql", build.to_owned(), None),
         (
             "20200101_x/migration.sql",
@@ -207,10 +212,10 @@ fn accepts_unreserved_keywords_as_identifiers() {
         CREATE TABLE rates (id int, period tstzrange, PRIMARY KEY (id, period WITHOUT OVERLAPS));
         ALTER TABLE filters ADD COLUMN check_it int;";
     let analyzed = analyzed(&[("1.sql", sql)], Catalog::default());
-    let unread: Vec<_> = analyzed[0]
+    let parse_failures: Vec<_> = analyzed[0]
         .statements
         .iter()
         .filter_map(ddl::report::parse_failure)
         .collect();
-    assert!(unread.is_empty(), "{unread:?}");
+    assert!(parse_failures.is_empty(), "{parse_failures:?}");
 }

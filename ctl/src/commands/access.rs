@@ -1,6 +1,9 @@
 //! `pgctl access`: manages credentials for users who must not have the cluster secret (the shared key from which the
-//! cluster's certificate authority is derived). A credential is a file that grants a role for a limited time. The
-//! released RPC and JSON names call it an "access".
+//! cluster's certificate authority is derived). A credential is a file that grants a role for a limited time. The RPC
+//! and JSON names, which are part of the public API, call it an "access".
+//!
+//! A credential is issued locally from the cluster secret, and is valid without the cluster knowing of it. Registering
+//! it with the agents makes it appear in `pgctl access list`.
 
 use crate::arg_error::ArgError;
 use crate::credentials;
@@ -146,6 +149,7 @@ async fn revoke(globals: &Globals, name: &str) -> Result<(), Failure> {
     let session = globals.session()?;
     let rpc = async |mut client: Client| client.get_accesses(GetAccessesRequest {}).await;
     let credentials_list = session.call(Intent::Read, rpc).await?.accesses;
+    // An entry without a role records only a revocation.
     let registered = credentials_list
         .iter()
         .any(|credential| credential.name.eq_ignore_ascii_case(name) && !credential.role.is_empty());
@@ -170,6 +174,7 @@ async fn list(globals: &Globals) -> Result<(), Failure> {
     if globals.output == Format::Json {
         return output::json(&response);
     }
+    // A time of 0 means that there is none.
     let time = |unix_ms: u64| {
         if unix_ms == 0 {
             "-".to_owned()
@@ -203,12 +208,13 @@ async fn change(session: &Session, name: &str, granted: Option<(Role, u64)>) -> 
 }
 
 async fn grant(globals: &Globals, name: &str, role: Role, validity: Duration) -> Result<(), Failure> {
+    // The output contains a private key. If it is redirected to a file that all users can access, restrict that file.
     crate::private_output::restrict();
-    let (secret, _) =
+    let (secret_path, _) =
         credentials::secret_file_path(globals.secret_file.as_deref(), globals.cluster.as_deref());
     let until = Duration::from_millis(now_ms().unsigned_abs()) + validity;
     let until_unix_ms = u64::try_from(until.as_millis()).unwrap_or(u64::MAX);
-    let access = trust::issue_credential(&secret, name, role, UNIX_EPOCH + until).map_err(|error| Failure::Refused {
+    let credential_text = trust::issue_credential(&secret_path, name, role, UNIX_EPOCH + until).map_err(|error| Failure::Refused {
         id: "no-access".to_owned(),
         message: error.to_string(),
         hint: "Run the command as root on a node, or use --secret-file. It requires the cluster secret (/etc/pgctl/cluster.key).".to_owned(),
@@ -227,10 +233,10 @@ async fn grant(globals: &Globals, name: &str, role: Role, validity: Duration) ->
     }
     match globals.output {
         Format::Json => output::json(&Granted {
-            access,
+            access: credential_text,
             until_unix_ms,
         }),
-        Format::Table => output::line(access.trim_end()),
+        Format::Table => output::line(credential_text.trim_end()),
     }
 }
 

@@ -1,5 +1,8 @@
 //! `pgctl fence`: fences a node manually, which stops its server and prevents its promotion. Also tests fence devices,
 //! with which agents power off a failed primary's machine (STONITH).
+//!
+//! Fencing the primary causes a failover, so `warn_unlogged` first warns that unlogged tables will be emptied. `report`
+//! prints its first message if the request changed something, and otherwise its second.
 
 use super::CommandContext;
 use super::pause::report;
@@ -175,6 +178,8 @@ async fn test(ctx: &CommandContext, request: TestFenceRequest) -> Result<(), Fai
     }
     let intent = if request.off { Intent::Write } else { Intent::Read };
     let rpc = async |mut client: Client| client.test_fence(request.clone()).await;
+    // `results` holds each agent's query of the power state, where `by` names the agent. `turned_off` is the result of
+    // the attempt to power off the machine, if there was one.
     let test = session.call(intent, rpc).await?;
     match ctx.format {
         Format::Json => output::json(&test)?,

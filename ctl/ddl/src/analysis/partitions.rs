@@ -1,9 +1,11 @@
 //! Analyzes `ATTACH PARTITION` and `DETACH PARTITION` for the DDL linter.
 //!
-//! The analysis records which relations a statement locks and scans, and reports two lint rules (see
-//! `docs/ddl-rules.md`): `H56` for an attach that scans a table while blocking it, and `H58` for a detach that blocks
-//! queries or cannot run concurrently. The returned `Effect` concerns the parent table; `Effect::brief` means that it
-//! is locked but neither scanned nor rewritten.
+//! Nothing is executed. `lock` and `scan` record what the statement would do to a relation, and `danger` reports a
+//! finding together with safer SQL. There are two lint rules (see `docs/ddl-rules.md`): `H56` for an attach that scans
+//! a table while blocking it, and `H58` for a detach that blocks queries or cannot run concurrently.
+//!
+//! The returned `Effect` concerns the parent table. `Effect::brief` means that it is locked but neither scanned nor
+//! rewritten.
 
 use super::Analyzer;
 use super::alter::Effect;
@@ -25,6 +27,8 @@ impl Analyzer<'_> {
             .default_partition(table)
             .filter(|default_partition| *default_partition != child);
         let key = self.partition_key(table);
+        // A CHECK constraint can prove a scan unnecessary in two ways: by its logic, which is compared with
+        // `parsed_bound`, or by being the same condition as one of `bound_conditions`. Both need a single key.
         let parsed_bound = Bound::parse(bound);
         let single_key = key.first().filter(|_| key.len() == 1);
 
@@ -33,7 +37,7 @@ impl Analyzer<'_> {
         let bound_conditions = single_key
             .filter(|key| self.catalog.column(table, key).is_some())
             .and_then(|key| BoundConditions::from_bound(bound, key));
-        // Whether one of `check_conditions` is the very condition, `within` or `outside`, that the second argument selects.
+        // Tests whether a table has a CHECK constraint that equals `within` or `outside`. `condition` picks which.
         let has_matching_check = |check_conditions: &[&Expr], condition: fn(&BoundConditions) -> &str| {
             bound_conditions.as_ref().is_some_and(|bound_conditions| {
                 check_conditions
@@ -68,11 +72,12 @@ impl Analyzer<'_> {
                 self.scan(default_partition);
             }
         }
-        // A default partition without siblings accepts every row, so attaching it needs no scan either.
+        // The new partition is scanned unless its bound is implied, or it becomes a default partition without
+        // siblings, which accepts every row.
         let attaches_as_default = bound.trim().eq_ignore_ascii_case("default");
         let child_scanned =
             !(bound_is_implied || attaches_as_default && self.catalog.descendants(table).is_empty());
-        // Report the remaining scans. Scanning a table that this file created (`is_new`) blocks nobody.
+        // Report the remaining scans. Scanning a table that the same migration file created (`is_new`) blocks nobody.
         if !self.catalog.is_new(&child) && child_scanned || default_scanned {
             if child_scanned {
                 self.scan(&child);
@@ -196,19 +201,21 @@ impl Analyzer<'_> {
         finalize: bool,
     ) -> Effect {
         let child = self.catalog.resolve(child);
-        let default = self.catalog.default_partition(table);
+        let default_partition = self.catalog.default_partition(table);
         // CONCURRENTLY requires PostgreSQL 14 and is not allowed if there is a default partition.
-        let supports_concurrently = default.is_none() && self.context.version >= 14;
+        let supports_concurrently = default_partition.is_none() && self.context.version >= 14;
         let plain_detach =
             format!("SET lock_timeout = '100ms';\nALTER TABLE {table} DETACH PARTITION {child};");
         // These forms do not block queries on the parent. Report them only where they would fail.
         if concurrently || finalize {
             self.lock(&child, AccessExclusive);
             if concurrently && !supports_concurrently {
-                let why = default.map_or_else(
+                let why = default_partition.map_or_else(
                     || "DETACH ... CONCURRENTLY requires PostgreSQL 14 or later".to_owned(),
-                    |default| {
-                        format!("CONCURRENTLY cannot be used because default partition {default} exists")
+                    |default_partition| {
+                        format!(
+                            "CONCURRENTLY cannot be used because default partition {default_partition} exists"
+                        )
                     },
                 );
                 let message = format!(
@@ -221,8 +228,8 @@ impl Analyzer<'_> {
             return Effect::brief(ShareUpdateExclusive);
         }
         self.lock(&child, AccessExclusive);
-        if let Some(default) = &default {
-            self.lock(default, AccessExclusive);
+        if let Some(default_partition) = &default_partition {
+            self.lock(default_partition, AccessExclusive);
         }
         // The plain form blocks queries. Suggest `CONCURRENTLY` if possible, and otherwise a short lock timeout.
         let mut message = format!(
@@ -236,14 +243,19 @@ impl Analyzer<'_> {
         message.push_str(
             " CONCURRENTLY does not block queries, and leaves the bound as a CHECK constraint on the detached table.",
         );
-        let recipe = SafeSql {
+        let concurrent_detach = SafeSql {
             actions: vec![format!("DETACH PARTITION {child} CONCURRENTLY")],
             ..SafeSql::default()
         };
-        self.danger(table, "H58", message, self.statements(table, &recipe).join("\n"));
+        self.danger(
+            table,
+            "H58",
+            message,
+            self.statements(table, &concurrent_detach).join("\n"),
+        );
         // An automatic fix must also work on `fix_version`, the oldest major version that has to accept it.
         let replacement = if self.context.fix_version >= 14 {
-            Replacement::SafeSql(recipe)
+            Replacement::SafeSql(concurrent_detach)
         } else {
             Replacement::Unavailable("CONCURRENTLY requires PostgreSQL 14; specify the version with --pg")
         };

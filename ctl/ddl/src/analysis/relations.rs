@@ -3,6 +3,9 @@
 //! Nothing is executed: `lock` and `scan` only record what the statement would do to a relation. The methods then
 //! report findings with `danger` or `add_finding` and their variants. A finding has a lint rule ID such as `H45` (see
 //! `docs/ddl-rules.md`), a message, and safer SQL to suggest, which is empty if there is none.
+//!
+//! `danger_with_fix` also offers that SQL as an automatic fix, which replaces the statement. Its last argument, the
+//! blocker, is the reason why the statement cannot be replaced, if there is one.
 
 use super::lock::LockMode::{AccessExclusive, Share, ShareRowExclusive, ShareUpdateExclusive};
 use super::{Analyzer, Severity};
@@ -127,12 +130,14 @@ impl Analyzer<'_> {
         let partitioned = self.catalog.partitioned(&table);
         // A partitioned table does not support CONCURRENTLY, so its safer form builds one index per partition.
         let per_partition_sql = if partitioned && !only {
-            let columns = key_names(keys);
-            let name = index
-                .clone()
-                .unwrap_or_else(|| self.catalog.choose_name(&table, &columns, "idx", &self.names));
+            // Choose the index's name, and reserve it so that no partition's index gets the same one.
+            let key_part_of_name = key_names(keys);
+            let name = index.clone().unwrap_or_else(|| {
+                self.catalog
+                    .choose_name(&table, &key_part_of_name, "idx", &self.names)
+            });
             self.names.assigned.push(name.clone());
-            self.partitioned_index_sql(&name, &table, *unique, &columns, definition)
+            self.partitioned_index_sql(&name, &table, *unique, &key_part_of_name, definition)
                 .join("\n")
         } else {
             String::new()
@@ -174,6 +179,7 @@ impl Analyzer<'_> {
             self.lock(&table, Share);
             return;
         } else {
+            // The build covers the table and, without `ONLY`, its descendants. A partitioned table has no rows to scan.
             let indexed_relations = self.tree(&table, *only);
             for relation in &indexed_relations {
                 self.lock(relation, Share);
@@ -194,7 +200,7 @@ impl Analyzer<'_> {
                     let sql = without_if_not_exists(&statement.sql).unwrap_or_else(|| statement.sql.clone());
                     let safe_sql =
                         with_concurrently(&sql, "index").map_or_else(String::new, |sql| format!("{sql};"));
-                    // Without a schema dump, it is unknown whether the index exists.
+                    // Without a schema dump, the catalog is not `complete`, and it is unknown whether the index exists.
                     let fix_blocker = "with IF NOT EXISTS, CONCURRENTLY would accept an existing invalid index (H77); use --schema to \
                         check whether the index exists";
                     let fix_blocker = (*if_not_exists && !self.catalog.complete).then_some(fix_blocker);
@@ -241,6 +247,7 @@ impl Analyzer<'_> {
         // For a kind of object that the linter does not model, only `CASCADE` is reported.
         if *kind == DroppedKind::Other {
             if *cascade {
+                // The text after the word `DROP` describes the object.
                 let what = statement
                     .sql
                     .split_whitespace()
@@ -309,6 +316,7 @@ impl Analyzer<'_> {
                         self.add_finding("H63", Severity::Danger, message, String::new());
                     }
                 }
+                // This leaves publications, and functions and schemas without `CASCADE`. They need no finding.
                 _ => {}
             }
         }
@@ -344,7 +352,7 @@ impl Analyzer<'_> {
     /// Analyzes `DROP INDEX` without `CONCURRENTLY`. The automatic fix drops each index concurrently in a separate
     /// statement, and is offered only if every index can be dropped that way.
     fn drop_indexes(&mut self, indexes: &[Name], if_exists: bool, cascade: bool) {
-        let mut steps = Vec::new();
+        let mut combined_fix = Vec::new();
         let mut all_fixable = true;
         for index in indexes {
             let table = self.catalog.indexes.get(index).map(|entry| entry.table.clone());
@@ -367,14 +375,14 @@ impl Analyzer<'_> {
             } else {
                 format!("DROP INDEX CONCURRENTLY {if_exists_clause}{index};")
             };
-            steps.push(safe_sql.clone());
+            combined_fix.push(safe_sql.clone());
             self.danger_with_fix(index, "H48", message, safe_sql, blocker);
             // `danger_with_fix` stores the fix for this index alone. Remove it, and set the combined fix after the
             // loop.
             all_fixable &= self.analysis.fix.take().is_some();
         }
         if all_fixable {
-            self.analysis.fix = Some(steps);
+            self.analysis.fix = Some(combined_fix);
         }
     }
 
@@ -384,6 +392,7 @@ impl Analyzer<'_> {
             self.lock(&relation, AccessExclusive);
         }
         let entry = self.catalog.table(table).cloned();
+        // Only a partition has a bound. An inheritance child has parents too, but no bound.
         let partition_of = entry
             .as_ref()
             .filter(|entry| entry.bound.is_some())

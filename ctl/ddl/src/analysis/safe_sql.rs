@@ -86,7 +86,8 @@ impl Analyzer<'_> {
 
     /// Makes a column NOT NULL without a blocking scan, by first validating a NOT VALID constraint.
     pub(super) fn not_null(&mut self, table: &Name, column: &str) -> SafeSql {
-        // On PostgreSQL 18, a temporary CHECK must not take the name that the server gives to the NOT NULL constraint.
+        // SQL that must also work before PostgreSQL 18 uses a temporary CHECK constraint. If the server is 18 or later,
+        // that constraint must not take the name that the server gives to the NOT NULL constraint.
         let server_needs_default_name = self.context.version >= 18 && self.context.fix_version < 18;
         let suffix = if server_needs_default_name {
             "not_null_check"
@@ -116,6 +117,7 @@ impl Analyzer<'_> {
 
     /// Adds a UNIQUE or PRIMARY KEY constraint using an index that is first built concurrently.
     pub(super) fn key_with_concurrent_index(&mut self, table: &Name, constraint: &Constraint) -> Replacement {
+        // Split the constraint into the index's `definition`, its `columns`, and `attributes` such as `DEFERRABLE`.
         let Some(parts) = key_parts(&constraint.body) else {
             return Replacement::Unavailable(
                 "a concurrently built index cannot express all options of the constraint",
@@ -136,7 +138,8 @@ impl Analyzer<'_> {
             ("UNIQUE", "key")
         };
         let index = if name_is_taken {
-            // The index is built before the drop, so treat the dropped names as in use while choosing its name.
+            // The index is built before the drop, so it cannot reuse a dropped name. Move the `dropped` (free) names to
+            // the `assigned` (in use) names while choosing its name, and then move them back.
             let dropped = std::mem::take(&mut self.names.dropped);
             self.names.assigned.extend(dropped.iter().cloned());
             let index = self.reserve_name(table, "", suffix);

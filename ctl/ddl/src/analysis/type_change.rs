@@ -27,26 +27,32 @@ impl Analyzer<'_> {
         using: Option<&Expr>,
         sql: &str,
     ) -> Effect {
-        let old = self.catalog.column(table, column).cloned();
+        let old_column = self.catalog.column(table, column).cloned();
         // A USING clause that does more than cast the column itself always forces a rewrite.
         let plain_using = using.is_none_or(|expr| {
             let without_casts = expr.sql.split("::").next().unwrap_or_default().trim();
             identifier::is_identifier_for(without_casts, column) && expr.calls.is_empty()
         });
         let cost = if plain_using {
-            type_change(self.catalog, old.as_ref().map(|old| &old.ty), ty)
+            type_change(
+                self.catalog,
+                old_column.as_ref().map(|old_column| &old_column.ty),
+                ty,
+            )
         } else {
             TypeChangeCost::Rewrite
         };
         let mut effect = Effect::brief(AccessExclusive);
         let mut rebuilds = DependentRebuilds::default();
         let shadow_column_sql = self.shadow_column(table, column, ty, collation, using);
-        // Report a rewrite of the table. The `Free` cases need none, but may still rebuild indexes.
+        // Report a rewrite of the table. `Free` means that there is none, although indexes may still be rebuilt.
+        // `FreeInUtc` is a change between `timestamp` and `timestamptz`, which is free only if the session's time zone
+        // is UTC (`context.utc`). In the `Unknown` cases, the column's old type is unknown.
         match cost {
             TypeChangeCost::Rewrite => {
-                let from = old
+                let from = old_column
                     .as_ref()
-                    .map_or_else(String::new, |old| format!(" from {}", old.ty));
+                    .map_or_else(String::new, |old_column| format!(" from {}", old_column.ty));
                 let message = format!(
                     "Changing {column}{from} to {ty} rewrites the table and its indexes while reads and writes are blocked."
                 );
@@ -65,7 +71,7 @@ impl Analyzer<'_> {
                 self.danger(table, "H25", message, safe_sql);
                 effect = Effect::rewriting();
             }
-            // The operators of `timestamp` and `timestamptz` differ, hence `true`.
+            // The operators of `timestamp` and `timestamptz` differ, so `operators_change` is `true`.
             TypeChangeCost::FreeInUtc => self.find_rebuilt_indexes(table, column, true, &mut rebuilds),
             TypeChangeCost::Free { same_operators } => {
                 self.find_rebuilt_indexes(table, column, !same_operators, &mut rebuilds)
@@ -86,7 +92,8 @@ impl Analyzer<'_> {
                 effect = Effect::rewriting();
             }
         }
-        // Report the indexes that a new collation rebuilds. If the catalog is incomplete, assume that there are some.
+        // Report the indexes that a new collation rebuilds. Without a schema dump, the catalog is not `complete`, so
+        // assume that there are some.
         if let Some(collation) = collation {
             let indexed = self
                 .catalog
@@ -114,6 +121,7 @@ impl Analyzer<'_> {
             let safe_sql = if effect.rewrite || rebuilds.needs_shadow_column {
                 shadow_column_sql
             } else {
+                // One `ALTER TABLE` drops the table's constraints, changes the type, and adds the constraints again.
                 rebuilds
                     .safe_form
                     .actions
@@ -143,6 +151,7 @@ impl Analyzer<'_> {
             let is_in_partial_or_expression_index =
                 index.predicate.as_ref().is_some_and(|expr| expr.mentions(column))
                     || is_key_column && (index.predicate.is_some() || !index.expressions.is_empty());
+            // The rule depends on the reason for the rebuild. An index without such a reason is kept.
             let rule = if is_in_expression {
                 "H26"
             } else if is_in_partial_or_expression_index {
@@ -171,6 +180,7 @@ impl Analyzer<'_> {
         }
     }
 
+    /// Adds to `rebuilds` the valid, enforced CHECK constraints that use `column`. PostgreSQL checks them again.
     fn find_revalidated_checks(&mut self, table: &Name, column: &str, rebuilds: &mut DependentRebuilds) {
         let checks: Vec<Constraint> = self
             .catalog
@@ -193,6 +203,7 @@ impl Analyzer<'_> {
         }
     }
 
+    /// Adds to `rebuilds` the foreign keys that use `column`, and records the locks and scans of checking them again.
     fn find_revalidated_foreign_keys(
         &mut self,
         table: &Name,
@@ -214,6 +225,7 @@ impl Analyzer<'_> {
                 foreign_keys.push((parent.clone(), table.clone(), constraint.clone()));
             }
         }
+        // The loop above found the table's own foreign keys. This one finds those of other tables that reference it.
         for (child, constraint) in self
             .catalog
             .referencing(table)
@@ -246,6 +258,8 @@ impl Analyzer<'_> {
                 rebuilds.add_local_constraint(safe_form);
             } else {
                 // The constraint belongs to another table, so it needs statements of its own around the type change.
+                // `recreate_constraint` returns two subcommands: one drops the constraint, and one adds it as NOT
+                // VALID.
                 let [drop, add] = safe_form.actions.as_slice() else {
                     continue;
                 };
@@ -268,9 +282,10 @@ impl Analyzer<'_> {
 struct DependentRebuilds {
     /// The rule ID and message of each finding.
     dangers: Vec<(&'static str, String)>,
-    /// SQL that drops the dependents before the type change and recreates them afterward.
+    /// SQL that drops the dependents and recreates them. Its `actions` are subcommands of the `ALTER TABLE` that
+    /// changes the type, and `before` and `after` are separate statements around it.
     safe_form: SafeSql,
-    /// The number of DROP subcommands that precede the type change.
+    /// The number of DROP subcommands at the start of `safe_form.actions`. The type change is inserted after them.
     leading_drop_count: usize,
     /// Whether the dependents cannot be recreated with a few simple statements.
     needs_shadow_column: bool,

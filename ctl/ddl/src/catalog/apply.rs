@@ -48,6 +48,7 @@ impl Catalog {
                 };
                 self.put_index(table.in_same_schema(name), index);
             }
+            // Only a rename is tracked. An index and the constraint that it backs share their name.
             StatementKind::AlterIndex { index, what } => {
                 let index = self.resolve(index);
                 if let IndexAction::Rename(to) = what
@@ -75,6 +76,8 @@ impl Catalog {
             } => {
                 let view = self.qualify_new(view);
                 let source_relations: Vec<Name> = reads.iter().map(|name| self.resolve(name)).collect();
+                // Views are stored among the tables. `reads` lists the relations that a view reads, and `body` holds
+                // the words of its query.
                 if *or_replace && self.tables.contains_key(&view) {
                     self.update_table(&view, |entry| {
                         entry.reads = source_relations;
@@ -147,8 +150,10 @@ impl Catalog {
                 entry.volatile = *volatile;
                 // Overloads share one entry, because a call could resolve to any of them.
                 entry.body.words.extend(body.words.iter().cloned());
+                // A body is `opaque` if it cannot be analyzed, for example because it uses dynamic SQL.
                 entry.body.opaque |= body.opaque;
             }
+            // Record the function behind the operator, which a statement can call without naming it.
             StatementKind::CreateOperator { function } => {
                 self.implicit_functions.insert(function.clone());
             }
@@ -165,10 +170,11 @@ impl Catalog {
                 each_row: *each_row,
                 function: function.clone(),
             }),
+            // This is `DROP TRIGGER`, or a command on a rule or policy. `what` names the command.
             StatementKind::TableProperty { what, name, table } => {
                 let table = self.resolve(table);
                 match *what {
-                    // A rule is tracked as a statement-level trigger.
+                    // A rule is tracked as a statement-level trigger without a function.
                     "CREATE RULE" => self.triggers.push(Trigger {
                         name: name.clone(),
                         table,
@@ -228,6 +234,7 @@ impl Catalog {
                     || first_schema == "pg_catalog";
                 self.search_path = (!is_default_path).then(|| identifier::truncate(first_schema).to_owned());
             }
+            // The remaining statements, such as queries and transaction control, change nothing that is tracked here.
             _ => {}
         }
     }

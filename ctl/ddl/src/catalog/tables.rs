@@ -99,11 +99,11 @@ impl Catalog {
         match &mut constraint.kind {
             ConstraintKind::Unique { columns, index } | ConstraintKind::PrimaryKey { columns, index } => {
                 // With `USING INDEX`, the constraint takes its columns from that index.
-                if let Some(old) = index
+                if let Some(adopted_index) = index
                     .as_ref()
-                    .and_then(|old| self.take_index(&table.in_same_schema(old.clone())))
+                    .and_then(|adopted_index| self.take_index(&table.in_same_schema(adopted_index.clone())))
                 {
-                    columns.extend(old.keys.iter().flatten().cloned());
+                    columns.extend(adopted_index.keys.iter().flatten().cloned());
                 }
                 let index = Index {
                     table: table.clone(),
@@ -149,6 +149,7 @@ impl Catalog {
                     entry.bound = None;
                 });
             }
+            // `add` is true for `INHERIT` and false for `NO INHERIT`.
             TableAction::Inherit { parent, add } => {
                 let parent = self.resolve(parent);
                 self.update_table(table, |entry| {
@@ -175,6 +176,7 @@ impl Catalog {
             }
             TableAction::RenameColumn { from, to } => self.rename_column(table, from, to),
             TableAction::RenameConstraint { from, to } => self.rename_constraint(table, from, to),
+            // The remaining subcommands change at most columns and constraints, which are not tracked for a view.
             _ if kind == AlteredKind::View => {}
             _ => self.alter_columns(table, action),
         }
@@ -197,10 +199,10 @@ impl Catalog {
                 body: String::new(),
             }),
             TableAction::DropNotNull(column) => {
-                let not_null = |constraint: &Constraint| matches!(&constraint.kind, ConstraintKind::NotNull { column: named } if named == column);
-                entry.constraints.retain(|constraint| !not_null(constraint));
+                let is_not_null_on_column = |constraint: &Constraint| matches!(&constraint.kind, ConstraintKind::NotNull { column: named } if named == column);
+                entry.constraints.retain(|constraint| !is_not_null_on_column(constraint));
                 for other in entry.columns.iter_mut().filter(|other| other.name == *column) {
-                    other.constraints.retain(|constraint| !not_null(constraint));
+                    other.constraints.retain(|constraint| !is_not_null_on_column(constraint));
                 }
             }
             TableAction::SetType { column, ty, .. } => {
@@ -225,8 +227,10 @@ impl Catalog {
                         .retain(|constraint| constraint.name.as_deref() != Some(name));
                 }
             }
+            // The other subcommands, such as a change of a default or of storage options, are not tracked.
             _ => {}
-        });
+            });
+        // Remove the indexes that use a dropped column or back a dropped constraint.
         match action {
             TableAction::DropColumn { column, .. } => {
                 let uses_column = |index: &Index| {
@@ -253,6 +257,7 @@ impl Catalog {
         }
     }
 
+    /// Applies a change of the sequence's name or owning table. Other changes are not tracked.
     pub(super) fn alter_sequence(&mut self, sequence: &Name, action: &SequenceAction) {
         let sequence = self.resolve(sequence);
         let owner = match action {
@@ -312,6 +317,7 @@ impl Catalog {
                         });
                     });
                 }
+                // Finally remove the table and its partitions, with their indexes and triggers.
                 for table in partitions.iter().chain([name]) {
                     self.take_table(table);
                     let indexes: Vec<Name> = self.indexes_of(table).map(|(name, _)| name.clone()).collect();
@@ -332,6 +338,7 @@ impl Catalog {
                 self.types.retain(|ty, _| ty.schema != schema);
                 self.domains.retain(|domain, _| domain.schema != schema);
             }
+            // Dropping a function, a publication or any other kind of object is not tracked.
             _ => {}
         }
     }

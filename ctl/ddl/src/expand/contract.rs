@@ -1,15 +1,17 @@
 //! Generates the steps of a contraction, which ends the period in which two schema versions exist. The steps check that
 //! one version is unused and then remove it.
 //!
-//! The old version is the tables themselves. The new version is a schema of views, which use shadow columns (added
-//! columns of the new type). A `twin` is the replacement of an index, constraint or sequence for the shadow columns.
-//! `Keep` selects what remains:
+//! An earlier expansion left the tables as the old version, and added a schema of views as the new version. The views
+//! use shadow columns, which are added columns of the new type. Each index, constraint or identity sequence of a
+//! changed column has a `twin`, its replacement for the shadow column. `Keep` selects what the contraction leaves:
 //!
 //! * `New` converts the tables to the new version, whose views remain.
 //! * `Old` removes the new version.
 //! * `Tables` drops the views of a version that is already contracted.
 //!
-//! A `Table` is a table as the version has recorded it, and `TableFacts` is what the server reports about it now.
+//! A `Table` is a table as the expansion recorded it, and `TableFacts` is what the server reports about it now.
+//! `transaction` builds a step from its SQL, the locks that it takes, and its undo statements. The steps here have no
+//! undo.
 
 use super::create_version::{drop_helper_objects, drop_shadow_columns, exclusive_locks};
 use super::facts::{Facts, State, TableFacts, Version};
@@ -42,6 +44,8 @@ pub fn contract(
 ) -> Result<Vec<Step>, Vec<String>> {
     let expansion = &version.expansion;
     let name = &version.version;
+    // A version passes from `Expanding` (being built) through `Open` (both versions usable) and `Contracting` (some
+    // tables converted) to `Contracted`.
     let state_allows = match options.keep {
         Keep::New => matches!(version.state, State::Open | State::Contracting),
         Keep::Old => matches!(version.state, State::Expanding | State::Open),
@@ -97,6 +101,7 @@ pub fn contract(
             (Keep::Old, Some(_)) | (Keep::Tables, _) => {
                 remaining.push((with_current_partitions(table, facts), Vec::new()))
             }
+            // The table no longer exists, so there is nothing to remove from it.
             (Keep::Old, None) => {}
         }
     }
@@ -104,7 +109,8 @@ pub fn contract(
         return Err(errors);
     }
     let mut steps = Vec::new();
-    // The steps are the usage checks, one transaction for each table, and a final cleanup.
+    // The steps are the checks that the removed version is unused (`watch`), one transaction for each table, and a
+    // final cleanup.
     if let Some(seconds) = options.unused_for_s {
         steps.extend(watch(expansion, &remaining, options.keep, seconds, version.state));
     }
@@ -129,7 +135,8 @@ pub fn contract(
         Keep::Old | Keep::Tables => format!("DELETE FROM pgctl.versions WHERE version = {version}"),
     });
     if options.keep != Keep::New {
-        // No CASCADE: objects that others created in the schema must not be dropped. The server's error names them.
+        // Drop the schema just before the last statement, which deletes the record. There is no CASCADE, because objects
+        // that others created in the schema must not be dropped. The server's error names them.
         cleanup.insert(
             cleanup.len() - 1,
             format!("DROP SCHEMA IF EXISTS {}", expansion.schema()),
@@ -181,6 +188,7 @@ fn check_new_dependents(
         errors.push(dependent_object_error(&table.sql(), &object, column));
     };
     for (column, shadow) in table.shadows() {
+        // Dependent objects refer to a column by its attribute number. The fallback 0 is the number of no column.
         let column_number = facts.column(&column.name).map_or(0, |facts| facts.number);
         let uses_column = |columns: &Option<Vec<i32>>| {
             columns
@@ -323,8 +331,10 @@ fn exclusive_locks_with_views(table: &Table, views: &[String]) -> Vec<(String, S
 
 /// Builds the step that removes a table's view, triggers and shadow columns.
 fn keep_old_step(expansion: &Expansion, table: &Table, state: State, unused_for_s: Option<u64>) -> Step {
-    let (first, last) = functions::trigger_names(expansion);
+    // Two triggers keep the old and the shadow columns in sync. They fire before and after the table's own triggers.
+    let (first_trigger, last_trigger) = functions::trigger_names(expansion);
     let name = table.sql();
+    // While the version is still expanding, the view may not exist yet, so it is not locked.
     let views = if state == State::Open {
         vec![expansion.view(table)]
     } else {
@@ -332,7 +342,7 @@ fn keep_old_step(expansion: &Expansion, table: &Table, state: State, unused_for_
     };
     let mut sql = lock_and_check_unused(expansion, table, &views, "new", unused_for_s);
     sql.push(format!("DROP VIEW IF EXISTS {}", expansion.view(table)));
-    for trigger in [first, last] {
+    for trigger in [first_trigger, last_trigger] {
         sql.push(format!("DROP TRIGGER IF EXISTS {trigger} ON {name}"));
     }
     if table.has_shadows() {
@@ -359,8 +369,8 @@ fn keep_new_step(
     }
     // Drop the synchronizing triggers and the old columns, and put the shadow columns and twins in their place.
     if table.has_shadows() {
-        let (first, last) = functions::trigger_names(expansion);
-        for trigger in [first, last] {
+        let (first_trigger, last_trigger) = functions::trigger_names(expansion);
+        for trigger in [first_trigger, last_trigger] {
             sql.push(format!("DROP TRIGGER {trigger} ON {name}"));
         }
         for (column, shadow) in table.shadows() {
@@ -376,8 +386,8 @@ fn keep_new_step(
         }
         sql.extend(rename_replacements(table));
         // The tables that the foreign keys reference are locked too.
-        let parents = table.constraints.iter().filter_map(|it| it.parent.clone());
-        locks.extend(parents.map(|parent| (parent, "AccessExclusiveLock".to_owned())));
+        let referenced_tables = table.constraints.iter().filter_map(|it| it.parent.clone());
+        locks.extend(referenced_tables.map(|parent| (parent, "AccessExclusiveLock".to_owned())));
     }
     // Apply the renames of the other columns and of the table.
     for column in &table.columns {

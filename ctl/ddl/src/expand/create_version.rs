@@ -92,7 +92,7 @@ fn register_version_step(expansion: &Expansion) -> Result<Step, serde_json::Erro
 fn add_shadow_columns(expansion: &Expansion, table: &Table, table_index: usize) -> Step {
     let name = table.sql();
     // Only the "last" trigger is created here.
-    let (_, trigger) = functions::trigger_names(expansion);
+    let (_, last_trigger) = functions::trigger_names(expansion);
     let added: Vec<String> = table
         .shadows()
         .map(|(_, shadow)| format!("ADD COLUMN {} {}", quote(&shadow.name), shadow.ty))
@@ -123,13 +123,14 @@ fn add_shadow_columns(expansion: &Expansion, table: &Table, table_index: usize) 
             sql.push(format!("EXPLAIN UPDATE {name} AS it SET {old} = {down}"));
         }
     }
+    // Until the table is opened, the trigger runs the "backfill function", which converts only from old to new.
     sql.push(backfill_function(expansion, table, table_index));
     sql.push(format!(
-        "CREATE TRIGGER {trigger} BEFORE INSERT OR UPDATE ON {name} FOR EACH ROW EXECUTE FUNCTION {}()",
+        "CREATE TRIGGER {last_trigger} BEFORE INSERT OR UPDATE ON {name} FOR EACH ROW EXECUTE FUNCTION {}()",
         functions::function_name(expansion, table_index, "last")
     ));
     // The trigger must also fire for rows applied by a subscription.
-    sql.push(format!("ALTER TABLE {name} ENABLE ALWAYS TRIGGER {trigger}"));
+    sql.push(format!("ALTER TABLE {name} ENABLE ALWAYS TRIGGER {last_trigger}"));
     if table.partitioned {
         sql.extend(
             table
@@ -138,13 +139,13 @@ fn add_shadow_columns(expansion: &Expansion, table: &Table, table_index: usize) 
                 .flat_map(|index| create_parent_indexes(table, index)),
         );
     }
-    let mut undo = vec![format!("DROP TRIGGER {trigger} ON {name}")];
+    let mut undo = vec![format!("DROP TRIGGER {last_trigger} ON {name}")];
     undo.push(drop_shadow_columns(table));
     transaction(sql, exclusive_locks(table), undo)
 }
 
-/// Returns the statements that drop the trigger functions and the usage markers, which are the sequences that store the
-/// time of each version's last write.
+/// Returns the statements that drop the trigger functions, the usage markers (sequences that store the time of each
+/// version's last write), and `pgctl_note`, the function that sets a marker.
 pub fn drop_helper_objects(expansion: &Expansion) -> Vec<String> {
     let mut sql = Vec::new();
     for (table_index, _) in expansion.tables.iter().enumerate() {
@@ -280,6 +281,8 @@ fn create_parent_indexes(table: &Table, index: &Index) -> Vec<String> {
 /// Returns one step per leaf partition that builds its index concurrently, and a final step that attaches those indexes
 /// to their parent indexes (`above`).
 fn partition_index_steps(table: &Table, index: &Index) -> Vec<Step> {
+    // `parts` has one entry per partition, and a leaf stores rows. Each build passes `true` for `if_exists`, because
+    // the partition may have been dropped by then.
     let leaves: Vec<&IndexPart> = index.parts.iter().filter(|part| part.leaf).collect();
     let mut steps: Vec<Step> = leaves
         .iter()
@@ -389,6 +392,8 @@ fn analyze_step(table: &Table) -> Step {
 /// Builds a step that checks that every row, backfilled or written since, has the correct shadow value.
 fn verify_shadows_step(table: &Table) -> Step {
     let name = table.sql();
+    // Compare the stored bytes of each shadow value with a fresh conversion. A cast cannot name a collation, so the
+    // type's `COLLATE` clause is cut off.
     let mismatch_tests: Vec<String> = table
         .shadows()
         .map(|(column, shadow)| {
@@ -422,7 +427,7 @@ fn non_blocking_step(sql: String) -> Step {
 fn open_table_step(expansion: &Expansion, table: &Table, table_index: usize) -> Step {
     let name = table.sql();
     // This step adds the "first" trigger.
-    let (trigger, _) = functions::trigger_names(expansion);
+    let (first_trigger, _) = functions::trigger_names(expansion);
     let mut sql = Vec::new();
     let mut undo = vec![format!("DROP VIEW {}", expansion.view(table))];
     let mut locks = Vec::new();
@@ -431,14 +436,16 @@ fn open_table_step(expansion: &Expansion, table: &Table, table_index: usize) -> 
         let function = functions::function_name(expansion, table_index, "first");
         sql.push(first_trigger_function(expansion, table, table_index));
         sql.push(format!(
-            "CREATE TRIGGER {trigger} BEFORE INSERT OR UPDATE ON {name} FOR EACH ROW EXECUTE FUNCTION {function}()"
+            "CREATE TRIGGER {first_trigger} BEFORE INSERT OR UPDATE ON {name} FOR EACH ROW EXECUTE FUNCTION {function}()"
         ));
-        sql.push(format!("ALTER TABLE {name} ENABLE ALWAYS TRIGGER {trigger}"));
+        sql.push(format!(
+            "ALTER TABLE {name} ENABLE ALWAYS TRIGGER {first_trigger}"
+        ));
         // This replaces the backfill function of the existing "last" trigger.
         sql.push(last_trigger_function(expansion, table, table_index));
         // Check after creating the trigger, whose lock prevents new partitions from being added.
         sql.extend(check_indexes_valid(table));
-        undo.push(format!("DROP TRIGGER {trigger} ON {name}"));
+        undo.push(format!("DROP TRIGGER {first_trigger} ON {name}"));
         undo.push(backfill_function(expansion, table, table_index));
     }
     sql.extend(views::create_view(expansion, table));

@@ -2,7 +2,7 @@
 //! schema of views for a new application while the old one keeps using the tables.
 //!
 //! The structs are deserialized from the JSON that two SQL queries return. The field names, such as `written`, `keyed`
-//! and `above`, are the keys of that JSON and must stay as released.
+//! and `above`, are the keys of that JSON. Agents of other versions produce it too, so they cannot be renamed.
 
 use super::Expansion;
 use crate::model::{identifier, quote};

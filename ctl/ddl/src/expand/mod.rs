@@ -41,7 +41,7 @@ pub(crate) use pg_quote::literal;
 use serde::{Deserialize, Serialize};
 
 /// Describes the objects that exist while two versions are open. It is stored in the database as JSON, so the field
-/// names of this struct and its parts, such as `twin`, `above` and `put_off`, must stay as released.
+/// names of this struct and its parts, such as `twin`, `above` and `put_off`, are a stored format and cannot change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expansion {
     /// The schema that holds the views.
@@ -231,6 +231,7 @@ fn transaction(sql: Vec<String>, locks: Vec<(String, String)>, undo: Vec<String>
         .iter()
         .map(|(name, value)| format!("SET {name} = {value}"));
     step.settings = pinned.collect();
+    // A step that lists no locks blocks no other session while it waits, so it runs without a lock timeout.
     step.may_wait_for_locks = locks.is_empty();
     step.locks = locks;
     step.undo = undo;

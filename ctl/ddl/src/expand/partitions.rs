@@ -18,6 +18,8 @@ impl TableValidator<'_> {
     /// Reports anything that blocks a type change on a partitioned table, and plans the replacement index of each
     /// partition.
     pub(super) fn plan_partitions(&mut self, table: &mut Table) {
+        // `root` is the server's description of the partitioned table, and `table` is the plan that is being built for
+        // it.
         let (facts, root) = (self.facts, self.table);
         if !facts.knows_partitions {
             self.reject(
@@ -26,6 +28,7 @@ impl TableValidator<'_> {
             return;
         }
         table.partitioned = true;
+        // Map each changing column to its shadow column.
         let shadow_names: BTreeMap<String, String> = table
             .shadows()
             .map(|(column, shadow)| (column.name.clone(), shadow.name.clone()))
@@ -45,8 +48,9 @@ impl TableValidator<'_> {
             }
         }
         self.check_partitioned_table(table);
+        // Check each partition, and add it to the plan. `reject` records an error and continues.
         for partition in &partition_facts {
-            // The `relkind` must be that of an ordinary or a partitioned table.
+            // The `relkind` must be that of an ordinary (`r`) or a partitioned (`p`) table.
             if !matches!(partition.kind.as_str(), "r" | "p") {
                 self.reject(format!(
                     "partition {} is not a local table; detach it first",
@@ -66,6 +70,7 @@ impl TableValidator<'_> {
                     partition.sql()
                 ));
             }
+            // A trigger that fires on an update of any column also fires when the shadow column is filled.
             for trigger in partition
                 .triggers
                 .iter()
@@ -87,6 +92,7 @@ impl TableValidator<'_> {
             let mut twin_of = BTreeMap::from([((root.schema.clone(), index.name.clone()), twin)]);
             for partition in &partition_facts {
                 for partition_index in &partition.indexes {
+                    // Skip an index that is not attached to the tree. Otherwise look up the replacement of its parent.
                     let Some(parent_index) = partition_index
                         .above
                         .as_ref()
@@ -174,6 +180,7 @@ pub fn local_dependents(
                 .as_ref()
                 .is_some_and(|numbers| numbers.contains(&column.number))
         };
+        // An index is local if it is not attached to a parent index (`above`).
         let is_local = |index: &&IndexFacts| index.above.is_none() && uses_column(&index.columns);
         for index in partition.indexes.iter().filter(is_local) {
             report(format!("the index {}", index.name));

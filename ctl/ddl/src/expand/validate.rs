@@ -56,6 +56,7 @@ pub fn validate_change(
     let mut notes = Vec::new();
     let mut tables = Vec::new();
     for (name, requested) in &change.tables {
+        // The facts identify each table by the name under which it was requested (`written`).
         let written = name.to_string();
         let Some(table) = facts.tables.iter().find(|table| table.written == written) else {
             errors.push(format!("table {written} does not exist"));
@@ -93,10 +94,11 @@ pub fn validate_change(
 
 fn version_name_errors(version: &str, facts: &Facts) -> Vec<String> {
     let mut errors = Vec::new();
-    let plain = version
+    let has_valid_characters = version
         .bytes()
         .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_');
-    if !plain || version.is_empty() || version.len() > VERSION_MAX || version.starts_with("pg") {
+    if !has_valid_characters || version.is_empty() || version.len() > VERSION_MAX || version.starts_with("pg")
+    {
         errors.push(format!(
             "invalid version name {version:?}: use 1 to {VERSION_MAX} lowercase letters, digits or underscores, not starting with \"pg\", such as app_v2"
         ));
@@ -116,8 +118,11 @@ fn version_name_errors(version: &str, facts: &Facts) -> Vec<String> {
 
 /// Collects the errors and notes for one table.
 pub(super) struct TableValidator<'a> {
+    /// The table's name as written in the change.
     pub name: &'a Name,
+    /// The server's description of this table.
     pub table: &'a TableFacts,
+    /// The server's description of the database and of all requested tables.
     pub facts: &'a Facts,
     versions: &'a [Version],
     overrides: Overrides,
@@ -132,13 +137,17 @@ impl TableValidator<'_> {
 
     /// Validates the changes to this table, and describes the table's two versions.
     fn table(&mut self, requested: &TableChange) -> Table {
-        let facts = self.table;
+        let table_facts = self.table;
         let changes_types = requested.columns.values().any(|column| column.ty.is_some());
         self.check_table(changes_types);
         // Describe every column, with a shadow column for each one whose type changes.
         let mut columns = Vec::new();
-        let mut taken: Vec<String> = facts.columns.iter().map(|column| column.name.clone()).collect();
-        for column in &facts.columns {
+        let mut taken: Vec<String> = table_facts
+            .columns
+            .iter()
+            .map(|column| column.name.clone())
+            .collect();
+        for column in &table_facts.columns {
             let change = requested.columns.get(&column.name).cloned().unwrap_or_default();
             let shadow = change
                 .ty
@@ -152,7 +161,7 @@ impl TableValidator<'_> {
             });
         }
         for name in requested.columns.keys() {
-            if facts.column(name).is_none() {
+            if table_facts.column(name).is_none() {
                 self.reject(format!("column {name} does not exist"));
             }
         }
@@ -169,17 +178,20 @@ impl TableValidator<'_> {
             }
         }
         let mut table = Table {
-            schema: facts.schema.clone(),
-            name: facts.name.clone(),
-            new_name: requested.rename.clone().unwrap_or_else(|| facts.name.clone()),
+            schema: table_facts.schema.clone(),
+            name: table_facts.name.clone(),
+            new_name: requested
+                .rename
+                .clone()
+                .unwrap_or_else(|| table_facts.name.clone()),
             columns,
-            grants: facts.grants.clone(),
+            grants: table_facts.grants.clone(),
             ..Table::default()
         };
         // A type change also affects indexes, constraints and partitions, and has caveats for the operator.
         if changes_types {
             self.migrate_dependents(&mut table);
-            if facts.partitioned() {
+            if table_facts.partitioned() {
                 self.plan_partitions(&mut table);
             }
             self.notes.push(format!(
@@ -187,7 +199,12 @@ impl TableValidator<'_> {
                  not change result type\", as after any ADD COLUMN",
                 self.name
             ));
-            for trigger in facts.triggers.iter().filter(|trigger| trigger.at_any_update) {
+            // A trigger that fires on an update of any column also fires when the shadow column is filled.
+            for trigger in table_facts
+                .triggers
+                .iter()
+                .filter(|trigger| trigger.at_any_update)
+            {
                 self.notes.push(format!(
                     "{}: trigger {} fires for every backfilled row",
                     self.name, trigger.name
@@ -200,7 +217,7 @@ impl TableValidator<'_> {
             .iter()
             .filter(|column| column.name != column.new_name)
         {
-            for trigger in facts
+            for trigger in table_facts
                 .triggers
                 .iter()
                 .filter(|trigger| trigger.mentions(&column.name))
@@ -214,17 +231,17 @@ impl TableValidator<'_> {
         table
     }
 
-    /// Rejects tables that cannot have two versions. `shadowed` is whether a column's type changes.
-    fn check_table(&mut self, shadowed: bool) {
-        let facts = self.table;
+    /// Rejects tables that cannot have two versions. `changes_types` is whether a column's type changes.
+    fn check_table(&mut self, changes_types: bool) {
+        let table_facts = self.table;
         // In `pg_class.relkind`, `r` is an ordinary table and `p` is a partitioned one.
-        if !matches!(facts.kind.as_str(), "r" | "p") {
+        if !matches!(table_facts.kind.as_str(), "r" | "p") {
             self.reject("the relation is not a table");
         }
-        if !facts.owned {
+        if !table_facts.owned {
             self.reject("the rollout role lacks the privileges of the table's owner");
         }
-        if facts.row_security && self.facts.server_version < 150_000 {
+        if table_facts.row_security && self.facts.server_version < 150_000 {
             self.reject(
                 "the table uses row security, which views preserve only in PostgreSQL 15 or later (security_invoker)",
             );
@@ -236,7 +253,7 @@ impl TableValidator<'_> {
                     .expansion
                     .tables
                     .iter()
-                    .any(|table| table.schema == facts.schema && table.name == facts.name)
+                    .any(|table| table.schema == table_facts.schema && table.name == table_facts.name)
         });
         if let Some(uncontracted) = uncontracted {
             self.reject(format!(
@@ -246,23 +263,24 @@ impl TableValidator<'_> {
                 uncontracted.version
             ));
         }
-        if facts.partition {
+        // `related` means that the table takes part in partitioning or inheritance.
+        if table_facts.partition {
             self.reject("the table is a partition; alter the partitioned table instead");
-        } else if facts.related && !facts.partitioned() {
+        } else if table_facts.related && !table_facts.partitioned() {
             self.reject("the table uses inheritance; expand supports only standalone and partitioned tables");
         }
         // The remaining checks concern only shadow columns and their backfill.
-        if !shadowed {
+        if !changes_types {
             return;
         }
-        if !facts.keyed {
+        if !table_facts.keyed {
             self.reject("the table has no primary key, which the backfill requires; add one");
         }
-        if facts.forced_row_security {
+        if table_facts.forced_row_security {
             self.reject("forced row security would hide rows from the backfill; disable it temporarily with ALTER TABLE ... NO FORCE ROW LEVEL SECURITY");
         }
-        let partitions = self.facts.partitions_of(&facts.schema, &facts.name);
-        let publications: BTreeSet<&str> = std::iter::once(facts)
+        let partitions = self.facts.partitions_of(&table_facts.schema, &table_facts.name);
+        let publications: BTreeSet<&str> = std::iter::once(table_facts)
             .chain(partitions)
             .flat_map(|table| table.publications.iter().map(String::as_str))
             .collect();
@@ -276,7 +294,7 @@ impl TableValidator<'_> {
         }
     }
 
-    /// Validates a column's type change and describes its shadow column. `taken` holds the column names in use.
+    /// Validates a column's type change and describes its shadow column. `used_names` lists the columns in use.
     fn shadow(
         &mut self,
         column: &ColumnFacts,
@@ -307,7 +325,8 @@ impl TableValidator<'_> {
             }
         }
         let identity = self.identity(column, change);
-        // Choose the shadow column's default. The old default cannot be reused if the values are converted.
+        // Choose the shadow column's default: the identity's sequence, else what the change specifies (which may be no
+        // default), else the old default. The old default cannot be reused if the values are converted.
         let default = match (&change.default, &column.default) {
             // The new application draws values from the same sequence.
             _ if identity.is_some() => column
@@ -379,7 +398,7 @@ impl TableValidator<'_> {
                 column.name
             ));
         }
-        // The sequence of an identity column is in its table's schema.
+        // Reduce the sequence's SQL name to its bare name: strip the schema, which is always the table's, and unquote.
         let qualified = column.sequence.as_deref().unwrap_or_default();
         let schema_prefix = format!("{}.", quote(&self.table.schema));
         let sequence = qualified.strip_prefix(&schema_prefix).unwrap_or(qualified);

@@ -1,8 +1,9 @@
 //! Parses CREATE statements for relations, functions, operators and triggers.
 //!
 //! The parser is a `Cursor` over the statement's tokens. `at` tests for keywords at the current token, and `eat` also
-//! consumes them. `until` consumes the tokens before a keyword, and `parens` consumes a parenthesized group. A call
-//! whose result is unused skips syntax that the analysis does not need.
+//! consumes them. `until` consumes the tokens before a keyword, and `parens` consumes a parenthesized group.
+//! `subcursor` parses such a group separately, and `list` splits it at commas. `rest` returns the remaining tokens, and
+//! `reads` the tables that they query. A call whose result is unused skips syntax that the analysis does not need.
 
 use super::cursor::Cursor;
 use crate::model::{Body, Name, StatementKind};
@@ -17,9 +18,11 @@ impl Cursor<'_, '_> {
         } else {
             None
         };
+        // Skip the type name of a typed table, `CREATE TABLE t OF type`.
         if self.eat("of") {
             self.name();
         }
+        // Each item of the parenthesized list is a `LIKE` clause, a table constraint or a column.
         let (mut columns, mut constraints, mut like) = (Vec::new(), Vec::new(), Vec::new());
         let inner = self.parens();
         for mut part in self.subcursor(inner).list() {
@@ -40,6 +43,7 @@ impl Cursor<'_, '_> {
                 columns.extend(part.column());
             }
         }
+        // Read the clauses after the list, and step over those that the analysis does not need.
         let mut inherits = Vec::new();
         let mut bound = String::new();
         let mut partition_by = None;
@@ -58,6 +62,7 @@ impl Cursor<'_, '_> {
             } else if self.eat("as") {
                 from_query = true;
                 reads = self.reads();
+                // With no keyword to stop at, this skips the rest of the query.
                 self.until(&[]);
             } else {
                 self.step_over();
@@ -181,6 +186,8 @@ impl Cursor<'_, '_> {
             .rest()
             .iter()
             .any(|word| word.is("immutable") || word.is("stable"));
+        // The language is the word after `LANGUAGE`, or SQL by default. `Body` collects the words of the definition,
+        // from which the relations that it may access are estimated.
         let language = self.rest().windows(2).find(|pair| pair[0].is("language"));
         let language = language.map_or("sql", |pair| pair[1].folded.trim_matches('\''));
         let body = Body::new(&self.text(self.rest()), language);

@@ -56,6 +56,8 @@ impl Cursor<'_, '_> {
                     name: constraint.name,
                     body: constraint.body,
                 },
+                // The constraint could not be parsed. Keep its text, and take the word `VALID` as a sign of `NOT
+                // VALID`.
                 None => DomainAction::AddConstraint {
                     not_valid: self.rest().iter().any(|word| word.is("valid")),
                     name: None,
@@ -105,6 +107,7 @@ impl Cursor<'_, '_> {
     pub fn publication(&mut self, alter: bool) -> Option<StatementKind> {
         let name = self.ident()?;
         let mut tables = Vec::new();
+        // Publishing all tables of a schema is treated like publishing all tables of the database.
         let mut all_tables = false;
         if self.eat_any(&[
             "for all tables",
@@ -159,7 +162,7 @@ impl Cursor<'_, '_> {
         if self.eat("savepoint") {
             return Some(StatementKind::Savepoint(self.ident()?));
         }
-        // These forms of SET do not have the shape `name = value` that is parsed below.
+        // Settings. These forms of SET do not have the shape `name = value` that is parsed below.
         if self.at("set transaction") || self.at("set constraints") || self.at("set session characteristics")
         {
             return Some(StatementKind::Other("SET".to_owned()));
@@ -204,8 +207,8 @@ impl Cursor<'_, '_> {
         }
         // For COMMENT, find the relation that the commented object is or belongs to.
         if self.eat("comment on") {
-            let on_table = ["table", "view", "materialized view", "index", "sequence"];
-            let table = if on_table.iter().any(|word| self.eat(word)) {
+            let relation_kinds = ["table", "view", "materialized view", "index", "sequence"];
+            let table = if relation_kinds.iter().any(|word| self.eat(word)) {
                 self.name()
             } else if self.eat("column") {
                 // `table.column` parses like a schema-qualified name, so the table ends up in `schema`.
@@ -275,6 +278,7 @@ impl Cursor<'_, '_> {
             }
             lookahead.eat("not");
             lookahead.eat("materialized");
+            // Keep the CTE if it changes rows. If it has data-modifying CTEs of its own, flatten them into the list.
             match self.subcursor(lookahead.parens()).query() {
                 Some(StatementKind::With {
                     changes: inner,

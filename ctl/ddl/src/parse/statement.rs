@@ -1,7 +1,9 @@
 //! Determines the kind of a statement from its leading keywords, and parses DROP and utility commands.
 //!
 //! The parser is a `Cursor` over the statement's tokens. `at` tests for keywords at the current token, and `eat` also
-//! consumes them. A method returns `None` for a statement that it does not recognize.
+//! consumes them. `until` skips to a keyword, and `parens` consumes a parenthesized group, if there is one, and returns
+//! its tokens. A call whose result is unused skips syntax that the analysis does not need. A method returns `None` for
+//! a statement that it does not recognize.
 
 use super::cursor::Cursor;
 use super::tokens::SqlToken;
@@ -242,6 +244,7 @@ impl Cursor<'_, '_> {
                 return self.on_table(what);
             }
         }
+        // Consume the first matching keyword, and take its kind.
         let kind = KINDS.iter().find(|(word, _)| self.eat(word))?.1;
         let concurrently = self.eat("concurrently");
         let if_exists = self.eat("if exists");
@@ -266,9 +269,11 @@ impl Cursor<'_, '_> {
             } else if self.eat("schema") {
                 ReindexTarget::Schema
             } else {
+                // Skip the keyword `DATABASE` or `SYSTEM`.
                 self.next();
                 ReindexTarget::Database
             };
+            // `CONCURRENTLY` may be a keyword or an option in parentheses.
             let concurrently = self.eat("concurrently") | options.iter().any(|word| word.is("concurrently"));
             return Some(StatementKind::Reindex {
                 target,
@@ -295,7 +300,8 @@ impl Cursor<'_, '_> {
                 || self.at("analyze")
                 || self.at("analyse")
             {
-                // Consume one option keyword. Only FULL matters.
+                // Only FULL matters. For any other option, `next` consumes the keyword. The loop condition guarantees
+                // that there is one, so `is_none` is false and leaves `full` unchanged.
                 full |= self.eat("full") || self.next().is_none();
             }
             return Some(if full {

@@ -1,5 +1,9 @@
 //! Decides how a statement of a rollout (a schema change run in steps) is resumed after an interruption, and whether it
 //! may wait for its locks.
+//!
+//! The statement's `Class` tells the rollout how to run and resume it. Most statements are a `Transaction`. An UPDATE
+//! that can run in separately committed batches is a `Backfill`. Commands that cannot run in a transaction, such as
+//! `CREATE INDEX CONCURRENTLY`, have classes of their own.
 
 use super::unsupported::Unsupported;
 use super::{Class, Step};
@@ -208,6 +212,7 @@ fn classify_non_transactional(
             [_] if *concurrently || *command == "VACUUM FULL" => {
                 Some((Class::NonTransactional, sql.to_owned()))
             }
+            // CLUSTER or a plain REPACK of one table can run in a transaction.
             [_] => None,
             _ => {
                 return Err(Unsupported::RewritesSeveralTables);
@@ -276,6 +281,7 @@ fn takes_only_weak_locks(analyzed: &AnalyzedStatement) -> bool {
         analyzed.statement.kind,
         StatementKind::Opaque { .. } | StatementKind::Other(_) | StatementKind::CreateFunction { .. }
     );
+    // `verdict` is the linter's analysis of the statement. If it lists no locks at all, nothing is known about them.
     let weak = analyzed
         .verdict
         .locks

@@ -86,6 +86,7 @@ impl FixedScript {
                 .text
                 .push_str(script.get(copied_up_to..statement.start).unwrap_or_default());
             let begin = fixed_script.text.len();
+            // `verdict` is the linter's analysis. Use its fix only if a finding remains and the fix can be rolled back.
             let fix = verdict
                 .fix
                 .as_ref()
@@ -109,6 +110,7 @@ impl FixedScript {
 
     /// Finds the original statement whose span in `text` contains `statement`.
     fn position(&self, statement: &Statement) -> SourcePosition {
+        // Take the first span that ends after the statement starts. A statement outside all spans keeps its own line.
         let span_index = self.spans.partition_point(|(_, end, ..)| *end <= statement.start);
         let (line, replaced) = match self.spans.get(span_index) {
             Some((begin, _, line, replaced)) if *begin <= statement.start => (*line, *replaced),
@@ -143,6 +145,7 @@ fn is_revertible(fix: &[String]) -> bool {
         StatementKind::CreateIndex { unique, .. } => *unique,
         _ => false,
     });
+    // If no part can fail, there is nothing to check.
     parts[..last_fallible.unwrap_or(0)].iter().all(|part| {
         matches!(part.kind, StatementKind::CreateIndex { .. }) || undo::undo_statement(&part.kind).is_some()
     })
@@ -159,7 +162,8 @@ struct StepBuilder<'a> {
     open_transaction: Option<Step>,
     /// Whether all statements of the open transaction can be reverted.
     is_transaction_undoable: bool,
-    /// The index of the original statement behind the last step, and how many earlier steps came from it.
+    /// The index of the original statement behind the last step, and how many earlier steps came from it. A fix can
+    /// turn one statement into several steps, and each records that count in `Step::parts_before`.
     parts: (usize, usize),
 }
 
@@ -185,6 +189,7 @@ impl<'a> StepBuilder<'a> {
     /// `lint.transaction`, the whole script is one transaction.
     fn build(mut self, catalog: &mut Catalog, steps: &mut Vec<Step>, errors: &mut Vec<PlanError>) {
         if self.options.lint.transaction {
+            // The implicit transaction starts at line 1.
             self.open_transaction = Some(self.empty_step(1));
         }
         for analyzed in &self.file.statements {
@@ -317,6 +322,8 @@ impl<'a> StepBuilder<'a> {
         )?;
         let undo_sql = undo::undo_statement(&statement.kind);
         let in_transaction = self.open_transaction.is_some();
+        // Add the statement and the linter's analysis of it (`verdict`) to the step. The step may wait for locks only
+        // if all its statements may, and counts as `rewritten` if any of them comes from a fix.
         let mut step = match self.open_transaction.take() {
             Some(open_transaction) => open_transaction,
             None => self.empty_step(position.line),

@@ -1,8 +1,11 @@
-//! Formats lint results as text, JSON, GitHub annotations or SARIF.
+//! Formats lint results as text, JSON, GitHub annotations or SARIF. A statement's `verdict` is its analysis: the locks,
+//! table scans, rewrites and findings. A remark is a note that belongs to no lint rule.
 //!
-//! Some names in the output are released and must stay. `unreadable`, `unread` and `not read` mark a file or statement
-//! that could not be parsed. `not-judged` and `not judged` mark remarks, such as about SQL that was not checked. `safe`
-//! is the suggested safer SQL.
+//! Some names in the output are part of the public interface and cannot change:
+//!
+//! * `unreadable`, `unread` and `not read` mark a file or statement that could not be parsed.
+//! * `not-judged` and `not judged` mark remarks, such as about SQL that was not checked.
+//! * `safe` is the suggested safer SQL.
 
 use crate::analysis::Severity;
 use crate::lint::{AnalyzedFile, AnalyzedStatement, Remark};

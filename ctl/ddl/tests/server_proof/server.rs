@@ -195,6 +195,7 @@ async fn collect_trace(
     let after = relations(client).await?;
     let counts = scans(client).await?;
     for (oid, (name, kind, file)) in before {
+        // The `relkind` of a table is `r`, and that of a materialized view is `m`.
         let is_table = matches!(kind.as_str(), "r" | "m");
         if is_table && after.get(oid).is_some_and(|(_, _, now)| now != file) {
             trace.rewritten.insert(name.clone());

@@ -1,13 +1,14 @@
 //! `pgctl backup expire`: applies the retention policy of each repository. Objects are marked first, and deleted by a
 //! later run after a grace period.
 //!
-//! The `ExpiryReport` is printed as JSON, so its fields keep their released names:
+//! The `ExpiryReport` is printed as JSON, so the names of its fields cannot change:
 //!
 //! * `verdict` is the policy's decision: the backups to keep and the WAL to expire.
 //! * `going` lists the expiring backups.
 //! * `beside` covers the objects other than backups and WAL, and `sort` is their kind.
 //! * `put_off` lists the postponed deletions.
 //! * `rescued` lists the backups that are no longer marked for deletion.
+//! * `before` and `after` are the recovery windows, the periods that can be restored, before and after the expiration.
 
 use super::schedule;
 use crate::failure::Failure;
@@ -164,6 +165,7 @@ fn print(result: &RepositoryExpiry) -> Result<(), Failure> {
         output::one_line(format!("  keep    {}  {}", kept.backup, reasons(kept)))?;
     }
     for expiring in &expiry.going {
+        // `marked_ms` is set if an earlier run marked the backup, and `due_ms` is when its grace period ends.
         let state = match (expiring.marked_ms, expiring.finished) {
             (None, _) if result.preview => {
                 format!("would be marked for deletion after {}", time(expiring.due_ms))
@@ -182,6 +184,7 @@ fn print(result: &RepositoryExpiry) -> Result<(), Failure> {
             bytes(expiring.stored_bytes)
         ))?;
     }
+    // Each range includes both its first and its last segment.
     let segments: u64 = expiry
         .verdict
         .wal
@@ -194,8 +197,8 @@ fn print(result: &RepositoryExpiry) -> Result<(), Failure> {
             bytes(expiry.wal_bytes)
         ))?;
     }
-    for (sort, label) in AUXILIARY_LABELS {
-        let items: Vec<&ExpiringItem> = expiry.beside.iter().filter(|item| item.sort == sort).collect();
+    for (kind, label) in AUXILIARY_LABELS {
+        let items: Vec<&ExpiringItem> = expiry.beside.iter().filter(|item| item.sort == kind).collect();
         let marked = items.iter().filter(|item| item.marked_ms.is_some()).count();
         let Some(first_due_ms) = items.iter().map(|item| item.due_ms).min() else {
             continue;
@@ -239,6 +242,7 @@ fn print(result: &RepositoryExpiry) -> Result<(), Failure> {
 }
 
 fn format_window(window: &RestoreWindow) -> String {
+    // Show the window's end as a time if that is known, and otherwise as the name of its last WAL segment.
     let to = window.to_ms.map_or_else(|| window.to.clone(), time);
     format!(
         "{} to {to}, on timeline {} ({} backups)",

@@ -1,7 +1,8 @@
 //! `pgctl backup list` and `pgctl backup show`: read the backup metadata directly from a repository, without an agent.
 //!
-//! `incarnation_key` selects the part of the repository that belongs to one cluster name and system identifier. A pin
-//! exempts a backup from retention, and a restore drill is a test restore.
+//! `incarnation_key` selects the part of the repository that belongs to one cluster name and system identifier. The
+//! `Inventory` lists the archived WAL, and a backup's `chain` consists of the backups that are needed to restore it. A
+//! pin exempts a backup from retention, and a restore drill is a test restore.
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes, text_or_dash};

@@ -106,6 +106,7 @@ pub async fn start_rollout(
             CancelTarget::Application(name) => cancel_applications.push(name.clone()),
         }
     }
+    // In the limits, a `cancel_blockers_s` of 0 cancels no sessions, and the shift converts megabytes to bytes.
     let request = StartRequest {
         request: Session::request_id(),
         plan: Some(Plan {
@@ -129,6 +130,7 @@ pub async fn start_rollout(
     if options.detach {
         return rollout::show(globals.output, &status);
     }
+    // The ID of the start request is also the ID of the rollout.
     let final_status = follow(&session, &request.request).await?;
     finish(globals.output, &final_status)
 }
@@ -152,26 +154,26 @@ fn confirmation_prompt(steps: &[Step], database: &str) -> String {
     if dangers.is_empty() {
         return format!("Run {count} in database \"{database}\"?");
     }
-    let named = dangers.join("\n  ");
+    let danger_lines = dangers.join("\n  ");
     let dangers = match dangers.len() {
         1 => "1 danger".to_owned(),
         count => format!("{count} dangers"),
     };
-    format!("{dangers}:\n  {named}\nRun {count} in database \"{database}\" anyway?")
+    format!("{dangers}:\n  {danger_lines}\nRun {count} in database \"{database}\" anyway?")
 }
 
 /// Prints progress until the rollout finishes, fails or is aborted.
 async fn follow(session: &Session, id: &str) -> Result<Status, Failure> {
-    let mut last = String::new();
+    let mut last_line = String::new();
     let mut last_response = Instant::now();
     loop {
         let last_error = match agents::status(session).await {
             Ok(status) if status.rollout.as_ref().is_some_and(|rollout| rollout.id == id) => {
                 last_response = Instant::now();
                 let line = rollout::progress_line(&status);
-                if line != last {
+                if line != last_line {
                     eprintln!("{}", escape_control(&line));
-                    last = line;
+                    last_line = line;
                 }
                 let phase = status.rollout.as_ref().map(|rollout| rollout.phase.as_str());
                 if matches!(phase, Some("done" | "failed" | "aborted")) {
@@ -200,6 +202,8 @@ async fn follow(session: &Session, id: &str) -> Result<Status, Failure> {
     }
 }
 
+/// Reports the outcome of a rollout that has ended, and fails unless it is `done`. `longest_stall_ms` is the longest
+/// time for which other sessions waited, and `fingerprint` identifies the resulting schema.
 fn finish(format: Format, status: &Status) -> Result<(), Failure> {
     let rollout = status.rollout.clone().unwrap_or_default();
     if format == Format::Json {

@@ -1,4 +1,5 @@
-//! `pgctl ddl lint`: analyzes SQL files without a server.
+//! `pgctl ddl lint`: analyzes SQL files without a server. It reads the scripts, lints them against the schema dump if
+//! there is one, optionally rewrites them with the automatic fixes, and prints the findings.
 
 use super::files::{self, Source};
 use super::planning::with_large_stack;
@@ -144,6 +145,7 @@ pub fn run(format: output::Format, args: &Args) -> Result<ExitCode, Failure> {
     }
     // Choose the exit code. An unreadable or unparsable file takes precedence over findings.
     let threshold = args.threshold.severity();
+    // A statement's `verdict` is the linter's analysis of it.
     let found = analyzed
         .iter()
         .flat_map(|file| &file.statements)

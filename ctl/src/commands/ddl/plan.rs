@@ -87,7 +87,7 @@ struct StepOutput {
     scans: Vec<String>,
     /// Differences between the static analysis and the trace. The trace is authoritative.
     differences: Vec<String>,
-    /// The server's messages during the trace. Like the other fields, it keeps its released JSON name.
+    /// The server's messages during the trace. All field names are part of the JSON output and cannot change.
     said_by_the_server: Vec<String>,
     /// The error that the step raised during the trace, or empty.
     error: String,
@@ -132,10 +132,12 @@ fn step_output(step: &Step, traced: Option<&Traced>, schema: &SchemaReply) -> St
         .iter()
         .map(|(name, mode)| (ddl::model::display_name(name).to_owned(), mode.clone()))
         .collect();
+    // Use the trace only if the step was run (`not_traced` gives no reason) and raised no error.
     let observed = traced.filter(|trace| trace.not_traced.is_empty() && trace.error.is_empty());
     let mut differences = Vec::new();
     let (mut locks, mut rewrites, mut scans) =
         (predicted_locks.clone(), step.rewrites.clone(), step.scans.clone());
+    // Note where the observed locks and rewrites contradict the predictions, and then adopt the observations.
     if let Some(observed) = observed {
         for lock in &observed.locks {
             match predicted_locks.get(&lock.relation) {
@@ -258,6 +260,7 @@ fn text(plan: &PlanOutput) -> String {
         add_row("reads", step.scans.join(", "));
         let forecast = &step.forecast;
         if forecast.seconds > 0 || forecast.wal_bytes > 0 {
+            // `stops_others_seconds` is how long the step is expected to block other sessions.
             let blocking_note = match forecast.stops_others_seconds {
                 0 => String::new(),
                 seconds => format!("; other sessions are blocked for {seconds} s"),

@@ -63,7 +63,7 @@ pub async fn status(globals: &Globals) -> Result<(), Failure> {
 /// Sends `pause`, `resume` or `abort` to the current rollout and prints its status. `undo` makes an abort revert the
 /// completed steps.
 pub async fn send_command(globals: &Globals, command: &str, undo: bool) -> Result<(), Failure> {
-    // The `Direct` RPC sends a command to the rollout. Its field for the command has the released name `order`.
+    // In the public API, the RPC that sends a command to the rollout is called `Direct`, and the command is `order`.
     let request = DirectRequest {
         request: Session::request_id(),
         order: command.to_owned(),
@@ -84,6 +84,7 @@ pub async fn send_command(globals: &Globals, command: &str, undo: bool) -> Resul
         tokio::time::sleep(ABORT_POLL_INTERVAL).await;
         status = agents::status(&session).await.unwrap_or(status);
     }
+    // Wait until the change is visible, so that the user's next command does not see the old state.
     session.wait_until_visible().await;
     show(globals.output, &status)
 }

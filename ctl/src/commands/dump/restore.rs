@@ -1,6 +1,6 @@
 //! `pgctl dump restore`: writes a logical dump from a repository to a file, or loads it into a database.
 //!
-//! A dump is normally streamed into `pg_restore_command`. For parallel jobs, the directory format or a partial restore, it is
+//! A dump is normally streamed into `pg_restore`. For parallel jobs, the directory format or a partial restore, it is
 //! first written to a temporary directory.
 //!
 //! A dump whose `database` is empty holds the global objects, such as roles, as plain SQL for `psql`.
@@ -67,6 +67,7 @@ struct Restored<'a> {
 }
 
 pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
+    // `which` selects the repository, and `incarnation_key` the part of it that belongs to this cluster.
     let opened = args.which.open().await?;
     let found = dumps(&opened.repository, &opened.incarnation_key)
         .await
@@ -87,12 +88,14 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
             "cannot use --table or --schema with a dump of global objects",
         ));
     }
+    // Warn about the risks of letting `pg_restore --clean` replace existing objects.
     if args.clean && args.table.is_empty() && !dump.database.is_empty() {
         eprintln!("warning: if the dump was taken on a standby, any unlogged tables will be empty");
         if args.jobs > 1 {
             eprintln!("warning: with --jobs, a failure leaves the database partly restored");
         }
     }
+    // Write to a file, load through a temporary directory, or stream into the database.
     match (&args.file, &args.dbname) {
         (Some(file), _) => {
             write(&opened.repository, &dump, file).await?;
@@ -211,6 +214,8 @@ async fn load_from_work_dir(
         source.push("dump");
         write(repository, dump, &source).await?;
     }
+    // `default_role` is an environment variable that makes the client log in as the superuser, if root cannot log in
+    // otherwise.
     let target = Psql {
         program: program(args, "psql"),
         connection: dbname.to_owned(),
@@ -230,7 +235,8 @@ async fn load_from_work_dir(
             let file = file.map_err(|error| Failure::local(format!("could not open the dump: {error}")))?;
             Archive::in_file(file, program(args, "pg_restore"), &work.0)?
         };
-        // pgctl restores selected tables itself. For selected schemas, it passes a list of entries to `pg_restore_command`.
+        // pgctl restores selected tables itself, with the rows from this archive. For selected schemas, it passes a
+        // list of entries to `pg_restore`.
         let selection = Selection::of(&archive.toc, requested_entries(&archive.toc, args)?);
         if !args.table.is_empty() {
             return table_restore::load(&archive, selection, Rows::Archive, &target, args.clean);
@@ -335,7 +341,7 @@ fn check_exit_status(
     }
 }
 
-/// Streams the dump into `pg_restore_command`, or into `psql` for a dump of global objects.
+/// Streams the dump into `pg_restore`, or into `psql` for a dump of global objects.
 async fn load(
     format: Format,
     repository: &Repository,

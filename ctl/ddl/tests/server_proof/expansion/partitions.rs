@@ -47,17 +47,17 @@ fn expands_partitioned_table_with_row_movement() {
     on_each_version(async |server| {
         let fixture = Fixture::new(&server, SETUP).await;
         // Record the indexes for the final comparison, and expand.
-        let indexes = "SELECT string_agg(format('%s %s %s', c.relname, i.indisvalid, pg_get_indexdef(c.oid) LIKE '%ONLY%'), ', ' \
+        let index_snapshot_sql = "SELECT string_agg(format('%s %s %s', c.relname, i.indisvalid, pg_get_indexdef(c.oid) LIKE '%ONLY%'), ', ' \
                        ORDER BY c.relname) FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid WHERE i.indrelid IN \
                        (SELECT relid FROM pg_partition_tree('parts'))";
-        let indexes_before = fixture.query_value(indexes).await;
+        let indexes_before = fixture.query_value(index_snapshot_sql).await;
         let plan = fixture.plan(CHANGE).await;
         fixture
             .run(&plan)
             .await
             .unwrap_or_else(|error| panic!("{}", error_message(&error)));
-        let invalid = "SELECT count(*) FROM pg_index WHERE NOT indisvalid";
-        assert_eq!(fixture.query_value(invalid).await, "0");
+        let invalid_index_count_sql = "SELECT count(*) FROM pg_index WHERE NOT indisvalid";
+        assert_eq!(fixture.query_value(invalid_index_count_sql).await, "0");
 
         // Both versions update rows and move them between partitions, with values that only the old type can represent.
         let app = server
@@ -156,6 +156,7 @@ fn expands_partitioned_table_with_row_movement() {
             .await
             .expect("the reading transaction should commit");
 
+        // Now contract for real, without the usage check.
         let contraction = fixture
             .contraction(Keep::New, None)
             .await
@@ -164,9 +165,11 @@ fn expands_partitioned_table_with_row_movement() {
             .run(&contraction)
             .await
             .unwrap_or_else(|error| panic!("{}", error_message(&error)));
+
         // After the contraction, every partition has only the new columns, and no helper trigger or index remains.
         // Of the 300 original rows, all but row 3 are unchanged. The constraint exists on the table and on its 6
         // partitions.
+        // The queries check the columns, triggers, rows, CHECK constraint and temporary index names, in this order.
         for (sql, expected) in [
             (
                 "SELECT string_agg(DISTINCT format('%s %s %s', attname, format_type(atttypid, atttypmod), attnotnull), ', ') \
@@ -196,7 +199,7 @@ fn expands_partitioned_table_with_row_movement() {
             .await
             .expect("the partition should be dropped");
         assert_eq!(
-            fixture.query_value(indexes).await,
+            fixture.query_value(index_snapshot_sql).await,
             indexes_before,
             "the indexes must match those before the expansion"
         );
@@ -209,9 +212,9 @@ fn expands_partitioned_table_with_row_movement() {
 fn abort_after_any_step_restores_partitioned_table() {
     on_each_version(async |server| {
         let fixture = Fixture::new(&server, SETUP).await;
-        let (schema, count) = (fixture.schema().await, fixture.plan(CHANGE).await.len());
+        let (schema, step_count) = (fixture.schema().await, fixture.plan(CHANGE).await.len());
         // Run each possible prefix of the plan on a fresh schema, then undo it.
-        for steps_run in 0..=count {
+        for steps_run in 0..=step_count {
             let fixture = Fixture::new(&server, SETUP).await;
             let plan = fixture.plan(CHANGE).await;
             fixture
@@ -306,7 +309,8 @@ fn partition_changes_during_expansion_leave_indexes_valid() {
 
         let fixture = Fixture::new(&server, SETUP).await;
         let plan = fixture.plan(CHANGE).await;
-        // Partitions that are created, dropped or detached after the new columns exist do not stop it.
+        // Partitions that are created, dropped or detached after the new columns exist do not stop it. The first three
+        // steps register the version, add the new columns and fill them. The index builds follow.
         run_skipping_missing_partitions(&fixture, &plan[..3]).await;
         fixture
             .worker
