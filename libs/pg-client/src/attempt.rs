@@ -118,6 +118,7 @@ impl Target {
             .map(|seconds| Duration::from_secs(seconds.into()))
     }
 
+    /// Tries each address of `host`, until one is reachable.
     async fn try_host(&self, host: &Host, goal: Goal<'_>) -> Result<Connection, Error> {
         let mut last_error = no_address();
         let addresses = self.within_timeout(addresses(host)).await?;
@@ -133,6 +134,7 @@ impl Target {
         Err(last_error)
     }
 
+    /// Applies `connect_timeout` to `step`. A timeout counts as an unreachable server.
     async fn within_timeout<T>(&self, step: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         let Some(timeout) = self.seconds("connect_timeout") else {
             return step.await;
@@ -265,6 +267,7 @@ impl Target {
     ) -> Result<Connection, Error> {
         connection.send(&self.startup_packet()?).await?;
         match goal {
+            // Any authentication request from the server is enough for a ping.
             Goal::Ping => drop(login::request(&mut connection).await?),
             Goal::Session(_) => login::authenticate(&mut connection, self, host, handshake).await?,
         }
@@ -344,6 +347,7 @@ async fn role_mismatch(connection: &mut Connection, required: &str) -> Result<Op
     let standby = connection.reported("in_hot_standby");
     let read_only = connection.reported("default_transaction_read_only");
     // Whether the server is a standby or, for `read-write` and `read-only`, whether the session is read-only.
+    // The first arms handle `any`, `primary` and `standby`, and the last two handle `read-write` and `read-only`.
     let is_standby_or_read_only = match (required, standby, read_only) {
         ("any", ..) => return Ok(None),
         ("primary" | "standby", Some(standby), _) => standby,

@@ -16,6 +16,7 @@ use std::{fmt, fs, io};
 pub struct Target {
     pub(crate) hosts: Vec<Host>,
     options: BTreeMap<&'static str, String>,
+    /// The directory in which to look for `.pgpass` and the default TLS files.
     home: Option<PathBuf>,
     /// The preloaded TLS configuration, or the error from loading it. If set, no TLS file is read during a connection
     /// attempt.
@@ -109,13 +110,13 @@ impl Target {
         ])
     }
 
-    /// The options that are set to a value other than those listed.
+    /// Returns the names of the options in `supported` that are set to none of their listed values, ignoring case.
     fn outside_of(&self, supported: &[(&'static str, &[&str])]) -> Vec<&'static str> {
-        let others = supported.iter().filter(|(name, values)| {
+        let unsupported = supported.iter().filter(|(name, values)| {
             self.get(name)
                 .is_some_and(|value| !values.iter().any(|known| known.eq_ignore_ascii_case(value)))
         });
-        others.map(|(name, _)| *name).collect()
+        unsupported.map(|(name, _)| *name).collect()
     }
 
     /// Sets a libpq option other than a host or a port. The value is not validated.
@@ -134,7 +135,8 @@ impl Target {
         }
     }
 
-    /// Adds server settings of the form `name=value` to the startup packet.
+    /// Adds server settings of the form `name=value` to the startup packet. They go into `options`, which the server
+    /// splits at whitespace, so whitespace and backslashes are escaped.
     pub fn with_settings(mut self, settings: &[&str]) -> Target {
         let options = self.options.entry("options").or_default();
         for setting in settings {
@@ -182,7 +184,7 @@ impl Target {
             .filter(|value| !value.is_empty())
     }
 
-    /// A numeric option. Zero and negative values select the default.
+    /// Reads a numeric option. Returns `None`, which selects the default, unless it is greater than zero.
     pub(crate) fn positive(&self, name: &str) -> Option<u32> {
         self.get(name)?
             .trim()
@@ -224,6 +226,7 @@ impl Target {
         options.tls(self.sslmode())
     }
 
+    /// Returns the `password` option, or else the entry for `host` in the password file.
     pub(crate) fn password(&self, host: &Host) -> Option<String> {
         if let Some(password) = self.get("password") {
             return Some(password.to_owned());
@@ -238,6 +241,7 @@ impl Target {
             ));
             return None;
         }
+        // `limits::read` reads the whole file, subject to a size limit.
         let bytes = match limits::read(&file) {
             Ok(bytes) => bytes,
             Err(error) => {

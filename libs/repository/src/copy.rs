@@ -121,11 +121,11 @@ async fn check_source_key(
     source: &[ListedObject],
 ) -> Result<(), Error> {
     let dir = format!("{}/", incarnation.keys());
-    let key = source
+    let data_key_name = source
         .iter()
         .rev()
         .find_map(|listed| listed.key.strip_prefix(&dir));
-    match key {
+    match data_key_name {
         Some(name) => match from.data_key(&incarnation.key(name), name).await {
             Err(error @ Error::Key { .. }) => Err(error),
             _ => Ok(()),
@@ -271,6 +271,7 @@ fn is_object_error(error: &Error) -> bool {
 }
 
 impl CopyReport {
+    /// Records that the object `key` was not copied, and why.
     fn skip(&mut self, key: &str, why: impl ToString) {
         self.left_out.push(SkippedObject {
             key: key.to_owned(),
@@ -317,6 +318,7 @@ impl CopyRoute<'_> {
             Kind::Mark | Kind::Pin => self.to,
             _ => writer,
         };
+        // The copy keeps the source's header fields, including `about`, its descriptive key-value pairs.
         let (kind, name, hash) = (header.kind, header.name, header.hash);
         if exists {
             // Overwriting is safe: the backup has no metadata in the destination, so no reader has used this object.
@@ -339,6 +341,7 @@ impl CopyRoute<'_> {
                 );
                 Err(self.to.damaged(key, why))
             }
+            // The destination acknowledged the write, but does not have the object.
             Err(error) if error.is_missing() => Err(self.to.lost_write_error(key)),
             Err(error) => Err(error),
         }
@@ -374,6 +377,7 @@ impl<P: FnMut(u64, u64)> Copier<'_, P> {
         Ok(())
     }
 
+    /// Counts the object `key` as copied, and calls the `progress` callback.
     fn report_progress(&mut self, key: &str) {
         self.copied.objects += 1;
         self.copied.stored_bytes += self.sizes.get(key).unwrap_or(&0);
@@ -419,7 +423,7 @@ impl<P: FnMut(u64, u64)> Copier<'_, P> {
         if !self.copy_content(&encrypting_writer, &key, content).await? {
             return Ok(());
         }
-        // Copy the pins, and only then publish the metadata. An empty pin name gives the prefix of all of its pins.
+        // Copy the pins, and only then publish the metadata. An empty pin name gives the prefix of this backup's pins.
         let pin_prefix = incarnation.pin(id, "");
         let pins: Vec<String> = self
             .sizes
@@ -434,6 +438,7 @@ impl<P: FnMut(u64, u64)> Copier<'_, P> {
                 result => result?,
             }
         }
+        // This writes the metadata, and returns false if retention is deleting the backup in the destination.
         if publish_metadata(&encrypting_writer, incarnation, backup).await? {
             self.copied.backups.push(id.clone());
         } else {

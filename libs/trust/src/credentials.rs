@@ -68,6 +68,7 @@ pub struct Credentials {
 
 #[derive(Clone)]
 struct LoadedCredentials {
+    /// The files' modification times and sizes when they were read. A change causes a reload.
     file_stamps: Vec<FileStamp>,
     client: Arc<ClientConfig>,
     roots: Arc<RootCertStore>,
@@ -121,6 +122,7 @@ impl Credentials {
     /// # Errors
     /// The peer is not an agent of this cluster, or the connection broke.
     pub async fn connect(&self, stream: TcpStream) -> io::Result<client::TlsStream<TcpStream>> {
+        // Every agent's certificate includes this fixed name, so it is verified instead of a host name.
         let name = ServerName::try_from(Caller::AGENT).map_err(io::Error::other)?;
         let connector = TlsConnector::from(self.loaded().client);
         connector.connect(name, stream).await.map_err(explain_tls_error)
@@ -139,6 +141,7 @@ impl Credentials {
         let caller = certificates.and_then(|chain| Caller::from_certificate(chain.first()?));
         let mut caller =
             caller.ok_or_else(|| io::Error::other("client certificate contains no pgctl identity"))?;
+        // Keep a user's certificate chain, so that `verify` can check it again later.
         if caller.role != Role::Agent {
             caller.chain = certificates.unwrap_or_default().to_vec();
         }
@@ -246,6 +249,7 @@ impl LoadedCredentials {
             Principal::Agent => (vec![Caller::AGENT.to_owned()], true),
             Principal::Admin(name) => (Caller::certificate_names(&as_label(name), Role::Admin), false),
         };
+        // `None` means that the certificate has no expiry, so it does not depend on correct clocks.
         let leaf = authorities[0].issue(&names, is_server, None)?;
         let (certificate, key) = (leaf.certificate.der().clone(), leaf.private_key());
         let server = match is_server {

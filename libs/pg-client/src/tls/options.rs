@@ -91,6 +91,7 @@ impl TlsOptions {
             client_cert: self.client_identity()?,
             versions: self.versions()?,
             send_sni: self.sslsni.as_deref() != Some("0"),
+            // As in libpq, the host name may also match the certificate's Common Name.
             common_name: true,
             ..TlsParams::new(verification, root_pem)
         };
@@ -100,11 +101,13 @@ impl TlsOptions {
         })
     }
 
+    /// Returns the path `~/.postgresql/NAME`, or `None` without a home directory.
     fn in_home(&self, name: &str) -> Option<PathBuf> {
         Some(self.home.as_ref()?.join(".postgresql").join(name))
     }
 
-    /// Returns the path of the root certificate file, or else a name for it to show in errors.
+    /// Returns the path of the root certificate file, if one can be determined, and the name that errors show when
+    /// there is no path. That name is empty if `sslrootcert` specifies a path, because it is then never shown.
     fn root_file(&self) -> (Option<PathBuf>, &'static str) {
         match self.sslrootcert.as_deref() {
             Some("system") => {
@@ -150,6 +153,7 @@ impl TlsOptions {
     fn revocation_lists(&self) -> Result<Vec<CertRevocationList<'static>>, TlsError> {
         let mut files: Vec<PathBuf> = self.sslcrl.iter().map(PathBuf::from).collect();
         if let Some(dir) = &self.sslcrldir {
+            // An unreadable directory or directory entry is skipped.
             let entries = fs::read_dir(dir).into_iter().flatten().flatten();
             files.extend(entries.map(|entry| entry.path()));
         }
@@ -217,10 +221,12 @@ fn private_key(content: &[u8], password: Option<&str>) -> Result<PrivateKeyDer<'
     const BEGIN: &str = "-----BEGIN ENCRYPTED PRIVATE KEY-----";
     const END: &str = "-----END ENCRYPTED PRIVATE KEY-----";
     let text = String::from_utf8_lossy(content);
+    // This header marks OpenSSL's traditional key encryption, which is not PKCS #8.
     if text.contains("Proc-Type: 4,ENCRYPTED") {
         return Err(KeyError::UnsupportedEncryption);
     }
     let Some((body, _)) = text.split_once(BEGIN).and_then(|(_, rest)| rest.split_once(END)) else {
+        // The key is not encrypted. Try PEM, and then DER.
         return PrivateKeyDer::from_pem_slice(content)
             .or_else(|_| PrivateKeyDer::try_from(content.to_vec()))
             .map_err(|_| KeyError::NoKey);
@@ -261,6 +267,7 @@ fn check_key_permissions(key: &Path) -> Result<(), TlsError> {
 mod tests {
     use super::*;
 
+    /// Creates a home directory with an empty `.postgresql`, and options that use it.
     fn home() -> (tempfile::TempDir, TlsOptions) {
         let home = tempfile::tempdir().expect("a temporary directory");
         fs::create_dir(home.path().join(".postgresql")).expect("the directory should be created");
@@ -280,16 +287,16 @@ mod tests {
 
     #[test]
     fn verifying_modes_need_a_root_certificate() {
-        let (home, files) = home();
+        let (home, options) = home();
         for (mode, works) in [
             ("require", true),
             ("prefer", true),
             ("verify-ca", false),
             ("verify-full", false),
         ] {
-            assert_eq!(files.tls(mode).is_ok(), works, "{mode}");
+            assert_eq!(options.tls(mode).is_ok(), works, "{mode}");
         }
-        let why = files
+        let why = options
             .tls("verify-full")
             .err()
             .expect("the attempt should be rejected")
@@ -297,19 +304,19 @@ mod tests {
         assert!(why.contains(".postgresql/root.crt"), "{why}");
         let root = home.path().join(".postgresql/root.crt");
         fs::write(&root, "nothing of use").expect("the file should be written");
-        let why = files
+        let why = options
             .tls("require")
             .err()
             .expect("require must read an existing root certificate")
             .to_string();
         assert!(why.contains("root.crt"), "{why}");
         fs::write(&root, ca_certificate()).expect("written");
-        assert!(files.tls("verify-full").is_ok());
+        assert!(options.tls("verify-full").is_ok());
     }
 
     #[test]
     fn rejects_key_readable_by_others() {
-        let (home, files) = home();
+        let (home, options) = home();
         let key = rcgen::KeyPair::generate().expect("a private key should be available");
         let params = rcgen::CertificateParams::new(vec!["ann".to_owned()])
             .expect("the certificate name should be valid");
@@ -321,14 +328,14 @@ mod tests {
         .expect("the file should be written");
         let file = home.path().join(".postgresql/postgresql.key");
         assert!(
-            files.tls("require").is_err(),
+            options.tls("require").is_err(),
             "a client certificate without a key must be rejected"
         );
         fs::write(&file, key.serialize_pem()).expect("the file should be written");
         for (mode, works) in [(0o644, false), (0o600, true)] {
             fs::set_permissions(&file, fs::Permissions::from_mode(mode))
                 .expect("the permissions should be set");
-            assert_eq!(files.tls("require").is_ok(), works, "{mode:o}");
+            assert_eq!(options.tls("require").is_ok(), works, "{mode:o}");
         }
     }
 

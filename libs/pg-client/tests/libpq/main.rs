@@ -14,7 +14,9 @@ use std::sync::OnceLock;
 #[repr(C)]
 struct ConninfoOption {
     keyword: *const c_char,
+    /// The environment variable that supplies the option if it is not set.
     variable: *const c_char,
+    /// The compiled-in default value.
     compiled: *const c_char,
     value: *const c_char,
     label: *const c_char,
@@ -132,14 +134,15 @@ fn parse_with_libpq(libpq: &Libpq, text: &str) -> Parsed {
     Ok(found)
 }
 
-/// Asserts that pgctl and libpq parse `text` alike, apart from the known differences.
+/// Asserts that pgctl and libpq parse `text` alike. Each early `Ok` skips a case that cannot be compared.
 fn compare(text: &str) -> Result<(), TestCaseError> {
     let Some(libpq) = libpq() else { return Ok(()) };
-    // libpq before 18 keeps spaces in a URI. It also knows fewer keywords.
+    // A C string cannot contain a NUL, and libpq before 18 keeps spaces in a URI.
     if text.contains('\0') || (libpq.version < 180_000 && text.contains(' ') && text.contains("://")) {
         return Ok(());
     }
     let ours = Options::parse(text);
+    // pgctl rejects values that do not decode to UTF-8, whereas libpq accepts any bytes.
     if matches!(ours, Err(ConninfoError::NotUtf8(_))) {
         return Ok(());
     }
@@ -152,11 +155,13 @@ fn compare(text: &str) -> Result<(), TestCaseError> {
         })
         .map_err(|error| error.to_string());
     let theirs = parse_with_libpq(libpq, text);
-    // libpq's message can quote only the first byte of a multibyte character.
+    // libpq's message may quote just the first byte of a multibyte character, which decodes as U+FFFD. In that case,
+    // any error from pgctl counts as a match.
     let theirs = match theirs {
         Err(why) if why.contains('\u{fffd}') => Err(ours.clone().err().unwrap_or(why)),
         theirs => theirs,
     };
+    // An older libpq knows fewer keywords, so it may reject a string that pgctl accepts.
     if libpq.version < 180_000 && theirs.is_err() && ours.is_ok() {
         return Ok(());
     }
@@ -230,8 +235,9 @@ fn every_keyword_of_the_newest_libpq_is_known() {
     let Some(libpq) = libpq_18() else {
         return;
     };
+    // Parsing an empty string yields every keyword, with its environment variable and its default.
     let empty = CString::new("").expect("the string should contain no NUL");
-    let mut names = Vec::new();
+    let mut keywords = Vec::new();
     // SAFETY: as in `parse_with_libpq`.
     unsafe {
         let rows = (libpq.parse)(empty.as_ptr(), std::ptr::null_mut());
@@ -241,7 +247,7 @@ fn every_keyword_of_the_newest_libpq_is_known() {
                 true => None,
                 false => Some(CStr::from_ptr(text).to_string_lossy().into_owned()),
             };
-            names.push((
+            keywords.push((
                 text((*row).keyword).expect("the keyword should not be null"),
                 text((*row).variable),
                 text((*row).compiled),
@@ -250,7 +256,7 @@ fn every_keyword_of_the_newest_libpq_is_known() {
         }
         (libpq.free)(rows);
     }
-    for (name, variable, default) in names {
+    for (name, variable, default) in keywords {
         let known = pg_client::conninfo::keyword(&name).unwrap_or_else(|| panic!("{name} is not known"));
         assert_eq!(known.variable, variable.as_deref(), "{name}");
         // pgctl's default is that of a libpq built without GSSAPI.
@@ -327,6 +333,7 @@ fn validates_option_values_like_libpq() {
         "connect_timeout=5s",
         "connect_timeout=99999999999",
     ] {
+        // The socket directory does not exist, so valid options end in a connection error.
         let text = format!("host=/nowhere {text}");
         let options = effective_options(
             &Options::parse(&text).expect("the connection string should be valid"),
@@ -351,7 +358,7 @@ fn validates_option_values_like_libpq() {
 
 /// Generates connection strings in both syntaxes: keyword/value pairs and URIs.
 fn any_string() -> impl Strategy<Value = String> {
-    let word = || {
+    let keyword = || {
         prop_oneof![
             Just("host"),
             Just("port"),
@@ -376,11 +383,12 @@ fn any_string() -> impl Strategy<Value = String> {
             Just("ä".to_owned()),
         ]
     };
-    let pairs = || proptest::collection::vec((word(), value()), 0..4);
+    let pairs = || proptest::collection::vec((keyword(), value()), 0..4);
     let words = pairs().prop_map(|pairs| {
         let words = pairs.iter().map(|(name, value)| format!("{name}={value}"));
         words.collect::<Vec<_>>().join(" ")
     });
+    // The parts of a URI are the user and password, the hosts and ports, the database, and the parameters.
     let uri = (
         "[a-z:%0-9]{0,6}@?",
         "(\\[::1\\]|[a-z0-9.]{0,5})(:[0-9]{0,4})?(,[a-z]{0,3}(:[0-9]{1,4})?)?",
@@ -407,6 +415,7 @@ proptest! {
         (text, mangled) in any_string().prop_flat_map(|text| (Just(text.clone()), mangled::text(&text))),
     ) {
         compare(&text)?;
+        // `mangled` is a randomly corrupted copy of `text`.
         compare(&mangled)?;
     }
 }

@@ -1,7 +1,11 @@
 //! The metadata of base backups: its format, how to list it, and the WAL and parent backups that a backup needs.
 //!
-//! The archive that the server sends is stored as numbered objects, called parts. An `Inventory` lists the WAL segments
-//! and timeline histories in the repository.
+//! A backup's data is stored as numbered objects, called parts. Concatenated, they form the tar archive that the server
+//! sent, unless the backup is packed: then they hold only file blocks, which a block index for each part locates.
+//!
+//! To find the WAL that a backup needs, the methods consult an `Inventory`, the list of WAL segments and timeline
+//! histories in the repository. A history has one entry in `switches` for each ancestor: its `timeline`, and the LSN
+//! `end` at which the next timeline forked from it.
 
 use crate::error::Error;
 use crate::format::layout::IncarnationKey;
@@ -57,7 +61,8 @@ pub struct BackupMetadata {
     /// backup.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub damaged_pages: bool,
-    /// Absent in backups by pgctl 0.2.0 and earlier, and in the incremental backups based on those.
+    /// Set if the parts have block indexes. Absent in backups by pgctl 0.2.0 and earlier, and in the incremental
+    /// backups based on those.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blocks: Option<BlockIndexInfo>,
 }
@@ -171,13 +176,13 @@ pub struct Tablespace {
 }
 
 impl BackupMetadata {
-    /// See [`BlockIndexInfo::packed`].
+    /// Returns whether the parts contain only file blocks, and so do not form a tar archive.
     #[must_use]
     pub fn is_packed(&self) -> bool {
         self.blocks.as_ref().is_some_and(|blocks| blocks.packed)
     }
 
-    /// See [`BlockIndexInfo::source_bytes`].
+    /// Returns the size of the archive that the server sent.
     #[must_use]
     pub fn source_bytes(&self) -> u64 {
         self.blocks
@@ -239,12 +244,14 @@ impl BackupMetadata {
 
     /// Returns the segments from the backup's start to its end in the history of `timeline`.
     fn required_wal_along(&self, inventory: &Inventory, timeline: TimelineId) -> Vec<SegmentRange> {
-        let last = inventory.segment_number(Lsn(self.stop.0.saturating_sub(1)));
+        // `stop` is exclusive, so the last segment is the one that contains the byte before it.
+        let last_segment = inventory.segment_number(Lsn(self.stop.0.saturating_sub(1)));
+        // These are the segments that a recovery from `start` reads on each timeline. Cut them off after `last`.
         let spans = inventory
             .recovery_ranges(self.start_timeline(inventory), self.start, timeline)
             .unwrap_or_default();
         let clipped = spans.into_iter().map(|span| SegmentRange {
-            last: span.last.min(last),
+            last: span.last.min(last_segment),
             ..span
         });
         clipped.filter(|span| span.first <= span.last).collect()
@@ -351,6 +358,7 @@ pub(crate) mod tests {
         assert_eq!(missing_segments(&inventory_with(&[(1, 4..=5)], &[])), 0);
         assert_eq!(missing_segments(&inventory_with(&[(1, 5..=5)], &[])), 1);
         assert_eq!(missing_segments(&inventory_with(&[], &[])), 2);
+        // This backup ends one byte later, so it also needs segment 6.
         let further = entry("b", 1, 4 * MIB + 40, 6 * MIB + 1, 0);
         assert_eq!(further.missing_wal(&inventory_with(&[(1, 4..=5)], &[])).len(), 1);
     }

@@ -1,9 +1,13 @@
-//! Writes a base backup. The server's tar archive is split into parts, which are uploaded to all repositories
-//! concurrently, in bounded memory.
+//! Writes a base backup. The server's tar archive is split into objects, called parts, which are uploaded to all
+//! repositories concurrently, in bounded memory. Each part has a block index, which lists the hashes of its file
+//! blocks.
 //!
-//! A full backup stores the archive unchanged. An incremental or resumed backup stores only the blocks that are not
-//! stored yet, and finds those through the block indexes of the earlier backups. `BackupWriter::finish` writes the
-//! metadata last, which marks the backup as finished.
+//! `BackupWriter::write` feeds the archive to a tar parser. The parser passes it on to the `Splitter`, which cuts it
+//! into parts, and `Uploads` stores each finished part in the background. `BackupWriter::finish` writes the metadata
+//! last, which marks the backup as finished.
+//!
+//! A full backup stores the archive unchanged. An incremental or resumed backup is packed: it stores only the blocks
+//! that are not stored yet, and finds those through the block indexes of the earlier backups.
 
 pub(super) mod backup_metadata;
 pub(super) mod blocks;
@@ -79,12 +83,15 @@ pub struct BlockReuse {
 /// Receives the server's tar archive and stores it as a backup.
 pub struct BackupWriter {
     identity: BackupIdentity,
+    /// The repositories that receive this backup.
     stores: UploadTargets,
+    /// The uploads in progress, and the list of the parts that are already stored.
     uploads: Uploads,
     /// Parses the archive and passes its entries to `visitors`.
     tar_parser: TarParser,
     visitors: ArchiveVisitors,
-    /// `None` if the parent's block indexes are not known, because this backup's indexes would then be incomplete.
+    /// Describes the block indexes for the metadata. `finish` fills in `files_hash` and `source_bytes`. `None` if the
+    /// parent's block indexes are not known, because this backup's indexes would then be incomplete.
     blocks: Option<BlockIndexInfo>,
     /// The number of archive bytes received from the server so far.
     bytes: u64,
@@ -148,6 +155,7 @@ impl BackupWriter {
                     .await?,
             );
         }
+        // A resumed backup starts with the parts of the interrupted attempt.
         let (parts, stored_bytes) = reuse
             .interrupted
             .map(|it| (it.parts, it.stored_bytes))
@@ -212,6 +220,8 @@ impl BackupWriter {
         Ok(())
     }
 
+    /// Starts to upload the parts that the splitter has finished, and hands buffers that are no longer needed back to
+    /// it.
     async fn upload_finished_parts(&mut self) -> Result<(), Error> {
         let splitter = &mut self.visitors.splitter;
         while let Some(part) = splitter.finished.pop_front() {
@@ -241,6 +251,7 @@ impl BackupWriter {
         })
     }
 
+    /// Ends the current part, and waits until all parts are stored.
     async fn flush(&mut self) -> Result<(), Error> {
         self.visitors.splitter.finish_part();
         self.upload_finished_parts().await?;
@@ -260,17 +271,20 @@ impl BackupWriter {
         let range = self.visitors.manifest.range();
         let (range, manifest_hash) = range.map_err(|why| self.stores.refused(why))?;
         let (incarnation, id) = (&self.identity.incarnation, &self.identity.id);
-        // Store the manifest and, for a backup with block indexes, the file list.
+        // Store the manifest and, for a backup with block indexes, the file list. `put` takes the object's key, its name
+        // and its content, and returns the content's hash.
         let manifest = std::mem::take(&mut self.visitors.manifest.manifest);
-        let list = std::mem::take(&mut self.visitors.splitter.list);
+        let file_list = std::mem::take(&mut self.visitors.splitter.list);
         let list_name = format!("{id}/files");
-        let files = OptionFuture::from(
+        let file_list_upload = OptionFuture::from(
             self.blocks
                 .as_ref()
-                .map(|_| self.stores.put(incarnation.files(id), &list_name, list)),
+                .map(|_| self.stores.put(incarnation.files(id), &list_name, file_list)),
         );
-        let (manifest, files_hash) =
-            tokio::join!(self.stores.put(incarnation.manifest(id), id, manifest), files);
+        let (manifest, files_hash) = tokio::join!(
+            self.stores.put(incarnation.manifest(id), id, manifest),
+            file_list_upload
+        );
         manifest?;
         let blocks = self.blocks.clone().zip(files_hash.transpose()?);
         let Progress { bytes, stored_bytes } = self.progress();
@@ -349,7 +363,7 @@ impl BackupWriter {
     }
 }
 
-/// Passes the server's archive to both the splitter and the manifest collector.
+/// Passes the server's archive to both the splitter and the manifest collector, and keeps a copy of `pg_control`.
 struct ArchiveVisitors {
     splitter: Splitter,
     manifest: ManifestCollector,

@@ -30,7 +30,9 @@ const RETRY_AFTER: Duration = Duration::from_secs(3);
 #[derive(Clone)]
 pub(crate) struct UploadTargets {
     pub repositories: Arc<Vec<Repository>>,
+    /// Builds the keys of this database cluster's objects.
     pub incarnation: IncarnationKey,
+    /// The ID of the backup.
     pub id: String,
     /// How long a write is repeated while an object store is unavailable.
     pub outage_timeout: Duration,
@@ -40,6 +42,7 @@ pub(crate) struct UploadTargets {
 struct EncodedObject {
     key: String,
     hash: String,
+    /// The encoded bytes for each repository, in the order of `UploadTargets::repositories`.
     objects: Vec<Bytes>,
 }
 
@@ -57,6 +60,7 @@ impl UploadTargets {
         let hash = hash.map_err(|error| self.refused(error))?;
         let mut objects = Vec::new();
         for repository in self.repositories.iter() {
+            // The default argument leaves the header's optional descriptive fields empty.
             let object = repository.encode_object(
                 kind,
                 name,
@@ -118,6 +122,7 @@ pub(crate) struct Uploads {
     /// The parts that are durable in every repository.
     pub parts: Vec<Part>,
     pub stored_bytes: u64,
+    /// The running tasks, in part order. Each returns the part's metadata and its stored size.
     in_flight: VecDeque<JoinHandle<Result<(Part, u64), Error>>>,
     /// Limits the number of uncompressed parts in memory.
     compressing: Arc<Semaphore>,
@@ -225,6 +230,7 @@ async fn store_part(
         .encode(incarnation.part(id, number), Kind::Part, &name, content.clone())
         .await?;
     let name = format!("{id}/index/{number:06}");
+    // `Kind::Manifest` is also the object kind of block indexes and file lists.
     let index = targets
         .encode(
             incarnation.index(id, number),

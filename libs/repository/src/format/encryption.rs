@@ -2,7 +2,11 @@
 //! which key, and checks writers against that record.
 //!
 //! The record names the repository key, which the operator provides. That key encrypts the random data keys, which are
-//! stored in the repository and encrypt the objects.
+//! stored in the repository and encrypt the objects. A string called `key` in this file is usually neither: it is the
+//! path of an object in the store.
+//!
+//! `check_key` is the full check of the configured repository key, and `record_key` also creates the record if there is
+//! none. Before every write, `check_write` repeats the cheaper `check_current_key`.
 //!
 //! Each incarnation has its own record, because clusters can share a repository and rotate their keys independently.
 //! Versions up to 0.3.0 wrote no record, so the existence of data keys also proves encryption.
@@ -118,6 +122,7 @@ impl Repository {
         match recorded_key(&self.store, incarnation).await? {
             // A concurrent writer may have been first.
             Some(first) => check_writer(&[first].into(), &configured).map_err(|problem| self.reject(problem)),
+            // The stored record is missing or damaged, so overwrite it.
             None => self.store.replace(&key, record).await,
         }
     }
@@ -131,6 +136,7 @@ impl Repository {
             match (&incarnation, header.kind) {
                 // Pins and markers are never encrypted, so they need no key.
                 (None, _) | (_, Kind::Pin | Kind::Mark) => Ok(()),
+                // A data key is always encrypted with the configured key, even though its header names no cipher.
                 (Some(incarnation), Kind::Key) => self.check_current_key(incarnation, true).await,
                 (Some(incarnation), _) => self.check_current_key(incarnation, header.cipher.is_some()).await,
             }
@@ -151,6 +157,7 @@ impl Repository {
                 let current = recorded_key(&self.store, incarnation).await?;
                 check_writer(&current.into_iter().collect(), &configured)
             }
+            // A writer without a key must not add plaintext to an encrypted incarnation.
             None if self.is_encrypted(incarnation).await? => Err(KeyProblem::Missing),
             None => Ok(()),
         };
@@ -163,6 +170,7 @@ impl Repository {
         self.rejected.load(Ordering::Relaxed)
     }
 
+    /// Returns whether the incarnation has an encryption record or any data key.
     pub(crate) async fn is_encrypted(&self, incarnation: &IncarnationKey) -> Result<bool, Error> {
         let (record, keys) = (incarnation.encryption(), incarnation.keys());
         let (record, keys) = tokio::try_join!(
@@ -203,6 +211,8 @@ impl Repository {
             return Ok(false);
         }
         if others.is_empty() {
+            // The marker is the object that identifies the whole repository. It can say that the repository is
+            // encrypted.
             if read_marker(&self.store).await?.is_some_and(|it| it.encrypted) {
                 return Ok(true);
             }

@@ -2,8 +2,8 @@
 //! taken over.
 //!
 //! An incarnation is the part of a repository that holds the backups and WAL of one cluster name and system identifier.
-//! Its encryption record identifies the current key, and only that key may write. pgctl 0.3.0 (the "released version"
-//! in the tests) wrote no such record.
+//! Its encryption record identifies the current key, and only that key may write. pgctl 0.3.0, which one test name
+//! calls a released version, wrote no such record.
 //!
 //! The helpers identify a key by a small number, which is the byte that fills the key. For example, `fixture.open(1)`
 //! opens the repository with key 1, and `rekey(&fixture.config(2), &secret(1), ..)` rotates from key 1 to key 2.
@@ -83,6 +83,7 @@ impl Fixture {
         all.iter().filter(|it| is_readable(&it.key)).count()
     }
 
+    /// Verifies the repository with key number `key`, and returns the defects found.
     async fn findings(&self, key: u8) -> Vec<Finding> {
         let repository = self.open(key).await;
         let verified = verify(&repository, &incarnation(), None, None, |_, _| {}).await;
@@ -128,6 +129,7 @@ fn problem<T>(result: Result<T, Error>) -> KeyProblem {
     }
 }
 
+/// Returns the expected problem for a writer that has key number `configured` while `current` is in use.
 fn wrong_key(current: u8, configured: u8) -> KeyProblem {
     KeyProblem::Different {
         current: secret(current).id(),
@@ -153,6 +155,7 @@ async fn only_the_current_key_writes_whether_the_record_is_intact_missing_or_dam
             "missing" => fixture.remove_record(),
             "damaged" => fs::write(fixture.path(&incarnation().encryption()), "rot")
                 .expect("damage the encryption record"),
+            // The record stays intact.
             _ => {}
         }
         // Without a key or with the wrong one, every kind of write is rejected and stores nothing.
@@ -195,7 +198,7 @@ async fn only_the_current_key_writes_whether_the_record_is_intact_missing_or_dam
 
 #[tokio::test]
 async fn open_writers_stop_when_the_repository_becomes_encrypted() {
-    for by_released_version in [false, true] {
+    for encrypted_without_record in [false, true] {
         let fixture = Fixture::new();
         let keyless = fixture
             .archiver(NO_KEY)
@@ -204,7 +207,7 @@ async fn open_writers_stop_when_the_repository_becomes_encrypted() {
         archive(&keyless, 3).await.expect("archive the segment");
         let running = begin_dump(&keyless, "d").await.expect("begin the dump");
         fixture.archiver(1).await.expect("adding a key should succeed");
-        if by_released_version {
+        if encrypted_without_record {
             fixture.remove_record();
         }
         assert_eq!(problem(archive(&keyless, 4).await), KeyProblem::Missing);
@@ -328,6 +331,8 @@ async fn verification_reports_plaintext_and_a_repair_encrypts_it() {
     // Once the incarnation is encrypted, its plaintext objects are defects, whether or not the verifier has the key.
     let keyed = fixture.archiver(1).await.expect("adding a key should succeed");
     for key in [NO_KEY, 1] {
+        // `wrong` is a finding's kind of defect. The four objects are the segment, the dump's part and metadata, and
+        // the quarantined copy of the part.
         let kinds: Vec<DefectKind> = fixture.findings(key).await.iter().map(|it| it.wrong).collect();
         assert_eq!(kinds, [DefectKind::Unencrypted; 4]);
     }
@@ -357,6 +362,7 @@ async fn an_open_repository_neither_writes_nor_deletes_after_a_takeover() {
         at_ms: 1,
     };
     let shared = fixture.open(NO_KEY).await;
+    // Cluster "a" claims the incarnation and keeps the repository open while cluster "b" takes it over.
     let former = shared
         .owned_by(&incarnation(), &cluster("a"))
         .await

@@ -1,7 +1,11 @@
 //! Builds object keys, the paths of objects in a repository, as specified in `docs/repository.md`.
 //!
 //! Most methods come in pairs: one returns a directory (`backups`), and the other the key of one object in it
-//! (`backup`). The paths are a released format, so unusual names such as `mended` and `given-up` cannot change.
+//! (`backup`). The paths are part of the stored format, so unusual names such as `mended` and `given-up` cannot change.
+//!
+//! Retention deletes in steps, which it records as markers under `expiring/`. A tombstone schedules a backup for
+//! deletion, and a deletion marker says that the deletion has begun. WAL marks and auxiliary markers schedule the
+//! deletion of WAL and of other objects.
 
 use crate::wal::wal_name::Segment;
 use agent_core::pg::{SystemId, TimelineId};
@@ -34,6 +38,7 @@ impl IncarnationKey {
         }
     }
 
+    /// Builds the key from the two directory names of its path.
     #[must_use]
     pub fn from_parts(cluster: &str, incarnation: &str) -> IncarnationKey {
         IncarnationKey {
@@ -81,7 +86,8 @@ impl IncarnationKey {
         format!("{self}/wal/{:08X}/{log:08X}", timeline.0)
     }
 
-    /// The key of the segment with the file name `name`.
+    /// The key of the segment with the file name `name`. The name's first eight digits are the timeline, and the next
+    /// eight are the upper half of its LSNs.
     pub(crate) fn segment_key(&self, name: &str) -> String {
         let part = |range: std::ops::Range<usize>| name.get(range).unwrap_or_default();
         format!("{self}/wal/{}/{}/{name}", part(0..8), part(8..16))
@@ -136,7 +142,7 @@ impl IncarnationKey {
     }
 
     /// The key of the marker that schedules the deletion of an auxiliary item, such as a quarantined object or a drill
-    /// result. `beside` in the path is a frozen name.
+    /// result. `beside` in the path means auxiliary.
     pub(crate) fn auxiliary_marker(&self, name: &str) -> String {
         format!("{self}/expiring/beside/{name}")
     }

@@ -27,7 +27,8 @@ struct Branch {
 /// Where a target time is, relative to the history that a recovery follows.
 #[derive(Debug, PartialEq, Eq)]
 enum TimeLocation {
-    /// The time is in the history that the recovery follows.
+    /// The time is in the history that the recovery follows. The note warns if it is after the last commit of an
+    /// earlier timeline.
     InHistory(Option<TimelineNote>),
     /// The time is on this abandoned timeline.
     Abandoned(TimelineId),
@@ -38,6 +39,7 @@ enum TimeLocation {
 impl Inventory {
     /// Returns the WAL of `timeline` from the point where it forked from its parent.
     fn branch_since_fork(&self, timeline: TimelineId) -> Branch {
+        // The last entry of a timeline's history is its parent, and `end` is the LSN of the fork.
         let fork = self
             .histories
             .get(&timeline)
@@ -53,6 +55,7 @@ impl Inventory {
         self.histories.get(&current)?.end_of(timeline)
     }
 
+    /// Returns the archived segments of `branch`, in ascending order.
     fn segments_of(&self, branch: Branch) -> Vec<Segment> {
         let numbers = self.segments.get(&branch.timeline).into_iter();
         let numbers = numbers.flat_map(|numbers| numbers.range(self.segment_number(branch.from)..));
@@ -98,6 +101,8 @@ pub(crate) async fn check_timeline(
         .iter()
         .find(|backup| Some(backup.id.as_str()) == request.backup);
     let default_timeline = requested_backup.map(|backup| newest_descendant(inventory, backup));
+    // Follow the chosen timeline, or else the newest one that the requested backup can reach, or else the newest of
+    // all.
     let Some(current) = request
         .timeline
         .or(default_timeline)
@@ -118,7 +123,8 @@ pub(crate) async fn check_timeline(
             TimeLocation::Abandoned(timeline) => Ok(Some(TimelineNote::Abandoned { timeline })),
             TimeLocation::AfterLastCommit(_, ambiguous) => Err(ambiguous.into()),
         },
-        // Unreadable WAL of another timeline must not prevent this restore.
+        // With a chosen timeline, only warn (`Bypassed`) if the cluster was on another one at that time. Unreadable WAL
+        // of another timeline must not prevent this restore.
         (RecoveryTarget::Time(time), Some(_)) => Ok(match search.locate_time(*time).await {
             Ok(TimeLocation::InHistory(note)) => note,
             Ok(TimeLocation::Abandoned(timeline) | TimeLocation::AfterLastCommit(timeline, _)) => {
@@ -148,7 +154,8 @@ pub(crate) async fn check_timeline(
                 let found = locate(read, backups, inventory, &in_history, progress)
                     .await
                     .map_err(unreadable)?;
-                // If the name was not found in the current history too, it can only mean the abandoned timeline.
+                // `found.at` is the position of the restore point, if the current history has one of that name. If it
+                // has none, the name can only mean the abandoned timeline.
                 if found.is_none_or(|found| found.at.is_none()) {
                     return Ok(Some(TimelineNote::Abandoned { timeline }));
                 }
@@ -163,6 +170,7 @@ pub(crate) async fn check_timeline(
 
 /// Searches the archived WAL of the timelines. Times are in Unix microseconds.
 struct BranchSearch<'a, 'r> {
+    /// Fetches a WAL segment from the repository.
     read: &'a ReadSegment<'r>,
     inventory: &'a Inventory,
     /// The timeline whose history a recovery would follow.
@@ -239,7 +247,7 @@ impl BranchSearch<'_, '_> {
         let branch = inventory.branch_since_fork(timeline);
         let fork = inventory.fork_from(timeline, current);
         // The cluster was on another timeline. Whether that matters depends on its last commit (an LSN and a time).
-        let mut last = self.last_commit(branch).await?;
+        let mut last_commit = self.last_commit(branch).await?;
         // If the timeline is an ancestor of `current`, its WAL up to the fork is still in the history.
         if let Some(fork) = fork {
             // The next timeline begins with a copy of the segment that contains the fork. That copy may be the only one
@@ -249,14 +257,14 @@ impl BranchSearch<'_, '_> {
                 let segments = vec![Segment::numbered(child_timeline, number, inventory.segment_bytes)];
                 let visit = |at: Lsn, record: &[u8]| {
                     let time = commit_time(record).filter(|_| at < fork)?;
-                    last = last.max(Some((at, time)));
+                    last_commit = last_commit.max(Some((at, time)));
                     None::<()>
                 };
                 find_record(self.read, segments, inventory.segment_bytes, visit).await?;
             }
             // No archived commit follows the fork, so none was abandoned.
-            if last.is_none_or(|(at, _)| at < fork) {
-                let commit_before_target = last.filter(|(_, last_commit_us)| *last_commit_us <= time);
+            if last_commit.is_none_or(|(at, _)| at < fork) {
+                let commit_before_target = last_commit.filter(|(_, last_commit_us)| *last_commit_us <= time);
                 let note = commit_before_target.map(|(_, last_commit_us)| TimelineNote::AfterEnd {
                     timeline,
                     last_commit_us,
@@ -271,12 +279,12 @@ impl BranchSearch<'_, '_> {
             }
         }
         // The time is on an abandoned branch. If it is after that branch's last commit, the intent is unclear.
-        Ok(match last {
-            Some((last, last_commit_us)) if last_commit_us <= time => TimeLocation::AfterLastCommit(
+        Ok(match last_commit {
+            Some((last_commit, last_commit_us)) if last_commit_us <= time => TimeLocation::AfterLastCommit(
                 timeline,
                 Ambiguous::AfterEnd {
                     timeline,
-                    last,
+                    last: last_commit,
                     last_commit_us,
                     current,
                 },
@@ -300,6 +308,7 @@ impl BranchSearch<'_, '_> {
                 }
                 branch.from = *lsn;
             }
+            // `stops_at_record` is `Some(true)` for the record at which a recovery to `target` would stop.
             let is_target =
                 |at: Lsn, record: &[u8]| stops_at_record(target, at, record)?.then_some(branch.timeline);
             found.extend(self.find(branch, is_target).await?);

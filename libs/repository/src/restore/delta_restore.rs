@@ -1,6 +1,12 @@
-//! Delta restore: restores over an existing data directory without rewriting the data that already matches.
+//! Delta restore: restores over an existing data directory without rewriting the data that already matches. `DeltaFile`
+//! compares files by content, because sizes, timestamps and names prove nothing.
 //!
-//! Files are compared by content, because sizes, timestamps and names prove nothing.
+//! This module also guards the destination of every restore. `begin` locks the directory and marks it as unfinished.
+//! For a nonempty directory, `prepare` first checks that it may be overwritten, calls `begin`, and removes the control
+//! file. `finish` installs the new control file and removes the marker.
+//!
+//! A `TablespaceMapping` assigns the location `to` to the tablespace `oid`. The `os_account` functions access files
+//! with the permissions of the database's operating system account.
 
 use crate::error::{DestinationError, FileError, TablespaceError};
 use crate::restore::tablespaces::{self, TablespaceMapping};
@@ -125,7 +131,8 @@ pub(crate) fn prepare(
         // Otherwise a power loss could leave the old control file with new pages.
         Ok(()) => flush_directory(control.parent().unwrap_or(data_dir))?,
     }
-    // Remove only the links. Their targets may belong to another server.
+    // Remove the tablespace links that do not already point to their mapped location. Leave their targets alone,
+    // because those may belong to another server.
     for (link, _) in tablespace_links(data_dir) {
         if !mappings
             .iter()
@@ -221,6 +228,7 @@ fn check_tablespaces(data_dir: &Path, mappings: &[TablespaceMapping]) -> Result<
             }
             .into());
         }
+        // The empty path matches no directory, so no link is allowed anywhere in a tablespace.
         reject_symlinks(&mapping.to, Path::new(""))?;
     }
     Ok(())
@@ -303,6 +311,7 @@ mod tests {
             ("it is longer", longer, 10_000),
             ("it is shorter", wanted[..2_500].to_vec(), 2_000),
         ];
+        // The file is compared in pieces of 1,000 bytes, so only whole pieces before the first difference are kept.
         for (case, existing, kept_bytes) in cases {
             fs::write(&path, existing).expect("write the existing file");
             let mut delta_file = DeltaFile::open(&path, 0o600).expect("open the existing file");
@@ -324,10 +333,15 @@ mod tests {
     #[test]
     fn accepts_only_unused_directory_with_same_system_id() {
         let temp_dir = tempfile::tempdir().expect("create a temporary directory");
-        let into = temp_dir.path().join("data");
-        fs::create_dir_all(into.join("global")).expect("create the data directory");
-        let control = |id: u64| fs::write(into.join(CONTROL_FILE), [&id.to_le_bytes()[..], b"rest"].concat());
-        let refused = |case: &str| prepare(&into, SystemId(7), &[]).expect_err(case);
+        let data_dir = temp_dir.path().join("data");
+        fs::create_dir_all(data_dir.join("global")).expect("create the data directory");
+        let control = |id: u64| {
+            fs::write(
+                data_dir.join(CONTROL_FILE),
+                [&id.to_le_bytes()[..], b"rest"].concat(),
+            )
+        };
+        let refused = |case: &str| prepare(&data_dir, SystemId(7), &[]).expect_err(case);
         assert!(matches!(
             refused("no control file"),
             DestinationError::NotDataDirectory
@@ -343,28 +357,28 @@ mod tests {
         control(7).expect("write the control file");
         let mut process = std::process::Command::new("sleep")
             .arg("600")
-            .current_dir(&into)
+            .current_dir(&data_dir)
             .spawn()
             .expect("spawn sleep");
         let begun = std::time::Instant::now();
-        while process_using(&into).is_none() {
+        while process_using(&data_dir).is_none() {
             assert!(begun.elapsed().as_secs() < 20, "the process did not start");
             std::thread::sleep(std::time::Duration::from_millis(5));
         }
         assert!(matches!(refused("in use"), DestinationError::InUse { .. }));
         process.kill().expect("kill the process");
         process.wait().expect("wait for the process");
-        std::os::unix::fs::symlink("/tmp", into.join("pg_wal")).expect("create the symbolic link");
+        std::os::unix::fs::symlink("/tmp", data_dir.join("pg_wal")).expect("create the symbolic link");
         assert!(matches!(refused("a link"), DestinationError::Symlink(_)));
-        fs::remove_file(into.join("pg_wal")).expect("remove the symbolic link");
-        prepare(&into, SystemId(7), &[])
+        fs::remove_file(data_dir.join("pg_wal")).expect("remove the symbolic link");
+        prepare(&data_dir, SystemId(7), &[])
             .expect("an unused directory with the same system identifier should be accepted");
         assert!(
-            !into.join(CONTROL_FILE).exists(),
+            !data_dir.join(CONTROL_FILE).exists(),
             "an unfinished restore must not be startable"
         );
-        prepare(&into, SystemId(7), &[]).expect("an interrupted restore resumes");
-        prepare(&into, SystemId(8), &[])
+        prepare(&data_dir, SystemId(7), &[]).expect("an interrupted restore resumes");
+        prepare(&data_dir, SystemId(8), &[])
             .expect_err("a marker with another system identifier must be rejected");
     }
 }

@@ -114,6 +114,7 @@ pub async fn restore(
         Err(DestinationError::NotEmpty)
     };
     let _lock = lock.map_err(refused)?;
+    // From here on, `delta` means that the directory already has files, as it does when a restore is resumed.
     destination.delta = !is_empty;
     os_account::set_permissions(data_dir, Permissions::from_mode(0o700))
         .map_err(Error::file("set permissions of", data_dir))?;
@@ -249,6 +250,7 @@ async fn extract_archives(
                 .map_err(|error| failed(error.into()))?;
         }
         links = extractor.links;
+        // Every archive has an entry for each file, so only the last archive's count matters.
         stats.files = extractor.stats.files;
         stats.bytes += extractor.stats.bytes;
         stats.kept_bytes += extractor.stats.kept_bytes;
@@ -324,6 +326,7 @@ async fn extract_archive(
         .map_err(failed)?;
     while let Some(content) = parts.try_next().await? {
         let bytes = content.len() as u64;
+        // `write` returns false if the thread has stopped. `finish` then returns its error.
         if !writer.write(content).await {
             break;
         }
@@ -343,11 +346,13 @@ struct Extractor {
     is_last: bool,
     /// The file that is being written.
     open: Option<OutputFile>,
+    /// The links in `pg_tblspc`. They also tell which paths belong to tablespaces that are not restored.
     links: TablespaceLinks,
     /// The destination path of every entry in the archive.
     archive_paths: BTreeSet<PathBuf>,
     /// The files that the archive has as `INCREMENTAL.` files.
     changed: BTreeSet<String>,
+    /// Flushes written files in the background, so that the final flush has less to do.
     flush: EarlyFlush,
     stats: RestoreStats,
 }

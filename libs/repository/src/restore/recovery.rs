@@ -7,7 +7,8 @@
 //! Invariant: a file is reported as missing only if the plan allows it. PostgreSQL takes a missing file for the end of
 //! the archive, and would be promoted without the rest of its WAL.
 //!
-//! The field names of `RecoveryPlan` are a stored format, so unusual ones such as `reach` and `hole_beyond` remain.
+//! Segments are identified by timeline and number. The plan's `reach` is such a pair: the last segment that recovery
+//! can reach without a gap (a hole) in the archive. The field names of `RecoveryPlan` are a stored format.
 
 use crate::error::{Error, Refusal};
 use crate::format::layout::IncarnationKey;
@@ -108,7 +109,8 @@ impl RecoveryPlan {
         // Timelines can predate the archive. The server needs no ancestor's history file.
         let timelines = timelines.filter(|timeline| inventory.histories.contains_key(timeline));
         let switches = inventory.histories.values().flat_map(|history| &history.switches);
-        // If recovery reaches the target timeline, the first missing segment may exist as a copy in a later timeline.
+        // `reach_at` is the timeline and number of the last reachable segment. If that is on the target timeline, the
+        // first missing segment may exist as a copy in a later timeline.
         let first_missing = plan.reach_at.1 + 1;
         let fork_copy = Some(plan.timeline)
             .filter(|timeline| plan.reach_at.0 == *timeline)
@@ -210,6 +212,7 @@ impl RecoveryPlan {
         .await
     }
 
+    /// Finds the tablespaces that a segment creates, and checks its records without regard to the previous segment.
     pub(crate) fn scan(&self, segment: Segment, content: &[u8]) -> SegmentScan {
         SegmentScan {
             tablespace_scan: scan_segment(content),
@@ -231,7 +234,7 @@ impl RecoveryPlan {
     ) -> Result<(), Error> {
         self.reject_damage(segment, content, records, data_dir)?;
         let mut created = tablespace_scan.created;
-        // A record that creates a tablespace may continue in the next segment, which is then needed to read it.
+        // `cut_off` is the beginning of a record that creates a tablespace and continues in the next segment.
         if let Some(beginning) = tablespace_scan.cut_off {
             let next = Segment::numbered(
                 segment.timeline,
@@ -290,13 +293,14 @@ impl RecoveryPlan {
             .map(|(_, open)| open);
         // Damage is harmless where the server does not read: before the backup's start, or after the timeline's end.
         let is_unread = |at: Lsn| {
-            let is_past = |(timeline, end): &(TimelineId, Lsn)| *timeline == segment.timeline && *end <= at;
+            let has_ended = |(timeline, end): &(TimelineId, Lsn)| *timeline == segment.timeline && *end <= at;
             // Tolerate damage after a fork only in the last segment, because a timeline can continue after a fork, for
             // example after an in-place restore.
             let is_last = number >= self.reach.1;
-            self.start.is_some_and(|start| at < start) || (is_last && self.ends.iter().any(is_past))
+            self.start.is_some_and(|start| at < start) || (is_last && self.ends.iter().any(has_ended))
         };
         match check_continuation(segment.start(segment_bytes), content, open_record, records) {
+            // The segment is intact, and no record continues in the next one.
             Ok(None) => Ok(()),
             Err(damage) if is_unread(damage.at) => Ok(()),
             Ok(Some(open)) => {
@@ -318,7 +322,7 @@ impl RecoveryPlan {
     /// made.
     #[must_use]
     pub fn next_segments(&self, segment: Segment, limit: usize) -> Vec<Segment> {
-        let (reach_timeline, reach) = self.reach;
+        let (reach_timeline, reach_number) = self.reach;
         let number = segment.number(self.segment_bytes.max(1));
         let contains_segment = |span: &SegmentRange| span.contains(segment.timeline, number);
         let Some(current_span) = self.spans.iter().position(contains_segment) else {
@@ -328,13 +332,13 @@ impl RecoveryPlan {
         let last_span = self
             .spans
             .iter()
-            .position(|span| span.contains(reach_timeline, reach));
+            .position(|span| span.contains(reach_timeline, reach_number));
         let reachable_spans = self.spans.iter().take(last_span.map_or(0, |last| last + 1));
         reachable_spans
             .skip(current_span)
             .flat_map(|span| {
                 let last = if span.timeline == reach_timeline {
-                    reach
+                    reach_number
                 } else {
                     span.last
                 };
@@ -371,8 +375,8 @@ impl RecoveryPlan {
         {
             return Absence::OutsideHistory;
         }
-        let (reach_timeline, reach) = self.reach;
-        if number <= reach {
+        let (reach_timeline, reach_number) = self.reach;
+        if number <= reach_number {
             Absence::Unexpected
         } else if segment.timeline < reach_timeline || self.hole_beyond {
             // More WAL follows, so ending here would lose it.

@@ -51,7 +51,8 @@ pub struct RecoverySetup<'a> {
     pub inventory: &'a Inventory,
     pub plan: &'a RestorePlan,
     pub backup: &'a BackupMetadata,
-    /// Whether the restore is temporary. See [`RecoveryPlan::throw_away`].
+    /// Whether the restore is temporary, as in a drill (a test restore). It must then write nothing outside its own
+    /// directory.
     pub is_temporary: bool,
 }
 
@@ -73,12 +74,13 @@ impl RecoverySetup<'_> {
     }
 
     /// Configures a server that neither archives WAL nor streams from a primary. `settings` override the generated
-    /// ones. The server's `restore_command` runs `pgctl` with `config_file`, or else with the file that
-    /// [`RecoverySetup::hand_over`] writes.
+    /// ones. The server's `restore_command` runs the executable `pgctl` with `config_file`, or else with the file that
+    /// `hand_over` writes.
     ///
     /// If a certificate file is unreadable, turns SSL off and returns that file's name.
     ///
     /// # Errors
+    ///
     /// Fails if a file cannot be read or written.
     pub fn configure(
         &self,
@@ -146,7 +148,7 @@ impl RecoverySetup<'_> {
     /// Returns the generated settings: the `restore_command`, the recovery target, and those that isolate the server.
     fn settings(&self, pgctl: &Path, config_file: Option<&Path>) -> Vec<(&'static str, String)> {
         let quoted = |path: &Path| pg_quote::wal_command_word(&path.to_string_lossy());
-        // `--order` is the released name of the option that takes the recovery plan.
+        // Despite its name, which is part of the public interface, `--order` takes the path of the recovery plan.
         let restore_command = format!(
             "{} wal get --order {} --config {} --repository {} %f %p",
             quoted(pgctl),
@@ -203,6 +205,7 @@ impl RecoverySetup<'_> {
         let mut copied = 0;
         if readable.is_none() {
             let (recovery_plan, target) = (self.recovery_plan(), &self.plan.target);
+            // `stage` copies the WAL that the recovery needs into the repository that `config` describes.
             copied = Box::pin(recovery_plan.stage(
                 self.repository,
                 self.inventory,
@@ -222,6 +225,7 @@ impl RecoverySetup<'_> {
         }
         // Write this file last, so that an interrupted copy cannot be used for a recovery.
         let path = handover_config(self.data);
+        // The file has the same `archive.repositories` table as `node.toml`.
         let file = BTreeMap::from([("archive", BTreeMap::from([("repositories", [config])]))]);
         toml::to_string(&file)
             .map_err(io::Error::other)

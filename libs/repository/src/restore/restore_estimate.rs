@@ -87,16 +87,17 @@ impl RestoreEstimate {
     #[must_use]
     pub fn new(
         plan: &RestorePlan,
-        entry: &BackupMetadata,
+        backup: &BackupMetadata,
         bytes: u64,
         inventory: &Inventory,
         speed: Option<&DrillSpeed>,
     ) -> RestoreEstimate {
         // Find the last segment that recovery replays, and the time up to which commits are included.
-        let (first_segment, last_reachable) = (inventory.segment_number(entry.start), plan.reach_at.1);
+        let (first_segment, last_reachable) = (inventory.segment_number(backup.start), plan.reach_at.1);
+        // `target_at` is the LSN of a target transaction or restore point, if a search of the archive found it.
         let (last, until_ms) = match &plan.target {
             RecoveryTarget::Latest => (last_reachable, plan.reach_ms),
-            RecoveryTarget::Immediate => (inventory.segment_number(entry.stop), Some(entry.ended_ms)),
+            RecoveryTarget::Immediate => (inventory.segment_number(backup.stop), Some(backup.ended_ms)),
             RecoveryTarget::Lsn(lsn) => {
                 let last = inventory.segment_number(*lsn);
                 // Everything archived before the target's segment is certain to be included.
@@ -106,6 +107,7 @@ impl RestoreEstimate {
                 (last, previous)
             }
             RecoveryTarget::Time(us) => {
+                // Recovery ends in the first segment that was archived at or after the target time.
                 let at = &us.div_euclid(1_000);
                 let covers_target =
                     |number: &u64| archived_at_ms(plan, inventory, *number).is_some_and(|ms| ms >= *at);
@@ -127,7 +129,8 @@ impl RestoreEstimate {
         // The last segment that is certain to be replayed. The segments after it may be left out.
         let last_certain_segment = match (&plan.target, plan.target_at) {
             // The target may be anywhere after the backup's end.
-            (RecoveryTarget::Xid(_) | RecoveryTarget::Name(_), None) => inventory.segment_number(entry.stop),
+            (RecoveryTarget::Xid(_) | RecoveryTarget::Name(_), None) => inventory.segment_number(backup.stop),
+            // Every other target has a known segment.
             _ => last,
         };
         RestoreEstimate {

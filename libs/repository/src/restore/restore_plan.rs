@@ -50,13 +50,13 @@ pub struct RestoreRequest<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TargetLocation {
     pub timeline: TimelineId,
-    /// The latest record at which recovery stops. `None` if the target does not precede a timeline switch, or is not
-    /// archived.
+    /// The LSN of the latest record at which recovery stops. `None` if the search found none, because the target is not
+    /// archived or does not precede a timeline switch.
     pub at: Option<Lsn>,
 }
 
-/// The backup, timeline and WAL that a restore will use. The field names are released JSON keys: `reach` is how far
-/// recovery can get, and `holes` are gaps in the WAL archive.
+/// The backup, timeline and WAL that a restore will use. The field names are part of the public JSON output: `reach`
+/// is how far recovery can get, and `holes` are gaps in the WAL archive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct RestorePlan {
     pub backup: String,
@@ -234,6 +234,7 @@ fn check_target_reachable(plan: &RestorePlan, inventory: &Inventory) -> Result<(
     // Below, `reach_at.1` is the number of the last reachable segment, and `at / 1_000` converts a target time from
     // microseconds to milliseconds.
     let gap = plan.holes.first();
+    // `may_exceed_reach` is whether the target may lie beyond that segment, which matters if a gap follows.
     let may_exceed_reach = match &plan.target {
         RecoveryTarget::Immediate => false,
         // "Latest" includes all archived WAL.
@@ -254,13 +255,13 @@ fn check_target_reachable(plan: &RestorePlan, inventory: &Inventory) -> Result<(
         });
     }
     // The server stops at the first commit after the target time, and fails if there is none.
-    if let (RecoveryTarget::Time(at), Some(until)) = (&plan.target, plan.reach_ms)
-        && at / 1_000 > until
+    if let (RecoveryTarget::Time(at), Some(reach_ms)) = (&plan.target, plan.reach_ms)
+        && at / 1_000 > reach_ms
     {
         return Err(PlanError::TargetNotArchived {
             target: show_briefly(*at),
             reach: plan.reach.clone(),
-            until: crate::timestamp::format_millis(until),
+            until: crate::timestamp::format_millis(reach_ms),
         });
     }
     if let RecoveryTarget::Lsn(lsn) = &plan.target
@@ -353,7 +354,8 @@ fn choose_backup<'a>(
             &|backup| backup.stop <= at,
             format!("the recovery target at {at}"),
         ),
-        // A target that is not in the archive can only have been written later.
+        // `Latest` and `Immediate` use the newest backup. So does a transaction or restore point that was not found in
+        // the archive, because it can only have been written later.
         _ => newest_before(&|_| true, String::new()),
     }
 }
@@ -378,6 +380,7 @@ fn narrow_to_target_timeline(
     location: Option<TargetLocation>,
 ) -> RestorePlan {
     let history = inventory.histories.get(&plan.timeline);
+    // Each switch names an ancestor of the planned timeline, and the LSN `end` at which it was left.
     let mut switches = history.into_iter().flat_map(|history| &history.switches);
     // Determine the timeline and the position at which recovery will stop, if possible.
     let stop_point = match (&plan.target, location) {
@@ -387,6 +390,7 @@ fn narrow_to_target_timeline(
         (RecoveryTarget::Lsn(lsn), None) => switches
             .find(|switch| inventory.segment_number(*lsn) < inventory.segment_number(switch.end))
             .map(|switch| (switch.timeline, *lsn)),
+        // Without a search, the position of any other target is unknown.
         _ => None,
     };
     // Keep the plan unless that timeline is the backup's or a later one, and precedes the planned timeline.

@@ -74,7 +74,7 @@ pub(crate) async fn plan_reading(
     progress: &(dyn Fn(&str) + Sync),
 ) -> Result<RestorePlan, PlanError> {
     let timeline_note = check_timeline(read, backups, inventory, request, progress).await?;
-    // If the check of the timelines has chosen another one, plan as if the request had named it.
+    // If the target is on an abandoned timeline (outside the current history), plan as if the request had named it.
     let request = &match timeline_note {
         Some(TimelineNote::Abandoned { timeline }) => RestoreRequest {
             timeline: Some(timeline),
@@ -119,6 +119,7 @@ pub async fn check_commit_after_target(
         spans: plan.spans.clone(),
         target: &plan.target,
     };
+    // With the largest LSN as its end, the search covers the whole archive.
     let later = search.find_stop_before(Lsn(u64::MAX)).await;
     matches!(later, Ok(None)).then(|| PlanError::TargetNotArchived {
         target: crate::timestamp::show_briefly(at),
@@ -263,7 +264,7 @@ impl TargetSearch<'_, '_> {
             let content = content?.unwrap_or_default();
             let mut reader = RecordReader::new(&content);
             let continuation = std::mem::replace(&mut later_continuation, reader.leading_continuation());
-            let mut scan = SegmentMatch::default();
+            let mut segment_match = SegmentMatch::default();
             while let Some(mut record) = reader.next_record() {
                 let at = Lsn(segment.start(segment_bytes).0 + record.offset as u64);
                 if at >= end {
@@ -273,10 +274,10 @@ impl TargetSearch<'_, '_> {
                     record.bytes.extend(&continuation);
                 }
                 let stops = stops_at_record(self.target, at, &record.bytes);
-                scan.is_relevant |= stops.is_some();
-                scan.first = scan.first.or(stops.filter(|stops| *stops).map(|_| at));
+                segment_match.is_relevant |= stops.is_some();
+                segment_match.first = segment_match.first.or(stops.filter(|stops| *stops).map(|_| at));
             }
-            if is_enough(segment.number(segment_bytes), scan) {
+            if is_enough(segment.number(segment_bytes), segment_match) {
                 break;
             }
         }
@@ -317,6 +318,7 @@ impl TargetSearch<'_, '_> {
                     next.and_then(|span| self.inventory.written_ms.get(&(span.timeline, number)));
                 archived_ms.is_none_or(|archived_ms| *archived_ms >= at / 1_000)
             }
+            // This check is used only for time and LSN targets.
             _ => false,
         }
     }
@@ -325,9 +327,9 @@ impl TargetSearch<'_, '_> {
     /// segment that has records relevant to the target.
     async fn find_stop_before(&self, end: Lsn) -> Result<Option<Lsn>, Error> {
         let mut found = None;
-        self.scan_backward(end, |_, scan| {
-            found = scan.first;
-            scan.is_relevant
+        self.scan_backward(end, |_, segment_match| {
+            found = segment_match.first;
+            segment_match.is_relevant
         })
         .await?;
         Ok(found)
@@ -350,19 +352,20 @@ pub(crate) fn commit_time(record: &[u8]) -> Option<i64> {
     if rmid != RM_XACT_ID || !ends.contains(&(info & XACT_OPMASK)) {
         return None;
     }
+    // The record's main data begins with the time, in microseconds since PostgreSQL's epoch.
     Some(i64::from_le_bytes(*main_data(record)?.0.first_chunk()?).saturating_add(POSTGRES_EPOCH_MS * 1_000))
 }
 
 /// Returns whether recovery stops at this record, or `None` if the record is irrelevant to the target.
 pub(crate) fn stops_at_record(target: &RecoveryTarget, at: Lsn, record: &[u8]) -> Option<bool> {
     let (rmid, info) = record_type(record)?;
-    let transaction = (rmid == RM_XACT_ID).then_some(info & XACT_OPMASK);
+    let transaction_op = (rmid == RM_XACT_ID).then_some(info & XACT_OPMASK);
     match target {
         RecoveryTarget::Latest | RecoveryTarget::Immediate => None,
         RecoveryTarget::Lsn(lsn) => Some(at >= *lsn),
         RecoveryTarget::Time(us) => Some(commit_time(record)? > *us),
         RecoveryTarget::Xid(wanted) => {
-            transaction.filter(|it| [COMMIT, ABORT].contains(it))?;
+            transaction_op.filter(|it| [COMMIT, ABORT].contains(it))?;
             // The server also compares only the low 32 bits.
             (u64::from(xid(record)?) == wanted & u64::from(u32::MAX)).then_some(true)
         }

@@ -62,6 +62,7 @@ impl SimulatedCluster {
                 4 => self.fail_over(),
                 5 if self.rng.one_in(3) => self.recover_to_a_point(),
                 6 if self.rng.one_in(2) => self.pin_or_prove(),
+                // Most events only write WAL.
                 _ => self.fill_a_segment(),
             }
         }
@@ -130,6 +131,7 @@ impl SimulatedCluster {
                     .end_of(timeline)
                     .is_some_and(|end| number * MIB + 500 < end.0)
             });
+            // The candidates are those descendants and the segment's own timeline.
             let recovery_timeline: Vec<TimelineId> =
                 later.map(|later| later.timeline).chain([timeline]).collect();
             let recovery_timeline =
@@ -374,7 +376,8 @@ fn check_seed(seed: u64) {
         }
     }
 
-    // Every point of each reported window can be planned.
+    // `windows` reports the restorable ranges, each from its first backup to the segment named `to`. A restore can be
+    // planned to every segment in each range.
     for window in windows(&kept, &remaining_wal) {
         let from = kept
             .iter()

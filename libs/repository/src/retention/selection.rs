@@ -1,8 +1,9 @@
 //! Selects the backups that a policy expires, and the WAL that no remaining backup needs.
 //!
 //! Each rule adds reasons to keep a backup, and a backup without any reason expires. `last`, `within` and `daily` are
-//! settings of `RetentionPolicy`. A pin is an operator's exemption from retention, and a restore drill is a test
-//! restore.
+//! settings of `RetentionPolicy`: how many of the newest full backups to keep, how far back every point in time must
+//! stay restorable, and for how many days to keep one backup each. A pin is an operator's exemption from retention, and
+//! a restore drill is a test restore.
 
 use super::calendar::CalendarPeriod;
 use super::policy::RetentionPolicy;
@@ -33,7 +34,7 @@ pub struct RetentionInput<'a> {
     pub now_ms: i64,
 }
 
-/// A reason to keep a backup. The variant names are released JSON values.
+/// A reason to keep a backup. The variant names are part of the public JSON output.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum KeepReason {
@@ -177,6 +178,7 @@ impl Selector<'_> {
         let proven = |entry: &BackupMetadata| self.input.proofs.iter().any(|proof| proof.backup == entry.id);
         let proven_current = self.newest(|entry| proven(entry) && self.is_in_current_history(entry));
         let newest_proven = proven_current.or_else(|| self.newest(proven));
+        // `unreliable` reports a backup whose chain relies on the defective WAL summaries of some server versions.
         let intact = self.newest(|entry| {
             !entry.damaged_pages
                 && self.is_in_current_history(entry)
@@ -190,6 +192,7 @@ impl Selector<'_> {
         }
     }
 
+    /// Returns the ID of the newest restorable backup that satisfies `predicate`.
     fn newest(&self, predicate: impl Fn(&BackupMetadata) -> bool) -> Option<String> {
         let newest = self.restorable.iter().rev().find(|entry| predicate(entry));
         newest.map(|entry| entry.id.clone())
@@ -233,6 +236,7 @@ impl Selector<'_> {
         }
     }
 
+    /// Returns the IDs of the restorable incremental backups whose chain begins with the backup `full`.
     fn incrementals_of(&self, full: &str) -> Vec<String> {
         let descendants = self.restorable.iter().filter(|entry| {
             entry.id != full
@@ -286,7 +290,7 @@ impl Selector<'_> {
     /// history, then full backups, then the newest.
     fn keep_one_per_period(&mut self, period_kind: CalendarPeriod, count: u32, reason: &KeepReason) {
         let mut best: BTreeMap<i64, &BackupMetadata> = BTreeMap::new();
-        let better = |one: &BackupMetadata, other: &BackupMetadata| {
+        let is_preferred = |one: &BackupMetadata, other: &BackupMetadata| {
             let rank = |entry: &BackupMetadata| {
                 let full = entry.parent.is_none();
                 (self.is_in_current_history(entry), full, entry.ended_ms)
@@ -295,7 +299,7 @@ impl Selector<'_> {
         };
         for entry in self.restorable.iter().copied() {
             let best_so_far = best.entry(period_kind.index_of(entry.ended_ms)).or_insert(entry);
-            if better(entry, best_so_far) {
+            if is_preferred(entry, best_so_far) {
                 *best_so_far = entry;
             }
         }

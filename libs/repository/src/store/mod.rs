@@ -75,9 +75,11 @@ pub(crate) struct Store {
     timeout: Duration,
     /// The store is accessed over a network, so individual requests can fail.
     remote: bool,
-    /// Set for a directory, where each call blocks a thread until it returns.
+    /// Limits the number of calls in progress. It is set only for a directory, where each call blocks a thread until it
+    /// returns, even after a timeout.
     limiter: Option<CallLimiter>,
-    /// See [`RepositoryConfig::inherit_permissions`].
+    /// If set, the files and directories that root creates get the owner and mode of the repository's existing files,
+    /// so that the agent can still use them.
     inherited: Option<Arc<InheritedPermissions>>,
 }
 
@@ -92,6 +94,7 @@ impl Store {
         match location.map_err(|why| config_error(why.into()))? {
             StoreLocation::Directory(path) => {
                 let dir = path.clone();
+                // Open the directory on another thread with a timeout, because its file system may hang.
                 let probed = probe_directory(path, CALL_TIMEOUT, move || open_directory(&dir)).await;
                 let opened = probed
                     .map_err(|why| timeout_error(&config.name, "open", path.display(), why, CALL_TIMEOUT))?;
@@ -172,6 +175,7 @@ impl Store {
     pub(crate) async fn create(&self, key: &str, object: Bytes) -> Result<CreateOutcome, Error> {
         // An attempt whose reply was lost may have succeeded.
         let mut may_have_written = false;
+        // Only a remote store is retried.
         let mut delays = CREATE_RETRY_DELAYS.iter().filter(|_| self.remote);
         loop {
             let error = match self.put("create", key, object.clone(), PutMode::Create).await? {
@@ -225,6 +229,7 @@ impl Store {
         let timeout = self.timeout + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
         let inherited = self.inherited.clone();
         let put = async move {
+            // Count the parent directories that already exist, so that only new ones get the inherited permissions.
             let existing_parents = match inherited.clone() {
                 Some(inherited) => {
                     let key = path.clone();

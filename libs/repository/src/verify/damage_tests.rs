@@ -5,7 +5,7 @@
 //! repository that belongs to one cluster name and system identifier, and it builds the keys of the objects.
 //!
 //! A finding's `wrong` field is its kind of defect. `Unsound` means that an object is stored as written, but is not
-//! valid.
+//! valid. The two `None` arguments of `verify` mean no sampling and no restriction to one backup.
 
 use super::*;
 use crate::adoption::adopt;
@@ -360,7 +360,7 @@ async fn interrupted_deletion_is_not_reported_as_damage() {
             .flatten()
     };
     // For a backup and a dump, delete the data key and then the metadata. The parts that remain are not damage.
-    for (entry, id) in [
+    for (metadata_key, id) in [
         (incarnation().backup("b1"), "b1"),
         (incarnation().dump("dump-1"), "dump-1"),
     ] {
@@ -373,10 +373,10 @@ async fn interrupted_deletion_is_not_reported_as_damage() {
         fs::rename(key_path, &aside).expect("move the data key away");
         let found = defects(&fixture.verify(1).await);
         assert!(
-            found.contains(&(entry.clone(), DefectKind::Unreadable)),
+            found.contains(&(metadata_key.clone(), DefectKind::Unreadable)),
             "{found:?}: a missing key must be reported while the metadata exists"
         );
-        fs::remove_file(fixture.path(1, &entry)).expect("delete the metadata");
+        fs::remove_file(fixture.path(1, &metadata_key)).expect("delete the metadata");
         assert_eq!(defects(&fixture.verify(1).await), [], "{id}");
     }
 }
@@ -402,6 +402,7 @@ async fn inspects_adopts_and_rekeys_repository() {
         .await
         .expect("inspect the repository");
     let old_key = Secret::parse(&"0f".repeat(32)).expect("the key should parse");
+    // `keys` counts the data keys under each repository key. There is one for the WAL and one for the backup.
     assert_eq!(far.lines[0].keys, BTreeMap::from([(old_key.id(), 2)]));
 
     // Adopt the repository after its marker is lost. `adopt` returns the ID, and whether it wrote a new marker.
@@ -441,6 +442,7 @@ async fn inspects_adopts_and_rekeys_repository() {
     let outcome = rekey(&new_config, &old_key, |_| {})
         .await
         .expect("rotate the key");
+    // `changed` counts the data keys that were rewrapped, and `already` those that had the new key before.
     assert_eq!((outcome.changed, outcome.already), (2, 0));
     let again = rekey(&new_config, &old_key, |_| {})
         .await
@@ -460,6 +462,7 @@ async fn inspects_adopts_and_rekeys_repository() {
 #[tokio::test]
 async fn expiry_deletes_only_keys_of_expired_backups() {
     let fixture = Fixture::new().await;
+    // This ID looks like the name of a data key of `b1`.
     fixture.back_up("b1-0123456789abcdef", b"15\n").await;
     fixture.back_up("b2", b"15\n").await;
     let opened = fixture.open(1).await;
@@ -507,6 +510,7 @@ async fn expiry_deletes_only_keys_of_expired_backups() {
 async fn finishes_backup_with_metadata_in_one_repository() {
     let fixture = Fixture::new().await;
     let (id, ids) = ("b1", ["b0".to_owned(), "b1".to_owned()]);
+    // `finish_backup` completes a backup among `ids` whose metadata is missing from some of the repositories.
     let finish = async || {
         let finish = crate::finish_backup(&fixture.repositories, &incarnation(), &ids).await;
         finish.expect("try to finish the backup").map(|entry| entry.id)

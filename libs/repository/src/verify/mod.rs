@@ -93,7 +93,7 @@ impl fmt::Display for DefectKind {
     }
 }
 
-/// A defect in one object. The field names `wrong` and `mended_from` are released JSON keys.
+/// A defect in one object. The field names `wrong` and `mended_from` are part of the public JSON output.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
     pub key: String,
@@ -139,9 +139,9 @@ pub async fn verify(
     progress: impl FnMut(u64, u64),
 ) -> Result<VerifyReport, Error> {
     // First find the missing objects, which needs only the listing and the metadata.
-    let all = repository.list(&incarnation.to_string()).await?;
+    let all_objects = repository.list(&incarnation.to_string()).await?;
     let mut findings = Findings::default();
-    let backups = read_metadata(repository, incarnation, &all, &mut findings).await?;
+    let backups = read_metadata(repository, incarnation, &all_objects, &mut findings).await?;
     let archived = match inventory(repository, incarnation).await {
         Ok(archived) => Some(archived),
         // Gaps cannot be determined without the timeline histories.
@@ -159,7 +159,7 @@ pub async fn verify(
             why: Refusal::IncompleteChain,
         })?,
     };
-    find_missing_backup_objects(incarnation, &all, &backups, &selected, &mut findings);
+    find_missing_backup_objects(incarnation, &all_objects, &backups, &selected, &mut findings);
     if let Some(archived) = &archived {
         find_missing_wal(incarnation, archived, &selected, backup.is_none(), &mut findings);
     }
@@ -174,15 +174,15 @@ pub async fn verify(
                 .iter()
                 .any(|entry| key.starts_with(&format!("{}/", incarnation.backup_dir(&entry.id))))
     };
-    let chosen: Vec<&ListedObject> = all
+    let chosen: Vec<&ListedObject> = all_objects
         .iter()
         .filter(|listed| sample.is_none_or(|sample| sample.includes(&listed.key)))
         .filter(|listed| backup.is_none() || belongs_to_backup(&listed.key))
         .collect();
     // Finally, read and check the chosen objects.
     let report = VerifyReport {
-        all_objects: all.len() as u64,
-        all_stored_bytes: all.iter().map(|listed| listed.bytes).sum(),
+        all_objects: all_objects.len() as u64,
+        all_stored_bytes: all_objects.iter().map(|listed| listed.bytes).sum(),
         warnings: selected
             .iter()
             .filter_map(|entry| Some(unreliable(&backups, &entry.id)?.to_string()))
@@ -209,6 +209,7 @@ pub async fn verify(
     // A sample has only some parts, and files can be checked only in a complete archive.
     let archives_to_parse: &[&BackupMetadata] = if sample.is_none() { &selected } else { &[] };
     let mut report = verifier.run(&chosen, archives_to_parse).await;
+    // Add a finding for each unencrypted object, if the incarnation is encrypted.
     plaintext::find(repository, incarnation, &chosen, &mut report.findings).await?;
     Ok(report)
 }
@@ -318,6 +319,7 @@ fn find_missing_wal(
                 .into_iter()
                 .map(move |gap| (gap, required_by))
         });
+    // These are the gaps anywhere in the archive that are worth reporting.
     let all_gaps = archived
         .reportable_missing_ranges(selected.iter().copied())
         .map(|gap| (gap, None));

@@ -130,6 +130,7 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
         }
     }
 
+    /// Counts one object of `bytes` stored bytes as read, and calls the `progress` callback.
     fn report_progress(&mut self, bytes: u64) {
         self.report.objects += 1;
         self.report.stored_bytes += bytes;
@@ -160,6 +161,7 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
         let mut parser = TarParser::default();
         let mut checker = ArchiveChecker {
             files: ManifestChecker::default(),
+            // Pages that changed after the backup's start may be torn, and WAL replay repairs them.
             pages: PageChecker::since(backup.start),
             tablespaces: TablespaceCollector::default(),
         };
@@ -186,7 +188,7 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
             };
             // Check that the object is the part that the metadata describes.
             let read = match read {
-                Ok((header, piece)) if header.hash == backup.parts[number].hash => Ok(piece),
+                Ok((header, part_content)) if header.hash == backup.parts[number].hash => Ok(part_content),
                 Ok(_) => Err((
                     DefectKind::Misnamed,
                     "part does not match the backup metadata".to_owned(),
@@ -202,10 +204,12 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
             };
             self.report_progress(stored_bytes.unwrap_or(0));
             match read {
-                Ok(piece) if !is_incomplete && parse_error.is_none() => {
+                Ok(part_content) if !is_incomplete && parse_error.is_none() => {
                     // An interrupted attempt can have torn pages, which later parts replace.
                     let should_check_pages = backup.is_packed() && number >= resumed_parts;
-                    let checked = check_part(&block_runs, &piece, |path, first, blocks| {
+                    // Check each block against its hash in the index. The callback gets a file's path, a first block
+                    // number, and the content of consecutive blocks.
+                    let checked = check_part(&block_runs, &part_content, |path, first, blocks| {
                         if should_check_pages {
                             checker.pages.blocks(path, first, blocks);
                         }
@@ -213,13 +217,14 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
                     // The pages of a tar archive are checked by `checker` during parsing instead.
                     let parsed = match backup.is_packed() {
                         true => Ok(()),
-                        false => parser.feed(&piece, &mut checker),
+                        false => parser.feed(&part_content, &mut checker),
                     };
                     parse_error = parsed
                         .err()
                         .map(|error| error.to_string())
                         .or(checked.err().map(|damage| damage.to_string()));
                 }
+                // The part is intact, but an earlier problem has ended the checks of the content.
                 Ok(_) => {}
                 Err((defect, why)) => {
                     is_incomplete = true;

@@ -1,4 +1,8 @@
 //! The inventory of archived WAL: which segments exist, which are missing, and which belong to a timeline history.
+//!
+//! A segment is identified by its timeline and its number, which is its start LSN divided by the segment size. A
+//! timeline's history has one entry in `switches` for each ancestor, oldest first: the ancestor's `timeline`, and the
+//! LSN `end` at which the next timeline forked from it.
 
 use crate::error::Error;
 use crate::format::envelope::HEADER_MAX;
@@ -49,7 +53,7 @@ pub struct WalGap {
     pub after_ms: Option<i64>,
     /// When the following segment was archived.
     pub before_ms: Option<i64>,
-    /// The reason, if a node discarded any of the segments. `given_up` is the released JSON key.
+    /// The reason, if a node discarded any of the segments. The field name is part of the public JSON output.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub given_up: Option<String>,
 }
@@ -215,7 +219,8 @@ impl Inventory {
             .collect()
     }
 
-    /// Returns the timeline of the most recently archived segment.
+    /// Returns the timeline of the most recently archived segment, or the highest timeline if there is no segment.
+    /// Unlike `newest_timeline`, it goes by time and not by number.
     #[must_use]
     pub fn current_timeline(&self) -> Option<TimelineId> {
         let newest = self

@@ -79,20 +79,20 @@ async fn directories(
     repository: &Repository,
     incarnation: &IncarnationKey,
 ) -> Result<Vec<WalDirectory>, Error> {
-    let number = |name: &String| u32::from_str_radix(name, 16).ok();
+    let parse_hex = |name: &String| u32::from_str_radix(name, 16).ok();
     let timelines: Vec<u32> = repository
         .store
         .list_dirs(&incarnation.wal())
         .await?
         .iter()
-        .filter_map(number)
+        .filter_map(parse_hex)
         .collect();
     let list = |timeline: u32| async move {
         let logs = repository
             .store
             .list_dirs(&format!("{}/{timeline:08X}", incarnation.wal()))
             .await?;
-        let logs = logs.iter().filter_map(number);
+        let logs = logs.iter().filter_map(parse_hex);
         Ok::<Vec<WalDirectory>, Error>(logs.map(|log| (TimelineId(timeline), log.into())).collect())
     };
     stream::iter(timelines)
@@ -135,13 +135,15 @@ impl UnlistedDirectories {
                 finished_timeline = partial.has_segment_in((timeline, log)).then_some(timeline);
             }
         }
+        // `inventory_for_all` has already listed the directories of the backups.
         for directory in backups.iter().flat_map(|backup| partial.directories_of(backup)) {
             unlisted.remove(&directory);
         }
         Ok((partial, UnlistedDirectories(unlisted)))
     }
 
-    /// Adds to `partial` every unlisted directory that can hold a segment outside `spans`.
+    /// Lists every unlisted directory that can hold a segment outside `spans`, and adds its segments to `partial`. Only
+    /// the directories that lie entirely within `spans` remain unlisted.
     pub(crate) async fn list_outside(
         &mut self,
         repository: &Repository,
@@ -238,6 +240,7 @@ impl Inventory {
 
     /// Returns the range of segments that belong in a directory.
     fn segment_range_of(&self, (timeline, log): WalDirectory) -> SegmentRange {
+        // This is the number of segments in one directory of 4 GiB.
         let segments = (1 << 32) / self.segment_bytes;
         SegmentRange {
             timeline,

@@ -214,10 +214,12 @@ impl Repository {
             Err(error @ Error::Damaged { .. }) => {
                 return match self.repair_wal(&key, file, source).await? {
                     RepairOutcome::Done(stored) => Ok(stored),
+                    // Other content than this file's is stored, or has been chosen as the replacement.
                     RepairOutcome::OtherContent(archived_hash) => {
                         self.handle_existing(Some(archived_hash), &key, file, source)
                             .await
                     }
+                    // The object has since become intact or been deleted. Report the original error, so that the caller retries.
                     RepairOutcome::NotNeeded => Err(error),
                 };
             }
@@ -231,6 +233,7 @@ impl Repository {
         };
         match (created, &differing_hash) {
             (CreateOutcome::New, None) => Ok(PutOutcome::Written(bytes)),
+            // Another node has created the object meanwhile, or the stored content differs.
             _ => self.handle_existing(differing_hash, &key, file, source).await,
         }
     }
@@ -297,6 +300,7 @@ impl Repository {
         let Some(archived_hash) = archived_hash else {
             return Ok(PutOutcome::AlreadyStored);
         };
+        // The contents differ. That can be resolved if one of the two copies is damaged.
         if let Some(resolved) = self.resolve_conflict(key, file, source).await? {
             return Ok(resolved);
         }

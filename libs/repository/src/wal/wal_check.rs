@@ -87,6 +87,7 @@ impl RecordState {
 /// The beginning of a record that continues in the next segment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenRecord {
+    /// The LSN at which the segment with the continuation begins.
     next_segment: Lsn,
     record: RecordState,
 }
@@ -112,7 +113,7 @@ pub fn check_records(
     content: &[u8],
     before: Option<OpenRecord>,
 ) -> Result<Option<OpenRecord>, WalDamage> {
-    let mut unfinished = before.filter(|it| it.next_segment == start).map(|it| it.record);
+    let mut unfinished_record = before.filter(|it| it.next_segment == start).map(|it| it.record);
     let lsn = |offset: usize| Lsn(start.0 + offset as u64);
     // The page size, `xlp_xlog_blcksz`, is in the first page's long header.
     let page_bytes = read_le::<4>(content, 36) as usize;
@@ -133,7 +134,7 @@ pub fn check_records(
             && flags & !ALL_FLAGS == 0
             && std::mem::replace(&mut timeline, read_le::<4>(page, 4)) <= timeline
             && read_le::<8>(page, 8) == lsn(offset).0
-            && match &unfinished {
+            && match &unfinished_record {
                 // An unfinished record must continue with the expected length, or be marked as abandoned. Without one,
                 // only the first page may start with a continuation.
                 Some(record) if continues => record.left == continuation_bytes,
@@ -141,20 +142,22 @@ pub fn check_records(
                 None => !continues || index == 0,
             };
         if !is_valid {
-            let at = unfinished.and_then(|record| record.start).unwrap_or(lsn(offset));
+            let at = unfinished_record
+                .and_then(|record| record.start)
+                .unwrap_or(lsn(offset));
             let fault = WalFault::PageHeader;
             return Err(WalDamage { at, fault });
         }
-        // Read the page's records. `unfinished` is the record that has begun but not ended.
-        unfinished =
-            continues.then(|| unfinished.unwrap_or_else(|| RecordState::new(None, continuation_bytes)));
+        // Read the page's records. A continuation without a known beginning gets a state without a `start`.
+        unfinished_record = continues
+            .then(|| unfinished_record.unwrap_or_else(|| RecordState::new(None, continuation_bytes)));
         let mut at = if index == 0 {
             LONG_HEADER_BYTES
         } else {
             SHORT_HEADER_BYTES
         };
         while at < page.len() {
-            let mut record = match (unfinished.take(), read_le::<4>(page, at) as usize) {
+            let mut record = match (unfinished_record.take(), read_le::<4>(page, at) as usize) {
                 (Some(record), _) => record,
                 (None, length) if length >= RECORD_HEADER_BYTES => {
                     RecordState::new(Some(lsn(offset + at)), length)
@@ -179,18 +182,19 @@ pub fn check_records(
             at = end.next_multiple_of(ALIGNMENT);
             // Carry an unfinished record to the next page. A finished one can be checked only if its start was seen.
             match record.start {
-                _ if record.left > 0 => unfinished = Some(record),
+                _ if record.left > 0 => unfinished_record = Some(record),
                 Some(at) if !record.is_intact() => {
                     let fault = WalFault::Checksum;
                     return Err(WalDamage { at, fault });
                 }
                 Some(_) if record_type(&record.header) == Some(SWITCH) => return Ok(None),
+                // The record is intact, or began in an unchecked segment.
                 _ => {}
             }
         }
     }
     let next_segment = lsn(content.len());
-    Ok(unfinished.map(|record| OpenRecord { next_segment, record }))
+    Ok(unfinished_record.map(|record| OpenRecord { next_segment, record }))
 }
 
 /// Returns the same result as [`check_records`], given `standalone_result`, its result without `before`. Usually reads only the
@@ -276,6 +280,7 @@ pub(crate) mod tests {
         let (intact, positions) = wal(0, 1, &[24, 20_000, 104, 8_120]);
         assert_eq!(check(&intact), Ok(()));
         assert!(check_records(Lsn(SEGMENT as u64), &intact[SEGMENT..], None).is_ok());
+        // Damage one byte at a time. The check must report the start of the last record that begins at or before it.
         let in_page_headers = [PAGE, PAGE + 9, 3 * PAGE + 16, SEGMENT + 16];
         let in_records = [40, 61, 5_000, SEGMENT - 1, SEGMENT + 41, SEGMENT + 300_000];
         for at in in_page_headers.into_iter().chain(in_records) {

@@ -67,6 +67,7 @@ pub(crate) fn main_data(record: &[u8]) -> Option<(&[u8], usize)> {
                 let (length, after) = after.split_first_chunk::<4>()?;
                 return Some((after, usize::try_from(u32::from_le_bytes(*length)).ok()?));
             }
+            // Any other value is the ID of a block reference.
             _ => return None,
         }
     }
@@ -93,6 +94,7 @@ impl<'a> RecordReader<'a> {
         let is_segment = page_size.is_power_of_two() && page_size >= 1024;
         RecordReader {
             bytes,
+            // For such content, start at the end. The page size of 1024 only keeps the arithmetic valid.
             page_bytes: if is_segment { page_size } else { 1024 },
             offset: if is_segment { 0 } else { bytes.len() },
         }
@@ -158,7 +160,8 @@ impl<'a> RecordReader<'a> {
         (taken, true)
     }
 
-    /// Returns the continuation of the previous segment's last record, if the segment begins with one.
+    /// Advances past the continuation of the previous segment's last record, and returns its leading bytes. They are
+    /// empty if the segment does not begin with a continuation.
     pub(crate) fn leading_continuation(&mut self) -> Vec<u8> {
         if self.offset >= self.bytes.len() {
             return Vec::new();

@@ -1,5 +1,9 @@
 //! Runs backups, dumps and retention on a full disk, and on a store that throttles, loses writes, sends wrong replies,
 //! truncates and corrupts. Every acknowledged backup must restore, and failed ones must not block later ones.
+//!
+//! The test data derives from IDs: `archive` builds a backup's tar archive, and `base` is the content of its data file.
+//! `incarnation` is the test cluster's area in the repository. The last two arguments of `expire` say that no backup is
+//! running and that the run is not a dry run.
 
 use crate::fast_temp_dir;
 use crate::test_data::{MIB, SYSTEM, archive, base, incarnation, is_startable, segment, source};
@@ -15,7 +19,7 @@ use std::process::Command;
 
 const DAY: i64 = 86_400_000;
 
-/// Takes a backup that needs WAL segment `first` and the next one.
+/// Takes a backup that needs WAL segment `first_segment` and the next one.
 async fn back_up(repositories: &[Repository], id: &str, first_segment: u64) -> Result<BackupMetadata, Error> {
     let identity = BackupIdentity {
         id: id.to_owned(),

@@ -21,7 +21,9 @@ const ALL_VISIBLE: u8 = 0x04;
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Digest {
     pub hash: u128,
-    /// The page's LSN, plus 1 if the page is all-visible. 0 if the LSN does not identify the content.
+    /// A value that changes when the page changes: its LSN, with the lowest bit set if the page is all-visible. That
+    /// bit is free because LSNs of WAL records are multiples of 8. The value 0 means that the block has no usable LSN,
+    /// so that only `hash` identifies its content.
     pub version: u64,
 }
 
@@ -35,8 +37,9 @@ impl Digest {
         let header = block.first_chunk::<12>();
         let header = header.filter(|_| is_main_fork && block.len() as u64 == BLOCK);
         let version = header.map_or(0, |page| {
-            let half = |at: usize| u32::from_le_bytes([page[at], page[at + 1], page[at + 2], page[at + 3]]);
-            match u64::from(half(0)) << 32 | u64::from(half(4)) {
+            let read_u32 =
+                |at: usize| u32::from_le_bytes([page[at], page[at + 1], page[at + 2], page[at + 3]]);
+            match u64::from(read_u32(0)) << 32 | u64::from(read_u32(4)) {
                 // WAL records are aligned, so an unaligned LSN is a placeholder, as in a GiST index that is being
                 // built.
                 lsn if lsn == 0 || lsn % 8 != 0 => 0,
@@ -107,6 +110,7 @@ impl Run {
             if !keep(block.into()) {
                 continue;
             }
+            // Extend the last run if this block directly follows it and there is room. Otherwise, start a new run.
             match runs.last_mut() {
                 Some(run) if run.blocks().end == u64::from(block) && run.digests.len() < max_blocks => {
                     run.digests.push(*digest);
@@ -140,6 +144,8 @@ impl Run {
     }
 }
 
+/// Encodes an index. Each run consists of the path's length, the path, the file size, the first block number, the
+/// offset, the number of blocks and their digests. Numbers are little-endian.
 pub(super) fn encode(runs: &[Run]) -> Vec<u8> {
     let mut index = Vec::new();
     for run in runs {
@@ -187,6 +193,7 @@ pub(super) fn decode(mut index: &[u8], part_bytes: u64) -> Option<Vec<Run>> {
     Some(runs)
 }
 
+/// Removes the first `N` bytes from `input` and returns them, or `None` if there are too few.
 fn take<const N: usize>(input: &mut &[u8]) -> Option<[u8; N]> {
     input.split_off(..N)?.try_into().ok()
 }
@@ -207,7 +214,8 @@ pub(crate) async fn read(
     decode(&content, part.bytes).ok_or_else(|| repository.damaged(&key, "invalid block index"))
 }
 
-/// Reads the indexes of the parts with these `numbers`, in that order.
+/// Reads the indexes of the parts with these `numbers`, in that order, and yields each with its part number. Omits the
+/// numbers that a resumed backup skipped.
 pub(super) fn read_all<'a>(
     repository: &'a Repository,
     incarnation: &'a IncarnationKey,

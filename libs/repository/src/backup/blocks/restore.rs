@@ -2,7 +2,11 @@
 //! from the newest backup that has it, and is fetched only if no local file has it.
 //!
 //! A backup is stored as several objects, called parts. Each part's index lists its blocks as runs (consecutive blocks
-//! of one file), with a hash for each block.
+//! of one file), with a hash for each block. The restore reads the indexes from the newest backup to the oldest, and
+//! the first one to list a block claims it.
+//!
+//! Local blocks with the right hash come from two places. A delta restore keeps those that the destination already has,
+//! and a seeded restore copies them from an old data directory, the seed.
 
 use super::file_list::{self, Item, ItemKind};
 use super::index::{self, Run};
@@ -68,6 +72,7 @@ pub(crate) async fn restore(
     let Some(last) = chain.last() else {
         return Ok(RestoreStats::default());
     };
+    // `incarnation` builds the keys of this database cluster's objects in the repository.
     let incarnation = &IncarnationKey::new(&last.cluster, last.system_id);
     let items = file_list::read(repository, last).await?;
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
@@ -80,7 +85,8 @@ pub(crate) async fn restore(
         is_canceled: RwLock::new(false),
     });
     let _cancel = CancelOnDrop(&disk);
-    // The server's manifest has no valid checksums for files that are combined from several backups.
+    // A file is `combined` if its restored bytes differ from those that the server sent, as when it takes pages with
+    // other hint bits from an earlier backup. Its checksum in the server's manifest must then be recomputed.
     let combined_files = items
         .iter()
         .filter(|item| matches!(item.kind, ItemKind::File { combined: true, .. }));
@@ -124,7 +130,8 @@ pub(crate) async fn restore(
     // Finally write the manifest, and make the result look like a full backup, so that PostgreSQL can start from it.
     let manifest = manifest_of(repository, last).await?;
     stats.bytes += manifest.len() as u64;
-    // An incremental backup that is not packed is in PostgreSQL's own incremental format.
+    // An incremental backup that is not packed is in PostgreSQL's own incremental format. Only then does its
+    // `backup_label` name a parent, which must be the previous backup in the chain.
     let is_server_incremental = last.parent.is_some() && !last.is_packed();
     let parent = chain
         .iter()
@@ -165,6 +172,8 @@ async fn restore_part(
         let key = incarnation.part(&backup.id, number);
         let ranges: Vec<Range<u64>> = runs.iter().filter_map(Run::part_range).collect();
         let fetched = part_reader::fetch(repository, &key, &backup.parts[number], &ranges).await?;
+        // Decrypt the part and write its blocks. The outer error is a local failure, and the inner one is damage in the
+        // part.
         let written = disk.run(move |disk| match fetched.open() {
             Ok(mut reader) => disk.write(&runs, &mut reader),
             Err(damage) => Ok(Err(damage)),
@@ -213,6 +222,7 @@ fn target_files(items: &[Item]) -> Files {
 struct ClaimedBlocks(Vec<u64>);
 
 impl ClaimedBlocks {
+    /// Creates a bitmap in which no block is claimed. Each word holds the bits of 64 blocks.
     fn of(files: &Files) -> ClaimedBlocks {
         let ends = files
             .values()
@@ -243,6 +253,7 @@ impl ClaimedBlocks {
         claimed
     }
 
+    /// Returns the path and the number of a block that no backup supplies, if there is one.
     fn first_unclaimed<'a>(&self, files: &'a Files) -> Option<(&'a str, u64)> {
         files.iter().find_map(|(path, file)| {
             let block = (0..file.bytes.div_ceil(BLOCK)).find(|block| !self.is_set(file.first_bit + block))?;
@@ -258,6 +269,7 @@ struct RestoreDisk {
     is_delta: bool,
     seed: Option<Seed>,
     files: Files,
+    /// Limits the number of worker threads that run at once.
     threads: Semaphore,
     /// Each worker holds the read lock while it runs, so canceling waits for the running workers.
     is_canceled: RwLock<bool>,
@@ -284,6 +296,7 @@ impl RestoreDisk {
             let is_canceled = disk.is_canceled.read().unwrap_or_else(PoisonError::into_inner);
             match *is_canceled {
                 true => Err(io::ErrorKind::Interrupted.into()),
+                // The work runs with the file permissions of the operating system account, not of this process.
                 false => os_account::scope(|| work(&disk)),
             }
         });
@@ -353,7 +366,8 @@ impl RestoreDisk {
         Ok(file)
     }
 
-    /// Returns the blocks that neither the destination nor the seed has. A block that cannot be read is fetched.
+    /// Keeps the matching blocks in the destination and copies those in the seed. Returns the remaining blocks, which
+    /// must be fetched. They include those that cannot be read locally.
     fn reuse_local_blocks(&self, runs: &[Run]) -> io::Result<Vec<Run>> {
         let mut missing = Vec::new();
         let mut buffer = vec![0; WINDOW_BLOCKS * BLOCK as usize];

@@ -146,6 +146,7 @@ impl Splitter {
                     file.combined = true;
                     self.buffer.truncate(block_start);
                 }
+                // The block is new or has changed, so it stays in the buffer.
                 _ => self.index_block(file, block, block_start as u32, digest),
             }
         }
@@ -153,7 +154,8 @@ impl Splitter {
 }
 
 impl Visitor for Splitter {
-    /// Stores bytes without indexing them. A packed backup omits them.
+    /// Stores the bytes that are not file blocks (tar headers, padding and the manifest), without indexing them. A
+    /// backup in `Mode::Changes` omits them.
     fn framing(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() && !self.is_packed() {
             if self.buffer.len() == PART_BYTES {
@@ -165,6 +167,7 @@ impl Visitor for Splitter {
         }
     }
 
+    /// Adds a directory or link to the file list. For a regular file, prepares to receive its blocks; `end` lists it.
     fn begin(&mut self, entry: &Entry) -> Result<(), ArchiveError> {
         let kind = match &entry.kind {
             EntryKind::Directory => ItemKind::Directory,

@@ -314,7 +314,7 @@ async fn ignores_hint_bit_differences_only_when_safe() {
         ..BlockReuse::default()
     };
 
-    // Page 1 may be torn, page 2 has no LSN, page 3 became all-visible, and the visibility map changes without an LSN.
+    // Only page 0 is reused: 1 may be torn, 2 has no LSN, 3 became all-visible, and the `_vm` changes without an LSN.
     let next = fixture
         .back_up("a", "n2", Some("full"), reuse_options(true, false), &other)
         .await;
@@ -334,7 +334,7 @@ async fn ignores_hint_bit_differences_only_when_safe() {
     }
 }
 
-/// The fixture's `TABLE` has six pages in the backup `full` and two in `short`. `next` then adds only the fifth page.
+/// An older pgctl wrote these backups: `TABLE` has six pages in `full` and two in `short`; `next` adds only the fifth.
 #[tokio::test]
 async fn a_released_server_increment_restores_with_a_warning_and_revives_no_truncated_pages() {
     let directory = tempfile::tempdir().expect("create a temporary directory");

@@ -39,7 +39,7 @@ pub enum AuxiliaryKind {
 /// An auxiliary item that is to be deleted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ExpiringItem {
-    /// The kind of item. `sort` is the released JSON key.
+    /// The kind of item. The name `sort` is part of the public JSON output.
     pub sort: AuxiliaryKind,
     /// The object's key, or the dump's ID.
     pub name: String,
@@ -124,6 +124,7 @@ impl AuxiliaryObjects {
             let since = now_ms.saturating_sub(age_ms);
             move |listed: &&ListedObject| listed.modified_ms < since
         };
+        // Builds the item for a single object. The loop at the end fills in `marked_ms` and `due_ms`.
         let item_of = |kind, listed: &ListedObject| ExpiringItem {
             sort: kind,
             name: listed.key.clone(),
@@ -159,6 +160,7 @@ impl AuxiliaryObjects {
         items
     }
 
+    /// Returns the expired and the abandoned dumps. The caller fills in `marked_ms` and `due_ms`.
     fn expiring_dumps(&self, incarnation: &IncarnationKey, now_ms: i64) -> Vec<ExpiringItem> {
         // Group the objects by dump ID, the first path component below the directory of the dumps.
         let mut objects: BTreeMap<&str, Vec<&ListedObject>> = BTreeMap::new();
@@ -224,7 +226,8 @@ impl AuxiliaryObjects {
                 .any(|listed| listed.key.starts_with(&dump_prefix))
     }
 
-    /// Marks the expired items, unmarks the others, and deletes those that are due.
+    /// Marks the expired items, unmarks the others, and deletes those that are due. `sweeper` holds the current run's
+    /// repository and time, and counts what it deletes.
     pub(super) async fn mark_and_sweep(
         &self,
         sweeper: &mut Sweeper<'_>,
@@ -233,7 +236,7 @@ impl AuxiliaryObjects {
         let (repository, incarnation) = (sweeper.repository, sweeper.incarnation);
         // Remove the markers of items that are gone or no longer expired.
         for (name, (key, mark)) in &self.marks {
-            if expiring.iter().any(|item| item.name == *name) {
+            if expiring.iter().any(|expiring_item| expiring_item.name == *name) {
                 continue;
             }
             // An item without objects was deleted by an interrupted run, which may have left its data keys.
@@ -244,31 +247,31 @@ impl AuxiliaryObjects {
         }
         // Mark each expired item, and delete it if it is due. The marker, named by a hash of the item's name, goes
         // last.
-        for item in expiring {
-            let mark = incarnation.auxiliary_marker(&hash(item.name.as_bytes())[..16]);
-            if item.marked_ms.is_none() {
+        for expiring_item in expiring {
+            let mark = incarnation.auxiliary_marker(&hash(expiring_item.name.as_bytes())[..16]);
+            if expiring_item.marked_ms.is_none() {
                 let marker = ItemMarker {
-                    name: item.name.clone(),
+                    name: expiring_item.name.clone(),
                     marked_ms: sweeper.now_ms,
-                    due_ms: item.due_ms,
-                    data_key: item.data_key.clone(),
+                    due_ms: expiring_item.due_ms,
+                    data_key: expiring_item.data_key.clone(),
                 };
                 repository
-                    .create_json(mark.clone(), Kind::Mark, &item.name, &marker)
+                    .create_json(mark.clone(), Kind::Mark, &expiring_item.name, &marker)
                     .await?;
             }
-            if item.due_ms > sweeper.now_ms {
+            if expiring_item.due_ms > sweeper.now_ms {
                 continue;
             }
             // Deletions are concurrent, so the first key (a dump's metadata) is deleted separately.
-            if let Some((first, rest)) = item.keys.split_first() {
+            if let Some((first, rest)) = expiring_item.keys.split_first() {
                 sweeper.delete_all(vec![first.clone()]).await?;
                 sweeper.delete_all(rest.to_vec()).await?;
             }
-            delete_data_keys(sweeper, item.data_key.as_deref()).await?;
-            // `beside` is the released name for auxiliary items in the report.
+            delete_data_keys(sweeper, expiring_item.data_key.as_deref()).await?;
+            // The report's `beside` field counts the deleted auxiliary items.
             sweeper.deleted.beside += 1;
-            sweeper.deleted.stored_bytes += item.stored_bytes;
+            sweeper.deleted.stored_bytes += expiring_item.stored_bytes;
             repository.delete(&mark).await?;
         }
         Ok(())
@@ -390,6 +393,7 @@ mod tests {
         expire(repository, &incarnation(), &policy, at_ms, &[], dry_run).await
     }
 
+    /// Returns the sorted kinds of the expiring auxiliary items, which the report lists in `beside`.
     fn kinds(expiry: &ExpiryReport) -> Vec<AuxiliaryKind> {
         let mut kinds: Vec<AuxiliaryKind> = expiry.beside.iter().map(|item| item.sort).collect();
         kinds.sort();
@@ -410,10 +414,10 @@ mod tests {
             (366, vec![Quarantine, Diverged, Evidence, Dump, UnfinishedDump]),
         ] {
             let before = keys(&inner).await;
-            let snapshot = run(&repository, in_days(days), true)
+            let preview = run(&repository, in_days(days), true)
                 .await
                 .expect("preview retention");
-            assert_eq!(kinds(&snapshot), expected, "after {days} days");
+            assert_eq!(kinds(&preview), expected, "after {days} days");
             assert_eq!(keys(&inner).await, before, "a preview changes nothing");
         }
         let before = keys(&inner).await;
@@ -478,6 +482,7 @@ mod tests {
                 run(&repository, in_days(366), false)
                     .await
                     .expect("run retention to mark");
+                // The extra calls allow for opening the repository.
                 let crashing = open(FaultyStore::crashing_after(&inner, calls + 2, takes_effect)).await;
                 let swept = run(&crashing, in_days(368), false).await;
                 // Every dump that is still listed must be readable, and later runs must finish the deletion.

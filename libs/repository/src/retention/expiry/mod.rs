@@ -75,13 +75,13 @@ pub struct DeferredDeletion {
 pub struct DeletionSummary {
     pub backups: Vec<String>,
     pub segments: u64,
-    /// The number of auxiliary items deleted; see [`ExpiringItem`].
+    /// The number of deleted auxiliary items: quarantined objects, diverged WAL, drill results and dumps.
     pub beside: u64,
     pub objects: u64,
     pub stored_bytes: u64,
 }
 
-/// The result of a retention run. The field names, such as `going`, `beside` and `put_off`, are released JSON keys.
+/// The result of a retention run. The field names are part of the public JSON output, and cannot change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ExpiryReport {
     /// Which backups and WAL the policy keeps and expires.
@@ -197,12 +197,14 @@ async fn expire_once(
 ) -> Result<ExpiryReport, Error> {
     let (snapshot, decision) =
         RetentionSnapshot::evaluate(repository, incarnation, running_backups, policy, now_ms).await?;
+    // Only `expire_with_progress` passes a callback, and only it reports the restorable time ranges, because they
+    // require listing all WAL.
     let (before, after) = match progress {
         Some(_) => Some(snapshot.windows(repository, incarnation, &decision).await?).unzip(),
         None => (None, None),
     };
     let auxiliary = AuxiliaryObjects::load(repository, incarnation).await?;
-    let mut expiry = ExpiryReport {
+    let mut report = ExpiryReport {
         beside: auxiliary.expiring(incarnation, &snapshot, policy, now_ms),
         going: expiring_backups(&snapshot, &decision, policy, now_ms),
         wal_bytes: decision.wal.iter().map(|range| range.stored_bytes).sum(),
@@ -214,8 +216,9 @@ async fn expire_once(
         verdict: decision,
     };
     if dry_run {
-        return Ok(expiry);
+        return Ok(report);
     }
+    // Finish the deletions of interrupted runs, update the marks, and delete the backups that are due.
     let mut sweeper = Sweeper {
         repository,
         incarnation,
@@ -226,18 +229,18 @@ async fn expire_once(
         progress: progress.unwrap_or(&|_| {}),
     };
     sweeper
-        .resume_interrupted_deletions(&snapshot, &expiry.rescued)
+        .resume_interrupted_deletions(&snapshot, &report.rescued)
         .await?;
-    sweeper.mark(&snapshot, &expiry).await?;
-    sweeper.sweep_backups(&snapshot, &expiry.going).await?;
+    sweeper.mark(&snapshot, &report).await?;
+    sweeper.sweep_backups(&snapshot, &report.going).await?;
     // Evaluate the policy again, so that WAL retention is based on the backups that exist now.
     let (snapshot, decision) =
         RetentionSnapshot::evaluate(repository, incarnation, running_backups, policy, now_ms).await?;
     wal::mark_and_sweep(&mut sweeper, &snapshot, &decision).await?;
-    auxiliary.mark_and_sweep(&mut sweeper, &expiry.beside).await?;
-    expiry.deleted = sweeper.deleted;
-    expiry.put_off = sweeper.deferred;
-    Ok(expiry)
+    auxiliary.mark_and_sweep(&mut sweeper, &report.beside).await?;
+    report.deleted = sweeper.deleted;
+    report.put_off = sweeper.deferred;
+    Ok(report)
 }
 
 /// Returns when each marked backup may be deleted, in Unix milliseconds.

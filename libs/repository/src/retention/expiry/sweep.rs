@@ -97,6 +97,7 @@ impl Sweeper<'_> {
         Ok(())
     }
 
+    /// Deletes the backups in `expiring` whose grace period is over.
     pub(super) async fn sweep_backups(
         &mut self,
         snapshot: &RetentionSnapshot,
@@ -113,7 +114,7 @@ impl Sweeper<'_> {
     /// Deletes one backup: creates the deletion marker, checks again that the backup is not needed, and then deletes
     /// the metadata before the content. Defers the deletion if the check objects or takes too long.
     async fn sweep(&mut self, snapshot: &RetentionSnapshot, expiring: &ExpiringBackup) -> Result<(), Error> {
-        let (id, mark) = (
+        let (id, marker_key) = (
             &expiring.backup,
             self.incarnation.deletion_marker(&expiring.backup),
         );
@@ -125,7 +126,7 @@ impl Sweeper<'_> {
         };
         let created = self
             .repository
-            .create_json(mark.clone(), Kind::Mark, id, &tombstone)
+            .create_json(marker_key.clone(), Kind::Mark, id, &tombstone)
             .await?;
         let keep_reason = self.reason_to_keep(snapshot, expiring).await?;
         let elapsed = check_started.elapsed();
@@ -144,8 +145,9 @@ impl Sweeper<'_> {
                 backup: id.clone(),
                 why,
             });
+            // Remove the deletion marker only if this run created it, because a concurrent run may rely on it.
             if created == CreateOutcome::New {
-                self.repository.delete(&mark).await?;
+                self.repository.delete(&marker_key).await?;
             }
             return Ok(());
         }
@@ -176,6 +178,7 @@ impl Sweeper<'_> {
         {
             return Ok(Some("an incremental backup depends on the backup"));
         }
+        // `proofs` are the successful restore drills, which can make the policy retain the tested backup.
         let (pins, proofs) = (
             pins(self.repository, self.incarnation).await?,
             drill_proofs(self.repository, self.incarnation).await?,
@@ -214,6 +217,7 @@ impl Sweeper<'_> {
                 keys.push(listed.key);
             }
         }
+        // An empty pin name gives the prefix of all pins of this backup.
         let pins = self.repository.list(&self.incarnation.pin(id, "")).await?;
         keys.extend(pins.into_iter().map(|listed| listed.key));
         self.delete_all(keys).await?;

@@ -59,7 +59,7 @@ pub(super) async fn mark_and_sweep(
         if still_expired != merged(mark.spans.iter().copied()) {
             // Drop the ranges that are now retained or already deleted. If one expires again, its grace period
             // restarts.
-            let stale = key;
+            let stale_key = key;
             key = write_mark(
                 sweeper,
                 &WalMark {
@@ -68,7 +68,7 @@ pub(super) async fn mark_and_sweep(
                 },
             )
             .await?;
-            repository.delete(&stale).await?;
+            repository.delete(&stale_key).await?;
         }
         marked.extend(still_expired.iter().copied());
         if mark.due_ms <= sweeper.now_ms {
@@ -117,6 +117,7 @@ async fn sweep(
     snapshot: &RetentionSnapshot,
     spans: &[SegmentRange],
 ) -> Result<(), Error> {
+    // The snapshot is this run's listing of the repository, and its inventory lists the archived segments.
     let inventory = &snapshot.inventory;
     // A backup that is marked for deletion can still be retained after all, so it keeps its WAL until it is deleted.
     let needed: Vec<SegmentRange> = snapshot
@@ -200,6 +201,7 @@ async fn sweep_related_files(
                 continue;
             };
             let number = segment.number(segment_bytes);
+            // An object goes if its segment is no later than the last one deleted on its timeline, and is itself gone.
             let is_in_deleted_range = deleted
                 .get(&segment.timeline)
                 .and_then(|numbers| numbers.last())
@@ -215,7 +217,8 @@ async fn sweep_related_files(
 }
 
 impl RetentionSnapshot {
-    /// Returns whether the segment may still be in the archive after `deleted` is removed.
+    /// Returns whether the segment may still be in the archive after `deleted` is removed. A snapshot does not list all
+    /// WAL: `unlisted` describes the part that it skipped, which may contain the segment too.
     fn may_still_have(
         &self,
         timeline: TimelineId,
@@ -246,6 +249,7 @@ fn merged(spans: impl IntoIterator<Item = SegmentRange>) -> Vec<SegmentRange> {
     result
 }
 
+/// Returns the segments that are in both lists. `without` subtracts ranges from a range.
 fn intersection(one: &[SegmentRange], other: &[SegmentRange]) -> Vec<SegmentRange> {
     let only_in_one: Vec<SegmentRange> = one.iter().flat_map(|span| span.without(other)).collect();
     merged(one.iter().flat_map(|span| span.without(&only_in_one)))
