@@ -31,6 +31,7 @@ const INIT: &str = "mount -t tmpfs -o mode=1777 tmpfs /dev/shm && echo up && exe
 pub struct Host {
     name: String,
     dir: PathBuf,
+    /// Whether the host's processes die with this process or keep running after it.
     lifetime: Lifetime,
     /// The virtual network and this host's port on its switch, if the host has its own network namespace.
     link: Option<(Arc<Network>, SwitchPort)>,

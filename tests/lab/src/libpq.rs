@@ -44,7 +44,9 @@ impl std::error::Error for Error {}
 /// What libpq's notice callback has received on one connection.
 #[derive(Debug, Default)]
 struct Notices {
+    /// Whether the server has sent a warning.
     warned: bool,
+    /// The notices that arrived before the first warning, each with its arrival time on the monotonic clock.
     before_warning: Vec<(Mono, String)>,
 }
 
@@ -73,6 +75,7 @@ impl Connection {
             Target::Hosts(servers) => connect(servers, "read-write").await,
             Target::One(server) => connect(&[*server], "any").await,
             Target::AcrossUpgrade(servers) => {
+                // Try all servers concurrently, each on its own, and use the first writable one.
                 let attempts = servers
                     .iter()
                     .map(|server| Box::pin(connect(&[*server], "read-write")));
@@ -82,6 +85,7 @@ impl Connection {
         }
     }
 
+    /// Starts the connection's thread, which connects and then executes requests until the `Connection` is dropped.
     async fn connect(conninfo: String) -> Result<Connection> {
         let api = API
             .as_ref()
@@ -142,6 +146,7 @@ impl Drop for Connection {
     }
 }
 
+/// Builds a connection string. `attributes` is the value of `target_session_attrs`.
 fn conninfo(servers: &[SocketAddr], attributes: &str, application: &str, timeout: Duration) -> String {
     assert!(!servers.is_empty(), "libpq would connect to its default socket");
     let list = |part: fn(&SocketAddr) -> String| servers.iter().map(part).collect::<Vec<_>>().join(",");
@@ -192,6 +197,7 @@ impl Handle {
         message.split_whitespace().collect::<Vec<_>>().join(" ")
     }
 
+    /// Sends `statement` and reads all its results. Returns the first error if there is one, and otherwise all rows.
     fn execute(&self, statement: &CStr) -> Result<Rows, Error> {
         let api = self.api;
         let (mut rows, mut error) = (Rows::new(), None);
@@ -240,6 +246,7 @@ impl Drop for Handle {
     }
 }
 
+/// The callback that libpq calls for each notice or warning. It records them in the connection's `Notices`.
 unsafe extern "C" fn receive_notice(notices: Pointer, result: Pointer) {
     let Some(api) = API.as_ref() else { return };
     // SAFETY: libpq passes the pointer that `Handle::connect` registered, and a valid result.
@@ -257,6 +264,8 @@ unsafe extern "C" fn receive_notice(notices: Pointer, result: Pointer) {
     }
 }
 
+/// Copies a C string, or returns `None` for a null pointer.
+///
 /// # Safety
 /// `string` is null or a C string.
 unsafe fn text(string: *const c_char) -> Option<String> {
@@ -278,6 +287,7 @@ const MESSAGE: c_int = b'M' as c_int;
 const SEVERITY: c_int = b'V' as c_int;
 const OPENSSL_INIT_NO_ATEXIT: u64 = 0x0008_0000;
 
+/// The functions of libpq, loaded at first use, or `None` if the library or one of the functions is missing.
 static API: LazyLock<Option<Api>> = LazyLock::new(|| {
     let api = Api::load()?;
     // OpenSSL's exit handler would free state that a connecting thread still uses.

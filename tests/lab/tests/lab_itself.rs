@@ -1,5 +1,8 @@
 //! Tests the lab itself with plain PostgreSQL servers and no agent: power cuts, network faults and client histories.
 //! All cluster tests depend on these mechanisms.
+//!
+//! A `Writer` is a group of clients that insert rows into `lab_writes`. Stopping it returns its history, which `verify`
+//! compares with the table. In Linux's process states, `T` means stopped and `S` sleeping.
 
 mod plain;
 
@@ -11,6 +14,7 @@ use lab::{DEADLINE, Lab, Program, Target, Writer, WriterOptions, sql, verify, wa
 use nix::sys::signal::Signal;
 use plain::PlainServer;
 
+/// Returns whether `path` exists, or true if that cannot be determined.
 fn exists(path: &Path) -> bool {
     path.try_exists().unwrap_or(true)
 }
@@ -51,6 +55,7 @@ async fn power_cut_kills_processes_and_keeps_acknowledged_rows() -> Result<()> {
     let first_ack = writer.wait_for_ack_after(power_cut_at, DEADLINE).await?;
     assert_eq!(first_ack.server, node.address);
     let history = writer.stop().await;
+    // The longest time without an acknowledgment must end with `first_ack`, and must have begun before it was sent.
     let gap = history.longest_gap(power_cut_at);
     assert!(
         gap.to == first_ack.acked && gap.length() > first_ack.acked.since(first_ack.sent),
@@ -221,6 +226,7 @@ async fn network_cuts_drop_traffic_until_healed() -> Result<()> {
         let args = ["-h", &at.0, "-p", &at.1, "-t", "2"];
         from.run("pg_isready", &args).is_ok()
     };
+    // First cut the two hosts off from each other, and then cut `a` off from everything.
     let (end_a, end_b) = endpoints()?;
     assert!(reaches(&a, &b) && reaches(&b, &a));
 
@@ -304,12 +310,13 @@ async fn packet_loss_and_rate_limit_apply_until_healed() -> Result<()> {
     network.heal()?;
     assert!(received("healed")? > SENT * 3 / 4);
 
-    let long = format!("SELECT length('{}')", "x".repeat(1 << 20));
-    let query = || tokio::time::timeout(Duration::from_secs(2), sql::value(a.address, &long));
+    // A query of 1 MiB must time out under a rate limit. Only the traffic to a single host can be shaped.
+    let large_query = format!("SELECT length('{}')", "x".repeat(1 << 20));
+    let query = || tokio::time::timeout(Duration::from_secs(2), sql::value(a.address, &large_query));
     network.shape(&a.host.endpoint()?, lab::Shape::Rate { kbit: 50 })?;
     assert!(query().await.is_err(), "a megabyte takes minutes at this rate");
     network.heal()?;
-    assert_eq!(sql::value(a.address, &long).await?, "1048576");
+    assert_eq!(sql::value(a.address, &large_query).await?, "1048576");
     assert!(
         network
             .shape(&lab::NetworkEndpoint::Any, lab::Shape::Delay { ms: 1 })

@@ -1,7 +1,7 @@
 //! Handles one HTTP request to the scripted store, an in-memory imitation of S3 and Google Cloud Storage for tests.
 //!
 //! The handler classifies the request, asks the test's script for a `Behavior`, and then serves the request correctly
-//! or with that fault. Objects are keyed as `bucket/key`.
+//! or with that fault. `Inner` is the store's shared state: the script, and the objects, keyed as `bucket/key`.
 
 use crate::{Behavior, Inner, Operation};
 use bytes::Bytes;
@@ -26,17 +26,20 @@ pub(crate) async fn handle_request(
     let path = percent_decode(head.uri.path().trim_start_matches('/'));
     let query = head.uri.query().unwrap_or_default();
     let bucket = path.split('/').next().unwrap_or_default().to_owned();
-    let bulk = head.method == Method::POST && query.starts_with("delete");
+    let is_bulk_delete = head.method == Method::POST && query.starts_with("delete");
+    // Classify the request. Anything that is not a put, a delete or a listing is a GET or HEAD of one object.
     let (operation, key) = match head.method {
         Method::PUT => (Operation::Put, path),
         Method::DELETE => (Operation::Delete, path),
-        _ if bulk => (Operation::Delete, path),
+        _ if is_bulk_delete => (Operation::Delete, path),
         _ if query.contains("list-type=2") => {
             let prefix = parameter(query, "prefix").unwrap_or_default();
             (Operation::List, format!("{bucket}/{prefix}"))
         }
         _ => (Operation::Get, path),
     };
+    // Refusals, delays and hangs apply here to every operation. The other faults apply further down: in `put`, in
+    // `get`, or to the response.
     let behavior = inner.behavior_for(operation, &key);
     match behavior {
         Behavior::Refuse(status) => return Ok(error(status)),
@@ -56,7 +59,7 @@ pub(crate) async fn handle_request(
             let range = head.headers.get("range").and_then(|it| it.to_str().ok());
             get(inner, &key, range, head.method == Method::HEAD, behavior)
         }
-        Operation::Delete if bulk => delete_many(inner, &bucket, &String::from_utf8_lossy(&body)),
+        Operation::Delete if is_bulk_delete => delete_many(inner, &bucket, &String::from_utf8_lossy(&body)),
         Operation::Delete => {
             let existed = inner.objects().remove(&key).is_some();
             Response::builder()
@@ -65,6 +68,7 @@ pub(crate) async fn handle_request(
         }
         Operation::List => list(inner, &bucket, &key, parameter(query, "delimiter").is_some()),
     };
+    // With a lost response, the operation has taken effect, but the client sees an error.
     Ok(if behavior == Behavior::LoseResponse {
         error(500)
     } else {
@@ -72,6 +76,8 @@ pub(crate) async fn handle_request(
     })
 }
 
+/// Stores an object. With `if_absent`, an existing object causes status 412 (precondition failed). `ClaimExists`
+/// returns that status in any case. `DropWrite` and `KeepHalf` report success, but store nothing or half of the body.
 fn put(inner: &Inner, key: &str, body: Bytes, if_absent: bool, behavior: Behavior) -> HttpResponse {
     let mut objects = inner.objects();
     if behavior == Behavior::ClaimExists || (if_absent && objects.contains_key(key)) {
@@ -89,6 +95,7 @@ fn put(inner: &Inner, key: &str, body: Bytes, if_absent: bool, behavior: Behavio
     with_object_headers(Response::builder()).or_500(Bytes::new())
 }
 
+/// Returns an object, or the part that the HTTP `range` header selects. `Corrupt` flips one bit in the response.
 fn get(
     inner: &Inner,
     key: &str,
@@ -112,6 +119,7 @@ fn get(
         let length = with_object_headers(Response::builder()).header("content-length", size);
         return length.or_500(if is_head_request { Bytes::new() } else { object });
     };
+    // The bounds are inclusive. A missing bound means the start or the end of the object.
     let first: usize = first.parse().unwrap_or(0);
     let last = last.parse().unwrap_or(usize::MAX).min(size.saturating_sub(1));
     if first > last || first >= size {
@@ -123,6 +131,7 @@ fn get(
         .or_500(object.slice(first..=last))
 }
 
+/// Handles S3's bulk delete, whose XML `body` lists the keys.
 fn delete_many(inner: &Inner, bucket: &str, body: &str) -> HttpResponse {
     let mut document = String::from("<DeleteResult>");
     for fragment in body.split("<Key>").skip(1) {

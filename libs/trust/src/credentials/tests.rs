@@ -93,6 +93,7 @@ async fn credentials_of_released_commits_are_accepted() {
     check_released("48344fd7").await;
 }
 
+/// Asserts that the secret and credential files that `commit` wrote still give the same CA and authenticate each role.
 async fn check_released(commit: &str) {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/released")
@@ -250,8 +251,8 @@ async fn adjacent_rotation_steps_accept_each_other() {
         format!("{new}\n{old}"),
         new,
     ];
-    // The agent `ahead` reloads the file "first" at each step. The agent `late` is created anew from the file
-    // "second", which always holds the previous step.
+    // The agent `ahead` reloads the file "first" at each step. The agent `late` is one step behind, and is created
+    // anew from the file "second". That name first holds the path of the file, and then the agent.
     let ahead_file = files.write("first", "");
     fs::write(&ahead_file, &steps[0]).expect("the file should be written");
     let (ahead, late_file) = (agent(&ahead_file), files.write("second", &steps[0]));

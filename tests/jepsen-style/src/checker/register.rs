@@ -146,7 +146,8 @@ impl<'a> Search<'a> {
     /// Returns whether a valid order exists, or `None` if the budget is used up.
     fn run(&mut self) -> Option<bool> {
         let mut visited: HashSet<(Vec<u64>, u64)> = HashSet::new();
-        // Start with no call applied and the value 0. The bit set needs one `u64` for every 64 calls.
+        // Start with no call applied, so `known_done`, `depth` and the register's value are all 0. The bit set needs
+        // one `u64` for every 64 calls. `visited` holds the bit set and the value of each state reached.
         let mut stack = vec![self.new_state(vec![0; self.ops.len().div_ceil(64)], 0, 0, 0)];
         while let Some(state) = stack.last_mut() {
             if state.known_done == self.known_count {
@@ -222,6 +223,7 @@ impl<'a> Search<'a> {
 /// Drops the calls with an unknown outcome that cannot affect the result: reads, and writes of a value that was never
 /// observed. Such a write is kept if it could explain a failed compare-and-set.
 fn relevant_ops<'a>(ops: &[&'a Op]) -> Vec<&'a Op> {
+    // The values that a read returned, or that a possibly successful compare-and-set expected.
     let mut observed_values = BTreeSet::new();
     // The latest time at which a failed compare-and-set returned.
     let mut last_failed_cas = None;
@@ -387,6 +389,7 @@ mod tests {
     fn random_history(seed: u64, clients: u64, calls: usize) -> Vec<Op> {
         let mut rng = Rng::new(seed);
         // First plan the calls and their times. Each client makes one call at a time.
+        // `free_at` is when each client's last call returned. `planned` pairs each call with the time of its effect.
         let mut free_at: Vec<Nanos> = (0..clients).map(|i| 10 * i).collect();
         let mut planned: Vec<(Nanos, Op)> = Vec::new();
         for written in 1..=calls as u64 {
@@ -407,11 +410,13 @@ mod tests {
         let mut value = 0;
         let mut ops = Vec::new();
         for (_, mut op) in planned {
+            // Make 60% of the compare-and-set calls expect the current value, so that they succeed.
             if let Call::Cas { from, .. } = &mut op.call
                 && rng.chance(60)
             {
                 *from = value;
             }
+            // The reply is lost for 3% of the calls.
             let has_reply = !rng.chance(3);
             op.reply = match op.call {
                 _ if !has_reply => Reply::Unknown,

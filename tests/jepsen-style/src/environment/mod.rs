@@ -28,7 +28,8 @@ pub const MAX_LOCKS: u64 = 96;
 /// The name of the subscription and of its replication slot.
 const SLOT: &str = "jepsen";
 
-/// Adds the repository and the settings that the other systems need.
+/// Adds the backup repository, the role that runs schema changes (rollouts), and the settings that the other systems
+/// need.
 pub fn configure(lab: &Lab, builder: ClusterBuilder) -> Result<ClusterBuilder> {
     let repository = lab.dir().join("repository");
     fs::create_dir(&repository).context("could not create the repository")?;
@@ -50,6 +51,7 @@ pub fn configure_pooler(cluster: &mut Cluster) -> Result<PoolerEndpoint> {
     let (host, port) = (cluster.lab().host("pooler")?, cluster.lab().port_for(6432)?);
     let poolers = format!("pgbouncer = [\"host={} port={port} user=pgctl\"]", host.ip());
     for name in cluster.names() {
+        // Tell the agent where PgBouncer is, and let the standby cluster's role, `site`, connect for replication.
         let config = &mut cluster.node_mut(&name).config;
         config.poolers = poolers.parse()?;
         if let Some(postgres) = &mut config.postgres {
@@ -68,8 +70,9 @@ pub struct Environment {
     /// The address of HAProxy, through which PgBouncer reaches the primary.
     proxy: SocketAddr,
     subscriber: Server,
-    /// The host for the final restore.
+    /// The server into which a backup is restored at the end of the run.
     restored: Server,
+    /// The directory of the PostgreSQL programs that the cluster under test runs.
     bin_dir: PathBuf,
     /// The path of a copy of a `node.toml`, which specifies the repository. The original is rewritten at each start of
     /// its node.
@@ -96,27 +99,34 @@ impl Environment {
         cluster.node(&primary).sql(&schema()).await?;
         let config = lab.dir().join("repository.toml").display().to_string();
         fs::copy(cluster.config_path("n1"), &config).context("could not copy node.toml")?;
-        let generated = cluster.pgctl_ok(&["generate", "pgbouncer"]).await?;
+        let pgbouncer_config = cluster.pgctl_ok(&["generate", "pgbouncer"]).await?;
         let environment = Environment {
             standby_cluster: start_standby_cluster(cluster, &bin_dir).await?,
             subscriber: start_subscriber(cluster, &bin_dir).await?,
-            pooler: Pgbouncer::start(lab, pooler_endpoint.host, pooler_endpoint.port, proxy, &generated)
-                .await?,
+            pooler: Pgbouncer::start(
+                lab,
+                pooler_endpoint.host,
+                pooler_endpoint.port,
+                proxy,
+                &pgbouncer_config,
+            )
+            .await?,
             restored: Server::new(lab, "restored", &bin_dir).await?,
             proxy,
             bin_dir,
             config,
         };
-        // Each standby restarts to get its copy of the slot.
-        let copies = format!("SELECT 1 FROM pg_replication_slots WHERE slot_name = '{SLOT}'");
+        // Wait until every node has the subscriber's replication slot. Each standby restarts to get its copy.
+        let slot_query = format!("SELECT 1 FROM pg_replication_slots WHERE slot_name = '{SLOT}'");
         for server in cluster.pg_addresses() {
             wait_until("every node has the slot", DEADLINE, || {
-                sql::value(server, &copies)
+                sql::value(server, &slot_query)
             })
             .await?;
         }
         cluster.wait_all_in_sync(DEADLINE).await?;
         cluster.pgctl_ok(&["backup", "create"]).await?;
+        // The standby cluster is ready once it can read a table that `schema` created on its source.
         let standby = environment.standby_cluster.node("n1");
         wait_until("the standby cluster is ready", DEADLINE, || {
             standby.sql("TABLE jepsen_probe")
@@ -160,8 +170,10 @@ impl Environment {
             nodes: nodes.collect(),
             servers: cluster.pg_addresses(),
             standby_data: self.standby_cluster.node("n1").data_dir()?.to_owned(),
+            // The operator asks this server for the current time, because no fault is injected into it.
             clock: self.subscriber.address,
             config: self.config.clone(),
+            // The operator writes the SQL files of its schema changes here.
             scripts: cluster.lab().dir().to_owned(),
             newer_postgres: can_upgrade.then_some(newest),
             budget,
@@ -180,7 +192,8 @@ impl Environment {
 }
 
 /// Returns the SQL that creates the roles, tables and publication for these systems. The standby cluster connects as
-/// `site`, and schema changes run as `app`.
+/// `site`, and schema changes run as `app`. The final inspection writes to `jepsen_probe`. The tables `jepsen_set` and
+/// `jepsen_nothing` belong to the workloads, and already exist.
 fn schema() -> String {
     format!(
         "CREATE ROLE site REPLICATION LOGIN PASSWORD 'secret';
@@ -211,6 +224,7 @@ fn hosts(cluster: &Cluster) -> String {
     )
 }
 
+/// Starts a standby cluster with one node, which replicates from the cluster `source`.
 async fn start_standby_cluster(source: &Cluster, bin_dir: &Path) -> Result<Cluster> {
     let mut cluster = Cluster::builder(source.lab(), "site")
         .data_nodes(1)
@@ -220,11 +234,13 @@ async fn start_standby_cluster(source: &Cluster, bin_dir: &Path) -> Result<Clust
         .parameter("max_connections", crate::run::MAX_CONNECTIONS)
         .parameter("max_locks_per_transaction", &MAX_LOCKS.to_string())
         .build()?;
+    // `follows` is the connection string of the source. Setting it makes the new cluster a standby cluster.
     cluster.node_mut("n1").config.cluster.follows = format!("{} user=site password=secret", hosts(source));
     cluster.start().await?;
     Ok(cluster)
 }
 
+/// Starts a server without an agent, which receives the inserts into `jepsen_set` by logical replication.
 async fn start_subscriber(cluster: &Cluster, bin_dir: &Path) -> Result<Server> {
     let server = Server::new(cluster.lab(), "subscriber", bin_dir).await?;
     server.initdb()?;

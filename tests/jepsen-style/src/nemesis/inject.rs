@@ -40,6 +40,7 @@ pub struct InjectedFault {
 /// The fault injector. It owns the cluster during a run.
 pub struct Nemesis {
     pub cluster: Cluster,
+    /// What this machine lets the nemesis do, such as partitioning the network.
     pub capabilities: Capabilities,
     /// The lease timing profile to restore after a timing fault.
     pub profile: String,
@@ -95,7 +96,7 @@ impl Nemesis {
         for planned in &step.faults {
             targets.push(targets::resolve(&self.cluster, planned.target_role, planned.pick).await);
         }
-        // A powered-off machine cannot take a second fault, so choose another target.
+        // A powered-off machine cannot take a second fault, so choose another target with the random number `pick`.
         if step.faults.iter().any(|planned| planned.fault == Fault::PowerCut)
             && let [first, second] = targets.as_mut_slice()
             && first == second
@@ -104,6 +105,7 @@ impl Nemesis {
             let others: Vec<&str> = others.filter(|name| name != first).collect();
             *second = others[(step.faults[1].pick % others.len() as u64) as usize].to_owned();
         }
+        // Inject and record each fault. `undone` is 0 until it is filled in after healing.
         let mut injected = Vec::new();
         for (planned, target) in step.faults.iter().zip(targets) {
             let at = Mono::now().nanos();
@@ -121,6 +123,7 @@ impl Nemesis {
                 note,
             });
         }
+        // Hold the faults for the step's duration, or longer if one of them needs more time. Then heal them.
         let min_durations = step.faults.iter().map(|planned| planned.fault.min_duration());
         let hold_time = min_durations.max().unwrap_or_default().max(step.hold);
         self.hold(step, hold_time, &injected).await?;
@@ -141,7 +144,8 @@ impl Nemesis {
         let all_nodes = || Ok("all nodes".to_owned());
         let names: Vec<String> = cluster.names();
         let node = cluster.node(target);
-        // Most arms yield the time of injection, which is not used. Arms with their own description return early.
+        // The lab's fault methods return the time of injection. It is not used, and the disk arms yield `Mono::now()`
+        // only to have the same type. Arms with their own description return early.
         match fault {
             Fault::KillAgent => node.signal_agent(Signal::SIGKILL)?,
             Fault::PauseAgent => node.signal_agent(Signal::SIGSTOP)?,
@@ -152,6 +156,7 @@ impl Nemesis {
             Fault::PowerCut => cluster.node_mut(target).power_off()?,
             Fault::KillBackend => return process::signal_backend(node, pick, Signal::SIGKILL),
             Fault::PauseBackend => return process::signal_backend(node, pick, Signal::SIGSTOP),
+            // Guards are the helper processes that stop PostgreSQL if the agent hangs or dies.
             Fault::KillGuard => return process::signal_guards(node, Signal::SIGKILL),
             Fault::PauseGuard => return process::signal_guards(node, Signal::SIGSTOP),
             Fault::PowerCutAll => {
@@ -216,13 +221,15 @@ impl Nemesis {
     /// Waits for the step's duration, and drives the faults that change over time.
     async fn hold(&mut self, step: &Step, time: Duration, injected: &[InjectedFault]) -> Result<()> {
         let end = Instant::now() + time;
-        let find_injected = |fault: Fault| {
+        let find_successful = |fault: Fault| {
             let matching = injected.iter().find(|entry| entry.fault == fault.name());
             matching.filter(|entry| entry.note.is_none())
         };
-        if let Some(flapping) = find_injected(Fault::Flapping) {
+        if let Some(flapping) = find_successful(Fault::Flapping) {
+            // Disconnect and reconnect the node repeatedly. `inject` has already disconnected it.
             let pick = step.faults.first().map_or(0, |planned| planned.pick);
-            // The milliseconds for which the node stays disconnected and connected. Both derive from the random `pick`.
+            // The node stays disconnected for 200 to 1099 ms, and connected for 100 to 799 ms. Dividing the random
+            // `pick` by 1000 makes the second time depend on other digits than the first.
             let (disconnected_ms, connected_ms) = (200 + pick % 900, 100 + pick / 1_000 % 700);
             while Instant::now() < end {
                 sleep(Duration::from_millis(disconnected_ms)).await;
@@ -230,8 +237,8 @@ impl Nemesis {
                 sleep(Duration::from_millis(connected_ms)).await;
                 self.cluster.isolate(&flapping.target)?;
             }
-        } else if let Some(late) = find_injected(Fault::LateReplies) {
-            // The delay applies for the first half of the step, and then the node is cut off.
+        } else if let Some(late) = find_successful(Fault::LateReplies) {
+            // The packet delay that `inject` set up applies for half of the step, and then the node is cut off.
             sleep(time / 2).await;
             // Packets that are already queued still arrive.
             self.cluster.isolate_from_peers(&late.target)?;
@@ -279,6 +286,7 @@ impl Nemesis {
             let node = self.cluster.node_mut(&name);
             if let Some(status) = node.agent().and_then(|agent| agent.exit_status().ok()?) {
                 let killed = status.signal() == Some(Signal::SIGKILL as i32);
+                // The nemesis itself sends SIGKILL, and a disk fault may make an agent exit with an error code.
                 let explained = status.success() || killed || (self.disk_fault && status.code().is_some());
                 if !explained {
                     self.crashes.push(format!(
@@ -302,6 +310,7 @@ impl Nemesis {
         let from = Mono::now().nanos();
         let end = Instant::now() + budget;
         while Instant::now() < end {
+            // `last_sent` is the latest send time among the acknowledged writes only.
             if progress.last_sent() >= from {
                 return Ok(true);
             }

@@ -4,6 +4,8 @@
 //!
 //! `Session::run` issues an action's main command, `Session::support` an auxiliary one, and `Session::undo` repeats a
 //! command until it succeeds. All three log the outcome for the checker, so most results are ignored here.
+//! `Session::call` is the general form: it also takes the cluster, the purpose to log, and an optional time after which
+//! the command is killed.
 
 use super::Action;
 use super::progress::{absent_from_status, procedures, restore_phase, rollout_phase, upgrade_phase};
@@ -20,7 +22,7 @@ use tokio::time::{sleep, timeout};
 /// Performs one action, including the commands that undo it.
 pub async fn perform(session: &Session, action: Action, mut rng: Rng) {
     let setup = session.setup();
-    // Pick the possible targets in advance: any data node, and a standby.
+    // Pick the possible targets in advance: any data node, and a standby. `nodes` holds names and HTTP addresses.
     let node = &setup.nodes[rng.below(setup.nodes.len() as u64) as usize].0;
     let standby = &random_standby(session, &mut rng).await;
     // The time between a command and the command that undoes it.
@@ -77,6 +79,7 @@ pub async fn perform(session: &Session, action: Action, mut rng: Rng) {
         }
         Action::Passwords => drop(session.run(&["access", "passwords"]).await),
         Action::Backup => {
+            // `--order` queues a backup, for which the cluster chooses the node.
             let variants: [&[&str]; 4] = [&[], &["--node", node], &["--incremental"], &["--order"]];
             let variant = variants[rng.below(4) as usize];
             session.run(&[&["backup", "create"], variant].concat()).await;
@@ -102,6 +105,7 @@ pub async fn perform(session: &Session, action: Action, mut rng: Rng) {
         Action::Rollout => rollout(session, rng).await,
         Action::Restore => restore(session, node, rng).await,
         Action::Upgrade => upgrade(session, rng).await,
+        // In these two actions, the site is the standby cluster, whose only node is `n1`.
         Action::SiteStatus => on_standby_cluster(session, &["site", "status"]).await,
         Action::SiteReinit => {
             // Remove the old data directories, or a long run would fill the disk. If that fails, the next attempt
@@ -154,6 +158,7 @@ async fn random_standby(session: &Session, rng: &mut Rng) -> String {
 /// Returns the time `seconds` from now, in a format that `pgctl` accepts.
 async fn time_from_now(session: &Session, seconds: i64) -> Option<String> {
     let query = format!("SELECT (now() + interval '{seconds} s')::timestamptz(3)");
+    // `clock` is the address of a PostgreSQL server outside the cluster, into which no fault is injected.
     sql::value(session.setup().clock, &query).await.ok()
 }
 
@@ -161,6 +166,7 @@ async fn time_from_now(session: &Session, seconds: i64) -> Option<String> {
 /// `field` is its key in `pgctl status -o json`.
 async fn await_or_cancel(session: &Session, field: &str, cancel: &[&str]) {
     sleep(Duration::from_secs(2)).await;
+    // `absent_from_status` succeeds if the field is null, which means that the procedure is no longer pending.
     let absent = || async { absent_from_status(session, &[field]).await.ok() };
     if session.poll_for(Duration::from_secs(20), absent).await.is_none() {
         cancel_scheduled(session, field, cancel).await;
@@ -170,6 +176,7 @@ async fn await_or_cancel(session: &Session, field: &str, cancel: &[&str]) {
 /// Repeats the command `cancel` until `field` is null in the cluster's status.
 async fn cancel_scheduled(session: &Session, field: &str, cancel: &[&str]) {
     let canceled = || async {
+        // An error means that the field is still set, or that the status could not be read.
         if absent_from_status(session, &[field]).await.is_err() {
             session.support(cancel).await;
         }
@@ -216,6 +223,7 @@ async fn failover(session: &Session, rng: &mut Rng) {
         session.support(&["pause", "--reason", "manual-failover"]).await;
     }
     let target = random_standby(session, rng).await;
+    // There is no primary if every node counts as a standby.
     let no_primary =
         || async { (standbys(session).await.len() == session.setup().nodes.len()).then_some(()) };
     if session
@@ -322,14 +330,15 @@ async fn restore(session: &Session, node: &str, rng: &mut Rng) {
 
 /// Starts a major upgrade with a random method, lets it run for a random time, and aborts it.
 async fn upgrade(session: &Session, rng: &mut Rng) {
-    let Some(newer) = &session.setup().newer_postgres else {
+    let Some(newer_bin_dir) = &session.setup().newer_postgres else {
         return;
     };
     let (to, bin_dir) = (
-        binaries::major_version(newer).to_string(),
-        newer.display().to_string(),
+        binaries::major_version(newer_bin_dir).to_string(),
+        newer_bin_dir.display().to_string(),
     );
     let start = ["upgrade", "start", "--yes", "--to", &to, "--bin-dir", &bin_dir];
+    // The default method, which has no option, is listed twice so that it is chosen in half of the cases.
     let methods: [&[&str]; 4] = [&[], &[], &["--copy-files"], &["--pg-upgrade"]];
     let limit = Duration::from_secs(rng.between(2, 40));
     if session

@@ -89,7 +89,7 @@ pub struct Shared {
     pub setup: Setup,
     /// The number of commands that have exceeded the budget.
     pub overdue: AtomicUsize,
-    /// No new action may start for now.
+    /// Whether the operator is suspended, so that the cluster can get in sync. No new action starts meanwhile.
     pub suspended: AtomicBool,
     /// The run is ending, so no further action starts.
     pub stopping: AtomicBool,
@@ -111,6 +111,7 @@ impl Shared {
         }
     }
 
+    /// Locks the log of commands and timeouts, which the checker evaluates after the run.
     pub fn log(&self) -> MutexGuard<'_, Log> {
         self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -162,7 +163,7 @@ impl Session {
         args: &[&str],
         interrupt_after: Option<Duration>,
     ) -> CommandOutcome {
-        let started_at = Mono::now().nanos();
+        let command_started_at = Mono::now().nanos();
         // Run the command. The outer error says why it did not finish, and the inner one why it could not be run.
         let output = match interrupt_after {
             Some(limit) => timeout(limit, pgctl.output(args))
@@ -175,7 +176,8 @@ impl Session {
         };
         let (end, message) = match output {
             Ok(Ok(output)) if output.status.success() => (CommandOutcome::Succeeded, String::new()),
-            // An overloaded machine can start the command after its scheduled time.
+            // An overloaded machine can start a command after the time given in its `--at` option. Count that as
+            // an ordinary failure, whatever the exit code.
             Ok(Ok(output)) if one_line(&output.stderr).contains("is in the past") => {
                 (CommandOutcome::Failed, error_text(&output))
             }
@@ -189,11 +191,12 @@ impl Session {
         };
         // Converts a time to seconds since the start of the run.
         let seconds_into_run = |time: Nanos| time.saturating_sub(self.setup().run_from) as f64 / 1e9;
+        // Log the command. `at_s` is its start, `ended_s` its end, and the field `end` is its outcome.
         let call = Call {
             kind: self.kind,
             purpose,
             command: args.join(" "),
-            at_s: seconds_into_run(started_at),
+            at_s: seconds_into_run(command_started_at),
             ended_s: seconds_into_run(Mono::now().nanos()),
             end,
             message,
@@ -277,8 +280,8 @@ impl Session {
         timeout(2 * budget, work).await.ok()
     }
 
-    /// Returns the blocked checks that `pgctl explain --shut` reports. They are captured immediately, because later
-    /// actions may change the state.
+    /// Asks `pgctl explain` what holds the cluster up. `--shut` limits the report to the checks that block. They are
+    /// captured immediately, because later actions may change the state.
     async fn explain(&self) -> String {
         let output = timeout(
             Duration::from_secs(20),

@@ -74,7 +74,7 @@ pub struct Clients {
     tasks: Vec<(Kind, JoinHandle<(FinishedWorkload, ClientLog)>)>,
 }
 
-/// Returns how many registers and lists a run of `seconds` may need.
+/// Returns how many registers and lists a run of `seconds` may need: a reserve of 300, and 10 more for each second.
 pub fn keys(seconds: u64) -> u64 {
     300 + 10 * seconds
 }
@@ -106,16 +106,18 @@ impl Clients {
         };
         // The register clients share a count of calls, and the append clients a count of transactions. The counts move
         // all clients to new keys together.
-        let calls = Arc::new(AtomicU64::new(0));
-        let txns = Arc::new(AtomicU64::new(0));
+        let register_call_count = Arc::new(AtomicU64::new(0));
+        let append_txn_count = Arc::new(AtomicU64::new(0));
         let keys = keys(seconds);
+        // The addresses of the routes that lead to one fixed server. Read-after-write clients read from these.
         let servers: Vec<_> = routes.iter().filter_map(Route::only_server).collect();
         let mut number = 0;
         for kind in kinds {
             for route in routes.iter().filter(|route| kind.uses_route(route)) {
                 number += 1;
                 let name = format!("{}-{}-{number}", kind.name(), route.name());
-                let (calls, txns) = (Arc::clone(&calls), Arc::clone(&txns));
+                let (register_call_count, append_txn_count) =
+                    (Arc::clone(&register_call_count), Arc::clone(&append_txn_count));
                 let spec = ClientSpec {
                     kind: *kind,
                     name: name.clone(),
@@ -128,13 +130,13 @@ impl Clients {
                     Kind::Set => clients.add(spec, Set::new(number), FinishedWorkload::Set),
                     Kind::Register => clients.add(
                         spec,
-                        Register::new(number, keys, calls),
+                        Register::new(number, keys, register_call_count),
                         FinishedWorkload::Register,
                     ),
                     Kind::Append => {
                         clients.add(
                             spec,
-                            Append::new(&name, number, keys, txns),
+                            Append::new(&name, number, keys, append_txn_count),
                             FinishedWorkload::Append,
                         );
                     }
@@ -160,11 +162,15 @@ impl Clients {
         workload: W,
         finish: impl FnOnce(W) -> FinishedWorkload + Send + 'static,
     ) {
-        // A pooler's clients wait while it is paused.
-        let waits = spec.route.is_pinned() || matches!(spec.route, Route::Pooler(_));
+        // Pinned clients have no other server to try, and a pooler's clients must wait while it is paused.
+        let needs_long_timeout = spec.route.is_pinned() || matches!(spec.route, Route::Pooler(_));
         let timing = Timing {
             pace: spec.pace,
-            ..if waits { PINNED_TIMING } else { FAILOVER_TIMING }
+            ..if needs_long_timeout {
+                PINNED_TIMING
+            } else {
+                FAILOVER_TIMING
+            }
         };
         let client = Client {
             name: spec.name,

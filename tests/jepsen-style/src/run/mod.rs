@@ -59,13 +59,14 @@ pub struct RunRecord {
     pub errors: Vec<String>,
     /// Agents that exited although the nemesis did not stop them.
     pub unexpected_exits: Vec<String>,
-    /// The JSON output of `pgctl history`.
+    /// The JSON output of `pgctl history`, which has one entry (an epoch) for each time a node was made primary.
     pub epochs: serde_json::Value,
     /// The number of bytes that each failover may lose in async mode.
     pub max_lag_bytes: u64,
     /// The operator's commands, in a run with an operator.
     pub operator: Option<operator::Log>,
-    /// The final state of the proxies and copies, if there was an operator and the cluster recovered.
+    /// The final state of the proxies and of the copies of the data outside the cluster, if there was an operator and
+    /// the cluster recovered.
     pub inspection: Option<Inspection>,
 }
 
@@ -76,7 +77,7 @@ pub struct RunRecord {
 /// Fails if the run could not be performed, for example because the cluster does not start. A violation is not an
 /// error.
 pub async fn run(options: &Options) -> Result<Summary> {
-    let began = Instant::now();
+    let wall_start = Instant::now();
     let seed = options
         .seed
         .unwrap_or_else(|| Rng::new(Mono::now().nanos()).below(1_000_000));
@@ -123,7 +124,7 @@ pub async fn run(options: &Options) -> Result<Summary> {
         // A separate generator keeps a seed's fault schedule the same with and without an operator.
         operator = Some(Operator::start(setup, Rng::new(!seed)));
     }
-    // Run the overload scenario or the fault schedule.
+    // Run either the overload scenario, which is recorded as one fault on all nodes, or the fault schedule.
     let (injected, overload_observations) = if options.overload() {
         let at = Mono::now().nanos();
         let observations =
@@ -138,7 +139,8 @@ pub async fn run(options: &Options) -> Result<Summary> {
         };
         (vec![injected], Some(observations))
     } else {
-        // If requested, time the faults around the deadlines of the cluster's timing profile.
+        // If requested, time the faults around the deadlines of the cluster's timing profile, such as the expiry of
+        // the lease. Otherwise `deadline_profile` is `None`, and the steps stay as they were drawn.
         let mut profiles = TimingProfile::ALL.into_iter();
         let deadline_profile =
             profiles.find(|profile| options.around_deadlines && profile.name() == options.profile);
@@ -189,6 +191,7 @@ pub async fn run(options: &Options) -> Result<Summary> {
         Err(why) => (None, Some(format!("{why:#}"))),
     };
     nemesis.errors.extend(panics(&nemesis.cluster));
+    // Only a run with an operator counts agent crashes as errors, and has a standby cluster to check.
     if let Some(Environment { standby_cluster, .. }) = &environment {
         nemesis.errors.append(&mut nemesis.crashes);
         nemesis.errors.extend(panics(standby_cluster));
@@ -228,7 +231,8 @@ pub async fn run(options: &Options) -> Result<Summary> {
         overload_observations
             .map(|observations| crate::checker::overload::check(&observations, &record.epochs)),
     );
-    let mut summary = summary::build(options, seed, &record, findings, began.elapsed());
+    let mut summary = summary::build(options, seed, &record, findings, wall_start.elapsed());
+    // Save logs and histories if a checked property did not hold, or if the user asked to keep them.
     if !summary.held || options.keep {
         let artifact_dir = artifacts::save(
             options,
@@ -242,6 +246,7 @@ pub async fn run(options: &Options) -> Result<Summary> {
         summary.evidence = Some(artifact_dir.display().to_string());
     }
     summary.write(&options.out)?;
+    // Draw the timeline next to the summary, and also among the saved artifacts (`evidence`), if any.
     let acked: Vec<Nanos> = record.history.acks.iter().map(|ack| ack.acked).collect();
     timeline_svg::write(&options.out, &summary, record.run, &acked)?;
     if let Some(artifact_dir) = &summary.evidence {
@@ -258,6 +263,7 @@ async fn set_up(
 ) -> Result<(Nemesis, Vec<Fault>, Option<PoolerEndpoint>)> {
     let (data_nodes, witnesses) = options.node_counts()?;
     let faults = options.faults()?;
+    // Give each node its own network if possible. Otherwise the nodes share the loopback interface.
     let lab = match Lab::with_hosts() {
         Ok(lab) => lab,
         Err(why) => {
@@ -310,6 +316,7 @@ async fn set_up(
             .pgctl_ok(&["config", "set", "failover_pause_ms=0"])
             .await?;
     }
+    // Keep only the faults that this machine and this cluster support.
     let capabilities = Capabilities::detect(&cluster, &disks, clocks.is_enabled(), &options.mode);
     let supported_faults =
         faults
@@ -326,6 +333,7 @@ async fn set_up(
         options.overload() || !supported_faults.is_empty(),
         "none of the selected faults can be injected: {skipped:?}"
     );
+    // Create the workloads' tables.
     let primary = cluster.node(&primary).pg_address()?;
     prepare(primary, clients::keys(options.time), options.local_commits).await?;
     let nemesis = Nemesis::new(cluster, capabilities, disks, clocks, &options.profile);
@@ -346,6 +354,7 @@ async fn inject_faults(
     let budget = Duration::from_secs(options.budget);
     let end = Instant::now() + Duration::from_secs(options.time);
     for (number, step) in (1..).zip(steps) {
+        // Inject nothing while an operator command has exceeded its time budget, so that it can finish.
         nemesis
             .wait_while(|| operator.is_some_and(Operator::is_overdue))
             .await?;
@@ -462,6 +471,7 @@ async fn routes(
     Ok((routes, haproxy))
 }
 
+/// Waits until each workload has at least 10 acknowledged calls, so that no fault starts before there is traffic.
 async fn wait_for_first_writes(clients: &Clients) -> Result<()> {
     wait_until("every workload has acknowledged writes", DEADLINE, || async {
         for (kind, progress) in &clients.progress_by_workload {

@@ -20,6 +20,7 @@ const ROW_BYTES: u64 = 64;
 /// Returns the findings of all applicable checkers.
 pub fn run_checkers(options: &Options, kinds: &[Kind], record: &RunRecord) -> Vec<Finding> {
     let history = &record.history;
+    // Check that no two primaries acknowledged writes concurrently.
     let mut findings = vec![one_writer::check(&history.acks)];
     let acks: Vec<(Nanos, Nanos)> = history.acks.iter().map(|ack| (ack.sent, ack.acked)).collect();
     // After each step's faults are healed, writes must be acknowledged again within the budget.
@@ -47,6 +48,7 @@ pub fn run_checkers(options: &Options, kinds: &[Kind], record: &RunRecord) -> Ve
                 .map(|copy| copies::check(&history.set, copy)),
         );
     }
+    // The workload checkers below need the final data, which is missing if the cluster did not recover.
     let Some(final_data) = &record.final_data else {
         return findings;
     };
@@ -63,6 +65,7 @@ pub fn run_checkers(options: &Options, kinds: &[Kind], record: &RunRecord) -> Ve
                 findings.push(set::check(&history.set, &final_data.set))
             }
             Kind::Set | Kind::Procedure => {
+                // In async mode, check only that the lost rows fit into the WAL that the failovers may lose.
                 let lost = set::lost(&history.set, &final_data.set).count() as u64;
                 let acked = history.set.acked.len() as u64;
                 findings.push(loss_bound::check(
@@ -102,7 +105,7 @@ pub fn run_checkers(options: &Options, kinds: &[Kind], record: &RunRecord) -> Ve
 }
 
 /// Returns the seconds of normal traffic that a run must contain. Overload deliberately starves clients and delays
-/// replay.
+/// replay, so such a run needs only a twentieth of its length.
 fn traffic_seconds(options: &Options) -> u64 {
     if options.overload() {
         options.time.div_ceil(20)
@@ -111,7 +114,8 @@ fn traffic_seconds(options: &Options) -> u64 {
     }
 }
 
-/// Checks the standby reads, and that enough of them were conclusive.
+/// Checks the standby reads, and that enough of them were conclusive. A read is conclusive if the standby had replayed
+/// the write. The finding's `looked_at` counts those reads.
 fn read_after_write(options: &Options, record: &RunRecord) -> Finding {
     let mut finding = stale::check(&record.history.standby_reads);
     // Require one conclusive read for every two seconds of traffic.
@@ -189,12 +193,14 @@ fn failovers(record: &RunRecord) -> u64 {
     failovers.count() as u64
 }
 
-/// Returns the periods between healing one step's faults and injecting the next step's.
+/// Returns the periods between healing one step's faults and injecting the next step's. The last period runs from
+/// `healed`, when all faults were over, to `end`, when the clients stopped. A fault's `at` is the time of its
+/// injection, and `undone` the time of its healing.
 fn quiet_periods(injected: &[InjectedFault], healed: Nanos, end: Nanos) -> Vec<QuietPeriod> {
     let mut quiet_periods: Vec<QuietPeriod> = Vec::new();
     for (i, fault) in injected.iter().enumerate() {
         let names = injected[..=i].iter().filter(|other| other.step == fault.step);
-        let next = injected[i + 1..].iter().find(|other| other.step != fault.step);
+        let next_step_fault = injected[i + 1..].iter().find(|other| other.step != fault.step);
         // A step can have two faults. Only its last one starts a quiet period.
         if injected.get(i + 1).is_some_and(|other| other.step == fault.step) {
             continue;
@@ -205,7 +211,7 @@ fn quiet_periods(injected: &[InjectedFault], healed: Nanos, end: Nanos) -> Vec<Q
         quiet_periods.push(QuietPeriod {
             after: format!("step {} ({})", fault.step, names.join(" and ")),
             from: fault.undone,
-            to: next.map_or(healed.max(fault.undone), |next| next.at),
+            to: next_step_fault.map_or(healed.max(fault.undone), |next_step_fault| next_step_fault.at),
         });
     }
     quiet_periods.push(QuietPeriod {

@@ -67,6 +67,7 @@ async fn run_demo(args: &Args) -> Result<()> {
     let stop_script = args.out.join("stop");
     stop_previous_demo(&stop_script)?;
 
+    // Start the cluster. A persistent lab leaves its processes and files behind when this program exits.
     let started = Instant::now();
     let lab = if args.keep {
         Lab::persistent()?
@@ -82,25 +83,27 @@ async fn run_demo(args: &Args) -> Result<()> {
         false => Ok(()),
     };
     update_stop_script(&cluster, None)?;
-    let primary = cluster.wait_all_in_sync(2 * DEADLINE).await?;
+    let original_primary = cluster.wait_all_in_sync(2 * DEADLINE).await?;
     print_detail(&format!(
-        "{primary} is the primary, and both standbys are in sync: {}",
+        "{original_primary} is the primary, and both standbys are in sync: {}",
         seconds(started.elapsed())
     ));
 
+    // Start HAProxy and the clients. Each phase waits for 500 more acknowledged writes, to show that writes flow.
     let backends: Result<Vec<Backend>> = cluster.data_nodes().map(backend).collect();
     let haproxy = Haproxy::start(&lab, &backends?).await?;
     update_stop_script(&cluster, Some(&haproxy))?;
-    Writer::prepare(cluster.node(&primary).pg_address()?).await?;
+    Writer::prepare(cluster.node(&original_primary).pg_address()?).await?;
     let writer = Writer::start(Target::One(haproxy.read_write), WriterOptions::default());
     writer.wait_for_acks(500, DEADLINE).await?;
     print_step("Four clients insert rows through HAProxy, one row per transaction.");
 
     print_step(&format!(
-        "Simulating a power failure on {primary}: killing its agent and server."
+        "Simulating a power failure on {original_primary}: killing its agent and server."
     ));
-    let power_cut_at = cluster.node_mut(&primary).power_off()?;
-    // Writes that were in flight at the power cut may have been acknowledged by the old primary.
+    // Cause a failover.
+    let power_cut_at = cluster.node_mut(&original_primary).power_off()?;
+    // Wait for a write that is sent from now on, because the old primary may have acknowledged those in flight.
     let first_ack = writer.wait_for_ack_after(Mono::now(), DEADLINE).await?;
     let successor = cluster.wait_for_primary(DEADLINE).await?;
     print_detail(&format!(
@@ -109,29 +112,33 @@ async fn run_demo(args: &Args) -> Result<()> {
     ));
     writer.wait_for_acks(500, DEADLINE).await?;
 
+    // Bring the old primary back as a standby, and then switch over to it.
     let restarted = Instant::now();
-    print_step(&format!("Restarting {primary}."));
-    cluster.node_mut(&primary).start().await?;
+    print_step(&format!("Restarting {original_primary}."));
+    cluster.node_mut(&original_primary).start().await?;
     update_stop_script(&cluster, Some(&haproxy))?;
     let successor = cluster.wait_all_in_sync(2 * DEADLINE).await?;
     print_detail(&format!(
-        "{primary} is a standby of {successor} and is in sync: {}",
+        "{original_primary} is a standby of {successor} and is in sync: {}",
         seconds(restarted.elapsed())
     ));
 
-    print_step(&format!("Switching over: pgctl switchover --to {primary}"));
+    print_step(&format!(
+        "Switching over: pgctl switchover --to {original_primary}"
+    ));
     let switchover_requested_at = Mono::now();
     let output = cluster
-        .pgctl_ok(&["switchover", "--to", &primary, "--yes"])
+        .pgctl_ok(&["switchover", "--to", &original_primary, "--yes"])
         .await?;
     let first_ack_after_switchover = writer.wait_for_ack_after(Mono::now(), DEADLINE).await?;
     print_quoted(&output);
     writer.wait_for_acks(500, DEADLINE).await?;
     let final_primary = cluster.wait_all_in_sync(2 * DEADLINE).await?;
-    if final_primary != primary {
-        bail!("{final_primary} is primary after the switchover, not {primary}");
+    if final_primary != original_primary {
+        bail!("{final_primary} is primary after the switchover, not {original_primary}");
     }
 
+    // Measure the two write gaps, and compare the rows in the database with what the clients recorded.
     let history = writer.stop().await;
     let failover = history
         .longest_gap_between(power_cut_at, first_ack.acked)
@@ -139,7 +146,7 @@ async fn run_demo(args: &Args) -> Result<()> {
     let switchover = history
         .longest_gap_between(switchover_requested_at, first_ack_after_switchover.acked)
         .length();
-    let verdict = verify(cluster.node(&primary).pg_address()?, &history).await?;
+    let verdict = verify(cluster.node(&original_primary).pg_address()?, &history).await?;
     print_step("Cluster status:");
     for command in ["list", "history", "explain"] {
         print_detail(&format!("$ pgctl {command}"));
@@ -150,6 +157,7 @@ async fn run_demo(args: &Args) -> Result<()> {
     print_detail(&format!("switchover write downtime: {}", ms(switchover)));
     report(&history, &verdict);
 
+    // Save the results before failing on any violation.
     let summary = Summary {
         failover_gap_ms: failover.as_millis() as u64,
         switchover_gap_ms: switchover.as_millis() as u64,
@@ -184,6 +192,7 @@ async fn run_demo(args: &Args) -> Result<()> {
     Ok(())
 }
 
+/// Describes a node as an HAProxy backend.
 fn backend(node: &lab::Node) -> Result<Backend> {
     Ok(Backend {
         name: node.name().to_owned(),
@@ -256,6 +265,7 @@ fn stop_previous_demo(script: &Path) -> Result<()> {
 /// Writes a shell script that kills the demo's hosts and HAProxy, and removes their control groups and files.
 fn write_stop_script(script: &Path, cluster: &Cluster, haproxy: Option<&Haproxy>) -> Result<()> {
     use std::os::unix::fs::PermissionsExt;
+    // Each simulated host runs under an `unshare` process. Killing that process ends everything on the host.
     let hosts = cluster
         .nodes()
         .iter()

@@ -175,6 +175,7 @@ impl Writer {
     pub async fn wait_for_ack_after(&self, after: Mono, deadline: Duration) -> Result<Ack> {
         wait_until("a row is acknowledged again", deadline, || async {
             let entries = self.log.entries();
+            // Search from the newest acknowledgment backward, so the last match is the earliest one.
             let newer = entries.acks.iter().rev().take_while(|ack| ack.acked >= after);
             let first = newer.filter(|ack| ack.sent >= after).last().cloned();
             drop(entries);
@@ -206,6 +207,7 @@ impl Writer {
         let mut acks = std::mem::take(&mut entries.acks);
         acks.sort_by_key(|ack| ack.acked);
         History {
+            // `Gap` is only a span of time here: the whole time in which the clients ran.
             run: Gap {
                 from: self.started,
                 to: Mono::now(),
@@ -240,6 +242,8 @@ struct Session {
 }
 
 impl WriterClient {
+    /// Connects and inserts rows until the writer stops, and reconnects after each failure. A row is identified by the
+    /// client's number and `seq`, which counts its attempted inserts.
     async fn run(self) {
         let mut seq = 0;
         let mut last_ack = Mono::now();
@@ -314,6 +318,7 @@ async fn identify_server(client: &Connection) -> Result<(SocketAddr, u32)> {
     let sql = "SELECT host(inet_server_addr()), inet_server_port(), current_setting('transaction_read_only'), \
                     CASE WHEN pg_is_in_recovery() THEN NULL ELSE pg_walfile_name(pg_current_wal_lsn()) END";
     let row = client.query(sql).await?.pop().context("no row")?;
+    // The columns are the IP address (0), the port (1), the read-only flag (2) and the current WAL file name (3).
     let field = |i: usize| row.get(i).and_then(Option::as_deref);
     if field(2) == Some("on") {
         bail!("not writable");
@@ -322,6 +327,7 @@ async fn identify_server(client: &Connection) -> Result<(SocketAddr, u32)> {
         .zip(field(1))
         .map(|(ip, port)| format!("{ip}:{port}"))
         .context("no address")?;
+    // The first eight hexadecimal digits of a WAL file name are the timeline.
     let timeline = field(3).and_then(|file| u32::from_str_radix(file.get(..8)?, 16).ok());
     Ok((address.parse()?, timeline.context("no timeline")?))
 }

@@ -1,5 +1,9 @@
-//! Tests rolling upgrades of the agents from each released commit. `make test-full AREA=released` builds the releases
-//! and runs these tests.
+//! Tests rolling upgrades of the agents from each earlier release to the current build. A release is identified by its
+//! commit, and "released" means built from that commit. `make test-full AREA=released` builds the releases and runs
+//! these tests.
+//!
+//! A `Fixture` is a running cluster with clients that insert rows continuously. Where the release supports it, a
+//! `Workload` adds activity that must survive the upgrade, such as backups.
 //!
 //! The cluster's feature level is the protocol version that all its agents understand. It rises after the last agent is
 //! upgraded, and older agents are rejected from then on. An epoch is a numbered period in which one node is primary.
@@ -79,7 +83,7 @@ async fn wait_until_agents_agree(cluster: &Cluster) -> Result<()> {
             let mut status = status(cluster, node.name()).await?;
             keep_only_check_ids(&mut status)?;
             for epoch in status["history"].as_array_mut().context("no history")? {
-                // Released agents do not report the steps.
+                // Ignore each epoch's `steps` field, which the agents of earlier releases do not report.
                 epoch["steps"].take();
             }
             statuses.push(["epoch", "timeline", "history", "sync"].map(|key| status[key].clone()));
@@ -194,6 +198,7 @@ async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
     // `newest` is the highest level that this agent supports. `held_back_by` lists the members that keep the cluster
     // below it.
     let level_rises = level["newest"] != released_level;
+    // An upgrade from the first release must raise the level. If it rises, the old primary still holds it back.
     ensure!(level_rises || commit != FIRST_RELEASE, "{level}");
     ensure!(
         !level_rises || level["held_back_by"].to_string().contains(&first_primary),
@@ -288,8 +293,8 @@ async fn check_old_agent_is_rejected(fixture: &mut Fixture, released_dir: &Path)
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "makes fixtures"]
 async fn generate_released_fixtures() -> Result<()> {
-    let into = PathBuf::from(std::env::var("PGCTL_TEST_FIXTURES").context("PGCTL_TEST_FIXTURES")?);
-    let commit = into
+    let output_dir = PathBuf::from(std::env::var("PGCTL_TEST_FIXTURES").context("PGCTL_TEST_FIXTURES")?);
+    let commit = output_dir
         .file_name()
         .context("the directory is named after the commit")?;
     let released_dir = released_bin_dir(&commit.to_string_lossy()).context("no released binaries")?;
@@ -338,9 +343,9 @@ async fn generate_released_fixtures() -> Result<()> {
     run(&fixture, &format!("member maintenance {standby} on"))?;
     // Save the status and the primary's state directory.
     let status = run(&fixture, "status -o json")?;
-    std::fs::create_dir_all(into.join("state"))?;
+    std::fs::create_dir_all(output_dir.join("state"))?;
     let status = status.replace(&lab.dir().display().to_string(), "/lab");
-    std::fs::write(into.join("status.json"), status)?;
+    std::fs::write(output_dir.join("status.json"), status)?;
     let node = fixture.cluster.node_mut(&new_primary);
     node.power_off()?;
     let state_dir = node.config.node.state_dir.clone();
@@ -349,7 +354,7 @@ async fn generate_released_fixtures() -> Result<()> {
         let name = file.file_name().display().to_string();
         let is_output = name.ends_with(".log") && !["raft.log", "audit.log"].contains(&name.as_str());
         if file.file_type()?.is_file() && !is_output {
-            std::fs::copy(file.path(), into.join("state").join(file.file_name()))?;
+            std::fs::copy(file.path(), output_dir.join("state").join(file.file_name()))?;
         }
     }
     fixture.cluster.node_mut(&new_primary).start().await?;
@@ -357,6 +362,7 @@ async fn generate_released_fixtures() -> Result<()> {
     drop(fixture.writer.stop().await);
     // The agent writes a snapshot after 2,000 entries. Each value must differ, because an unchanged setting adds no
     // entry.
+    // Change a setting repeatedly until the snapshot exists, and save it too.
     let snapshot = state_dir.join("raft.snapshot");
     for bytes in 2_000_001.. {
         if snapshot.exists() {
@@ -367,6 +373,6 @@ async fn generate_released_fixtures() -> Result<()> {
             || async { released_pgctl(&released_dir, &fixture.cluster, &["config", "set", &setting]) };
         wait_until("the rate limit allows another change", RECOVERY_TIMEOUT, change).await?;
     }
-    std::fs::copy(&snapshot, into.join("raft.snapshot"))?;
+    std::fs::copy(&snapshot, output_dir.join("raft.snapshot"))?;
     Ok(())
 }

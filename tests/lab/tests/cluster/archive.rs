@@ -1,4 +1,8 @@
-//! Tests WAL archiving, backups and restores, including that a failover leaves no gap in the archive.
+//! Tests WAL archiving, backups and restores, including that a failover leaves no gap in the archive. Other tests also
+//! use the helpers here, such as `RestoreHost`.
+//!
+//! `start_with_goods` starts a cluster and creates the table `goods` with the IDs 1 to 1000. A `Fixture` is a running
+//! cluster with clients (the writers) that continuously insert rows into `lab_writes`.
 
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT, check_history, start_with_goods, stop_writer};
 use anyhow::{Context, Result, ensure};
@@ -59,6 +63,7 @@ impl RestoreHost {
         })
     }
 
+    /// Runs a program on this host as the server's account, and returns its standard output.
     pub(crate) fn run(&self, program: &Path, args: &[&str]) -> Result<String> {
         self.host.output(self.lab.servers_run_as(), program, args)
     }
@@ -105,12 +110,12 @@ impl RestoreHost {
         }
         // The control file is written last. A server cannot start without it, and with it `recovery.signal` must exist.
         let has = |file: &str| self.into.join(file).exists();
-        let promotes_early = has("global/pg_control") && !has("recovery.signal");
+        let could_start_without_recovery = has("global/pg_control") && !has("recovery.signal");
         fs::remove_dir_all(&self.into).or_else(|error| match error.kind() {
             std::io::ErrorKind::NotFound => Ok(()),
             _ => Err(error),
         })?;
-        Ok(promotes_early)
+        Ok(could_start_without_recovery)
     }
 
     pub(crate) fn start_without_waiting(&self) -> Result<()> {
@@ -125,6 +130,7 @@ impl RestoreHost {
         started.map(drop)
     }
 
+    /// Starts the restored server, and waits until it answers queries. It may still be in recovery.
     pub(crate) async fn start(&self) -> Result<()> {
         self.start_without_waiting()?;
         let responding = wait_until("the restored server answers", RECOVERY_TIMEOUT, || async {
@@ -161,6 +167,7 @@ impl RestoreHost {
             Ok(())
         })
         .await;
+        // Missing rows are a real bug, so the test must not be retried until it passes.
         same.inspect_err(|error| lab::forbid_retry(error))
             .with_context(|| self.log_tail())?;
         self.stop()
@@ -178,7 +185,8 @@ impl RestoreHost {
     }
 }
 
-/// Returns the path of the newest segment in the repository.
+/// Returns the path of the newest WAL segment in the repository. Segments are recognized by their names of 24
+/// characters, which sort in WAL order.
 pub fn newest_segment(repository: &Path) -> Result<PathBuf> {
     let mut dirs = vec![repository.to_owned()];
     let mut segments = Vec::new();
@@ -242,8 +250,8 @@ async fn restores_dropped_table_from_repository_alone() -> Result<()> {
         "{backup}"
     );
     // Add 1,000 rows to the first 1,000, and record four kinds of recovery target between that insert and the drop.
-    let more = "WITH added AS (INSERT INTO goods SELECT g FROM generate_series(1001, 2000) g) SELECT pg_current_xact_id()";
-    let xid = sql::value(address, more).await?;
+    let insert_more_rows = "WITH added AS (INSERT INTO goods SELECT g FROM generate_series(1001, 2000) g) SELECT pg_current_xact_id()";
+    let xid = sql::value(address, insert_more_rows).await?;
     let time_before_drop = sql::value(address, "SELECT now()::timestamptz(3) + '1 ms'").await?;
     let lsn = sql::value(address, "SELECT pg_current_wal_lsn()").await?;
     sql::query(address, "SELECT pg_create_restore_point('before the drop')").await?;
@@ -353,7 +361,7 @@ async fn standby_archives_wal_of_lost_primary() -> Result<()> {
     let mut fixture = Fixture::from_cluster(cluster).await?;
     let first_primary = fixture.first_primary.clone();
     fixture.cluster.pgctl_ok(&["backup", "create"]).await?;
-    // Removing the socket stops the primary from archiving.
+    // The `archive_command` reaches the agent through this socket, so removing it stops the primary from archiving.
     let postgres = fixture
         .cluster
         .node(&first_primary)

@@ -23,6 +23,7 @@ async fn connect(address: SocketAddr, user: &str, database: &str) -> Result<Clie
     Ok(client)
 }
 
+/// Returns the names of the paused databases. `console` is a session on PgBouncer's admin console.
 async fn paused_databases(console: &Client) -> Result<Vec<String>> {
     let messages = console.simple_query("SHOW DATABASES").await?;
     let paused = messages.iter().filter_map(|message| match message {
@@ -85,9 +86,16 @@ async fn switchover_pauses_only_own_pools_and_always_resumes_them() -> Result<()
     // pauses. The agents must neither pause the first nor resume the second.
     let databases =
         database_entry("foreign", unrelated_server.address) + &database_entry("held", proxy.read_write);
-    let generated = cluster.pgctl_ok(&["generate", "pgbouncer"]).await?;
-    let generated = generated.replace("[databases]\n", &format!("[databases]\n{databases}"));
-    let pooler = Pgbouncer::start(&lab, lab.host("pooler")?, port, proxy.read_write, &generated).await?;
+    let pgbouncer_config = cluster.pgctl_ok(&["generate", "pgbouncer"]).await?;
+    let pgbouncer_config = pgbouncer_config.replace("[databases]\n", &format!("[databases]\n{databases}"));
+    let pooler = Pgbouncer::start(
+        &lab,
+        lab.host("pooler")?,
+        port,
+        proxy.read_write,
+        &pgbouncer_config,
+    )
+    .await?;
     let console = connect(pooler.address, "pgctl", "pgbouncer").await?;
     console.batch_execute("PAUSE held").await?;
     let foreign = connect(pooler.address, "postgres", "foreign").await?;
@@ -103,7 +111,7 @@ async fn switchover_pauses_only_own_pools_and_always_resumes_them() -> Result<()
         "status and the metrics show the pooler that is down",
         RECOVERY_TIMEOUT,
         || async {
-            // `ailments` is the released name for a member's health problems.
+            // The JSON field `ailments` lists a member's health problems. The metric is 1 for a failing check.
             let n1 = member(&cluster, "n1").await?.context("a member")?;
             ensure!(
                 n1["ailments"].to_string().contains(&closed_port.to_string()),
@@ -145,7 +153,7 @@ async fn switchover_pauses_only_own_pools_and_always_resumes_them() -> Result<()
     // resumed, whether an agent restarts or performs a switchover.
     let primary = cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     let standby = if primary == "n1" { "n3" } else { "n1" };
-    // PgBouncer does not list a wildcard database without clients.
+    // `postgres` matches the wildcard entry of the configuration, so PgBouncer lists it only while it has a client.
     let _idle = connect(pooler.address, "postgres", "postgres").await?;
     console.batch_execute("PAUSE postgres").await?;
     cluster.node_mut(standby).power_off()?;
@@ -187,7 +195,8 @@ async fn strict_mode_survives_pause_and_failover_during_password_rotation() -> R
     .await?;
     reader.batch_execute(COUNT_GOODS).await?;
     sql::query(primary, "SELECT pg_drop_replication_slot('cdc')").await?;
-    // A switchover is allowed during a pause, and the former primary must rejoin.
+    // A switchover is allowed during a pause, and the former primary must rejoin. `--lose-slots` lets it proceed even
+    // if the target lacks a logical slot.
     cluster
         .pgctl_ok(&["switchover", "--to", "n3", "--yes", "--lose-slots"])
         .await?;
@@ -195,7 +204,7 @@ async fn strict_mode_survives_pause_and_failover_during_password_rotation() -> R
     cluster.pgctl_ok(&["resume"]).await?;
 
     // Rotate the passwords while no standby receives WAL, then lose the primary. The new primary must still accept
-    // writes.
+    // writes. The pattern matches every node's name.
     stall_standbys(cluster.node("n3"), "^n").await?;
     cluster.pgctl_ok(&["access", "passwords"]).await?;
     cluster.node_mut("n3").power_off()?;
@@ -240,7 +249,7 @@ async fn standby_cluster_without_rewind_follows_failover_and_reinitializes() -> 
     let follower = standby_cluster.node("n1").pg_address()?;
     wait_for_value(follower, COUNT_GOODS, "1000").await?;
 
-    // Only the standby cluster receives this commit.
+    // Stall replication to n2, so that only the standby cluster receives this commit.
     stall_standbys(source.node("n1"), "^n2").await?;
     sql::query(old_primary, &format!("SET synchronous_commit = local; {INSERT}")).await?;
     wait_for_value(follower, COUNT_GOODS, "1001").await?;

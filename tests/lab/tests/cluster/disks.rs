@@ -1,7 +1,7 @@
 //! Tests full and frozen disks, and the limit on retained WAL. The ballast file is reserved space that the agent frees
 //! when a volume is full.
 //!
-//! In JSON output, `trouble` is the released name for a member's current error. `disk-has-room` and `disk-takes-writes`
+//! In JSON output, the field `trouble` holds a member's current error. `disk-has-room` and `disk-takes-writes`
 //! are the IDs of the checks for free space and for a responsive disk.
 
 use crate::cli_helpers::{events, member, wait_for_explanation};
@@ -159,7 +159,7 @@ async fn lost_standbys_slot_stays_within_budget() -> Result<()> {
         );
         let wal_bytes =
             lab::sql::value(primary.pg_address()?, "SELECT sum(size) FROM pg_ls_waldir()").await?;
-        // Allow for recycled segments, up to `max_wal_size`.
+        // Allow for recycled segments up to `max_wal_size` (four segments), and for the segment being written.
         ensure!(
             wal_bytes.parse::<u64>()? <= MIN_RETAINED_WAL + 4 * SEGMENT + SEGMENT,
             "pg_wal holds {wal_bytes} bytes"
@@ -181,6 +181,7 @@ async fn lost_standbys_slot_stays_within_budget() -> Result<()> {
 
 /// Returns the free space at `dir` on a node, in bytes.
 fn free_bytes(node: &Node, dir: &str) -> Result<u64> {
+    // `stat` prints the number of available blocks and the block size.
     let output = run_on_host(node, "stat", &["-f", "-c", "%a %S", dir])?;
     let numbers: Vec<u64> = output
         .split_whitespace()
@@ -221,7 +222,7 @@ async fn full_wal_volume_triggers_switchover_and_frees_ballast() -> Result<()> {
     let ballast = ballast.to_str().context("the path is not UTF-8")?;
     run_on_host(fixture.cluster.node("n1"), "test", &["-s", ballast])
         .context("the ballast file was not created")?;
-    // Leave less free space than the reserve, but enough for the server to keep running.
+    // Leave so little free space that the agent hands the primary role over, but enough for the server to keep running.
     let filler = format!("{dir}/filler");
     let size = free_bytes(fixture.cluster.node("n1"), dir)? - FREE_BYTES_LEFT;
     run_on_host(
@@ -254,6 +255,7 @@ async fn full_wal_volume_triggers_switchover_and_frees_ballast() -> Result<()> {
         Ok(())
     })
     .await?;
+    // Once there is space again, the agent recreates the ballast file.
     run_on_host(fixture.cluster.node("n1"), "rm", &[&filler, &rest])?;
     wait_until("the ballast file is recreated", RECOVERY_TIMEOUT, || async {
         run_on_host(fixture.cluster.node("n1"), "test", &["-s", ballast]).map(drop)

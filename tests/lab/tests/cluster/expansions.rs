@@ -16,7 +16,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// A migration that converts `amount` from cents to whole units. Its backfill is slow enough to be interrupted.
+/// A migration that converts `amount` from cents to whole units. The `pgctl:down` line converts it back for the old
+/// schema version. The `pg_sleep` term adds 0, and makes the backfill slow enough to be interrupted.
 const CHANGE: &str = "
 -- pgctl:down amount = round(amount * 100)
 ALTER TABLE orders ALTER COLUMN amount TYPE numeric(12,2) USING amount / 100.0 + length(pg_sleep(0.0005)::text);
@@ -27,6 +28,7 @@ ALTER TABLE orders RENAME COLUMN touched TO seen;
 /// Inserts and updates rows on whichever server is writable. Returns the acknowledged amounts by ID, and the highest ID
 /// used.
 async fn old_application(servers: Vec<SocketAddr>, stop: Arc<AtomicBool>) -> (BTreeMap<u64, u64>, u64) {
+    // New IDs start above those of the original rows. `id % 977` is just a varying amount in cents.
     let (mut acknowledged, mut id) = (BTreeMap::new(), 10_000_u64);
     while !stop.load(Ordering::Relaxed) {
         for server in &servers {
@@ -61,6 +63,7 @@ async fn old_application(servers: Vec<SocketAddr>, stop: Arc<AtomicBool>) -> (BT
     (acknowledged, id)
 }
 
+/// Returns the schema versions of `database`, as `pgctl ddl versions` lists them.
 async fn versions(rollout_fixture: &RolloutFixture, database: &str) -> Result<Value> {
     let args = ["ddl", "versions", "--database", database, "-o", "json"];
     Ok(serde_json::from_str(
@@ -74,7 +77,7 @@ async fn expand_and_contract_survive_failover_during_backfill() -> Result<()> {
     let mut rollout_fixture =
         RolloutFixture::start_for_failovers(&lab, "versions", &["straight", "broken"], CHANGE).await?;
     let script = rollout_fixture.script.display().to_string();
-    let expand = |database: &'static str| {
+    let expand_args = |database: &'static str| {
         let args = [
             "ddl",
             "expand",
@@ -93,7 +96,7 @@ async fn expand_and_contract_survive_failover_during_backfill() -> Result<()> {
         rollout_fixture.fixture.cluster.pgctl_ok(&args).await
     };
     // Expand without any fault, as the reference.
-    run(&rollout_fixture, expand("straight")).await?;
+    run(&rollout_fixture, expand_args("straight")).await?;
     let straight = rollout_fixture.wait_for_phase("done").await?;
 
     let mut servers = Vec::new();
@@ -105,7 +108,7 @@ async fn expand_and_contract_survive_failover_during_backfill() -> Result<()> {
     // Expand the other database under load, and power off the primary in the middle of the backfill.
     let stop = Arc::new(AtomicBool::new(false));
     let application = tokio::spawn(old_application(servers, Arc::clone(&stop)));
-    let mut detached = expand("broken");
+    let mut detached = expand_args("broken");
     detached.push("--detach".to_owned());
     run(&rollout_fixture, detached).await?;
     let first_primary = rollout_fixture.fixture.first_primary.clone();
@@ -120,6 +123,7 @@ async fn expand_and_contract_survive_failover_during_backfill() -> Result<()> {
     )
     .await?;
     wait_until("the backfill is in progress", RECOVERY_TIMEOUT, || async {
+        // The backfill writes the converted amounts of the original rows to the column `pgctl_new_amount`.
         let filled = "SELECT count(*) FROM orders WHERE id < 10000 AND pgctl_new_amount IS NOT NULL";
         let filled: u64 = value(&watcher, filled).await?.parse()?;
         ensure!(filled > 0, "no row has been backfilled yet");
@@ -148,6 +152,7 @@ async fn expand_and_contract_survive_failover_during_backfill() -> Result<()> {
         .start()
         .await?;
     let broken = rollout_fixture.wait_for_phase("done").await?;
+    // The interrupted migration must give the same schema as the reference. The fingerprint is a hash of the schema.
     let fingerprint = |status: &Value| status["rollout"]["fingerprint"].as_str().map(str::to_owned);
     ensure!(
         fingerprint(&broken).is_some() && fingerprint(&broken) == fingerprint(&straight),
@@ -223,16 +228,16 @@ async fn expand_and_contract_survive_failover_during_backfill() -> Result<()> {
             found.get(id)
         );
     }
-    let wrong = "SELECT count(*) FROM public.orders WHERE id < 10000 AND amount <> CASE WHEN id <= 10 THEN id / 100.0 + 0.5 \
+    let wrong_amounts_query = "SELECT count(*) FROM public.orders WHERE id < 10000 AND amount <> CASE WHEN id <= 10 THEN id / 100.0 + 0.5 \
                  ELSE id / 100.0 END";
     ensure!(
-        value(&client, wrong).await? == "0",
+        value(&client, wrong_amounts_query).await? == "0",
         "some rows have unexpected amounts"
     );
-    let kinds = "SELECT string_agg(format_type(atttypid, atttypmod), ' ' ORDER BY attname) FROM pg_attribute \
+    let column_types = "SELECT string_agg(format_type(atttypid, atttypmod), ' ' ORDER BY attname) FROM pg_attribute \
                  WHERE attrelid = 'public.orders'::regclass AND attname IN ('id', 'amount', 'seen')";
-    let kinds = value(&client, kinds).await?;
-    ensure!(kinds == "numeric(12,2) bigint integer", "{kinds}");
+    let column_types = value(&client, column_types).await?;
+    ensure!(column_types == "numeric(12,2) bigint integer", "{column_types}");
     rollout_fixture.fixture.finish().await?;
     Ok(())
 }

@@ -3,8 +3,11 @@
 //! and the test controls its power state.
 //!
 //! Each promotion starts a new epoch, whose `proof` in `pgctl history` lists the checks that allowed it. `pgctl explain
-//! --shut` lists the checks that block a promotion, with the detail in `found`. In the released IDs, `holder` is the
+//! --shut` lists the checks that block a promotion, with the detail in `found`. In check and error IDs, `holder` is the
 //! primary and `by-hand` means manually.
+//!
+//! The file also tests two related features. `pgctl fence NODE` keeps a node's server stopped until `pgctl unfence`,
+//! whereas `pgctl fence test` exercises the device. A watchdog device resets a machine that hangs.
 
 use crate::cli_helpers::{epoch, expect_error_id, json, member, wait_for_explanation};
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
@@ -131,6 +134,7 @@ async fn promotion_waits_for_confirmed_power_off() -> Result<()> {
         ensure!(found("old-holder-is-off").contains(&old_primary), "{checks:?}");
         let device = found("fence-device-works");
         ensure!(device.contains("does not answer"), "{checks:?}");
+        // The detail contains the number of failed calls, as in "attempts: 3)".
         let attempts = device
             .split_once("attempts: ")
             .and_then(|(_, rest)| rest.split_once(')'))
@@ -156,11 +160,12 @@ async fn promotion_waits_for_confirmed_power_off() -> Result<()> {
         "an epoch was granted too early"
     );
     ensure_no_primary(&fixture.cluster).await?;
-    let at = fixture.cluster.node_mut(&old_primary).power_off()?;
+    let powered_off_at = fixture.cluster.node_mut(&old_primary).power_off()?;
     fs::write(pdu.file(&format!("off-{old_primary}")), "")?;
-    fixture.writable_after(at).await?;
+    fixture.writable_after(powered_off_at).await?;
     check_history_has_proof(&fixture, &old_primary, old_epoch).await?;
 
+    // Bring the old primary back.
     fs::remove_file(pdu.file(&format!("off-{old_primary}")))?;
     fixture.cluster.heal()?;
     fixture.cluster.node_mut(&old_primary).start().await?;
@@ -207,6 +212,7 @@ async fn check_history_has_proof(fixture: &Fixture, old_primary: &str, old_epoch
     let history = history.as_array().context("a list of epochs")?;
     let ended = history.iter().find(|record| record["epoch"] == old_epoch);
     let proof = &ended.context("the epoch that ended")?["stonith"][0];
+    // In the fence agent protocol, exit code 2 of a status query means that the machine is off.
     ensure!(proof["node"] == old_primary && proof["exit_code"] == 2, "{proof}");
     ensure!(proof["output"] == "Status: OFF", "{proof}");
     let output = fixture.cluster.pgctl_ok(&["history"]).await?;
@@ -262,6 +268,7 @@ async fn check_manual_fence(fixture: &Fixture) -> Result<()> {
     cluster.pgctl_ok(&["unfence", standby]).await?;
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
 
+    // Fencing the primary is refused without `--yes-fence-primary`. With it, another node takes over.
     expect_error_id(cluster, &["fence", &primary, "--yes"], "is-the-primary", &[]).await?;
     cluster
         .pgctl_ok(&["fence", &primary, "--yes-fence-primary", "--yes"])

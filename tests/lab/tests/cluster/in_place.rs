@@ -83,7 +83,8 @@ impl RestoreFixture {
         })
     }
 
-    /// Runs `pgctl restore` with `args`, and returns its JSON output.
+    /// Runs `pgctl restore` with `args`, and returns its JSON output. Depending on `args`, this starts, steps, commits
+    /// or only reports on a restore.
     pub(crate) async fn restore(&self, args: &[&str]) -> Result<Value> {
         let all = [&["restore"], args, &["-o", "json"]].concat();
         let output = self.cluster.pgctl_ok(&all).await.with_context(|| self.logs())?;
@@ -184,6 +185,7 @@ async fn restore_steps_both_ways_and_survives_agent_kills() -> Result<()> {
         fixture.primary.clone(),
     );
     // Neither a preview nor a rejected target starts a restore.
+    // An empty `phase` means that no restore is in progress.
     let preview = fixture
         .restore(&["--in-place", "--preview", "--to-lsn", &lsn_at_2000_rows])
         .await?;
@@ -267,7 +269,7 @@ async fn restore_steps_both_ways_and_survives_agent_kills() -> Result<()> {
         let messages = events(&fixture.cluster, kind).await?;
         ensure!(!messages.is_empty(), "no event {kind}");
     }
-    // After the commit, the archive has no gap and the cluster can fail over.
+    // After the commit, the archive has no gap, the cluster takes a new backup on its own, and it can fail over.
     let address = fixture.cluster.node(&primary).pg_address()?;
     sql::query(address, "INSERT INTO goods VALUES (5)").await?;
     wait_until_archived(&fixture.cluster, &primary)
@@ -541,6 +543,7 @@ async fn extracts_table_and_blocks_copy_from_archiving() -> Result<()> {
         .cluster
         .name
         .clone_from(&fixture.cluster.node("n1").config.cluster.name);
+    // Name the copy's only node `c1` instead of `n1`.
     "c1".clone_into(&mut copy_config.node.name);
     for member in &mut copy_config.cluster.members {
         "c1".clone_into(&mut member.name);
@@ -549,6 +552,7 @@ async fn extracts_table_and_blocks_copy_from_archiving() -> Result<()> {
     copy.start().await?;
     copy.wait_for_primary(RECOVERY_TIMEOUT).await?;
     let rejected = wait_until("the copy's archiving is refused", RECOVERY_TIMEOUT, || async {
+        // The error must name the two ways out: another `cluster.name`, or a take-over of the repository.
         let status = copy.pgctl_ok(&["wal", "status", "-o", "json"]).await?;
         ensure!(
             status.contains("cluster.name") && status.contains("take-over"),

@@ -19,6 +19,8 @@ struct Chain {
 }
 
 impl Chain {
+    /// Takes a backup with the extra `arguments`, and returns its JSON description. Its `parent` is the ID of the
+    /// backup that it builds on, and is empty for a full backup.
     async fn backup(&self, arguments: &[&str]) -> Result<Value> {
         let all = [&["backup", "create", "-o", "json"], arguments].concat();
         let backup: Value = serde_json::from_str(&self.cluster.pgctl_ok(&all).await?)?;
@@ -65,7 +67,8 @@ async fn incremental_chain_restores_and_expires_as_a_unit() -> Result<()> {
     // Without a previous backup, an incremental backup becomes a full one.
     let full = chain.backup(&["--incremental"]).await?;
     ensure!(full["parent"] == "", "{full}");
-    // Nothing has changed since, so a standby has not made a new restartpoint on its own.
+    // An incremental backup must also work when nothing has changed, although a standby has then made no new
+    // restartpoint on its own. After it, change the tables in several ways and take a third backup.
     let idle = chain.backup(&["--incremental"]).await?;
     for statement in [
         "UPDATE goods SET t = 'changed' WHERE id % 100 = 0",
@@ -87,7 +90,8 @@ async fn incremental_chain_restores_and_expires_as_a_unit() -> Result<()> {
     let content = sql::value(address, CONTENT).await?;
     wait_until_archived(&chain.cluster, &primary).await?;
 
-    // Verify all backups, including page checksums.
+    // Verify all backups, including page checksums. The output has one entry per repository, and its `findings` are
+    // the problems.
     let verified_all = chain.repository_command(&["backup", "verify"]).await?;
     let found = &verified_all[0];
     ensure!(found["findings"].as_array().is_some_and(Vec::is_empty), "{found}");
@@ -96,6 +100,7 @@ async fn incremental_chain_restores_and_expires_as_a_unit() -> Result<()> {
         "{found}"
     );
 
+    // Restore the last backup on a host outside the cluster. The result must be a complete data directory.
     let restore_host = RestoreHost::new(&lab, &chain.cluster, "bare").await?;
     restore_host.restore(&["--backup", &field(&last, "id")])?;
     let label = std::fs::read_to_string(restore_host.into.join("backup_label"))?;
@@ -126,7 +131,7 @@ async fn incremental_chain_restores_and_expires_as_a_unit() -> Result<()> {
     let preview = chain
         .repository_command(&["backup", "expire", "--preview", "--last", "1"])
         .await?;
-    // `going` is the released name for the backups that would be deleted.
+    // The JSON field `going` lists the backups that would be deleted: all three of the first chain.
     let expiring = preview[0]["going"].as_array().context("a list")?.len();
     ensure!(expiring == 3, "{preview}");
     chain
@@ -188,6 +193,7 @@ async fn an_incremental_backup_has_the_rows_of_truncated_and_refilled_tables() -
     }
     sql::query(address, "VACUUM FREEZE").await?;
     let full = chain.backup(&[]).await?;
+    // Let `VACUUM` truncate the end of each table, and then fill that part again.
     for table in tables {
         for statement in [
             format!("DELETE FROM {table} WHERE id > 45000").as_str(),
@@ -199,7 +205,8 @@ async fn an_incremental_backup_has_the_rows_of_truncated_and_refilled_tables() -
             sql::query(address, statement).await?;
         }
     }
-    // A first read after the backup would log these pages in full, and replay would repair them.
+    // Read the tables before the incremental backup. A first read after it would write these pages to the WAL in full,
+    // and replay would then repair a faulty backup and hide the bug.
     let rows = format!(
         "SELECT count(*) || ' ' || sum(id) FROM (TABLE {}) x",
         tables.join(" UNION ALL TABLE ")
@@ -254,7 +261,7 @@ async fn scheduled_backups_alternate_incremental_and_full() -> Result<()> {
         "backup_full_every=2",
     ];
     cluster.pgctl_ok(&every_minute).await?;
-    // Request the first backup immediately. The others follow the schedule.
+    // `--order` queues the first backup immediately. The others follow the schedule.
     cluster.pgctl_ok(&["backup", "create", "--order"]).await?;
     let messages = wait_until("three backups are complete", SCHEDULE_TIMEOUT, || async {
         let messages = events(&cluster, "backup-complete").await?;

@@ -1,4 +1,7 @@
 //! Tests that replication slots and their positions survive a change of primary.
+//!
+//! Each standby must keep a copy of the primary's slots, so that a consumer can continue there. The logical tests
+//! insert rows into the table `noted`, and consume them through the slot `reader`.
 
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
@@ -10,15 +13,15 @@ const SLOT_SYNC_MIN_VERSION: u32 = 17;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn logical_slot_survives_two_switchovers() -> Result<()> {
-    let server = binaries::newest_postgres()?;
+    let bin_dir = binaries::newest_postgres()?;
     ensure!(
-        binaries::major_version(&server) >= SLOT_SYNC_MIN_VERSION,
+        binaries::major_version(&bin_dir) >= SLOT_SYNC_MIN_VERSION,
         "PGCTL_TEST_PG_BINDIRS has no server that keeps logical slots on standbys"
     );
     let lab = Lab::new()?;
     let fixture = Fixture::start(&lab, "reader", |cluster| {
         cluster
-            .postgres(&server)
+            .postgres(&bin_dir)
             .data_nodes(2)
             .witnesses(1)
             .parameter("wal_level", "logical")
@@ -27,6 +30,7 @@ async fn logical_slot_survives_two_switchovers() -> Result<()> {
     .await?;
     let address = |name: &str| fixture.cluster.node(name).pg_address();
     sql::query(address(&fixture.first_primary)?, "CREATE TABLE noted (id int)").await?;
+    // The three flags are `temporary`, `twophase` and `failover`. The last one enables native synchronization.
     let create_slot =
         "SELECT pg_create_logical_replication_slot('reader', 'test_decoding', false, false, true)";
     sql::query(address(&fixture.first_primary)?, create_slot).await?;
@@ -46,7 +50,8 @@ async fn logical_slot_survives_two_switchovers() -> Result<()> {
                 .last()
                 .context("two nodes")?;
             let started = Instant::now();
-            // The standby restarts to get its copy of an inactive slot.
+            // Wait until the standby has a persistent copy of the slot. Query errors are ignored, because the standby
+            // restarts to get its copy of an inactive slot.
             while sql::value(address(standby)?, count_synced_slots)
                 .await
                 .unwrap_or_default()
@@ -80,14 +85,15 @@ async fn logical_slot_survives_two_switchovers() -> Result<()> {
 }
 
 /// Older standbys cannot synchronize logical slots, and newer ones do so only for slots with the `failover` option.
+/// This slot lacks the option, so on every version it is the agents that must copy it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn logical_slot_survives_failover_on_every_version() -> Result<()> {
-    for server in binaries::postgres_bin_dirs()? {
+    for bin_dir in binaries::postgres_bin_dirs()? {
         let lab = Lab::new()?;
         let fixture = Fixture::start(&lab, "slots", |cluster| {
             cluster
                 .timing("default")
-                .postgres(&server)
+                .postgres(&bin_dir)
                 .parameter("wal_level", "logical")
         })
         .await?;
@@ -144,7 +150,7 @@ async fn logical_slot_survives_failover_on_every_version() -> Result<()> {
         let written: Vec<String> = (0..3)
             .map(|id| format!("table public.noted: INSERT: id[integer]:{id}"))
             .collect();
-        ensure!(changes == written, "{}: {changes:?}", server.display());
+        ensure!(changes == written, "{}: {changes:?}", bin_dir.display());
         fixture
             .cluster
             .node_mut(&fixture.first_primary.clone())
@@ -205,6 +211,7 @@ async fn external_physical_slot_survives_switchover() -> Result<()> {
     cluster.start().await?;
     let old_primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let server_of = |name: &str| cluster.node(name).pg_address();
+    // The argument `true` makes the slot reserve WAL immediately.
     let create_slot = "SELECT restart_lsn FROM pg_create_physical_replication_slot('barman', true), pg_replication_slots LIMIT 1";
     sql::query(server_of(&old_primary)?, create_slot).await?;
     let restart_lsn_query = "SELECT coalesce(min(restart_lsn)::text, 'none') FROM pg_replication_slots WHERE slot_name = 'barman'";
@@ -212,11 +219,12 @@ async fn external_physical_slot_survives_switchover() -> Result<()> {
     for node in cluster.data_nodes() {
         let address = node.pg_address()?;
         let copied = wait_until("every node has the slot", RECOVERY_TIMEOUT, || async {
-            let ahead = format!(
+            // A copy must not start later than the original, or it would not retain all the WAL that is needed.
+            let retains_enough_query = format!(
                 "SELECT '{restart_lsn}'::pg_lsn >= restart_lsn FROM pg_replication_slots WHERE slot_name = 'barman'"
             );
             ensure!(
-                sql::value(address, &ahead).await? == "t",
+                sql::value(address, &retains_enough_query).await? == "t",
                 "{} would lose WAL",
                 node.name()
             );

@@ -58,6 +58,7 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
     let mut fixture =
         Fixture::start(&lab, "major", |cluster| upgradable_cluster(cluster, old_bin_dir)).await?;
     let old_servers = fixture.cluster.pg_addresses();
+    // The new cluster's servers run on the same machines, one port higher.
     let new_addresses = new_servers(&old_servers);
     let all_servers = [old_servers.clone(), new_addresses.clone()].concat();
     let old_primary = fixture.cluster.node(&fixture.first_primary).pg_address()?;
@@ -85,11 +86,13 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
 
     ensure!(writable_server(&all_servers).await? == old_primary);
 
-    // The upgrade must survive a failover. Then add two things that a cutover has to carry over by itself.
+    // The upgrade must survive a failover. Then add an extension's table and a logical slot. Replication copies
+    // neither, so the cutover has to carry them over.
     let old_primary = fail_over_both_clusters(&mut fixture, &old_servers).await?;
     sql::query(old_primary, MAKE_EXTENSION_TABLE).await?;
     let consumer = LogicalConsumer::start(&fixture, old_bin_dir, old_primary).await?;
-    // Cut over. The logical consumer must miss no row, and the extension's table must be copied.
+    // Cut over. The logical consumer must miss no row, and the extension's table must be copied. `switch_clusters`
+    // takes the `pgctl upgrade` subcommand and the phase that it must lead to.
     let output = switch_clusters(&fixture, "cutover", "switched").await?;
     eprintln!("cutover: {output}");
     fixture
@@ -181,7 +184,8 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
             verdict.duplicates
         );
     }
-    // Each cutover moves the clients once, and each but the last can be followed by one rollback.
+    // Each cutover moves the clients once, and each but the last can be followed by one rollback. They may therefore
+    // have moved at most `2 * cutovers - 1` times.
     let changes = count_cluster_switches(&history, &old_servers);
     let output = fixture.cluster.pgctl_ok(&["events"]).await?;
     let cutovers = output.matches(": switched").count();
@@ -245,6 +249,7 @@ const DROP_CONSUMER_SLOT: &str =
 const WRITTEN_ROWS_SQL: &str =
     "SELECT format('client[integer]:%s seq[bigint]:%s\n', client, seq) FROM lab_writes";
 
+/// Returns the rows that the writers have inserted, in the output format of `test_decoding`.
 async fn rows(server: SocketAddr) -> Result<HashSet<String>> {
     let rows = sql::query(server, WRITTEN_ROWS_SQL).await?;
     Ok(rows.into_iter().flatten().flatten().collect())
@@ -344,8 +349,9 @@ async fn crash_agent_during_cutover(
     let cluster = &mut fixture.cluster;
     let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     cluster.node(&primary).arm_failpoint(failpoint)?;
+    // Start the cutover, and wait for the crash. The command may end before or after it.
     tokio::select! {
-        reached = cluster.node(&primary).wait_for_failpoint(failpoint) => reached?,
+    reached = cluster.node(&primary).wait_for_failpoint(failpoint) => reached?,
         _ = cluster.pgctl(&["upgrade", "cutover", "--yes"]) => cluster.node(&primary).wait_for_failpoint(failpoint).await?,
     }
     cluster.node_mut(&primary).start().await?;
@@ -358,13 +364,14 @@ async fn crash_agent_during_cutover(
             let server = writable_server(&all).await?;
             let streams = "SELECT active FROM pg_replication_slots WHERE slot_name LIKE 'upgrade%'";
             ensure!(serving.contains(&server), "{server} accepts writes");
+            // If the cutover was undone, the new cluster must be streaming from the old one again.
             ensure!(phase == "switched" || sql::value(server, streams).await? == "t");
             let upgrade = &upgrade_status(fixture).await?["upgrade"];
             // The cutover made the subscription asynchronous. It becomes synchronous again only if it has missed nothing.
             if phase == "following" {
                 ensure!(subscription_is_synchronous(fixture, server)?);
             }
-            // `order` is the released name for the pending request, such as a cutover.
+            // The JSON field `order` holds the pending request, such as a cutover, and is empty if there is none.
             ensure!(upgrade["phase"] == phase && upgrade["order"] == "", "{upgrade}");
             Ok(())
         },

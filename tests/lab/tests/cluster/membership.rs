@@ -1,4 +1,8 @@
-//! Tests adding, removing and replacing members.
+//! Tests adding, removing and replacing members, and bootstrapping a new cluster from existing data directories.
+//!
+//! `pgctl member` changes the real membership. `Cluster::add_node` and `Cluster::remove_node` only change which nodes
+//! the test tracks, and dropping a node powers it off. `start_with_goods` starts a cluster and creates the table
+//! `goods` with the IDs 1 to 1000. `expect_error_id` runs a command that must be rejected with the given ID and hints.
 
 use crate::cli_helpers::{events, expect_error_id, member};
 use crate::fixture::{self, Fixture, RECOVERY_TIMEOUT};
@@ -197,6 +201,7 @@ async fn last_node_bootstraps_new_cluster_from_its_data() -> Result<()> {
     node.start().await?;
     let primary = fixture.writable_after(bootstrapped).await?;
     ensure!(primary == survivor, "{primary} is not the surviving node");
+    // Wipe the lost nodes, and add them to the new cluster.
 
     for name in &lost {
         let node = fixture.cluster.node_mut(name);
@@ -236,7 +241,7 @@ async fn four_nodes_shrink_to_one_with_a_node_down() -> Result<()> {
     fixture.cluster.node_mut(down).power_off()?;
     let mut down = fixture.cluster.remove_node(down);
 
-    // The old voters have no majority without the leaving node.
+    // With one of the four voters down, the majority for this removal must include the node that is leaving.
     remove(&fixture.cluster, first_to_leave).await?;
     ensure!(
         !fixture
@@ -262,6 +267,7 @@ async fn four_nodes_shrink_to_one_with_a_node_down() -> Result<()> {
         .await
     })
     .await?;
+    // Removing the node that is down first makes it possible. When that node returns, it must not serve clients.
     remove(&fixture.cluster, down.name()).await?;
     remove(&fixture.cluster, last_to_leave).await?;
     drop(fixture.cluster.remove_node(last_to_leave));
@@ -286,8 +292,9 @@ async fn four_nodes_shrink_to_one_with_a_node_down() -> Result<()> {
     )
     .await?;
 
-    // The restart needs a new epoch. For that, every voter set that is still recorded must confirm that it no longer
-    // supports the old epoch.
+    // The last node must become primary again after a restart, which starts a new epoch (a period with one primary).
+    // For that, every voter set that is still recorded must confirm that it no longer supports the old epoch, so a
+    // leftover set with removed members would block it.
     let survivor = fixture.first_primary.clone();
     fixture.cluster.node_mut(&survivor).power_off()?;
     let restarted = Mono::now();
@@ -328,6 +335,7 @@ async fn bootstrap_chooses_the_data_directory_with_the_most_wal() -> Result<()> 
     bootstrap_again(&mut cluster).await?;
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     for node in cluster.data_nodes() {
+        // The expected value is the sum of the IDs 1 to 1100.
         fixture::wait_for_value(node.pg_address()?, "SELECT sum(id) FROM goods", "605550").await?;
     }
     Ok(())
@@ -339,7 +347,7 @@ async fn bootstrap_refuses_diverged_data_directories_until_one_is_moved_away() -
     let mut cluster = Cluster::builder(&lab, "forked").timing("default").build()?;
     let (old, _) = fixture::start_with_goods(&mut cluster).await?;
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    // The old primary gets a row that no standby receives.
+    // Stop the WAL senders, so that the old primary gets a row that no standby receives.
     let standbys: Vec<String> = cluster.names().into_iter().filter(|name| *name != old).collect();
     let senders = "SELECT pid FROM pg_stat_replication";
     for row in cluster.node(&old).sql(senders).await? {
@@ -357,6 +365,7 @@ async fn bootstrap_refuses_diverged_data_directories_until_one_is_moved_away() -
     bootstrap_again(&mut cluster).await?;
     wait_until("the divergence is reported", RECOVERY_TIMEOUT, || async {
         let output = String::from_utf8(cluster.pgctl(&["explain"]).await?.stdout)?;
+        // This is the ID of the check that the data directories have not diverged.
         ensure!(output.contains("one-timeline-history"), "{output}");
         Ok(())
     })

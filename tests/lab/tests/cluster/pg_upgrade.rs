@@ -6,7 +6,9 @@
 //! cutover (`switched`).
 //!
 //! The fixture's *writer* is a group of clients that insert rows continuously. Stopping it returns its history of
-//! acknowledged rows, which `verify` compares with a server.
+//! acknowledged rows, which `verify` compares with a server. `switch_writer` replaces the writer with one for the given
+//! servers, and returns the old one's history. `switch_clusters` runs a cutover or a rollback, which must reach the
+//! given phase. `new_servers` returns the addresses of the new version's servers.
 
 use crate::cli_helpers::expect_error_id;
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
@@ -124,7 +126,8 @@ async fn pg_upgrade_cuts_over_and_rolls_back() -> Result<()> {
     // The rollback discarded some of the current writer's rows, so replace it and ignore its history.
     let writer = start_writer(&all_servers, FIRST_CLIENT_AFTER_ROLLBACK);
     drop(std::mem::replace(&mut fixture.writer, writer).stop().await);
-    // The node whose files were shared by both versions is reinitialized.
+    // The former primary's files were hard-linked into the new version, so the old version cannot use them any more.
+    // Wait until that node has been reinitialized as a standby.
     wait_for_streaming_standby(primary_after_rollback)
         .await
         .with_context(|| logs(&fixture))?;
@@ -181,6 +184,7 @@ async fn crash_agent_during_conversion(fixture: &mut Fixture, old_servers: &[Soc
             "pg_upgrade has started the new server",
             RECOVERY_TIMEOUT,
             || async {
+                // During the conversion, the new data directory has the extension `converting`.
                 let mut entries = std::fs::read_dir(parent_dir)?.flatten().map(|entry| entry.path());
                 let converting_dir = entries.find(|path| {
                     path.extension()
@@ -334,6 +338,8 @@ INSERT INTO words VALUES ('Zebra'), ('Ähre'), ('apfel');
 CREATE EXTENSION pg_stat_statements;
 ";
 
+/// Tries the three ways in which `pg_upgrade` transfers files: `clone` is aborted, `copy` is rolled back after its
+/// cutover, and `link` is finished.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_server_rolls_back_after_copy_but_not_link() -> Result<()> {
     let (old_bin_dir, new_bin_dir) = &two_versions()?;

@@ -3,7 +3,7 @@
 //!
 //! A report is a long query on a standby, and a consumer is a client of a logical replication slot. The epoch rises
 //! with each promotion, so an unchanged epoch means that there was no failover. `server-works` is the check that fails
-//! when the agent cannot query its server.
+//! when the agent cannot query its server, and `wait_for_explanation` waits until `pgctl explain` reports a check.
 
 use crate::cli_helpers::{epoch, events, wait_for_explanation};
 use crate::fixture::{RECOVERY_TIMEOUT, start_with_goods, wait_for_value};
@@ -21,6 +21,7 @@ async fn cluster(lab: &Lab, name: &str) -> Result<Cluster> {
     cluster_with_timing(lab, name, "default").await
 }
 
+/// Like `cluster`, with the given lease timing profile.
 async fn cluster_with_timing(lab: &Lab, name: &str, timing: &str) -> Result<Cluster> {
     let builder = Cluster::builder(lab, name).timing(timing);
     let mut cluster = builder.parameter("max_standby_streaming_delay", "-1").build()?;
@@ -70,6 +71,7 @@ async fn lock_catalog(cluster: &Cluster, catalog: &str) -> Result<(Client, Clien
     let primary = cluster.node("n1");
     primary.sql("CREATE DATABASE shop").await?;
     let shop = open_session(primary, "shop", "CREATE TABLE goods (id int)").await?;
+    // `LOCK` takes an exclusive lock, which standbys replay. The insert after it flushes the lock's WAL record.
     let locker = open_session(primary, "postgres", &format!("BEGIN; LOCK {catalog}")).await?;
     shop.batch_execute(INSERT).await?;
     wait_until_query_is_true(
@@ -112,7 +114,8 @@ async fn catalog_lock_causes_no_failover_and_no_stuck_restart() -> Result<()> {
         },
     )
     .await?;
-    // The locking session has survived, and writes still work. A new database does not get pgctl's schema.
+    // The locking session has survived, and writes still work. A database that is created now must not contain the
+    // schema `pgctl`.
     locker.batch_execute("LOCK pg_class").await?;
     shop.batch_execute("CREATE DATABASE afterward").await?;
     let created = open_session(cluster.node("n1"), "afterward", "").await?;
@@ -153,7 +156,8 @@ async fn a_failover_needs_no_new_login() -> Result<()> {
         wait_until_query_is_true(&client, opened).await?;
         clients.insert(name, client);
     }
-    // Block only the agents' logins, because a standby must still connect to its new primary.
+    // Block logins as `postgres`, which the agents use. Replication logins stay allowed, because a standby must still
+    // connect to its new primary. The failover must then work with the sessions that are already open.
     let refuse = "SET synchronous_commit = remote_apply; ALTER ROLE postgres NOLOGIN";
     cluster.node("n1").sql(refuse).await?;
     wait_for_explanation(&cluster, "n1", &["server-works"], RECOVERY_TIMEOUT).await?;
@@ -221,6 +225,7 @@ async fn standby_reports_do_not_block_strict_failover() -> Result<()> {
         .node(wait_for_promoted_standby(&cluster).await?)
         .sql(INSERT)
         .await?;
+    // The two rows are the one inserted after the `DELETE`, and the one inserted on the new primary.
     for client in &idle {
         wait_until_query_is_true(client, "SELECT count(*) = 2 FROM goods").await?;
     }
@@ -334,9 +339,10 @@ async fn failover_completes_with_slow_standby_queries() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = cluster(&lab, "slow").await?;
     // The event `gate-opened` records that a primary has begun to accept writes.
-    let opened = events(&cluster, "gate-opened").await?.len();
-    // Delay each server response beyond the routine status timeout, and beyond the interval at which a failover repeats
-    // its request that a standby stop supporting the old primary.
+    let gate_openings_before = events(&cluster, "gate-opened").await?.len();
+    // Make `strace` delay every response of the standbys' servers by 0.7 s. That exceeds the timeout of the agents'
+    // routine status queries. It also exceeds the interval at which a failover repeats its request that a standby stop
+    // supporting the old primary.
     let mut strace = tokio::process::Command::new("strace");
     strace.args([
         "-qq",
@@ -361,7 +367,7 @@ async fn failover_completes_with_slow_standby_queries() -> Result<()> {
         .context("could not run strace")?;
     cluster.node_mut("n1").power_off()?;
     wait_until("a standby accepts writes", RECOVERY_TIMEOUT, || async {
-        ensure!(events(&cluster, "gate-opened").await?.len() > opened);
+        ensure!(events(&cluster, "gate-opened").await?.len() > gate_openings_before);
         Ok(())
     })
     .await?;

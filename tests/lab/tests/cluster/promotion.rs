@@ -1,5 +1,9 @@
 //! Tests that a standby is promoted only after it has replayed all the WAL that it reported during the failover, and
-//! that a node can restart after an interrupted promotion.
+//! that a node can restart after an interrupted promotion. Also tests what a promotion does to logical replication
+//! slots, of which each standby keeps a copy.
+//!
+//! `start_with_goods` starts a cluster with n1 as its primary, and creates the table `goods` with 1,000 rows.
+//! `wait_for_value` repeats a query until it returns the given value.
 
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT, start_with_goods, wait_for_value};
 use anyhow::{Context, Result, ensure};
@@ -21,6 +25,7 @@ async fn preferring_n2(lab: &Lab, name: &str) -> Result<Cluster> {
     Ok(cluster)
 }
 
+/// Waits until both standbys have flushed all of n1's WAL. They need not have replayed it.
 async fn until_all_wal_is_received(cluster: &Cluster) -> Result<()> {
     let received = "SELECT count(*) FROM pg_stat_replication WHERE flush_lsn = pg_current_wal_flush_lsn()";
     wait_for_value(cluster.node("n1").pg_address()?, received, "2").await
@@ -45,7 +50,8 @@ async fn a_standby_that_cannot_replay_its_wal_is_not_promoted() -> Result<()> {
     )
     .await?;
     until_all_wal_is_received(&cluster).await?;
-    // Damage the WAL that n2 has received but not replayed. The failover must then choose n3, despite the preference.
+    // Damage the WAL that n2 has received but not replayed: offset 20,000 of the new segment is within the insert's
+    // records. The failover must then choose n3, despite the preference.
     let file = File::options()
         .write(true)
         .open(standby.data_dir()?.join("pg_wal").join(segment))?;
@@ -66,6 +72,7 @@ async fn a_query_that_blocks_replay_does_not_prevent_the_promotion() -> Result<(
     let standby = cluster.node("n2").pg_address()?;
     let (reader, connection) = sql::config(standby).connect(tokio_postgres::NoTls).await?;
     tokio::spawn(connection);
+    // This transaction's lock blocks the replay of the `ALTER TABLE`, and with it the insert that follows.
     reader.batch_execute("BEGIN; SELECT count(*) FROM goods").await?;
     cluster
         .node("n1")
@@ -199,6 +206,7 @@ async fn promotion_reports_lost_slots() -> Result<()> {
     )
     .await?;
     wait_until("the standbys know the slot", RECOVERY_TIMEOUT, || async {
+        // `--shut` lists only the failing checks. One of them names the slot that the standbys lack.
         ensure!(cluster.pgctl_ok(&["explain", "--shut"]).await?.contains("cdc"));
         Ok(())
     })

@@ -1,10 +1,12 @@
 //! Tests automatic repository maintenance: discarding WAL at the queue limit, and scheduled verification, repair,
 //! expiration and dumps.
 //!
-//! The repository `far` is a fake object store that a test can make fail. In the released names of events, metrics and
+//! The repository `far` is a fake object store that a test can make fail. In the names of events, metrics and
 //! options, `given-up` means discarded, `mended` repaired, `holes` gaps in the WAL archive, and `order` a request for a
 //! backup.
-
+//!
+//! The queue limit, `wal_queue_max_bytes`, bounds the WAL that waits for archiving. Beyond it the oldest segments are
+//! discarded, which leaves a gap in the failing repository.
 use crate::archive::{create_repository_dir, newest_segment, wait_until_archived};
 use crate::cli_helpers::events;
 use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync, start_with_goods};
@@ -52,6 +54,7 @@ async fn queue_limit_discards_wal_and_triggers_full_backup() -> Result<()> {
         value.map_or(0, |value| value as u64)
     };
     wait_until("the oldest segments are discarded", RECOVERY_TIMEOUT, || async {
+        // The queue must shrink to the limit of 16 segments, with a tolerance of one.
         let page = cluster.node(&primary).http("/metrics").await?.body;
         ensure!(
             metric(&page, "pgctl_archive_given_up_segments") > 0,
@@ -82,7 +85,8 @@ async fn queue_limit_discards_wal_and_triggers_full_backup() -> Result<()> {
     })
     .await?;
     remote_store.reset_script();
-    // After discarding WAL, the cluster requests a full backup automatically. `work` lists the scheduled jobs.
+    // The store works again. After discarding WAL, the cluster requests a full backup automatically. `work` lists the
+    // scheduled jobs, of which the backup is the first, and `last_done` is a job's latest completed run.
     let done = wait_until(
         "the requested full backup is complete",
         RECOVERY_TIMEOUT,

@@ -27,6 +27,7 @@ CREATE INDEX parts_2_x ON parts_2 (x);
 ANALYZE orders;
 ";
 
+/// The script for the comparisons. Its `UPDATE` is the backfill, which a rollout executes in batches.
 const CHANGE: &str = "
 -- Everything here has a safer form or a way to be taken up again.
 ALTER TABLE orders ADD COLUMN note text;
@@ -51,6 +52,7 @@ pub(super) async fn connect(server: SocketAddr, user: &str, database: &str) -> R
     Ok(client)
 }
 
+/// Runs `sql` and returns the first column of its first row, or an empty string if that is null.
 pub(super) async fn value(client: &Client, sql: &str) -> Result<String> {
     let messages = client.simple_query(sql).await?;
     let row = messages.iter().find_map(|message| match message {
@@ -125,6 +127,8 @@ impl RolloutFixture {
         connect(self.fixture.cluster.node(&primary).pg_address()?, OWNER, database).await
     }
 
+    /// Runs the script in `database` with `pgctl ddl apply`. With `--detach`, the command returns while the rollout
+    /// continues.
     async fn apply(&self, database: &str, extra_args: &[&str]) -> Result<()> {
         let script = self.script.display().to_string();
         let mut args = vec!["ddl", "apply", "--yes", "--database", database];
@@ -223,6 +227,7 @@ async fn rollout_survives_failovers_during_index_build_and_backfill() -> Result<
         Ok(())
     })
     .await?;
+    // The first primary loses power during the index build.
     let fault_at = rollout_fixture
         .fixture
         .cluster
@@ -292,13 +297,13 @@ async fn rollout_yields_to_reader_and_supports_pause_abort_undo() -> Result<()> 
         RECOVERY_TIMEOUT,
         || async {
             let status = rollout_fixture.status().await?;
-            // `doing` is the released name for the rollout's current activity.
+            // The JSON field `live.doing` holds the rollout's current activity.
             ensure!(status["live"]["doing"] == "waiting-for-lock", "{status}");
             Ok(())
         },
     )
     .await?;
-    // Other sessions are not queued behind the rollout.
+    // Other sessions are not queued behind the rollout, so a query with a lock timeout of 1 ms succeeds.
     let other = rollout_fixture.primary("app").await?;
     value(&other, "SET lock_timeout = 1; SELECT count(*) FROM orders").await?;
     // Pause the waiting rollout, and resume it after the reader has released its lock.
@@ -501,7 +506,8 @@ async fn rollout_survives_repeated_agent_kills() -> Result<()> {
     rollout_fixture
         .apply("broken", &["--detach", "--batch-ms", "100"])
         .await?;
-    // Kill the agent twice per step: before and after the step is recorded as done.
+    // Kill the agent twice per step: before and after the step is recorded as done. Each round waits for the agent to
+    // die at the armed failpoint, arms the other one, and restarts the agent.
     for next in ["rollout-step-recorded", "rollout-step-executed"].repeat(3) {
         let node = rollout_fixture.fixture.cluster.node_mut(&primary);
         node.wait_for_failpoint(failpoint).await?;
@@ -511,7 +517,7 @@ async fn rollout_survives_repeated_agent_kills() -> Result<()> {
     }
     let node = rollout_fixture.fixture.cluster.node_mut(&primary);
     node.wait_for_failpoint(failpoint).await?;
-    // The last time, another node takes over.
+    // After the last death, leave the agent down until another node has taken over.
     rollout_fixture
         .fixture
         .cluster

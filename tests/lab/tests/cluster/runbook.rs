@@ -54,7 +54,7 @@ async fn documented_upgrade_commands_work() -> Result<()> {
     let old_primary = fixture.cluster.node(&fixture.first_primary).pg_address()?;
     sql::query(old_primary, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
 
-    // The clients keep their libpq host list.
+    // The clients keep their libpq host list, because the new cluster must end up at the old cluster's addresses.
     run_commands(&mut fixture, default_method, "following").await?;
     ensure_replaced(&fixture).await?;
     let wal = wal_dir_counts(&fixture.cluster)?;
@@ -70,6 +70,8 @@ async fn documented_upgrade_commands_work() -> Result<()> {
     Ok(())
 }
 
+/// Runs the commands of the 0.2.0 manual. They leave the new cluster on its own ports, so connections to the old ports
+/// must be forwarded there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn released_runbook_works_and_forwards_old_ports() -> Result<()> {
     let lab = Lab::with_hosts()?;
@@ -79,6 +81,7 @@ async fn released_runbook_works_and_forwards_old_ports() -> Result<()> {
     let all = [old_servers.clone(), new_addresses.clone()].concat();
     let old_primary = fixture.cluster.node(&fixture.first_primary).pg_address()?;
     sql::query(old_primary, "ALTER TABLE lab_writes REPLICA IDENTITY FULL").await?;
+    // Replace the writer (the clients that insert rows continuously) with one that knows both clusters' servers.
     switch_writer(&mut fixture, &all).await?;
 
     run_commands(&mut fixture, RELEASED_COMMANDS.into_iter(), "following").await?;
@@ -140,7 +143,8 @@ async fn documented_pg_upgrade_commands_work() -> Result<()> {
         || async {
             let mut wal = wal_dir_counts(&fixture.cluster)?;
             wal.sort_unstable();
-            // One node's files were shared with the new version, so its data is set aside and it is reinitialized.
+            // The counts are per data node. One node's files were shared with the new version, so its data is set aside
+            // and it is reinitialized, which leaves it with two WAL directories. The other node has only its own.
             ensure!(wal == [1, 2], "{wal:?}");
             Ok(())
         },
@@ -149,10 +153,10 @@ async fn documented_pg_upgrade_commands_work() -> Result<()> {
 }
 
 async fn start_old_cluster(lab: &Lab, name: &str) -> Result<Fixture> {
-    let (old, _) = &two_versions()?;
+    let (old_bin_dir, _) = &two_versions()?;
     let mut cluster = Cluster::builder(lab, name)
         .timing("default")
-        .postgres(old)
+        .postgres(old_bin_dir)
         .data_nodes(2)
         .witnesses(1)
         .parameter("wal_level", "logical")
@@ -167,10 +171,10 @@ async fn run_commands(
     lines: impl Iterator<Item = &'static str>,
     cutover_phase: &str,
 ) -> Result<()> {
-    let (_, new) = &two_versions()?;
+    let (_, new_bin_dir) = &two_versions()?;
     let (new_major, bin_dir) = (
-        binaries::major_version(new).to_string(),
-        new.display().to_string(),
+        binaries::major_version(new_bin_dir).to_string(),
+        new_bin_dir.display().to_string(),
     );
     let mut command_count = 0;
     for line in lines {
@@ -203,6 +207,7 @@ async fn run_commands(
                     "rollback" if args.contains(&"--accept-data-loss") => {}
                     "start" | "rollback" => wait_for_phase(fixture, cutover_phase).await?,
                     "cutover" => wait_for_phase(fixture, "switched").await?,
+                    // The other subcommands, such as `plan`, `compare` and `finish`, need no wait.
                     _ => {}
                 }
             }

@@ -14,7 +14,7 @@ use std::time::Duration;
 const JOB_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns the state of the scheduled jobs. `work` has one entry per kind of job, with the current run in `running` and
-/// the last successful one in `last_done`.
+/// the last successful one in `last_done`. The first entry is the backup job.
 async fn schedule(cluster: &Cluster) -> Result<Value> {
     let status = cluster
         .pgctl_ok(&["backup", "schedule", "show", "-o", "json"])
@@ -39,7 +39,8 @@ async fn another_node_retries_lost_backup_exactly_once() -> Result<()> {
         .repository(&repository)
         .build()?;
     let (primary, address) = start_in_sync(&mut cluster).await?;
-    // Schedule the backup about a minute ahead.
+    // Schedule the backup 10 to 70 seconds ahead. The query returns the minute and hour fields of a cron expression.
+    // Limit the backup to 1 MB/s, so that it is still running when its node loses power.
     let minute =
         "SELECT to_char(date_trunc('minute', now() + interval '70 s') AT TIME ZONE 'UTC', 'MI HH24')";
     let due = sql::value(address, minute).await?;
@@ -74,6 +75,7 @@ async fn another_node_retries_lost_backup_exactly_once() -> Result<()> {
         },
     )
     .await?;
+    // Cut the node's power, and remove the rate limit for the second attempt.
     cluster.node_mut(&backup_node).power_off()?;
     cluster.pgctl_ok(&["config", "set", "backup_rate_mb=0"]).await?;
     let done = wait_until("another node has completed the backup", JOB_TIMEOUT, || async {
@@ -87,6 +89,7 @@ async fn another_node_retries_lost_backup_exactly_once() -> Result<()> {
         done["attempt"] == 2 && done["node"] != backup_node.as_str(),
         "{done}"
     );
+    // When the lost node returns, it must not cause another backup.
     cluster.node_mut(&backup_node).start().await?;
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let status = schedule(&cluster).await?;
@@ -125,7 +128,7 @@ async fn drill_restores_backup_and_cleans_up() -> Result<()> {
     )
     .await?;
     let now = "SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint::text";
-    let committed: u64 = sql::value(address, now).await?.parse()?;
+    let committed_unix_ms: u64 = sql::value(address, now).await?.parse()?;
     wait_until_archived(&cluster, &primary).await?;
     cluster
         .pgctl_ok(&["config", "set", "drill_sql=SELECT count(*) FROM goods"])
@@ -133,19 +136,25 @@ async fn drill_restores_backup_and_cleans_up() -> Result<()> {
     let report: Value = serde_json::from_str(&cluster.pgctl_ok(&["backup", "drill", "-o", "json"]).await?)?;
     ensure!(report["query_rows"][0] == "2000", "{report}");
     ensure!(report["verified"] == "ok", "{report}");
+    // Each promotion starts a new epoch, and this cluster is still in its first.
     ensure!(report["newest_epoch"] == "1", "{report}");
-    // The primary's agent writes a canary row each second. Both the restored canary and the point that recovery reached
+    // The primary's agent writes the current time into a table (the canary) each second. Both the restored canary and the point that recovery reached
     // must be less than ten seconds older than the last commit.
-    let recent = |name: &str| report[name].as_u64().is_some_and(|at| at + 10_000 > committed);
+    let recent = |name: &str| {
+        report[name]
+            .as_u64()
+            .is_some_and(|at| at + 10_000 > committed_unix_ms)
+    };
     ensure!(
         recent("canary_unix_ms") && recent("reached_unix_ms"),
-        "{committed}: {report}"
+        "{committed_unix_ms}: {report}"
     );
     let node = report["node"].as_str().context("a node")?.to_owned();
     ensure!(
         node != primary,
         "the drill must run on a standby's node: {report}"
     );
+    // The drill must remove its directory, and leave an event and a result in the repository.
     let drill_dir = cluster.node(&node).data_dir()?.with_extension("pgctl-drill");
     wait_until("the drill's directory is removed", RECOVERY_TIMEOUT, || async {
         ensure!(!drill_dir.exists(), "{} still exists", drill_dir.display());
@@ -170,6 +179,8 @@ async fn drill_restores_backup_and_cleans_up() -> Result<()> {
         .join("node.toml")
         .display()
         .to_string();
+    // A restore preview must base its time estimate on this drill. `--to-immediate` stops at the end of the backup, so
+    // the estimate leaves out the later WAL segments.
     let preview = [
         "restore",
         "--preview",

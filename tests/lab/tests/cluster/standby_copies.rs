@@ -20,7 +20,8 @@ async fn start_with_filler(lab: &Lab, cluster_name: &str) -> Result<Fixture> {
     let fixture = Fixture::start(lab, cluster_name, |cluster| cluster.data_nodes(2).witnesses(1)).await?;
     let primary = fixture.cluster.node(&fixture.first_primary);
     primary.sql(FILLER).await?;
-    // Replayed rows differ from the primary's in their command IDs, until a full-page image replaces them.
+    // Make the standby's pages identical to the primary's, so that a copy can reuse them. Replayed rows differ in their
+    // command IDs until a full-page image replaces them, and the first change after a checkpoint writes such an image.
     primary.sql("CHECKPOINT").await?;
     primary.sql("VACUUM FREEZE filler").await?;
     primary.sql("CHECKPOINT").await?;
@@ -42,7 +43,7 @@ fn reused_bytes(fixture: &Fixture, standby_name: &str) -> Result<u64> {
     Ok(field("total_bytes")?.saturating_sub(field("fetched_bytes")?))
 }
 
-/// Promotes `name`, which must have the filler and every acknowledged row.
+/// Promotes `standby_name`, which must have the filler and every acknowledged row.
 async fn promote_and_check(fixture: Fixture, standby_name: &str) -> Result<()> {
     let cluster = &fixture.cluster;
     let expected = sql::value(cluster.node(&fixture.first_primary).pg_address()?, DIGEST).await?;
@@ -56,6 +57,7 @@ async fn promote_and_check(fixture: Fixture, standby_name: &str) -> Result<()> {
     fixture.finish().await.map(drop)
 }
 
+/// Powers the standby off and deletes its data directory, so that it needs a new copy at its next start.
 fn lose_data(fixture: &mut Fixture, standby_name: &str) -> Result<()> {
     let node = fixture.cluster.node_mut(standby_name);
     node.power_off()?;
@@ -76,6 +78,7 @@ async fn a_copy_resumes_after_a_power_loss() -> Result<()> {
     node.start().await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let reused = reused_bytes(&fixture, &standby_name)?;
+    // The copy died when it was half done, so a good part of the 100 MB must not be transferred again.
     ensure!(reused > 30_000_000, "{reused}");
     promote_and_check(fixture, &standby_name).await
 }
@@ -106,6 +109,7 @@ async fn a_restored_standby_starts_although_the_primary_has_changed() -> Result<
     let mut fixture = Fixture::start(&lab, "restored", |cluster| cluster.repository(&repository)).await?;
     fixture.cluster.pgctl_ok(&["backup", "create"]).await?;
     let (target, standby_name) = (fixture.standbys[0].clone(), fixture.standbys[1].clone());
+    // The standby restores the backup, and its agent dies right afterward. Meanwhile, `target` becomes primary.
     lose_data(&mut fixture, &standby_name)?;
     let node = fixture.cluster.node_mut(&standby_name);
     node.arm_failpoint("standby-restored")?;
@@ -118,12 +122,13 @@ async fn a_restored_standby_starts_although_the_primary_has_changed() -> Result<
     fixture.cluster.node_mut(&standby_name).start().await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let log = fs::read_to_string(fixture.cluster.node(&standby_name).log_path())?;
+    // The agent must have used the restored files instead of restoring again.
     assert_eq!(log.matches("restored backup").count(), 1);
     fixture.finish().await.map(drop)
 }
 
-/// Returns a cluster and the name of a standby that was started without an upstream, and lacks the WAL to become
-/// consistent.
+/// Returns a cluster and the name of a standby that cannot finish starting. It lacks a WAL segment that it needs to
+/// become consistent, and its agent has started it without a server to stream from.
 async fn with_inconsistent_standby(lab: &Lab) -> Result<(Fixture, String)> {
     let fixture = Fixture::start(lab, "incomplete", |cluster| cluster).await?;
     let (target, standby_name) = (fixture.standbys[0].clone(), fixture.standbys[1].clone());

@@ -64,7 +64,8 @@ async fn an_outage_between_all_agents_loses_no_session() -> Result<()> {
         http: primary.http_address(),
     };
     let proxy = Haproxy::start(&lab, &[backend]).await?;
-    // HAProxy's keepalive probes begin at different moments of the outage.
+    // Open idle sessions through HAProxy, which must survive too. They are a second apart, so that HAProxy's keepalive
+    // probes for them begin at different moments of the outage.
     let mut idle = Vec::new();
     for _ in 0..5 {
         idle.push(connect_to(proxy.read_write).await?);
@@ -75,7 +76,8 @@ async fn an_outage_between_all_agents_loses_no_session() -> Result<()> {
     }
     wait_for_log(primary, "suspended the server").await?;
     let mut commit = Box::pin(session.batch_execute("COMMIT"));
-    // With the lease, this makes an outage of 8 s, which is longer than hang_after_ms.
+    // The commit must stay unanswered. With the time that the lease took to expire, this makes an outage of 8 s. That
+    // is longer than `hang_after_ms`, after which an unresponsive server would normally count as hung.
     let early = tokio::time::timeout(Duration::from_secs(6), &mut commit).await;
     ensure!(early.is_err(), "a suspended server replied: {early:?}");
     ensure!(
@@ -95,6 +97,7 @@ async fn an_outage_between_all_agents_loses_no_session() -> Result<()> {
     for client in idle {
         client.batch_execute("SELECT 1").await?;
     }
+    // The metrics must show how long the other agents were unreachable.
     let metrics = primary.http("/metrics").await?.body;
     let silence = metrics
         .lines()
@@ -127,6 +130,7 @@ async fn a_suspended_primary_never_resumes_after_a_failover() -> Result<()> {
     fixture.cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     let promoted = Instant::now();
     fixture.cluster.heal()?;
+    // Neither session may get a reply from the old primary, although the network works again.
     let last_reply = tokio::time::timeout(RECOVERY_TIMEOUT, last_reply).await??;
     ensure!(
         last_reply < promoted,
@@ -160,8 +164,8 @@ async fn a_restart_that_outlasts_the_lease_loses_no_session() -> Result<()> {
     agent.signal(Signal::SIGTERM)?;
     agent.wait().await?;
     wait_for_log(fixture.cluster.node(&name), "suspended the server").await?;
-    // Wait until the voters' promises (to support no other primary for a fixed time after a lease renewal) have
-    // expired.
+    // With each lease renewal, the other agents promise to support no other primary for a fixed time. Wait until those
+    // promises have expired too, so that a failover would be allowed.
     tokio::time::sleep(Duration::from_secs(1)).await;
     fixture.cluster.node_mut(&name).start().await?;
     let commit = tokio::time::timeout(RECOVERY_TIMEOUT, session.batch_execute("COMMIT")).await?;

@@ -1,5 +1,5 @@
 //! Tests tablespaces that are on a separate file system, at the same path on every machine: backup, restore to another
-//! location, drills, in-place restore and reinitialization.
+//! location, drills (test restores into a temporary directory), in-place restore and reinitialization.
 
 use crate::archive::{RestoreHost, create_repository_dir, wait_until_archived};
 use crate::disks::run_on_host;
@@ -168,7 +168,7 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
     let content = fixture.value(CONTENT_DIGEST_SQL).await?;
     wait_until_archived(&fixture.cluster, &fixture.primary).await?;
     // Runs a command that reads the repository directly.
-    let read = |arguments: &[&str]| {
+    let repository_command = |arguments: &[&str]| {
         let all: Vec<String> = arguments.iter().map(|arg| (*arg).to_owned()).collect();
         let fixture = &fixture;
         async move {
@@ -178,8 +178,8 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
         }
     };
     // The repository has three backups. Only the two that were taken after CREATE TABLESPACE contain the tablespace.
-    ensure_verified(&read(&["backup", "verify"]).await?, 3, 2)?;
-    let listed = read(&["backup", "list"]).await?;
+    ensure_verified(&repository_command(&["backup", "verify"]).await?, 3, 2)?;
+    let listed = repository_command(&["backup", "list"]).await?;
     let (oldest_backup, full_backup_tablespaces) = (&listed[0], &listed[1]["tablespaces"]);
     ensure!(
         oldest_backup["tablespaces"].as_array().is_some_and(Vec::is_empty),
@@ -247,14 +247,15 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
             Ok(())
         });
         same.await.with_context(|| restore_host.log_tail())?;
-        let at = "SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE spcname = 'fast'";
-        let at = sql::value(restore_host.address, at).await?;
-        ensure!(at == mapped_dir.display().to_string(), "{at}");
+        let location = "SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE spcname = 'fast'";
+        let location = sql::value(restore_host.address, location).await?;
+        ensure!(location == mapped_dir.display().to_string(), "{location}");
         restore_host.stop()?;
         fs::remove_dir_all(&mapped_dir)?;
     }
 
-    // A restore of the backup that predates the tablespace must not overwrite another server's files.
+    // A restore of the backup that predates the tablespace replays `CREATE TABLESPACE` at the original path. It must
+    // not overwrite another server's files there, for which `PG_1_1` stands in.
     let foreign_dir = fixture.tablespace_dir.join("PG_1_1");
     lab.servers_run_as().make_dir(&foreign_dir)?;
     restore_host.restore(&["--backup", oldest_backup["id"].as_str().unwrap_or_default()])?;
@@ -301,6 +302,7 @@ async fn tablespace_survives_in_place_restore_and_reinit() -> Result<()> {
     let reached = fixture
         .json(&[&["restore", "--in-place"], &target[..]].concat())
         .await?;
+    // In this phase, the restored server is readable and waits for a commit or an abort.
     ensure!(reached["phase"] == "inspecting", "{reached}");
     let address = fixture.cluster.node(&node).pg_address()?;
     ensure!(

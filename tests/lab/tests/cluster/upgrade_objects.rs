@@ -145,10 +145,10 @@ async fn member_tags(fixture: &Fixture, name: &str) -> Result<Value> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_upgraded_cluster_is_the_same_cluster() -> Result<()> {
-    let (old, new) = &two_versions()?;
+    let (old_bin_dir, new_bin_dir) = &two_versions()?;
     let lab = Lab::with_hosts()?;
     let repository = create_repository_dir(&lab)?;
-    let configure = |cluster| upgradable_cluster(cluster, old).repository(&repository);
+    let configure = |cluster| upgradable_cluster(cluster, old_bin_dir).repository(&repository);
     let mut fixture = Fixture::start(&lab, "same", configure).await?;
     let addresses = fixture.cluster.pg_addresses();
     let old_primary = writable_server(&addresses).await?;
@@ -158,7 +158,7 @@ async fn the_upgraded_cluster_is_the_same_cluster() -> Result<()> {
         sql::query(*server, "ALTER SYSTEM SET work_mem = '77MB'").await?;
     }
     fixture.cluster.pgctl_ok(&["backup", "create"]).await?;
-    start_upgrade(&fixture, new, &["--replace"]).await?;
+    start_upgrade(&fixture, new_bin_dir, &["--replace"]).await?;
     wait_for_phase(&fixture, "following").await?;
 
     // During the upgrade, change objects, a setting, a member tag and `pg_hba.conf`. All must reach the new cluster.
@@ -178,7 +178,7 @@ async fn the_upgraded_cluster_is_the_same_cluster() -> Result<()> {
             .open(node.data_dir()?.join("pg_hba.conf"))?;
         writeln!(file, "host all late 192.0.2.0/24 reject")?;
     }
-    let before = dump(new, old_primary).await?;
+    let before = dump(new_bin_dir, old_primary).await?;
     // The rows of an unlogged table would be lost, so the cutover needs explicit consent.
     let refused = fixture.cluster.pgctl(&["upgrade", "cutover", "--yes"]).await?;
     let reason = String::from_utf8_lossy(&refused.stderr);
@@ -198,14 +198,17 @@ async fn the_upgraded_cluster_is_the_same_cluster() -> Result<()> {
         new_primary.port() == old_primary.port() + 1,
         "clients are at {new_primary}"
     );
-    ensure_same_dump(&before, &dump(new, new_primary).await?)?;
+    ensure_same_dump(&before, &dump(new_bin_dir, new_primary).await?)?;
     ensure!(sql::query_in(new_primary, "shop", "TABLE doubled").await? == [[Some("4".to_owned())]]);
 
     // Changes on the new cluster must survive a rollback.
     run(new_primary, AFTER_CUTOVER).await?;
-    let before = dump(new, new_primary).await?;
+    let before = dump(new_bin_dir, new_primary).await?;
     switch_clusters(&fixture, "rollback", "following").await?;
-    ensure_same_dump(&before, &dump(new, writable_server(&addresses).await?).await?)?;
+    ensure_same_dump(
+        &before,
+        &dump(new_bin_dir, writable_server(&addresses).await?).await?,
+    )?;
     // Cut over again and finish. The member's tag must remain, and the upgrade must have taken a backup.
 
     fixture
@@ -270,9 +273,9 @@ async fn the_upgraded_cluster_is_the_same_cluster() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn plan_and_status_name_tables_that_cannot_replicate() -> Result<()> {
-    let (old, new) = &two_versions()?;
+    let (old_bin_dir, new_bin_dir) = &two_versions()?;
     let lab = Lab::with_hosts()?;
-    let fixture = Fixture::start(&lab, "named", |cluster| upgradable_cluster(cluster, old)).await?;
+    let fixture = Fixture::start(&lab, "named", |cluster| upgradable_cluster(cluster, old_bin_dir)).await?;
     let primary = writable_server(&fixture.cluster.pg_addresses()).await?;
     // Each table in the schema `bad` cannot be replicated, for the reason that its name gives. The plan must block the
     // upgrade and name them all.
@@ -287,7 +290,7 @@ async fn plan_and_status_name_tables_that_cannot_replicate() -> Result<()> {
         CREATE FUNCTION is_fine(a text) RETURNS bool IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN digits(a) > 0; END';
         CREATE TABLE no_path (id int PRIMARY KEY, number text CHECK (is_fine(number)))";
     sql::query(primary, tables).await?;
-    let refused = start_upgrade(&fixture, new, &["-o", "json"])
+    let refused = start_upgrade(&fixture, new_bin_dir, &["-o", "json"])
         .await
         .err()
         .context("the plan must block")?;
@@ -299,13 +302,14 @@ async fn plan_and_status_name_tables_that_cannot_replicate() -> Result<()> {
         );
     }
     sql::query(primary, "DROP SCHEMA bad CASCADE").await?;
-    // A rehearsal must detect a view that the new version cannot load. Version 17 removed this function.
+    // A rehearsal must detect a view that the new version cannot load. Version 17 removed this function. The role
+    // `tester` serves as the preview role below.
     let removed = "CREATE VIEW writes AS SELECT pg_stat_get_buf_written_backend();
                    CREATE ROLE tester LOGIN PASSWORD 'secret'; GRANT ALL ON a TO tester";
     sql::query(primary, removed).await?;
     let (to, bin_dir) = (
-        lab::binaries::major_version(new).to_string(),
-        new.display().to_string(),
+        lab::binaries::major_version(new_bin_dir).to_string(),
+        new_bin_dir.display().to_string(),
     );
     let rehearse = [
         "upgrade",
@@ -324,11 +328,11 @@ async fn plan_and_status_name_tables_that_cannot_replicate() -> Result<()> {
     sql::query(primary, "DROP VIEW writes").await?;
     fixture.cluster.pgctl_ok(&rehearse).await?;
     // The preview role may read from the new cluster before the cutover, so it must not be privileged.
-    let refused = start_upgrade(&fixture, new, &["--preview-role", "postgres"])
+    let refused = start_upgrade(&fixture, new_bin_dir, &["--preview-role", "postgres"])
         .await
         .err();
     ensure!(format!("{refused:?}").contains("is privileged"), "{refused:?}");
-    start_upgrade(&fixture, new, &["--preview-role", "tester"]).await?;
+    start_upgrade(&fixture, new_bin_dir, &["--preview-role", "tester"]).await?;
     wait_for_phase(&fixture, "following").await?;
     wait_until(
         "the preview role can read on the new standby only",
@@ -336,7 +340,7 @@ async fn plan_and_status_name_tables_that_cannot_replicate() -> Result<()> {
         || async {
             let mut outputs = String::new();
             for server in new_servers(&fixture.cluster.pg_addresses()) {
-                let output = tokio::process::Command::new(new.join("psql"))
+                let output = tokio::process::Command::new(new_bin_dir.join("psql"))
                     .args(["-AtX", "-c", "SELECT pg_is_in_recovery(), count(*) FROM a"])
                     .arg(format!(
                         "host={} port={} dbname=postgres user=tester password=secret",
@@ -346,6 +350,7 @@ async fn plan_and_status_name_tables_that_cannot_replicate() -> Result<()> {
                     .output();
                 outputs += &String::from_utf8(output.await?.stdout)?;
             }
+            // Exactly one server must answer: the one in recovery (`t`), with no rows in `a`.
             ensure!(outputs == "t|0\n", "{outputs}");
             Ok(())
         },
@@ -365,7 +370,8 @@ async fn plan_and_status_name_tables_that_cannot_replicate() -> Result<()> {
     // A conflicting row on the subscriber makes replication fail until the row is deleted.
     on_the_subscriber("INSERT INTO a VALUES (1)")?;
     sql::query(primary, "INSERT INTO a VALUES (1)").await?;
-    // Waits until the metric has the value `failing`. With 1, the status must also name the table.
+    // Waits until the metric has the value `failing`: 1 while replication fails, and 0 otherwise. With 1, the status
+    // must also name the table.
     let wait_for_failing_metric = async |failing: u8| {
         wait_until("the status and the metrics agree", RECOVERY_TIMEOUT, || async {
             let status = upgrade_status(&fixture).await?;
@@ -404,11 +410,12 @@ async fn plan_and_status_name_tables_that_cannot_replicate() -> Result<()> {
         Ok(())
     })
     .await?;
+    // Delete the conflicting row, and check that the pause has disabled the subscription (`f`).
     ensure!(
         on_the_subscriber("DELETE FROM a WHERE id = 2; SELECT bool_or(subenabled) FROM pg_subscription")?
             .ends_with('f')
     );
-    // The subscription was disabled, and the conflicting row is now deleted. Resuming must deliver the row.
+    // Resuming must deliver the row.
     fixture.cluster.pgctl_ok(&["upgrade", "resume"]).await?;
     wait_for_failing_metric(0).await?;
     wait_until("the row arrives", RECOVERY_TIMEOUT, || async {
@@ -420,12 +427,12 @@ async fn plan_and_status_name_tables_that_cannot_replicate() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_converted_by_pg_upgrade_replaces_the_old_one() -> Result<()> {
-    let (old, new) = &two_versions()?;
+    let (old_bin_dir, new_bin_dir) = &two_versions()?;
     let lab = Lab::with_hosts()?;
     let repository = create_repository_dir(&lab)?;
-    let configure = |cluster| upgradable_cluster(cluster, old).repository(&repository);
+    let configure = |cluster| upgradable_cluster(cluster, old_bin_dir).repository(&repository);
     let fixture = Fixture::start(&lab, "converted", configure).await?;
-    start_upgrade(&fixture, new, &["--replace", "--pg-upgrade"]).await?;
+    start_upgrade(&fixture, new_bin_dir, &["--replace", "--pg-upgrade"]).await?;
     wait_for_phase(&fixture, "ready").await?;
     fixture
         .cluster

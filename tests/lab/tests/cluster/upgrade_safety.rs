@@ -91,17 +91,22 @@ async fn fail_over_subscriber_losing_rows(
 }
 
 /// Starts an upgrade whose old primary is on n2 and whose new primary is on n1, and waits for the phase `following`.
-/// `old` and `new` select the PostgreSQL versions. Also returns the old primary's address.
-async fn start_upgrade_across_nodes(lab: &Lab, old: &Path, new: &Path) -> Result<(Fixture, SocketAddr)> {
-    let fixture = Fixture::start(lab, "gap", |cluster| upgradable_cluster(cluster, old)).await?;
+/// Also returns the old primary's address.
+async fn start_upgrade_across_nodes(
+    lab: &Lab,
+    old_bin_dir: &Path,
+    new_bin_dir: &Path,
+) -> Result<(Fixture, SocketAddr)> {
+    let fixture = Fixture::start(lab, "gap", |cluster| upgradable_cluster(cluster, old_bin_dir)).await?;
     fixture
         .cluster
         .pgctl_ok(&["switchover", "--to", "n2", "--yes"])
         .await?;
     let primary = fixture.cluster.node("n2").pg_address()?;
     sql::query(primary, CREATE_TABLES).await?;
-    start_upgrade(&fixture, new, &[]).await?;
+    start_upgrade(&fixture, new_bin_dir, &[]).await?;
     wait_for_phase(&fixture, "following").await?;
+    // `new_servers` adds 1 to each port, which also gives the address of the new cluster's agent on n1.
     let agent = new_servers(&[fixture.cluster.node("n1").peer_address()])[0].to_string();
     wait_until(
         "the new cluster's standby is synchronous",
@@ -126,9 +131,9 @@ async fn start_upgrade_across_nodes(lab: &Lab, old: &Path, new: &Path) -> Result
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_asynchronous_subscriber_that_fails_over_is_copied_again() -> Result<()> {
-    let (old, new) = &two_versions()?;
+    let (old_bin_dir, new_bin_dir) = &two_versions()?;
     let lab = Lab::with_hosts()?;
-    let (mut fixture, primary) = start_upgrade_across_nodes(&lab, old, new).await?;
+    let (mut fixture, primary) = start_upgrade_across_nodes(&lab, old_bin_dir, new_bin_dir).await?;
     // Make the subscription asynchronous, as under heavy load or in an upgrade that an earlier release started.
     query_via_socket(
         &lab,
@@ -147,9 +152,9 @@ async fn an_asynchronous_subscriber_that_fails_over_is_copied_again() -> Result<
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rollback_after_a_failover_of_the_old_cluster_has_every_row() -> Result<()> {
-    let (old, new) = &two_versions()?;
+    let (old_bin_dir, new_bin_dir) = &two_versions()?;
     let lab = Lab::with_hosts()?;
-    let (mut fixture, _) = start_upgrade_across_nodes(&lab, old, new).await?;
+    let (mut fixture, _) = start_upgrade_across_nodes(&lab, old_bin_dir, new_bin_dir).await?;
     // Cut over, and wait until the old cluster subscribes to the new one with synchronous commits.
     let old_servers = fixture.cluster.pg_addresses();
     fixture.cluster.pgctl_ok(&["upgrade", "cutover", "--yes"]).await?;
@@ -160,6 +165,7 @@ async fn a_rollback_after_a_failover_of_the_old_cluster_has_every_row() -> Resul
         "t",
     )
     .await?;
+    // The upgrade records the subscription's commit mode as JSON in the comment of its table `pgctl_upgrade.mark`.
     let mode = "SELECT obj_description('pgctl_upgrade.mark'::regclass)::json ->> 'commits'";
     wait_for_value_via_socket(&lab, fixture.cluster.node("n2"), 5432, mode, "synchronous").await?;
     // Despite the old cluster's failover, the rollback must bring back every row.
@@ -179,11 +185,11 @@ async fn a_rollback_after_a_failover_of_the_old_cluster_has_every_row() -> Resul
 async fn migrates_database_settings_and_compares_all_columns() -> Result<()> {
     const SETTINGS: &str = "SELECT datname, datconnlimit, setrole::regrole::text, unnest(setconfig) \
         FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase ORDER BY 1, 3, 4";
-    let (old, new) = &two_versions()?;
+    let (old_bin_dir, new_bin_dir) = &two_versions()?;
     let lab = Lab::with_hosts()?;
     let fixture = Fixture::start(&lab, "settings", |cluster| {
         cluster
-            .postgres(old)
+            .postgres(old_bin_dir)
             .data_nodes(1)
             .parameter("wal_level", "logical")
     })
@@ -202,7 +208,7 @@ async fn migrates_database_settings_and_compares_all_columns() -> Result<()> {
     ] {
         sql::query(old_server, statement).await?;
     }
-    start_upgrade(&fixture, new, &[]).await?;
+    start_upgrade(&fixture, new_bin_dir, &[]).await?;
     wait_for_phase(&fixture, "following").await?;
     let on_port = |port, query| query_via_socket(&lab, cluster.node("n1"), port, query);
     assert_eq!(on_port(5433, SETTINGS)?, on_port(5432, SETTINGS)?);
@@ -232,11 +238,11 @@ async fn migrates_database_settings_and_compares_all_columns() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn upgrade_leaves_all_tables_publication_unchanged() -> Result<()> {
     const PUBLISHED: &str = "SELECT string_agg(DISTINCT schemaname::text, ',') FROM pg_publication_tables WHERE pubname = 'everything'";
-    let (old, new) = &two_versions()?;
+    let (old_bin_dir, new_bin_dir) = &two_versions()?;
     let lab = Lab::with_hosts()?;
     let fixture = Fixture::start(&lab, "published", |cluster| {
         cluster
-            .postgres(old)
+            .postgres(old_bin_dir)
             .data_nodes(1)
             .parameter("wal_level", "logical")
     })
@@ -245,7 +251,7 @@ async fn upgrade_leaves_all_tables_publication_unchanged() -> Result<()> {
     let new_server = new_servers(&[old_server])[0];
     sql::query(old_server, CREATE_TABLES).await?;
     sql::query(old_server, "CREATE PUBLICATION everything FOR ALL TABLES").await?;
-    start_upgrade(&fixture, new, &[]).await?;
+    start_upgrade(&fixture, new_bin_dir, &[]).await?;
     wait_for_phase(&fixture, "following").await?;
     // The subscription must not stream transactions that are still in progress.
     let streaming = "SELECT DISTINCT substream FROM pg_subscription";
@@ -269,14 +275,15 @@ async fn upgrade_leaves_all_tables_publication_unchanged() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failover_right_after_a_rollback_does_not_empty_the_old_cluster() -> Result<()> {
-    let (old, new) = &two_versions()?;
+    let (old_bin_dir, new_bin_dir) = &two_versions()?;
     let lab = Lab::with_hosts()?;
-    let (mut fixture, primary) = start_upgrade_across_nodes(&lab, old, new).await?;
+    let (mut fixture, primary) = start_upgrade_across_nodes(&lab, old_bin_dir, new_bin_dir).await?;
     sql::query(primary, INSERT_100_GOODS).await?;
     let cluster = &mut fixture.cluster;
     cluster.pgctl_ok(&["upgrade", "cutover", "--yes"]).await?;
     cluster.node("n2").arm_failpoint("rollback-recorded")?;
-    // The agent dies before it replies.
+    // The agent dies at this failpoint, after the rollback is recorded but before it replies. The old cluster then
+    // fails over to n1.
     let mut rollback = cluster.pgctl_command()?;
     rollback.args(["upgrade", "rollback", "--yes"]);
     let _rollback = tokio::process::Command::from(rollback)
@@ -300,9 +307,9 @@ async fn a_failover_right_after_a_rollback_does_not_empty_the_old_cluster() -> R
 async fn handles_late_keyless_table_and_user_subscription() -> Result<()> {
     const SUBSCRIBE: &str = "CREATE SUBSCRIPTION feed CONNECTION 'host=/nonexistent' PUBLICATION feed \
                              WITH (connect = false); ALTER SUBSCRIPTION feed ENABLE";
-    let (old, new) = &two_versions()?;
+    let (old_bin_dir, new_bin_dir) = &two_versions()?;
     let lab = Lab::with_hosts()?;
-    let (fixture, primary) = start_upgrade_across_nodes(&lab, old, new).await?;
+    let (fixture, primary) = start_upgrade_across_nodes(&lab, old_bin_dir, new_bin_dir).await?;
     let cluster = &fixture.cluster;
     // A database created during the upgrade inherits a table without a key. The status must name the table, which must
     // stay writable until it gets one.

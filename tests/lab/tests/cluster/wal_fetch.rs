@@ -55,6 +55,7 @@ async fn lagging_standby_catches_up_from_archive() -> Result<()> {
         fill_a_segment().await?;
     }
     let running = [fixture.first_primary.clone(), fixture.standbys[0].clone()];
+    // Keeps writing WAL until both running nodes have removed `segment`.
     let wait_until_recycled = async |segment: &str| -> Result<()> {
         for name in &running {
             let address = fixture.cluster.node(name).pg_address()?;
@@ -225,6 +226,7 @@ async fn a_rewind_fetches_wal_that_its_node_has_recycled() -> Result<()> {
     }
     wait_until_archived(&fixture.cluster, &first_primary).await?;
     let divergence_segment = sql::value(address, current_segment_sql).await?;
+    // Cause a failover, and let the old primary's server write data that no standby has.
     diverge(&fixture).await?;
     // Make the node's crash recovery start after the divergence, so that it needs none of the removed segments.
     sql::query(address, "CHECKPOINT").await?;
@@ -304,6 +306,7 @@ async fn a_standby_that_crosses_a_promotion_through_the_repository_keeps_archivi
         "the standby had no recycled segment at the fork"
     );
     for kind in ["wal-rejected", "wal-damaged"] {
+        // There must be no event of this kind.
         assert_eq!(events(&cluster, kind).await?, [""; 0]);
     }
     Ok(())

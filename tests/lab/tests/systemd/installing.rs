@@ -4,7 +4,7 @@
 //! The commands come from the documentation itself: `block(file, text)` returns the code block of `file` that contains
 //! `text`. The machines with indexes 0 to 2 run the nodes n1 to n3.
 //!
-//! In pgctl's JSON output, `holder` is the released name for the primary. The epoch rises with each promotion, so it
+//! In pgctl's JSON output, the field `holder` names the primary. The epoch rises with each promotion, so it
 //! counts the changes of primary.
 
 use super::machine::{MACHINE_TIMEOUT, Machine};
@@ -18,7 +18,8 @@ use serde_json::Value;
 const RELEASED_UNIT: &str = include_str!("released/pgctl-agent.service");
 const RELEASED_NODE: &str = include_str!("released/node.toml");
 
-/// A script that stands in for the user's editor, and adapts the sample for n1 to another node.
+/// A script that stands in for the user's editor, and adapts the sample for n1 to the node `NUMBER`. It also makes the
+/// agent accept plaintext connections, because the third node starts without the secret.
 const EDITOR_SCRIPT: &str = "#!/bin/sh\nexec sed -i 's/^name = \"n1\"/name = \"nNUMBER\"/; s/^listen = \"10.0.0.1:/listen = \"10.0.0.NUMBER:/; \
                     s/^secret_file.*/&\\nplaintext = \"accepted\"/' \"$1\"\n";
 
@@ -40,6 +41,7 @@ async fn wait_until_settled(machine: &Machine<'_>) -> Result<(usize, u64)> {
                 .iter()
                 .filter(|member| member["in_sync_set"] == true)
                 .count();
+            // The primary is in the state `running`, and the standbys are `streaming`.
             let ready = cluster["writable"] == true
                 && count_in_state("running") == 1
                 && count_in_state("streaming") == 2
@@ -79,6 +81,7 @@ fn psql(machine: &Machine<'_>, sql: &str) -> Result<String> {
 fn ensure_server_in_unit_cgroup(machine: &Machine<'_>) -> Result<()> {
     let pid = postmaster(machine)?;
     let groups = machine.run(&format!("cat /proc/{pid}/cgroup"))?;
+    // The line that starts with `0::` holds the path in the cgroup v2 hierarchy.
     let unified = groups
         .lines()
         .find_map(|line| line.strip_prefix("0::"))
@@ -205,26 +208,26 @@ async fn restart(machines: &[Machine<'_>]) -> Result<()> {
 
 /// Upgrades the third node from the first release's installation. Its server must keep running.
 async fn upgrade(machines: &[Machine<'_>]) -> Result<()> {
-    let released_node = &machines[2];
-    let postmaster_pid = postmaster(released_node)?;
-    released_node.run(&block("docs/operations.md", "make install")?)?;
-    wait_until_settled(released_node).await?;
+    let first_release_node = &machines[2];
+    let postmaster_pid = postmaster(first_release_node)?;
+    first_release_node.run(&block("docs/operations.md", "make install")?)?;
+    wait_until_settled(first_release_node).await?;
     // Give it the secret too, then disable plaintext on all nodes, as `docs/security.md` describes.
-    released_node.write(SECRET, &machines[0].run(&format!("cat {SECRET}"))?, 0o600)?;
+    first_release_node.write(SECRET, &machines[0].run(&format!("cat {SECRET}"))?, 0o600)?;
     let section = format!("\n[security]\nsecret_file = \"{SECRET}\"\nplaintext = \"accepted\"\n");
-    released_node.run(&format!(
+    first_release_node.run(&format!(
         "printf '{section}' >> /etc/pgctl/node.toml && systemctl restart pgctl-agent"
     ))?;
-    wait_until_settled(released_node).await?;
+    wait_until_settled(first_release_node).await?;
     for machine in machines {
         machine.run("sed -i '/^plaintext/d' /etc/pgctl/node.toml && systemctl restart pgctl-agent")?;
         wait_until_settled(machine).await?;
     }
     ensure!(
-        postmaster(released_node)? == postmaster_pid,
+        postmaster(first_release_node)? == postmaster_pid,
         "the server was restarted"
     );
-    let program = released_node.run("readlink /proc/$(systemctl show -P MainPID pgctl-agent)/exe")?;
+    let program = first_release_node.run("readlink /proc/$(systemctl show -P MainPID pgctl-agent)/exe")?;
     ensure!(
         program.trim() == "/usr/local/bin/pgctl-agent",
         "{program} still runs"

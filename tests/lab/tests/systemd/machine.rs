@@ -21,6 +21,7 @@ const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin
 /// cargo.
 const SUDO: &str = "#!/bin/sh\nPATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin\nexport PATH\n\
                     if [ \"$1\" = -u ]; then user=$2; shift 2; exec runuser -u \"$user\" -- \"$@\"; fi\nexec \"$@\"\n";
+/// A stand-in for `sudoedit`, which runs `$EDITOR` directly.
 const SUDOEDIT: &str = "#!/bin/sh\nexec $EDITOR \"$@\"\n";
 /// A unit that assigns the machine's address before any service needs the network.
 const ADDRESS_UNIT: &str = "[Unit]\nDefaultDependencies=no\nBefore=network-online.target network.target\n\
@@ -38,7 +39,7 @@ pub struct Machine<'a> {
 
 struct Running {
     nspawn: Child,
-    /// The PID of the machine's systemd, in this process's namespace.
+    /// The PID of the machine's systemd, in this process's namespace. It is 0 until `boot` has found that process.
     systemd: i32,
 }
 
@@ -114,12 +115,12 @@ impl<'a> Machine<'a> {
     pub async fn boot(&mut self) -> Result<()> {
         let groups = self.testbed.create_cgroups(&self.name)?;
         // The shell moves itself into the machine's control groups before it starts the container.
-        let enter: String = groups
+        let enter_cgroups: String = groups
             .iter()
             .map(|group| format!("echo 0 > {}/cgroup.procs && ", group.display()))
             .collect();
         let boot = format!(
-            "{enter}exec systemd-nspawn --quiet --register=no --keep-unit --link-journal=no --console=pipe \
+            "{enter_cgroups}exec systemd-nspawn --quiet --register=no --keep-unit --link-journal=no --console=pipe \
              --kill-signal=SIGRTMIN+3 --machine={name} --directory={root} --network-bridge=br0 \
              --capability=CAP_IPC_LOCK,CAP_NET_ADMIN,CAP_NET_RAW,CAP_SYS_NICE,CAP_SYS_RESOURCE \
              --bind-ro={repository} --bind={shared}:{SHARED} --boot",
@@ -132,10 +133,10 @@ impl<'a> Machine<'a> {
         command.args(["sh", "-c", &boot]);
         command.stdin(Stdio::null()).stdout(Stdio::null());
         let nspawn = children::spawn(command)?;
-        let outer = nspawn.id() as i32;
+        let nspawn_pid = nspawn.id() as i32;
         self.running = Some(Running { nspawn, systemd: 0 });
         let systemd = wait_until(&format!("{} has an init", self.name), MACHINE_TIMEOUT, || async {
-            self.find_init(outer)
+            self.find_init(nspawn_pid)
         })
         .await?;
         if let Some(running) = &mut self.running {
@@ -158,6 +159,7 @@ impl<'a> Machine<'a> {
         let mut next = vec![pid];
         while let Some(pid) = next.pop() {
             let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+            // `NSpid` lists the process's ID in each nested namespace, with the innermost one last.
             let is_init = status
                 .lines()
                 .find_map(|line| line.strip_prefix("NSpid:"))
@@ -206,7 +208,8 @@ impl<'a> Machine<'a> {
         Ok(stdout)
     }
 
-    /// Runs a script in a terminal and answers every prompt with yes. Returns what the terminal shows.
+    /// Runs a script in a terminal and answers every prompt with yes. Returns what the terminal shows. The `script`
+    /// program provides the terminal.
     pub fn run_in_terminal(&self, script: &str) -> Result<String> {
         self.write("/typed", script, 0o644)?;
         let terminal = format!(
