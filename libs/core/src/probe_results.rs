@@ -72,7 +72,7 @@ pub struct Disk {
     pub data: bool,
     /// The directory that was probed.
     pub path: String,
-    /// The status of the write probe, which flushes to disk. `pulse` is its released name in JSON.
+    /// The status of the write probe, which flushes to disk. The JSON format calls it `pulse`.
     #[serde(rename = "pulse")]
     pub write_probe: ProbeStatus,
     /// The space available to the server; `None` while unknown.
@@ -171,6 +171,7 @@ impl ProbeResults {
     #[must_use]
     pub fn unavailable_ms(&self) -> u64 {
         // Each duration says how long a condition has held. So `min` means that both hold, and `max` that either does.
+        // A time of `None` means that the event was never seen, so it becomes `u64::MAX` and sets no limit.
         let commits_stuck_ms = if self.clients_wait_for_wal {
             self.commit.silent_ms
         } else {

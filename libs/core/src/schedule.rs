@@ -111,7 +111,7 @@ impl Schedule {
         Ok(Some(schedule))
     }
 
-    /// Converts user input to the stored form. Every released agent can read the result unless it has a time zone.
+    /// Converts user input to the stored form. Agents of any version can read the result unless it has a time zone.
     ///
     /// # Errors
     /// The schedule is invalid, or this host does not know its time zone.
@@ -225,11 +225,13 @@ impl Schedule {
 impl Cron {
     /// Returns the last due time at or before `now` in `zone`, searching back to about `since`.
     fn last_in(&self, zone: &TimeZone, now: u64, since: u64) -> Option<u64> {
-        // After the clocks go back, a later local time than the current one has already occurred.
+        // After the clocks go back, a later local time than the current one has already occurred. So use the larger of
+        // today's and yesterday's UTC offsets.
         let offset = offset_ms(zone, now)?.max(offset_ms(zone, now.saturating_sub(DAY_MS))?);
         // Step back through the matching local times until one is not in the future.
         let mut latest = now.checked_add_signed(offset)?;
         loop {
+            // `since` is in UTC, so search one more day to cover any offset.
             let local = self.last_local(latest, since.saturating_sub(DAY_MS))?;
             let due = first_reached(zone, local)?;
             if due <= now {
@@ -281,6 +283,7 @@ impl Cron {
     fn matches_day(&self, day: u64) -> bool {
         // The calendar repeats every 400 years, so any clock reading maps into jiff's range.
         const CYCLE_DAYS: u64 = 146_097;
+        // `utc` takes seconds, and a day has 86,400 of them.
         let date = utc((day % CYCLE_DAYS * 86_400).cast_signed());
         let [month, day_of_month, weekday] =
             [date.month(), date.day(), date.weekday().to_sunday_zero_offset()]
@@ -309,7 +312,8 @@ impl Cron {
             .flatten()
     }
 
-    /// Returns the first matching minute of `day` from `earliest` onward. Minutes are counted from midnight.
+    /// Returns the first matching minute of `day` from `earliest` onward. Minutes are counted from midnight, so they are
+    /// below 1440.
     fn first_minute(&self, day: u64, earliest: u64) -> Option<u64> {
         let day_matches = self.matches_day(day);
         day_matches
@@ -358,7 +362,7 @@ fn normalize_interval(text: &str) -> Result<String, ScheduleError> {
     Ok(format!("every {stored}"))
 }
 
-/// Reads the stored form of an interval exactly as released agents do.
+/// Parses a stored interval, such as `6h`. The format is fixed, because agents of all versions must read it alike.
 fn interval_ms(text: &str) -> Result<u64, ScheduleError> {
     let invalid_value = || ScheduleError::Length(text.to_owned());
     let unit = match text.bytes().last() {

@@ -95,7 +95,7 @@ impl TimingProfile {
 pub struct TimingCheck {
     /// The constraint, in words.
     pub rule: String,
-    /// The constraint with the actual values. `arithmetic` is its released name in JSON.
+    /// The constraint with the actual values.
     pub arithmetic: String,
     /// Whether the constraint is met.
     pub holds: bool,
@@ -142,6 +142,7 @@ impl Timing {
         // Worst case, in microseconds: the voter's clock runs fast and the holder's runs slow. Both values are rounded
         // conservatively.
         let shortest_promise_us = promise * 1_000 * million / (million + rho);
+        // With an error of 100% the clock may stand still, so a huge value stands for a lease that never ends.
         let longest_lease_us = if rho >= million {
             u128::MAX / 2
         } else {
@@ -342,6 +343,7 @@ mod tests {
                 .expect("the watchdog fits")
                 .as_millis();
             // Compare (P + W) / (1 - rho) + eps with L_w / (1 + rho), both multiplied by (1 - rho)(1 + rho) and 10^12.
+            // In milliseconds, P is `window`, W is 1,000, eps is 100, and L_w is 30,000.
             let (million, rho) = (1_000_000, u128::from(rho));
             let latest_reset = |window: u128| {
                 (window + 1_000) * (million + rho) * million + 100 * (million - rho) * (million + rho)

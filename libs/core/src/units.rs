@@ -1,7 +1,7 @@
 //! Parsing and display of sizes and durations (`docs/values.md`).
 //!
-//! Raft's `apply` must not call these parsers, because released agents accept fewer spellings. Convert user input to
-//! its stored form before proposing it.
+//! Raft's `apply` must give the same result on every node, so it must not call these parsers: older agents accept fewer
+//! spellings. Convert user input to its stored form before proposing it.
 
 use jiff::SignedDuration;
 use jiff::civil::DateTime;
@@ -15,6 +15,7 @@ pub struct Size(pub u64);
 impl fmt::Display for Size {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Size(bytes) = *self;
+        // Each unit is 2 to the power of its number. The largest unit that fits is shown, with one decimal place.
         let units = [("PB", 50), ("TB", 40), ("GB", 30), ("MB", 20), ("kB", 10)];
         f.pad(&match units.into_iter().find(|(_, shift)| bytes >> shift > 0) {
             Some((name, shift)) => {
@@ -108,6 +109,8 @@ impl Unit {
             Unit::MegabytesPerSecond => text.strip_suffix("/s").unwrap_or(text),
             _ => text,
         };
+        // A bare number is already in this unit. Any other text is converted to milliseconds or bytes, and divided by
+        // the size of this unit.
         let count = match (decimal(text), self) {
             (Some(bare), _) => self.exact_count(bare, 1),
             (None, Unit::Milliseconds) => self.exact_count(milliseconds(text)?, 1),
@@ -162,6 +165,7 @@ fn decimal(text: &str) -> Option<Fixed> {
     if !digits || fraction.len() > 9 || (integer.is_empty() && fraction.is_empty()) {
         return None;
     }
+    // Padding the fraction to nine digits and dropping the point multiplies the number by `ONE`.
     format!("{integer}{fraction:0<9}").parse().ok()
 }
 

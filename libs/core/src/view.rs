@@ -9,8 +9,9 @@
 //! * To *fence* a server is to stop it from acknowledging writes, normally by killing it.
 //! * The *coordinator* is the part of the Raft leader that makes cluster-wide decisions.
 //!
-//! Agents of different versions exchange these types. The serialized names, including older words such as `trouble` and
-//! `vitals` in `serde(rename)`, are released and cannot change.
+//! Each agent probes its server (`PgObservation`) and sends the result, with its lease state, in a `NodeReport`.
+//! `ClusterView` holds the newest report of each node. Agents of different versions exchange these types, so the
+//! serialized names, such as `trouble` and `vitals` in `serde(rename)`, are part of the protocol and cannot change.
 
 use crate::ids::{DataId, Epoch, NodeId};
 use crate::pg::{ControlFile, Lsn, Position, SystemId, TimelineHistory, WalScan};
@@ -240,7 +241,7 @@ pub struct NodeReport {
     /// The archiving status; `None` on a node without a repository.
     #[serde(default)]
     pub archive: Option<ArchiveReport>,
-    /// The [feature level](crate::cluster::FEATURE_LEVEL) that the agent supports.
+    /// The feature level that the agent supports: the highest protocol version that it understands.
     #[serde(default)]
     pub level: u64,
     /// Whether the agent accepts unauthenticated clients; `None` from agent versions without authentication.
@@ -252,7 +253,7 @@ pub struct NodeReport {
     /// How much of the Raft log has taken effect; `None` from agents that do not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress: Option<Progress>,
-    /// Progress within the steps of procedures that this node is executing.
+    /// Progress within the steps of the procedures (long operations) that this node is executing.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub work: Vec<crate::cluster::WorkProgress>,
 }

@@ -58,6 +58,7 @@ const ALWAYS_WRITTEN: [&str; 4] = [
 
 /// The fields and variants of the latest release, whose feature level is `FROZEN_LEVEL`.
 const FROZEN: &str = include_str!("released/48344fd7.txt");
+/// The feature level of the latest release.
 const FROZEN_LEVEL: u64 = 3;
 
 /// A field or variant of a serialized type.
@@ -139,6 +140,7 @@ fn shapes_of(dir: &Path) -> Shapes {
     for path in sources(dir) {
         let text = fs::read_to_string(&path).expect("readable");
         // `current_type` is the serialized type being read: its released name, and whether it is an enum.
+        // `variant` is the latest enum variant, and `attributes` collects the attributes of the next declaration.
         let (mut current_type, mut variant, mut attributes) =
             (None::<(String, bool)>, String::new(), String::new());
         // Whether a multi-line attribute is still open.
@@ -172,6 +174,7 @@ fn shapes_of(dir: &Path) -> Shapes {
                         kebab_case = derives.contains("rename_all = \"kebab-case\"");
                     }
                 }
+                // Skip the indented lines of any other item.
                 None => attributes.clear(),
                 // The type's closing brace.
                 Some(_) if indent == 0 => current_type = None,
@@ -271,6 +274,7 @@ fn new_fields_are_hidden_from_older_agents() {
         // The owner is the type or variant that a field belongs to. A variant has none.
         let is_field = owner.is_some();
         let in_a_later_variant = owner.is_some_and(|owner| LATER_VARIANTS.contains(&owner));
+        // An addition to an existing type must be a listed exception, or a field that is omitted by default.
         let listed = LATER_VARIANTS.contains(&name.as_str()) || ALWAYS_WRITTEN.contains(&name.as_str());
         let omitted_by_default = shape.is_omitted_by_default();
         assert!(
@@ -405,6 +409,7 @@ fn level_0_grant_has_only_released_fields() {
         to: NodeId(1),
         cause: Cause::Creation,
         why: String::new(),
+        // This field is unrelated to software releases: it lists the nodes that have given up the old epoch.
         released: BTreeMap::from([(NodeId(1), release)]),
         receipt: Some(FenceReceipt {
             epoch: Epoch(0),
@@ -430,6 +435,7 @@ fn level_0_grant_has_only_released_fields() {
             level,
             ..ClusterState::default()
         };
+        // `with_gate_decision` prepares the grant for proposal in `state`, here without any check results.
         let command = Command::ChangeEpoch(Box::new(change.clone().with_gate_decision(&state, &[])));
         let mut found = BTreeSet::new();
         keys(
@@ -440,7 +446,7 @@ fn level_0_grant_has_only_released_fields() {
         found.retain(|key| key != "do" && key.parse::<u64>().is_err());
         found
     };
-    let released: BTreeSet<&str> = LEVEL_0_RELEASE
+    let level_0_fields: BTreeSet<&str> = LEVEL_0_RELEASE
         .lines()
         .filter(|name| ["EpochChange", "Release", "FenceReceipt", "SyncRule"].contains(&type_of(name)))
         .filter_map(|name| Some(name.rsplit_once('.')?.1))
@@ -449,9 +455,10 @@ fn level_0_grant_has_only_released_fields() {
         let written = written(level);
         written
             .into_iter()
-            .filter(|key| !released.contains(key.as_str()))
+            .filter(|key| !level_0_fields.contains(key.as_str()))
             .collect()
     };
+    // Level 0 writes no key that older agents do not know. Level 1 does, which shows that the test detects one.
     assert_eq!(unreleased_keys(0), [""; 0]);
     assert!(
         unreleased_keys(1).contains(&"data".to_owned()),

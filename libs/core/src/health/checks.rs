@@ -2,11 +2,12 @@
 //!
 //! `first_failed_check` maps each endpoint to methods of `RequestContext`, most of which are named after the endpoint
 //! that they serve. They read a snapshot of the agent's state and perform no I/O. The checks for writers require the
-//! lease, the time-limited permission to be primary in the current epoch. The checks for readers look at the standby's
-//! streaming state and lag, and tolerate short interruptions.
+//! lease, the time-limited permission to be primary in the current epoch (one primary's numbered tenure).
+//! `state.holder` is the node that was granted that epoch. The checks for readers look at the standby's streaming state
+//! and lag, and tolerate short interruptions.
 //!
-//! A failed check returns a `Reason`. Its ID is a released name that states the condition that should have held, and
-//! its text describes what was found instead.
+//! A failed check returns a `Reason`. Its ID is part of the public API and states the condition that should have held.
+//! Its text describes what was found instead.
 
 use super::last_known::Streaming;
 use super::{Endpoint, HealthSnapshot, Query, RequestTime};
@@ -163,6 +164,7 @@ impl<'a> RequestContext<'a> {
 
     /// Fails while the cluster rejects connections, so that load balancers send no clients.
     fn accepts_clients(&self) -> Check {
+        // `refused` holds the reason for rejecting all clients.
         match &self.snapshot.state.clients.refused {
             None => Ok(()),
             Some(why) => Err(blocked("clients-are-let-in", why.clone())),
@@ -253,7 +255,7 @@ impl<'a> RequestContext<'a> {
         }
     }
 
-    /// Returns whether the separate probe of the postmaster is not overdue.
+    /// Returns whether the postmaster can run, judging by its own probe, which is separate from the query probes.
     fn postmaster_is_running(&self) -> bool {
         self.snapshot
             .probe
@@ -265,17 +267,19 @@ impl<'a> RequestContext<'a> {
     /// That lasts for `READER_GRACE`, and only while a change of primary can explain the interruption.
     fn reader_grace(&self) -> Option<Streaming> {
         let state = &self.snapshot.state;
+        // `last_known` keeps results of earlier probes: here the time, epoch and upstream end of WAL when this standby
+        // last streamed.
         let last_streaming = self.snapshot.last_known.streaming?;
         let report = state
             .holder
             .and_then(|holder| self.snapshot.view.reports.get(&holder));
         // If the primary of the same epoch reported that it serves clients more than `max_age` after streaming stopped,
-        // the fault is this standby's.
-        let same_primary_serves = report.is_some_and(|(at, report)| {
-            at.since(last_streaming.at) > self.max_age()
+        // the fault is this standby's. `report.holder` is the state of the lease, as the primary reported it.
+        let same_primary_serves = report.is_some_and(|(reported_at, report)| {
+            reported_at.since(last_streaming.at) > self.max_age()
                 && report
                     .holder
-                    .is_some_and(|held| held.epoch == last_streaming.epoch && held.client_gate_open)
+                    .is_some_and(|lease| lease.epoch == last_streaming.epoch && lease.client_gate_open)
                 && self.reported_primary_lsn().is_some()
         });
         (!same_primary_serves && self.now.mono.since(last_streaming.at) <= READER_GRACE)
@@ -494,6 +498,7 @@ impl<'a> RequestContext<'a> {
     /// Returns whether commits of the latest epoch may wait for this node.
     pub(super) fn in_synchronous_set(&self) -> bool {
         let rule = self.snapshot.state.sync_rule();
+        // Each commit waits for `k` of the standbys in `members`.
         rule.is_some_and(|rule| rule.k > 0 && rule.members.contains(&self.snapshot.node))
     }
 }

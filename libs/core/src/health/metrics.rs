@@ -5,8 +5,8 @@
 //! `page.labeled` adds one value per set of labels. Values are floats: `count` converts an integer, `seconds` a
 //! duration, and `from_bool` a flag. Most metrics are omitted while their value is unknown.
 //!
-//! Metric names and label values are released names, so some use older words, such as `given_up` for discarded. The
-//! help text of each metric states its meaning.
+//! Metric names and label values are part of the public API, so some differ from the terms in the code, such as
+//! `given_up` for discarded. The help text of each metric states its meaning.
 
 use super::checks::RequestContext;
 use super::prometheus::{MetricsPage, count, from_bool, seconds};
@@ -64,7 +64,8 @@ fn agent(page: &mut MetricsPage, context: &RequestContext<'_>) {
         );
     }
     let local_report = snapshot.view.reports.get(&snapshot.node);
-    // `local_report` is the status report that this node sends to its peers.
+    // `local_report` is the status report that this node sends to its peers. Its `silences_ms` holds the longest delay of
+    // a lease message from each peer.
     let silences = local_report
         .into_iter()
         .flat_map(|(_, report)| &report.silences_ms);
@@ -73,11 +74,12 @@ fn agent(page: &mut MetricsPage, context: &RequestContext<'_>) {
         "Longest delay of a lease renewal or its reply from each peer since this agent started.",
         silences.map(|(peer, ms)| (vec![("peer", snapshot.state.name_of(*peer))], count(*ms) / 1000.0)),
     );
-    if let Some(open) = local_report.and_then(|(_, report)| report.open_port) {
+    // `open_port` says whether the agent accepts clients without authentication.
+    if let Some(accepts_unauthenticated) = local_report.and_then(|(_, report)| report.open_port) {
         page.gauge(
             "pgctl_port_open",
             "1 if the agent accepts unauthenticated clients.",
-            from_bool(open),
+            from_bool(accepts_unauthenticated),
         );
     }
     // Only a node that reports on a PostgreSQL server has health checks.
@@ -86,7 +88,7 @@ fn agent(page: &mut MetricsPage, context: &RequestContext<'_>) {
             report
                 .explain
                 .iter()
-                // `open` means that the check passed.
+                // `explain` lists the checks that the node evaluated, and `open` means that a check passed.
                 .any(|reason| reason.id == id && !reason.open)
         };
         page.labeled(
@@ -344,6 +346,8 @@ fn archive(page: &mut MetricsPage, context: &RequestContext<'_>) {
             "Duration of the last restore drill.",
             count(record.ended.0.saturating_sub(record.began.0) / 1_000),
         );
+        // `reached` is the time of the latest recovered commit. `which` is `newest` for the repository's latest backup,
+        // and otherwise `older`.
         let reached_series = |drilled: &DrilledBackup| {
             let labels = vec![
                 ("repository", drilled.repository.clone()),
@@ -358,7 +362,7 @@ fn archive(page: &mut MetricsPage, context: &RequestContext<'_>) {
             record.drilled.iter().filter_map(reached_series),
         );
     }
-    // A verification that raises an alarm has run to its end too.
+    // `Alarm` means that the verification completed but found a problem.
     let is_completed_verify = |record: &&JobRecord| {
         record.kind == JobKind::Verify && matches!(record.outcome, JobOutcome::Done | JobOutcome::Alarm)
     };
@@ -525,7 +529,9 @@ fn cluster(page: &mut MetricsPage, context: &RequestContext<'_>) {
             f64::from(rule.k),
         );
     }
-    // `state.history` has one record for each recent epoch. Count the records by the cause of the epoch.
+    // `state.history` has one record for each recent epoch. Count the records by the cause of the epoch. With `Renewal`
+    // and `PledgeRepair`, the same node stays primary: after its server failed or it returned, and because a voter had
+    // already committed to the new epoch, respectively.
     let causes = [
         (Cause::Creation, "creation"),
         (Cause::Adoption, "adoption"),
@@ -537,14 +543,14 @@ fn cluster(page: &mut MetricsPage, context: &RequestContext<'_>) {
         (Cause::Restore, "restore"),
     ];
     let epochs_by_cause = causes.map(|(cause, name)| {
-        let times = state
+        let epochs = state
             .history
             .iter()
             .filter(|record| record.cause == cause)
             .count();
         (
             vec![("cause", name.to_owned())],
-            count(u64::try_from(times).unwrap_or(u64::MAX)),
+            count(u64::try_from(epochs).unwrap_or(u64::MAX)),
         )
     });
     page.labeled(

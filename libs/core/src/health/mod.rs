@@ -182,6 +182,7 @@ pub fn respond_to_endpoint(
     snapshot: &HealthSnapshot,
     now: RequestTime,
 ) -> HealthResponse {
+    // The request parameter `compat` selects Patroni's format or pgctl's. Without it, the setting decides.
     let as_patroni = query.as_patroni.unwrap_or(snapshot.patroni_compatible);
     match endpoint {
         Endpoint::History if as_patroni => HealthResponse::json(200, &patroni_bodies::history(snapshot)),
@@ -195,6 +196,7 @@ pub fn respond_to_endpoint(
             content_type: METRICS,
             body: match query.as_patroni {
                 Some(true) => patroni_metrics::text(snapshot, now),
+                // The setting alone adds Patroni's metrics to pgctl's instead of replacing them.
                 None if as_patroni => metrics::text(snapshot, now) + &patroni_metrics::text(snapshot, now),
                 Some(false) | None => metrics::text(snapshot, now),
             },

@@ -133,6 +133,8 @@ impl Cluster<'_> {
         if self.state.is_standby_cluster() {
             return self.reports.keys().any(|node| self.is_streaming(*node));
         }
+        // A report's `holder` field is the state of that node's lease, and `left` is the time until it expires. The
+        // client gate is open once the synchronous standbys have confirmed a write in this epoch.
         let lease = self.holder().and_then(|report| report.holder);
         lease.is_some_and(|lease| {
             lease.epoch == self.state.epoch && lease.client_gate_open && !lease.left.is_zero()
@@ -152,7 +154,7 @@ impl Cluster<'_> {
     fn after_losing(&self, lost: &BTreeSet<NodeId>) -> Consequence {
         let state = self.state;
         let remains = |node: &NodeId| self.reports.contains_key(node) && !lost.contains(node);
-        // First, a majority of every voter set must remain.
+        // First, a majority of every voter set must remain. There are several sets around a membership change.
         let has_majority =
             |voters: &BTreeSet<NodeId>| 2 * voters.iter().filter(|node| remains(node)).count() > voters.len();
         if !state.voters.sets.iter().all(has_majority) {
@@ -176,6 +178,7 @@ impl Cluster<'_> {
         let rule = state.sync_rule().filter(|rule| rule.k > 0);
         // If the primary is lost, an automatic failover must be possible.
         if fails_over {
+            // `fenced` lists the nodes that an operator has forbidden to run a server.
             let is_eligible = |node: &NodeId| {
                 state.is_auto_promotable(*node)
                     && !state.maintenance.contains(node)
@@ -212,6 +215,8 @@ impl Cluster<'_> {
             .count();
         // In a failover, one of these standbys becomes the primary and no longer confirms commits.
         let too_few_standbys = confirming < state.required_standbys() as usize + usize::from(fails_over);
+        // With too few standbys, `Strict` blocks writes, while `Quorum` waits for fewer standbys. `Async` waits for
+        // none.
         match (state.settings.sync_mode, fails_over, too_few_standbys) {
             (SyncMode::Async, true, _) => {
                 Consequence::Survives("automatic failover, which can lose recent commits")
@@ -247,7 +252,7 @@ impl Cluster<'_> {
             let is_unhealthy = report
                 .explain
                 .iter()
-                // `open` means that the check passed.
+                // `explain` lists the checks that the node evaluated, and `open` means that a check passed.
                 .any(|reason| !reason.open && HEALTH_CHECKS.contains(&reason.id.as_str()));
             warn(is_unhealthy, "fails a health probe");
             let cluster_archives = self.reports.values().any(|report| report.archive.is_some());
@@ -285,6 +290,7 @@ impl Cluster<'_> {
         if let Some(archive) = self.holder().and_then(|report| report.archive.as_ref()) {
             warn(archive.missing_segments > Some(0), "the WAL archive has gaps");
             warn(
+                // `missing_segments` is `None` until the archive has been checked.
                 archive.missing_segments.is_some() && archive.recoverable.is_none(),
                 "there is no complete backup",
             );

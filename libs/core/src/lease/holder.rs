@@ -125,7 +125,7 @@ impl Holder {
         self.acquire_deadline
             .get_or_insert(now.plus(self.lease * ACQUIRE_TIMEOUT_LEASES));
         // While suspended, send probes until a majority answers one. If only the replies are lost, real renewals would
-        // delay the failover without ever resuming the lease.
+        // delay the failover without ever resuming the lease. An answered probe allows exactly one real renewal.
         let is_probe = !std::mem::take(&mut self.probe_answered) && self.is_suspended(now);
         let round = self.next_round;
         self.next_round += 1;
@@ -192,8 +192,8 @@ impl Holder {
         !self.has_ended && self.deadline.is_some_and(|deadline| !now.any_reached(deadline))
     }
 
-    /// Returns whether the lease has ended or could not be acquired. This state is final: the caller must stop the
-    /// server and confirm that to the other nodes (the fence receipt).
+    /// Ends the lease if its time has run out, and returns whether it has ended or could not be acquired. This state is
+    /// final: the caller must stop the server and confirm that to the other nodes (the fence receipt).
     pub fn is_over(&mut self, now: ClockReading) -> bool {
         self.end_if_expired(now);
         self.has_ended
@@ -240,6 +240,7 @@ mod tests {
 
     fn three_voters() -> LeaseVoters {
         let mut voters = LeaseVoters::default();
+        // Install membership version 1. `true` would keep earlier voter sets, but there are none.
         voters.install(1, &[[1, 2, 3].map(NodeId).into()], true);
         voters
     }

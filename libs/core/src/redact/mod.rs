@@ -83,7 +83,8 @@ pub fn has_placeholder(input: &str) -> bool {
         .any(|(at, _)| scan::placeholder_len(&input[at..]).is_some())
 }
 
-/// Returns the number of words before the first one that contains a secret.
+/// Returns the number of `words` before the first one that contains a secret. `name` is the setting that holds the
+/// command, or is empty if there is none.
 fn count_public_words(name: &str, words: &[String]) -> usize {
     // `public_len` is the length of the joined command before its first secret. Find the first word that ends beyond
     // it.
@@ -106,8 +107,8 @@ pub fn arguments(name: &str, words: &[String]) -> Vec<String> {
     redacted
 }
 
-/// Redacts the output of a program, which may repeat its `arguments`. Short arguments are kept, because they also occur
-/// by chance.
+/// Redacts the output of a program, which may repeat its `arguments`. Arguments shorter than 6 bytes are kept, because
+/// they also occur by chance.
 #[must_use]
 pub fn program_output(output: &str, program: &Path, arguments: &[String]) -> String {
     let mut words = vec![program.display().to_string()];
@@ -226,10 +227,10 @@ pub fn record(input: &str) -> String {
     // current word.
     let (mut key, mut start, mut at) = (None, 0, 0);
     for word in input.split_inclusive(' ') {
-        let name = word.strip_suffix(": ").filter(|name| {
-            name.starts_with("postgres.") || SETTING_KEYS.iter().any(|known| known.name == *name)
+        let new_key = word.strip_suffix(": ").filter(|new_key| {
+            new_key.starts_with("postgres.") || SETTING_KEYS.iter().any(|known| known.name == *new_key)
         });
-        if name.is_some() {
+        if new_key.is_some() {
             let before = &input[start..at];
             // A new key ends the previous part. After another key, it counts only if `; ` precedes it. Otherwise it is
             // part of a value.
@@ -242,7 +243,7 @@ pub fn record(input: &str) -> String {
             if let Some(finished) = finished {
                 output.push_str(&finished);
                 output.push_str(word);
-                (key, start) = (name, at + word.len());
+                (key, start) = (new_key, at + word.len());
             }
         }
         at += word.len();
@@ -272,6 +273,7 @@ pub fn json(value: &mut Value) {
     json_field("", value);
 }
 
+/// Redacts `value`, which belongs to the field `name`. The name is empty at the top level.
 fn json_field(name: &str, value: &mut Value) {
     match value {
         Value::String(string) => *string = setting(name, string),
@@ -279,10 +281,12 @@ fn json_field(name: &str, value: &mut Value) {
         Value::Object(fields) => {
             let key = fields.get("key").and_then(Value::as_str).map(str::to_owned);
             for (field, inner) in fields {
+                // In a setting, `value` is redacted according to the setting's key, not its own field name.
                 let key = key.as_deref().filter(|_| field == "value");
                 json_field(key.unwrap_or(field.as_str()), inner);
             }
         }
+        // Numbers, booleans and nulls are left as they are.
         _ => {}
     }
 }

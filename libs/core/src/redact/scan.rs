@@ -89,6 +89,7 @@ pub(super) fn setting(name: &str, value: &str) -> Spans {
         rest_from(command(&name, value), value)
     } else if is_secret_name(&name) {
         rest_from(0, value)
+    // These names hold SQL statements.
     } else if matches!(name.as_str(), "sql" | "undo") || name.ends_with("_sql") {
         sql(value)
     } else {
@@ -120,8 +121,8 @@ const PASSWORD_OPTIONS: [(&str, &str); 8] = [
     ("snmp", "-c"),
 ];
 
-/// Returns the length of the command in setting `name` up to its first secret. Only a shell could determine where the
-/// secret ends.
+/// Returns the byte offset of the first secret in the shell command `input`, or its length if it has none. `name` is
+/// the setting that holds the command. No end is returned, because only a shell could determine it.
 pub(super) fn command(name: &str, input: &str) -> usize {
     let first_text_secret = text(input).first().map_or(input.len(), |span| span.start);
     // `at` is the offset of the current word. The password options are those of the programs seen so far.
@@ -142,8 +143,10 @@ pub(super) fn command(name: &str, input: &str) -> usize {
             return at;
         }
         at += piece.len();
-        // The next word is a secret if this one is a secret's label (an option or a header name, without a value) or a
-        // password option. So is what `echo` or `printf` prints for a secret setting or in a pipeline.
+        // `at` now points to the next word. That word is a secret if the current one is:
+        // * an option or header that is named like a secret and has no value yet (`--token`, `Authorization:`);
+        // * a password option of an earlier program (`sshpass -p`);
+        // * `echo` or `printf`, if the setting is named like a secret or the command has a pipeline.
         let is_label = (word.starts_with('-') && !word.starts_with("--no-")) || word.ends_with(':');
         if (is_label && !word.contains(['=', '/']) && is_secret_name(word))
             || password_options.contains(&word)
@@ -166,22 +169,22 @@ pub(super) fn text(input: &str) -> Spans {
     let (mut spans, mut at) = (Spans::new(), 0);
     while let Some(skipped) = input[at..].find(is_name_char) {
         let start = at + skipped;
-        let rest = input[start..].trim_start_matches(is_name_char);
-        at = input.len() - rest.len();
+        let after_name = input[start..].trim_start_matches(is_name_char);
+        at = input.len() - after_name.len();
         let name = &input[start..at];
         let in_query = input[..start].ends_with(['?', '&']);
-        let found = if rest.starts_with("://") {
-            uri_password(rest)
+        let found = if after_name.starts_with("://") {
+            uri_password(after_name)
         } else if is_secret_name(name) || (in_query && matches!(name, "key" | "auth")) {
             // `pg_hba.conf` also accepts quotes around a whole option, as in `"name=value"`. Everything after the
             // equals sign is then hidden.
             let is_whole_option_quoted = input[..start].ends_with('"')
-                && rest.starts_with('=')
-                && placeholder_len(&rest[1..]).is_none();
+                && after_name.starts_with('=')
+                && placeholder_len(&after_name[1..]).is_none();
             if is_whole_option_quoted {
-                Some(1..rest.len())
+                Some(1..after_name.len())
             } else {
-                assigned_value(rest)
+                assigned_value(after_name)
             }
         } else {
             None
@@ -216,6 +219,7 @@ fn assigned_value(rest: &str) -> Option<Range<usize>> {
     let after = rest.trim_start_matches(['\\', '"']).trim_start();
     let value = if let Some(value) = after.strip_prefix('=') {
         value.trim_start()
+    // After a colon, only a JSON string counts. Its opening quote may be escaped.
     } else if let Some(value) = after.strip_prefix(':') {
         Some(value.trim_start()).filter(|value| value.starts_with(['"', '\\']))?
     } else {
@@ -252,6 +256,7 @@ fn value_len(value: &str) -> usize {
             // the end is unknown.
             (None, '"' | '\'') if previous == ',' || previous == c => quote = Some(c),
             (None, '"' | '\'') => break,
+            // Whitespace after a comma belongs to the list, so `previous` stays a comma.
             (None, _) if c.is_ascii_whitespace() && previous == ',' => continue,
             (None, _) if c.is_ascii_whitespace() => return at,
             _ => {}

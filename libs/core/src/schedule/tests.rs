@@ -115,6 +115,7 @@ fn rejects_invalid_schedules() {
     assert_eq!(Schedule::parse("  "), Ok(None));
 }
 
+// `now` ranges up to the year 2100, and `mangled::text` generates corrupted variants of a valid text.
 proptest! {
     #[test]
     fn next_and_last_due_times_agree(
@@ -206,6 +207,7 @@ fn daylight_saving_transitions_run_a_job_once() {
             at.as_millisecond().unsigned_abs()
         });
         for pair in runs.windows(2) {
+            // Check every five minutes between two runs, and one millisecond before the second.
             for now in (pair[0]..pair[1]).step_by(300_000).chain([pair[1] - 1]) {
                 assert_eq!(
                     cron.last_in(&zone, now, pair[0] - 1),

@@ -37,7 +37,7 @@ pub struct Checks {
     pub losses: Losses,
     /// The latest epoch with an acknowledged commit.
     newest_acknowledged: Epoch,
-    /// The epoch and WAL branch of the latest promotion.
+    /// The epoch of the latest promotion, and its branch: an index into the simulator's tree of WAL histories.
     pub newest: Option<(Epoch, usize)>,
     /// Data directories that were rewound, each with its position before the rewind.
     pub rewound: Vec<(Replica, WalPoint)>,
@@ -83,7 +83,8 @@ impl World {
         }
     }
 
-    /// Checks a commit at the moment that it is acknowledged to its session.
+    /// Checks a commit at the moment that it is acknowledged to its session. A manually promoted server first becomes
+    /// the epoch's primary if its timeline has since been granted to its node.
     pub fn check_acknowledged(&mut self, node: usize, commit: Commit) {
         self.adopt_if_timeline_granted(node);
         let epoch = self.nodes[node].server.epoch;
@@ -117,12 +118,16 @@ impl World {
             let mut rewound = self.checks.rewound.iter();
             rewound.any(|(replica, point)| replica == member && self.wal.contains(*point, commit))
         };
+        // A `Replica` is a node and the ID of its data directory. If the rule gives no ID, any directory of that node
+        // counts.
         let has_commit = |member: &Replica| {
-            let has_it_now = replicas_with_commit.iter().any(|holder| {
-                holder.node == member.node && (member.data.is_none() || member.data == holder.data)
+            let has_it_now = replicas_with_commit.iter().any(|replica_with_commit| {
+                replica_with_commit.node == member.node
+                    && (member.data.is_none() || member.data == replica_with_commit.data)
             });
             has_it_now || had_commit(member)
         };
+        // While the rule changes, several quorums may be in effect. One of this primary's must be met.
         let is_justified = Quorum::possible(&state.sync).iter().any(|rule| {
             let have = rule.members.iter().filter(|member| has_commit(member)).count();
             rule.primary.is_some_and(|primary| primary.node == id(node)) && have >= rule.k as usize
@@ -138,8 +143,9 @@ impl World {
 
     /// Checks that a promotion in `epoch` at `point` creates no second primary and loses no commit that must survive.
     pub fn check_promotion(&mut self, node: usize, epoch: Epoch, point: WalPoint) {
-        // A server is unguarded if neither a guard nor its agent is in a position to fence it. A guard needs a moment
-        // after its machine resumes, and an agent after it starts.
+        // A server is unguarded if neither a guard nor its agent is in a position to fence it. A guard needs a second
+        // after its machine resumes, and an agent after it starts. `frozen` applies to the agent alone, and
+        // `host_frozen` to the whole machine.
         let recently_started = self.now < self.nodes[node].agent_since + 1_000 * MS;
         let sim_node = &self.nodes[node];
         let recently_resumed = sim_node.resumed.is_some_and(|at| self.now < at + 1_000 * MS);
@@ -241,6 +247,7 @@ impl World {
                     self.violation("the client gate opens before the epoch's first commit is acknowledged");
                 }
             }
+            // All other commands have no invariant of their own here.
             _ => {}
         }
     }
@@ -257,7 +264,8 @@ impl World {
         again.next_event = state.next_event;
         // The revision only forces a pending grant to be decided again.
         again.revision = state.revision;
-        // A rollout counts every attempt to begin a step, and only displays the number.
+        // A rollout's `intent` records the step that it is about to begin. It counts every attempt, but only for
+        // display.
         let intent = |state: &ClusterState| state.rollouts.current.as_ref()?.intent;
         if let (Some(rollout), Some(first)) = (&mut again.rollouts.current, intent(state))
             && let Some(second) = &mut rollout.intent
@@ -276,7 +284,8 @@ impl World {
             self.check_manual_promotion_fenced(node);
             let reading = self.reading(node);
             let sim_node = &self.nodes[node];
-            // The guard may still hold a deadline from the agent's previous incarnation.
+            // The guard may still hold a deadline from the agent's previous run. `any_reached` is true once either of
+            // the two lease clocks has reached a deadline.
             let guard_deadline_applies = sim_node
                 .guard
                 .and_then(|guard| guard.armed())
@@ -284,7 +293,8 @@ impl World {
             let lease_expired = sim_node.server.run == RunState::Primary
                 && !sim_node.unguarded
                 && sim_node.halted.is_none()
-                // These cases have their own time limits.
+                // A server that the guard has frozen (`halted`) cannot write. One that was promoted manually, or that
+                // keeps serving after a kill (`serves_until`), has its own time limit.
                 && sim_node.server.manually_promoted_at.is_none()
                 && sim_node.server.serves_until.is_none()
                 && !guard_deadline_applies
@@ -350,6 +360,7 @@ impl World {
         if sim_node.server.run != RunState::Primary || state.promotion.is_none() {
             return self.with_reasons("the lease holder does not serve clients");
         }
+        // The agent must also have opened the client gate, which admits clients after the epoch's first commit.
         if sim_node
             .agent
             .as_ref()
@@ -397,7 +408,8 @@ impl World {
                 sync_candidates.push(id(node));
             }
         }
-        // The synchronous set must be stable and complete.
+        // The synchronous set must be stable and complete. Each commit waits for `k` of the rule's `members`.
+        // `has_old_sets` means that a change of the voters is unfinished.
         let rule = state.sync_rule().expect("a lease holder has a synchronous rule");
         if state.has_multiple_sync_rules() || state.voters.has_old_sets() {
             return self.with_reasons("a change of the synchronous set is in progress");
@@ -434,7 +446,7 @@ impl World {
         if !is_sync_set_full {
             return self.with_reasons("the synchronous set is not full");
         }
-        // No other change may be pending.
+        // No other change may be pending. `level` is the protocol version that all agents understand.
         if state.level < FEATURE_LEVEL || !state.uses_data_ids() {
             return self.with_reasons("the feature level has not been raised");
         }
@@ -459,7 +471,8 @@ impl World {
             > *self.checks.commits_at_convergence.get_or_insert(acknowledged) + self.nodes.len() as u64
     }
 
-    /// Appends the blocking reasons of every running agent to `what`.
+    /// Appends the failed checks (those that are not `open`) of every running agent to `what`. The Raft leader also
+    /// adds those of its cluster-wide decisions.
     fn with_reasons(&self, what: &str) -> String {
         let mut text = what.to_owned();
         for node in 0..self.nodes.len() {

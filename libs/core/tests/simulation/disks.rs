@@ -3,13 +3,15 @@
 //! The cluster must survive the loss of a disk without an operator whenever the other disks provably have every
 //! acknowledged commit. `can_recover_without` decides that from the synchronous rules, which state which standbys, and
 //! how many, must confirm a commit. The rules list data IDs, and a data directory gets a new ID with every copy,
-//! restore or rewind. So a replaced disk does not count for earlier commits. At feature level 0 (`state.level`), which
-//! is the previous version's, the rules identify only nodes.
+//! restore or rewind. So a replaced disk does not count for earlier commits. While the cluster uses the oldest protocol
+//! version (`state.level` is 0), the rules identify only nodes.
 //!
 //! `state.history` lists the grants. A grant names a new primary (`holder`), starts its term (`epoch`) and records its
 //! WAL position. See `docs/safety.md`, section 3.
 //!
-//! `rng.chance(n)` is true `n` times in 1,000. `coverage.count` records that a run has reached a situation.
+//! `rng.chance(n)` is true `n` times in 1,000, and `rng.mostly_short(low, high)` is usually near `low`.
+//! `coverage.count` records that a run has reached a situation. The guard is the process that kills a server when its
+//! lease expires.
 
 use crate::clock::MS;
 use crate::event::Event;
@@ -41,6 +43,7 @@ impl World {
 
     /// Returns the latest backup, if this run has a repository. Its ID is its index in `copies`.
     pub fn newest_backup(&self) -> Option<RestorableBackup> {
+        // The simulated backup spans one byte of WAL, which ends at the copy's position, and has a size of 1 GB.
         let newest = self.copies.last().filter(|_| self.plan.repository)?;
         let position = self.wal.position(newest.position);
         Some(RestorableBackup {
@@ -81,6 +84,7 @@ impl World {
     /// running.
     pub fn can_recover_without(&self, without: &[usize]) -> bool {
         let state = self.raft.newest();
+        // `kept_off` is a node that the test keeps powered off.
         let remaining: Vec<(usize, Data)> = (0..self.nodes.len())
             .filter(|node| !without.contains(node) && self.kept_off != Some(*node))
             .filter_map(|node| Some((node, self.usable_data(node)?)))
@@ -135,6 +139,7 @@ impl World {
         // The final check requires a failover after a single fault. With this second fault, only the failed primary
         // might have the WAL.
         if matches!(self.final_check, crate::final_check::FinalCheck::Running { .. })
+            // A run that tests a procedure is left undisturbed too.
             || self.scenario.is_some()
         {
             return false;
@@ -188,17 +193,18 @@ impl World {
         {
             return;
         }
-        let older = if self.copies.is_empty() || self.rng.chance(500) {
+        // Half of the time, an older copy takes the place of the lost data.
+        let older_copy = if self.copies.is_empty() || self.rng.chance(500) {
             None
         } else {
             Some(*self.rng.pick(&self.copies.clone()))
         };
-        self.coverage.count(match older {
+        self.coverage.count(match older_copy {
             None => "a data directory was emptied",
             Some(_) => "a data directory was swapped for an older copy",
         });
         self.empty_disk(node);
-        if let Some(copy) = older {
+        if let Some(copy) = older_copy {
             let id = self.allocate_data_id(node);
             // A file system snapshot looks like a crashed server, whereas a backup is marked as needing recovery.
             let unrecovered = self.rng.chance(500);
@@ -294,6 +300,7 @@ impl World {
             unrecovered: true,
             state: match data.state {
                 ControlState::InProduction => ControlState::InProduction,
+                // A copy of anything but a running primary looks like a running standby.
                 _ => ControlState::InArchiveRecovery,
             },
             ..data

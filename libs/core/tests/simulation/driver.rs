@@ -1,8 +1,8 @@
 //! Simulates the node loop, in which an agent observes its server, decides and executes. Mirrors the agent's driver.
 //!
-//! Timers and newly applied Raft entries wake the loop. `run_node_loop` then builds a `NodeView`, passes it to the real
-//! decision code of `agent_core`, and hands each resulting action to `perform`. Branches that test for a `Mutant`
-//! inject a deliberate bug that the simulator must detect; skip them to read the correct behavior.
+//! Timers and Raft entries wake the loop. `run_node_loop` passes a `NodeView` to the real decision code, and each
+//! resulting action to `perform`. A slow action runs as the node's single *job*; *tasks* run beside the loop.
+//! Branches that test for a `Mutant` inject a deliberate bug; skip them to read the correct behavior.
 //!
 //! Each *epoch* has at most one primary, the lease holder. It accepts writes (opens its *client gate*) once the epoch's
 //! first commit is acknowledged. In a failover, nodes *pledge*: they durably commit not to support an earlier epoch. To
@@ -80,6 +80,7 @@ impl World {
             voter,
             holder: None,
             old_deadline: None,
+            // Tracks which voters the lease depends on. Of earlier deadlines, only an upper bound is known.
             support: agent_core::lease::Support::unknown(reading.plus(sim_node.disk.promise_limit)),
             fenced: Epoch(0),
             fencing: None,
@@ -217,11 +218,11 @@ impl World {
         let backup = self.newest_backup();
         let mutant = self.mutant;
         let without_lease = mutant == Some(Mutant::PromoteWithoutLease);
-        let armed = self.nodes[node].guard.as_ref().and_then(GuardState::armed);
+        let guard_deadline = self.nodes[node].guard.as_ref().and_then(GuardState::armed);
         let agent = self.agent(node);
         // Assemble the inputs of the decision.
         let lease = LeaseView {
-            inherited: armed.is_some_and(|(epoch, _)| epoch == state.epoch),
+            inherited: guard_deadline.is_some_and(|(epoch, _)| epoch == state.epoch),
             epoch: if without_lease {
                 state.epoch
             } else {
@@ -231,16 +232,16 @@ impl World {
                 || agent
                     .holder
                     .as_ref()
-                    .is_some_and(|holder| holder.is_valid(reading)),
+                    .is_some_and(|lease_holder| lease_holder.is_valid(reading)),
             fenced: agent.fenced,
             unguarded: None,
             suspended: agent
                 .holder
                 .as_ref()
-                .is_some_and(|holder| holder.is_suspended(reading)),
+                .is_some_and(|lease_holder| lease_holder.is_suspended(reading)),
             just_resumed: false,
         };
-        let holder = state.holder.filter(|holder| *holder != id(node));
+        let lease_holder = state.holder.filter(|lease_holder| *lease_holder != id(node));
         let mut view = NodeView {
             me: id(node),
             state: Cow::Borrowed(&state),
@@ -249,8 +250,8 @@ impl World {
             lease,
             pg,
             conf: agent.conf.take(),
-            holder: holder
-                .and_then(|holder| agent.reports.fresh(holder, now, REPORT_FRESH))
+            holder: lease_holder
+                .and_then(|lease_holder| agent.reports.fresh(lease_holder, now, REPORT_FRESH))
                 .cloned(),
             peers: agent
                 .reports
@@ -300,7 +301,7 @@ impl World {
         }
     }
 
-    /// Updates what the agent remembers between iterations, mostly since when each condition has held.
+    /// Records since when each condition has held. `adopting_since` is for a running primary that awaits its lease.
     fn update_memory(&mut self, node: usize, state: &ClusterState, pg: &PgObservation) {
         let now = self.nodes[node].clock.mono(self.now);
         let reading = self.reading(node);
@@ -410,7 +411,7 @@ impl World {
                 let (node_id, at) = (id(node), WallTime(0));
                 self.propose(node, Command::ChooseCreator { node: node_id, at });
             }
-            // The remaining actions are skipped during a job, a fence or the making of a pledge.
+            // The remaining actions are skipped during a job, a fence or the making of a pledge (`releasing`).
             _ if has_job || self.agent(node).fencing.is_some() || self.agent(node).releasing => {}
             NodeAction::Start { conf } => self.perform_start(node, conf),
             NodeAction::Configure { conf, lineage } => self.perform_configure(node, conf, lineage),
@@ -460,8 +461,8 @@ impl World {
         self.begin_job(node, NodeAction::Configure { conf, lineage });
     }
 
-    /// Writes the first commit of `epoch`. The node accepts client writes once that commit is acknowledged and
-    /// recorded.
+    /// Writes the first commit of `epoch`, unless `opening` shows that it is already in progress. The node accepts
+    /// client writes once that commit is acknowledged and recorded.
     fn open_client_gate(&mut self, node: usize, epoch: Epoch) {
         if self.agent(node).opening == Some(epoch) {
             return;
@@ -496,7 +497,7 @@ impl World {
         self.propose(node, command);
     }
 
-    /// Writes the WAL marker that completes a change of the synchronous rule, once a new connection sees the rule.
+    /// Writes the WAL marker that completes the change to the rule in `marking`, once a new connection sees the rule.
     ///
     /// `from_zero` means that commits waited for no standby before, so this also waits until they do. `generation` is the
     /// server's generation when the change began.

@@ -2,7 +2,10 @@
 //!
 //! The `holder` is the lease holder: the node that was chosen to be primary for the current term, or epoch. The final
 //! check is a last failure of the primary after the cluster has recovered, which must lead to a failover.
-//! `rng.chance(n)` is true `n` times in 1,000.
+//! `healed` is set once the fault phase is over.
+//!
+//! `rng.chance(n)` is true `n` times in 1,000, and `rng.mostly_short(low, high)` is usually near `low`. `after`
+//! schedules an event after a delay in microseconds.
 
 use crate::clock::{MS, Time};
 use crate::event::Event;
@@ -43,7 +46,7 @@ pub enum FaultEvent {
     MaintenanceOff {
         node: usize,
     },
-    /// A fence device has finished its attempt to power off `target`.
+    /// A fence device has finished the attempt of the node `by` to power off `target`.
     TurnedOff {
         by: usize,
         target: usize,
@@ -83,6 +86,8 @@ impl World {
     pub fn on_client(&mut self) {
         self.after(self.plan.commit_every, Event::Client);
         self.check_leases();
+        // In a standby cluster's run, the cluster that it follows writes too. One percent of the calls also take a
+        // backup, unless the run tests a procedure (`scenario`).
         self.write_at_source_cluster();
         if self.scenario.is_none() && self.rng.chance(10) {
             self.save_copy();
@@ -195,6 +200,7 @@ impl World {
         let duration = self.rng.mostly_short(30, 4_000) * MS;
         match fault {
             Fault::AgentCrash => self.crash_agent(node, duration),
+            // The flag says whether the server freezes along with the agent.
             Fault::AgentFreeze => self.freeze(node, false, duration),
             Fault::NodeFreeze => self.freeze(node, true, duration),
             Fault::ServerCrash => {
@@ -274,7 +280,8 @@ impl World {
                     .pick(&[Fault::ManualFailover, Fault::Switchover, Fault::ServerHang]);
                 self.inject(fault);
             }
-            // Agents propose these commands only if the feature level allows them.
+            // These commands need feature level (protocol version) 2. `Retag` changes whether a node may be promoted
+            // automatically, and `Rollout` starts a schema change.
             Fault::Retag | Fault::RotatePasswords | Fault::Rollout if self.raft.newest().level < 2 => {}
             Fault::Retag => self.retag(),
             Fault::RotatePasswords => {
@@ -290,7 +297,9 @@ impl World {
                 self.commit(node, 20 << 20, CommitOrigin::Client);
             }
             Fault::AddressChange => self.change_address(node),
+            // The node receives no WAL for a while.
             Fault::WalStarvation => self.nodes[node].starved_until = self.now + duration,
+            // For a while, a standby's connection may reach any running primary.
             Fault::Misroute => self.misrouted_until = self.now + duration,
             Fault::Datagrams => self.disturb_datagrams(node, duration),
             // Make three random nodes the voters, sometimes while one node applies the Raft log late.

@@ -3,7 +3,9 @@
 //! Each node runs one job at a time. `begin_job` draws its duration and sets a timer. When the timer fires, `job_done`
 //! applies the job's effect to the simulated server and to the agent's memory, or records that it failed.
 //!
-//! An epoch is one term of a primary. To fence a server is to kill it.
+//! An epoch is one term of a primary. To fence a server is to kill it. An in-place restore (`RestoreInPlace`) replaces
+//! the node's data with a backup, and is then either reverted (`PutBack`) or kept (`KeepRestored`). `SetDataAside`
+//! renames the data directory so that a new copy can be made.
 
 use crate::clock::MS;
 use crate::event::Timer;
@@ -64,6 +66,7 @@ impl World {
             NodeAction::Copy { from, .. } | NodeAction::Rewind { from, .. } => {
                 source = Some(self.node_and_generation_of(from));
                 if matches!(action, NodeAction::Rewind { .. }) {
+                    // Until the rewind succeeds, the data directory is unusable, also after an agent restart.
                     self.agent(node).memory.rewind_incomplete = true;
                     self.nodes[node].disk.broken = true;
                 }
@@ -125,6 +128,7 @@ impl World {
             NodeAction::StopDiverged { .. } | NodeAction::Stop | NodeAction::Restart => {
                 self.rng.between(10, 60) * MS
             }
+            // All other jobs are short.
             _ => self.rng.between(1, 10) * MS,
         };
         self.tickets += 1;
@@ -152,6 +156,7 @@ impl World {
         let same_server = self.nodes[node].server.generation == job.generation;
         match job.action {
             NodeAction::CreateDatabase => {
+                // Start the WAL on timeline 1, which has no parent.
                 let branch = self.wal.begin(1, None);
                 let id = self.allocate_data_id(node);
                 self.nodes[node].server.data = Some(Data {
@@ -226,6 +231,7 @@ impl World {
             NodeAction::RestoreInPlace { .. } => self.finish_restore(node),
             NodeAction::PutBack { .. } => self.revert_restore(node),
             NodeAction::KeepRestored { .. } => self.keep_restored(node),
+            // A requested reinitialization advances by one step, if its source is available.
             NodeAction::SetDataAside { .. }
                 if self.reinit_is_due(node) && self.source_data(node, job.source).is_some() =>
             {
@@ -252,6 +258,7 @@ impl World {
                 }
                 self.agent(node).memory.diverged = Some(epoch);
             }
+            // A shutdown takes effect in `shut_down`. A job whose condition above has failed has no effect.
             _ => {}
         }
         self.report(node);
@@ -295,7 +302,8 @@ impl World {
         }
     }
 
-    /// Returns the upstream's node and its server's current generation.
+    /// Returns the upstream's node and its server's current generation. An `outside` upstream belongs to the cluster
+    /// that this one follows. It gets the pseudo node index `SOURCE`, whose generation is not used.
     fn node_and_generation_of(&self, upstream: &Upstream) -> (usize, u64) {
         if upstream.outside {
             return (SOURCE, 0);
@@ -335,6 +343,7 @@ impl World {
     }
 }
 
+/// Returns the index of the node that `upstream` names. Hosts are called `n1`, `n2` and so on.
 fn upstream_node(upstream: &Upstream) -> usize {
     let number: u64 = upstream
         .host

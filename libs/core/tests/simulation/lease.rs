@@ -45,6 +45,7 @@ impl World {
             .promise_limit
             .max(state.settings.timing.promise());
         self.nodes[node].disk.promise_limit = limit;
+        // Only a mutant waits here, for host names to resolve.
         if self.waits_for_names(node) {
             return;
         }
@@ -82,8 +83,11 @@ impl World {
         if state.epoch != epoch || state.holder != Some(id(node)) {
             return;
         }
+        // If the lease is running out, ask the guard (the process that kills the server at the deadline) to freeze the
+        // server first, so that the lease can resume.
         self.defer_kill(node);
         let agent = self.agent(node);
+        // `renewal` is the round number of the renewal to send, or `None` if the lease has ended.
         let (mut renewal, mut is_probe) = (None, false);
         if let Some(holder) = agent.holder.as_mut().filter(|holder| holder.epoch() == epoch) {
             holder.set_lease(timing.lease());
@@ -177,6 +181,7 @@ impl World {
         if incarnation != self.nodes[node].incarnation {
             return;
         }
+        // If the server is frozen and the voter has pledged to a later epoch, this kills the server.
         self.answer_while_suspended(node, epoch, answer);
         if answer != RenewAnswer::Granted {
             return;
@@ -212,6 +217,7 @@ impl World {
             return;
         }
         agent.old_deadline = None;
+        // `support` tracks which version of the voter set the lease depends on. The guard then gets the new deadline.
         if let Some(deadline) = agent.holder.as_ref().and_then(Holder::deadline) {
             agent.support.record_deadline(deadline, state.voters.version);
         }
@@ -278,6 +284,7 @@ impl World {
                 self.agent_after(node, 0, Timer::Renew { epoch });
                 return;
             }
+            // Without one of those mutants, the server is fenced.
             _ => {}
         }
         self.fence(node, epoch, "the lease has expired");
@@ -342,7 +349,8 @@ impl World {
             guard.record_stop(epoch);
         }
         self.broadcast(node, &Msg::Receipt(receipt));
-        // While faults are still injected, sometimes restart the node right after its receipt.
+        // While faults are still injected, sometimes restart the node right after its receipt. This is a third as likely
+        // as an extra fault at a change of primary.
         if !self.healed && self.rng.chance(self.plan.grant_fault_permille / 3) {
             let delay = self.rng.mostly_short(0, 60 * MS);
             self.after(delay, Event::Fault(FaultEvent::Restart { node }));
@@ -412,7 +420,7 @@ impl World {
             holder.epoch() < next && holder.epoch() >= state.epoch && !holder.is_over(local_time)
         });
         let fencing = self.agent(node).fencing.is_some();
-        // A reply without a release is a refusal.
+        // A reply without a release is a refusal. `releasing` means that a pledge is already being written.
         if is_bound || holds_lease || fencing || state.epoch >= next || self.agent(node).releasing {
             self.send(
                 node,
@@ -456,6 +464,7 @@ impl World {
     /// Sends the release, with the node's WAL position if that position can no longer change.
     pub fn answer_release(&mut self, node: usize, request: &ReleaseRequest) {
         self.agent(node).releasing = false;
+        // An in-place restore can also forbid reporting a position.
         let is_busy = self.agent(node).job.is_some() || !self.may_report_position(node);
         let honors_divergence = self.mutant != Some(Mutant::DivergedDataCounts);
         let server = &self.nodes[node].server;
@@ -474,6 +483,7 @@ impl World {
         let reports_position = match server.run {
             RunState::Standby => disconnected || self.mutant == Some(Mutant::UpstreamKeptOnPledge),
             RunState::Down => shut_down_cleanly,
+            // The position of a primary, or of a server that is starting, stopping or exiting, is not final.
             _ => false,
         };
         let position = data
@@ -487,6 +497,7 @@ impl World {
                 _ => position,
             });
         self.trace(|| format!("n{} pledges to {}: {position:?}", node + 1, request.epoch));
+        // Keep only the fields that this node's agent version reports.
         let release = self.release_for_version(
             node,
             Release {

@@ -68,12 +68,13 @@ fn env_number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
+/// Runs one seed. The `false` turns tracing off.
 fn run(seed: u64, mutant: Option<Mutant>) -> Outcome {
     World::new(seed, mutant, false).run()
 }
 
-/// Runs `seeds` seeds, stopping early after `limit` failures. Returns the failures in seed order, the number of runs and
-/// the coverage totals.
+/// Runs `seeds` seeds from `first` on, stopping early after `limit` failures. Returns the failures in seed order, the
+/// number of runs and the coverage totals.
 fn sweep(
     first: u64,
     seeds: u64,
@@ -120,6 +121,7 @@ fn no_seed_violates_anything() {
     let seeds = env_number("PGCTL_SIM_SEEDS").unwrap_or(5_000);
     let first = env_number("PGCTL_SIM_FIRST").unwrap_or(0);
     let started = Instant::now();
+    // Run without a mutant, and stop after 20 failures.
     let (failures, runs, total) = sweep(first, seeds, None, 20);
     total.print();
     eprintln!(
@@ -182,6 +184,7 @@ fn every_mutant_is_caught() {
     let mut survivors = Vec::new();
     let only = std::env::var("PGCTL_SIM_MUTANT").ok();
     let is_selected = |mutant: &Mutant| only.as_ref().is_none_or(|only| format!("{mutant:?}") == *only);
+    // `DEEP` mutants need faults of disks, timelines and addresses, and `PLAIN` ones do not. `RARE` ones are left out.
     for mutant in Mutant::PLAIN.into_iter().chain(Mutant::DEEP).filter(is_selected) {
         let started = Instant::now();
         let (mut failures, mut runs, _) = match mutant.known_seed() {

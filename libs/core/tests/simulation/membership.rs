@@ -7,6 +7,7 @@
 //!
 //! `id` and `index` convert between a machine's index and its `NodeId`. `raft.newest()` is the latest cluster state,
 //! whose `holder` is the primary. `raft.membership` holds one set of voters, or two while the voters change.
+//! `kept_off` is the member that an outage has powered off. `convergence_blocker` is empty for a healthy cluster.
 //!
 //! `PGCTL_SIM_MEMBER_STEPS` sets the length of the sequences (default: 3), and `PGCTL_SIM_CASE` replays one by its
 //! name.
@@ -79,6 +80,7 @@ impl Case {
         let additions = self.changes.iter().filter_map(|change| match change {
             Change::AddData => Some(MemberKind::Data),
             Change::AddWitness => Some(MemberKind::Witness),
+            // A removal needs no spare.
             _ => None,
         });
         for (kind, added) in plan.kinds[self.nodes..].iter_mut().zip(additions) {
@@ -132,6 +134,7 @@ impl Run {
         if let Command::Bootstrap { members, .. } = &mut command {
             members.retain(|node, _| index(*node) < nodes);
         }
+        // Record on each disk the longest time for which its voter may promise to support a primary.
         for node in 0..world.nodes.len() {
             world.nodes[node].disk.promise_limit = world.plan.settings.timing.promise();
         }
@@ -350,6 +353,7 @@ fn sequences(nodes: usize, length: usize, changes: &[Change]) -> Vec<Vec<Change>
     for &change in changes {
         let nodes_after = match change {
             Change::AddData | Change::AddWitness => nodes + 1,
+            // Every other change is a removal.
             _ => nodes - 1,
         };
         if (1..=MAX_NODES).contains(&nodes_after) {

@@ -225,6 +225,7 @@ impl Mutant {
                 }
                 return Some(state);
             }
+            // The other mutants leave the coordinator's state alone.
             _ => return None,
         };
         forget_rules(mutant, &mut state.sync);
@@ -261,6 +262,7 @@ impl Mutant {
                 after.sync.drain(..old_rule_count);
             }
             Some(Mutant::TimelineNotReserved) => {
+                // `released` holds the release of each node, and `to` is the new primary.
                 let new_primary_position = change
                     .released
                     .get(&change.to)
@@ -299,6 +301,7 @@ impl World {
         let mut command = command.clone();
         if let Command::ChangeEpoch(change) = &mut command {
             if self.mutant == Some(Mutant::EpochWithoutCompare) {
+                // Pretend that the grant was decided in the current epoch.
                 change.from = state.epoch;
                 change.sync.epoch = state.epoch.next();
             }

@@ -83,7 +83,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// The basic faults, from which every run draws.
+    /// The basic faults, from which every run draws. They exclude `DEEP` and the faults that need `Plan::tasks`.
     const ALL: [Fault; 26] = [
         Fault::AgentCrash,
         Fault::AgentFreeze,
@@ -272,7 +272,8 @@ pub struct Plan {
     pub tags: Vec<BTreeMap<String, String>>,
     /// How long each standby takes to replay WAL that it has received.
     pub replay_lag: Vec<Time>,
-    /// The agents run the tasks in `crate::tasks`, and control a pooler.
+    /// The agents also run their background tasks, such as password rotations and schema changes, and control a
+    /// connection pooler.
     pub tasks: bool,
     /// The maximum duration of the checkpoint that prepares a switchover.
     pub longest_checkpoint: Time,
@@ -356,6 +357,7 @@ impl Plan {
             fault_interval: *rng.pick(&[150, 400, 1_000, 2_000]) * MS,
             grant_fault_permille: *rng.pick(&[0, 300, 900]),
             guards: rng.chance(600),
+            // These two mutants need suspension. For runs without a mutant, `extend` decides.
             suspends: matches!(mutant, Some(Mutant::ThawedByAProbe | Mutant::FailedFreezeIgnored)),
             quick: rng.chance(300),
             raw_ppm: (0..nodes).map(|_| *rng.pick(&[-1_000, 0, 1_000])).collect(),

@@ -69,7 +69,7 @@ pub struct Options {
     pub refuses_clients: bool,
     /// The password in `primary_conninfo`.
     pub password: Secret,
-    /// The upstream, if it belongs to a source cluster.
+    /// The upstream, if it is `outside`: it belongs to the source cluster that this cluster follows.
     pub source: Option<Upstream>,
 }
 
@@ -89,7 +89,7 @@ pub struct Sender {
     pub last_arrival: Time,
     /// The `synchronous_standby_names` that this WAL sender has loaded.
     pub conf: Rc<SyncNames>,
-    /// A configuration reload that was signaled but not yet processed.
+    /// A configuration reload that was signaled but not yet processed: the time of the signal, and the new names.
     pub pending: Option<(Time, Rc<SyncNames>)>,
 }
 
@@ -246,7 +246,7 @@ impl Server {
         self.data.map(|data| data.position)
     }
 
-    /// A change of `primary_conninfo` restarts the WAL receiver.
+    /// Sets the password in `primary_conninfo`. A change restarts the WAL receiver.
     pub fn set_password(&mut self, password: &Secret) {
         if self.options.password != *password {
             self.receiver = None;
@@ -304,6 +304,7 @@ impl World {
 
     /// Starts the server as a standby after a random delay. Does nothing if it has no data or still has processes.
     pub fn start_server(&mut self, node: usize, conf: &Conf) {
+        // `broken` means that a rewind was started and has not succeeded.
         if self.nodes[node].disk.broken {
             self.violation(&format!(
                 "n{} starts a server on an incomplete data directory",
@@ -361,6 +362,7 @@ impl World {
         server.manually_promoted_at = None;
         server.serves_until = None;
         server.hung_until = 0;
+        // A dead server needs nothing to enforce its lease, and is no longer frozen by its guard process.
         self.nodes[node].unguarded = false;
         self.continue_server(node);
         self.trace(|| format!("n{} server exited", node + 1));
@@ -430,6 +432,7 @@ impl World {
         let (RunState::Standby, Some(data)) = (server.run, server.data) else {
             return;
         };
+        // This occasionally injects a fault that kills the server before its promotion.
         if self.damage_unreplayed_wal(node) {
             return;
         }
@@ -495,6 +498,7 @@ impl World {
     /// `synchronous_standby_names` requires that.
     pub fn commit(&mut self, node: usize, size: u64, origin: CommitOrigin) -> Option<WalPoint> {
         let now = self.now;
+        // `halted` is set while the guard, the process that enforces the lease, has frozen the server.
         if self.nodes[node].host_frozen || self.nodes[node].halted.is_some() {
             return None;
         }

@@ -6,7 +6,8 @@
 //! after its own delay. A periodic tick catches up nodes that missed entries, and elects a new leader if the old one
 //! has lost its majority.
 //!
-//! A node is given by its index (`usize`). `rng.chance(n)` is true `n` times in 1,000.
+//! A node is given by its index (`usize`), and receives no entries until its `lag_until`, an injected fault. Times are
+//! in microseconds. `rng.chance(n)` is true `n` times in 1,000.
 
 use crate::clock::{MS, Time};
 use crate::event::{Event, Msg};
@@ -253,6 +254,7 @@ impl World {
         if term_changed && self.rng.chance(600) {
             return;
         }
+        // `commit_step` appends the command. It returns `None` if a fault that a procedure test injects has lost it.
         let Some(accepted) = self.commit_step(from, command) else {
             return;
         };
@@ -278,11 +280,13 @@ impl World {
         }
         state.events.clear();
         self.check_entry(&before, &command, &state, outcome.is_ok());
+        // Let the models of procedures (long operations) check the entry and apply its effects.
         self.procedure_entry(&before, &state);
         if requires_new_version(&command) {
             self.raft.new_entries.push(self.raft.states.len());
         }
-        // A new epoch, which is unrelated to Raft's term, means that a PostgreSQL primary was chosen.
+        // A new epoch, which is unrelated to Raft's term, means that a PostgreSQL primary was chosen. A crash of that
+        // node may have been planned.
         if state.epoch != before.epoch {
             self.schedule_holder_crash(&command);
         }
@@ -360,7 +364,9 @@ impl World {
     }
 }
 
-/// Returns whether the previous version would reject or misinterpret `command`.
+/// Returns whether the previous version would reject or misinterpret `command`. That version knows no protocol levels
+/// (`RaiseLevel`), no check results in a change of primary (`decided`), and no IDs of data directories in the
+/// synchronous rules.
 fn requires_new_version(command: &Command) -> bool {
     match command {
         Command::RaiseLevel { .. } => true,

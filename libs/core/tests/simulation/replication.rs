@@ -6,6 +6,8 @@
 //! confirmed (`on_flushed`).
 //!
 //! Nodes are indexes into `World::nodes`. A field such as `hung_until` holds the time at which an injected fault ends.
+//! `net.is_open` tests a link in one direction, `is_connected` in both, and `reaches` whether a new connection can be
+//! opened. `wal.contains(a, b)` means that the history up to `a` includes `b`.
 
 use crate::clock::{MS, Time};
 use crate::event::Event;
@@ -126,6 +128,7 @@ impl World {
             || !self.accepts_password(upstream, &self.nodes[node].server.options.password)
             // The previous connection still holds the replication slot.
             || upstream_server.senders.iter().any(|sender| sender.node == node)
+            // The upstream's whole machine is frozen, or only its server is (`halted`).
             || self.nodes[upstream].host_frozen
             || self.nodes[upstream].halted.is_some()
             || !self.net.reaches(node, upstream, now)
@@ -200,6 +203,7 @@ impl World {
         };
         for sender_index in 0..self.nodes[node].server.senders.len() {
             let to = self.nodes[node].server.senders[sender_index].node;
+            // Skip a standby that a fault starves of WAL, that is unreachable, or that has been sent everything.
             if self.nodes[to].starved_until > self.now
                 || !self.net.is_open(node, to)
                 || self.nodes[node].server.senders[sender_index].sent >= point.lsn
@@ -316,7 +320,7 @@ impl World {
         if required_standbys == 0 || flushed.len() < required_standbys {
             return;
         }
-        // With `ANY k`, commits are confirmed up to the k-th highest flush position.
+        // With `ANY k`, commits are confirmed up to the k-th highest flush position. `released` holds that LSN.
         flushed.sort_unstable_by(|a, b| b.cmp(a));
         server.released = server.released.max(flushed[required_standbys - 1]);
         while let Some(commit) = self.nodes[to].server.waiting.front().copied() {

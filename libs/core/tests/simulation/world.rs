@@ -4,7 +4,9 @@
 //! more. Times are in microseconds. All randomness comes from the seed, so a run can be repeated exactly.
 //!
 //! The other modules add the handlers as methods of `World`. They identify a node by its index in `World::nodes`, so
-//! index 0 is `n1`. The messages and timers are described in `event.rs`, and the fields of a node in `node.rs`.
+//! index 0 is `n1`. `incarnation` counts the starts of a node's agent, and `generation` the starts and exits of its
+//! server. A node's guard is the process that freezes or kills the server when its lease (its permission to be primary)
+//! expires.
 
 use crate::checks::Checks;
 use crate::clock::{Clock, MS, Time};
@@ -129,6 +131,7 @@ impl World {
                 incarnation: 0,
                 agent: None,
                 disk: AgentDisk::default(),
+                // No fault is active yet: each `_until` field is the time at which one ends.
                 applied_floor: 0,
                 frozen: false,
                 host_frozen: false,
@@ -185,6 +188,7 @@ impl World {
     pub fn boot(&mut self) {
         self.trace(|| "".to_owned());
         for node in 0..self.nodes.len() {
+            // Record the longest time for which this node's voter may promise to support a primary.
             self.nodes[node].disk.promise_limit = self.plan.settings.timing.promise();
             self.start_agent(node);
         }
@@ -200,6 +204,7 @@ impl World {
         let first_fault_at = self.plan.faults_from + self.rng.below(2_000) * MS;
         self.after(first_fault_at, Event::Fault(FaultEvent::Next));
         self.after(self.plan.faults_until, Event::Fault(FaultEvent::HealAll));
+        // Schedule the upgrades of the agents that start with the previous version.
         self.plan_upgrades();
         self.convergence_deadline = self.plan.faults_until + CONVERGENCE_TIMEOUT;
         self.run_events();
@@ -350,6 +355,7 @@ impl World {
                     return held.push(event);
                 }
             }
+            // All other events are handled even while a node is frozen.
             _ => {}
         }
         // The offsets 1, 101 and 201 make a node's messages, timers and server steps hash differently.
@@ -413,6 +419,7 @@ impl World {
             self.net.learn_address(to, from);
         }
         match msg {
+            // The primary asks a voter to extend its lease, and the voter replies.
             Msg::Renew {
                 epoch,
                 round,
@@ -427,10 +434,13 @@ impl World {
                 incarnation,
                 answer,
             } => self.on_renewed(to, from, epoch, round, incarnation, answer),
+            // A former primary confirms that its server has stopped.
             Msg::Receipt(receipt) => self.on_receipt(to, receipt),
             Msg::Report(report) => self.on_report(to, report),
+            // Before a failover, the coordinator asks how long each voter's promise to the old primary still lasts.
             Msg::AskBound { next, receipt } => self.on_ask_bound(to, from, next, receipt),
             Msg::Bound { next, bound } => self.on_bound(to, from, next, bound),
+            // It then asks each node to give up the old primary for good, and to reply with its WAL position.
             Msg::AskRelease {
                 epoch,
                 receipt,
@@ -468,6 +478,7 @@ impl World {
             Timer::Deadline => self.on_deadline(node),
             Timer::Kill { epoch } => self.kill(node, epoch),
             Timer::JobDone { token } => self.job_done(node, token),
+            // These three timers are the steps of answering `Msg::AskRelease`.
             Timer::Release(request) => self.on_ask_release(node, request),
             Timer::PledgeDurable(request) => self.on_pledge_durable(node, request),
             Timer::UpstreamDisconnected(request) => self.answer_release(node, &request),

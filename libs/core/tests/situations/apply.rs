@@ -3,7 +3,8 @@
 //! Most tests start from `serving`, a cluster whose primary (the `holder`) is n1, in epoch 1 and on timeline 2. An
 //! epoch is one term of a primary, and a grant is the command that starts the next one. `rule(epoch, primary, k,
 //! members)` makes commits wait for `k` of `members`. `pledged_at(timeline, lsn)` is the WAL position that a node
-//! reports before a grant.
+//! reports before a grant. A grant's `released` field lists those reports, of the nodes that have given up the old
+//! epoch.
 
 use crate::fixtures::{N1, N2, N3, bootstrapped, member, nodes, pledged_at, request, rule, serving};
 use agent_core::cluster::{
@@ -57,6 +58,7 @@ fn grant_increments_epoch_and_reserves_new_timeline() {
         Ok(Applied::Epoch { epoch: Epoch(2) })
     );
     assert_eq!(state.timeline, TimelineId(3));
+    // `promotion` is set only once the new primary accepts writes.
     assert_eq!(state.promotion, None);
     assert_eq!(
         state.sync.len(),
@@ -124,6 +126,7 @@ fn rejects_superseded_sync_change() {
 #[test]
 fn delayed_sync_done_does_not_complete_later_change() {
     let mut state = serving(SyncMode::Quorum);
+    // At this feature level (protocol version), changes of the synchronous set are numbered.
     state.level = UPGRADE_LEVEL;
     let (both, none) = (rule(1, N1, 1, &[N2, N3]), rule(1, N1, 0, &[]));
     let begin = |rule: &SyncRule, after: &SyncRule| Command::SyncBegin {
@@ -307,6 +310,7 @@ fn any_change() -> impl Strategy<Value = Command> {
         )
 }
 
+/// Generates records of an attempt to power off a node (STONITH).
 fn any_proof() -> impl Strategy<Value = StonithProof> {
     (0..5_u64, any_node()).prop_map(|(epoch, node)| StonithProof {
         epoch: Epoch(epoch),
@@ -320,7 +324,8 @@ fn any_proof() -> impl Strategy<Value = StonithProof> {
     })
 }
 
-/// Generates commands for scheduled jobs. `variant` selects the command, and `due` and `attempt` form the job's ID.
+/// Generates commands for scheduled jobs, such as a backup or a test restore (`Drill`). `variant` selects the command,
+/// and `due` and `attempt` form the job's ID.
 fn any_job_command() -> impl Strategy<Value = JobCommand> {
     let kind = prop_oneof![Just(JobKind::Backup), Just(JobKind::Drill), Just(JobKind::Verify)];
     let outcome = prop_oneof![

@@ -119,6 +119,7 @@ fn proposed_failover(state: &ClusterState, pledged: &[(NodeId, u64)]) -> EpochCh
             },
         )
     };
+    // `round` holds the pledges that the coordinator has collected for epoch 2.
     view.memory.round = Some(round(2, &pledged.iter().map(release).collect::<Vec<_>>()));
     match proposal(&view) {
         Some(Command::ChangeEpoch(change)) => *change,
@@ -329,6 +330,7 @@ fn a_scheduled_switchover_is_dropped_once_its_start_was_rejected() {
         id: "switchover-running".to_owned(),
         message: "another switchover was committed first".to_owned(),
     };
+    // `requests` remembers the outcomes of earlier requests. Record the start of this switchover as rejected.
     state
         .requests
         .push_back((planned.switchover_request_id(), Err(refusal)));
@@ -350,10 +352,10 @@ fn a_restart_ends_when_its_node_is_lost() {
                 .apply(&restart(RestartCommand::Begin { node: N2 }))
                 .expect("accepted");
         }
-        for (silence, ends) in [(10_000, false), (HOUR, true)] {
+        for (silence_ms, ends) in [(10_000, false), (HOUR, true)] {
             let mut view = healthy_cluster_view(&state);
-            // Let `silence` milliseconds pass, after which every node except n2 has just reported.
-            view.now = MonoTime(view.now.0 + silence);
+            // Let `silence_ms` milliseconds pass, after which every node except n2 has just reported.
+            view.now = MonoTime(view.now.0 + silence_ms);
             for (node, (at, _)) in &mut view.reports.reports {
                 *at = if *node == N2 { *at } else { view.now };
             }
@@ -426,6 +428,7 @@ fn new_conflict_rules_require_feature_level() {
 #[test]
 fn other_agents_end_a_pooler_pause_only_after_its_epoch() {
     let mut state = cluster(SyncMode::Quorum, &[]);
+    // In epoch 1, n1 has paused the database `app` on the connection pooler at the address `pooler`.
     let pause = Some(PoolerPause::new(
         Epoch(1),
         BTreeMap::from([("pooler".to_owned(), ["app".to_owned()].into())]),
@@ -495,8 +498,10 @@ fn a_local_standby_is_the_switchover_target_if_the_remote_one_cannot_be_promoted
     state.settings.sync_site = SyncSite::Other;
     state.sync = vec![rule(1, N1, 1, &[N3])];
     let view = healthy_cluster_view(&state);
+    // The closure gives every report an age of zero.
     let target = choose_target(&state, &view.reports, |_| Some(Duration::ZERO));
     assert_eq!(target.ok(), Some(N2));
     let checks = switchover_checks(&state, &view.reports, view.now, N1, N2);
+    // `open` means that a check passed.
     assert!(checks.iter().all(|check| check.open), "{checks:?}");
 }

@@ -10,7 +10,8 @@
 //!
 //! In the fixtures, n1 is the primary of epoch 1, and the first argument of `coordinator_view` is the node on which the
 //! coordinator runs. `at` and `pledged_at` take a timeline and an LSN. `standby` takes a position and whether it is
-//! streaming.
+//! streaming. `observed` takes a server's state, and the state and timeline in its control file. `view.memory.round`
+//! holds the pledges that the coordinator has collected so far.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, SYSTEM, at, bootstrapped, coordinator_view, down, healthy_holder, observed, pledged_at,
@@ -188,6 +189,7 @@ fn promotes_most_advanced_node() {
     let view = after_the_fence(&state, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 301))]);
     let change = granted(assert_rule(&view, "grant-epoch"));
     assert_eq!((change.to, change.cause), (N3, Cause::Failover));
+    // The new primary's commits wait for one standby (`k`), out of a set of one.
     assert_eq!((change.sync.k, change.sync.members.len()), (1, 1));
 }
 
@@ -239,6 +241,7 @@ fn degraded_mode_blocks_failover_with_reason() {
     let view = after_the_fence(&state, &[(N2, pledged_at(2, 300)), (N3, pledged_at(2, 300))]);
     let decision = decide(&view);
     assert_eq!(decision.rule, "wait-for-the-gate");
+    // A reason that is not `open` is a failed check.
     let blocked: Vec<&str> = decision
         .reasons
         .iter()
@@ -308,6 +311,7 @@ fn switching(mode: SyncMode) -> ClusterState {
 fn switchover_stops_the_old_primary_once_it_has_made_its_checkpoint() {
     let state = switching(SyncMode::Quorum);
     let mut reports = healthy_reports();
+    // The coordinator waits until n1 reports, in `prepared_for`, that its checkpoint is complete.
     let view = coordinator_view(N2, &state, reports.clone());
     assert!(assert_rule(&view, "switchover-preparing").is_empty());
     reports[0].prepared_for = Some(request("r"));
@@ -322,6 +326,7 @@ fn switchover_stops_the_old_primary_once_it_has_made_its_checkpoint() {
 fn a_switchover_outlasts_its_deadline_only_while_the_primary_prepares_it() {
     let mut state = switching(SyncMode::Quorum);
     state.settings.switchover_deadline_ms = 0;
+    // The primary reports that it prepares either the current request, `r`, or an earlier one.
     for (preparing, rule) in [("r", "switchover-preparing"), ("earlier", "switchover-aborted")] {
         let mut reports = healthy_reports();
         reports[0].preparation = Some(agent_core::view::Preparation {
@@ -431,6 +436,7 @@ fn drops_failover_request_blocked_by_promotion_gate() {
         at: WallTime(0),
     };
     state.apply(&failover).expect("request a failover");
+    // The requested target, n2, is behind n3. The coordinator waits at first, and has given up after 30 seconds.
     let mut view = after_the_fence(&state, &[(N2, pledged_at(2, 200)), (N3, pledged_at(2, 300))]);
     assert_rule(&view, "wait-for-the-gate");
     view.memory.round.as_mut().expect("a round").started = MonoTime(NOW.0 - 30_000);

@@ -75,7 +75,7 @@ fn grant(state: &ClusterState, to: NodeId, released: &[(NodeId, Release)]) -> Ep
     }
 }
 
-/// Returns the IDs of the gate's checks that block `change`.
+/// Returns the IDs of the gate's checks that block `change`. A check that is `open` has passed.
 fn blocked_checks(state: &ClusterState, change: &EpochChange) -> Vec<String> {
     let checks = promotion_gate::check(state, change);
     checks
@@ -129,6 +129,7 @@ fn ungranted_timeline_blocks_promotion() {
 #[test]
 fn grant_skips_manually_created_timeline() {
     let mut state = cluster_with_data_ids(SyncMode::Quorum);
+    // n1 reports no position, but knows of timeline 3, which a manual promotion has created.
     let diverged = Release {
         newest_timeline: Some(TimelineId(3)),
         ..Release::default()
@@ -168,6 +169,7 @@ fn grant_position_proves_earlier_commits() {
         with_data(
             original_data_id(N2),
             Release {
+                // n2 must not be chosen, and its position does not count as evidence of commits.
                 left_out: true,
                 ..pledged_at(2, 300)
             },
@@ -280,6 +282,7 @@ fn holder_with_replaced_data_is_not_promoted() {
     let change = grant(&state, N2, &both);
     commit_grant(&mut state, change);
     // An older copy may be exactly at the grant's position, yet lack everything written since.
+    // Returns the decision rule that fires on n2, and whether it fences (kills) the server.
     let decided = |data, diverged: Option<&str>| {
         let mut pg = standby(at(2, 300), false);
         pg.data = data;
@@ -338,7 +341,8 @@ fn async_failover_needs_recent_end_of_wal() {
         view.memory.primary_wal = known_end;
         cluster::decide(&view).rule
     };
-    // The primary last reported five seconds ago. The standbys are at LSN 300, so `end` may be at most 400.
+    // The primary last reported five seconds ago that its WAL ends at `end`, and last renewed its lease
+    // `renewed_ms_ago`. The standbys are at LSN 300, so `end` may be at most 400.
     let known_end = |end, renewed_ms_ago| PrimaryWalEstimate {
         end: Some(at(2, end)),
         reported_at: Some(MonoTime(NOW.0 - 5_000)),
@@ -388,6 +392,7 @@ fn level_rises_only_with_simultaneous_support() {
     }
     let mut view = coordinator_view(N1, &state, reports);
     let ago = |ms| MonoTime(NOW.0 - ms);
+    // This records since when each node has reported support for the higher level.
     view.memory.higher_level_since = [(N1, ago(9_000)), (N2, ago(9_000)), (N3, ago(500))].into();
     assert_eq!(cluster::decide(&view).rule, "raise-feature-level");
     // n2's last report predates n3's upgrade, so n2 may have been downgraded since.
@@ -458,7 +463,8 @@ fn unused_lossy_grant_proves_nothing() {
 
 #[test]
 fn wal_beyond_fork_does_not_reduce_lag() {
-    // n1 was granted epoch 1 at 100 on timeline 1, and writes on timeline 2.
+    // n1 was granted epoch 1 at 100 on timeline 1, and writes on timeline 2. `missing_bytes` returns how much of the
+    // WAL up to `end` a node at the given position lacks.
     let state = serving(SyncMode::Async);
     let end = at(2, 5_000);
     assert_eq!(state.missing_bytes(at(2, 4_000), end), Some(1_000));

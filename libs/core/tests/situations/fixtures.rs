@@ -105,6 +105,7 @@ pub fn rule(epoch: u64, primary: NodeId, k: u32, members: &[NodeId]) -> SyncRule
 /// Returns a cluster in which n1 is the primary of epoch 1 on timeline 2, and commits wait for either n2 or n3.
 pub fn serving(mode: SyncMode) -> ClusterState {
     let mut state = bootstrapped(mode);
+    // n1 is chosen to create the database, and the cluster records its system identifier.
     let choose = Command::ChooseCreator {
         node: N1,
         at: WallTime(0),
@@ -119,6 +120,7 @@ pub fn serving(mode: SyncMode) -> ClusterState {
         to: N1,
         cause: Cause::Creation,
         why: "it has the database".to_owned(),
+        // The WAL positions that the nodes reported before the grant.
         released: BTreeMap::from([(N1, pledged_at(1, 100))]),
         receipt: None,
         sync: rule(1, N1, 1, &[N2, N3]),
@@ -256,6 +258,7 @@ pub fn node_view(me: NodeId, state: &ClusterState, mut pg: PgObservation) -> Nod
                 Epoch(0)
             },
             valid: state.holder == Some(me),
+            // `Epoch(0)` means that the agent has not stopped the server of any epoch.
             fenced: Epoch(0),
             unguarded: None,
         },
@@ -265,6 +268,7 @@ pub fn node_view(me: NodeId, state: &ClusterState, mut pg: PgObservation) -> Nod
         peers: Vec::new(),
         memory: NodeMemory::default(),
         watchdog: None,
+        // The repositories have been searched, and hold no backup.
         backup: Some(None),
     }
 }
@@ -305,6 +309,7 @@ pub fn healthy_holder(node: NodeId, epoch: u64, pg: PgObservation) -> NodeReport
     NodeReport {
         holder: Some(HolderReport {
             epoch: Epoch(epoch),
+            // The lease expires in one second, and the primary accepts writes.
             left: Duration::from_secs(1),
             client_gate_open: true,
             fenced: None,

@@ -13,6 +13,13 @@
 //! * `primary(position, fork_lsn, epoch, standbys)`: a running primary, with each standby's flush LSN.
 //! * `standby(position, is_streaming)`: a running standby.
 //! * `rule(epoch, primary, k, members)`: a synchronous rule that makes commits wait for `k` of `members`.
+//! * `down()`: a stopped server. `observed(server, control_state, timeline)` also sets its control file.
+//!
+//! In a view, `holder` is the primary's latest report, and `lease.fenced` is the last epoch that this node has fenced.
+//! `memory.client_gate_epoch` is the epoch in which it accepts writes, `memory.diverged` an epoch whose primary's
+//! history does not include its data, and `memory.absent_since` the time since which each standby has been missing.
+//! `state.granted_at` is the new primary's WAL position at its grant. The action `SetDataAside` renames the data
+//! directory so that a new copy can be made.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, at, bootstrapped, configured, down, node_view, observed, primary, report, request, rule,
@@ -247,6 +254,7 @@ fn unstarted_copy_is_not_diverged() {
         .as_mut()
         .expect("the server has a control file")
         .state = ControlState::InProduction;
+    // The data is a copy that has never been started, so its control file is still the primary's.
     view.pg.unrecovered = true;
     assert_decides(&view, "start-to-compare", &["Start"]);
 }

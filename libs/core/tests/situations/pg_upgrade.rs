@@ -33,7 +33,7 @@ fn apply_upgrade(state: &mut ClusterState, upgrade_command: UpgradeCommand) -> R
     state.apply(&command).map(drop)
 }
 
-/// Moves the upgrade to `phase`.
+/// Moves the upgrade to `phase`. The current `epoch` and `sequence` show that the command is not a delayed one.
 fn enter_phase(state: &mut ClusterState, phase: UpgradePhase) -> Result<(), Rejected> {
     let upgrade_command = UpgradeCommand::Reach {
         id: request("u"),
@@ -125,6 +125,7 @@ fn at_most_one_cluster_accepts_writes() {
     assert!(!upgrade_allows_promotion(&state));
 
     enter_phase(&mut state, UpgradePhase::Switched).expect("pg_upgrade is done");
+    // `refused` is set while the old cluster rejects all clients.
     assert!(!upgrade_allows_promotion(&state) && state.clients.refused.is_some());
     assert!(
         request_action(&mut state, UpgradeRequest::Abort).is_err(),
@@ -185,6 +186,7 @@ fn reverted_upgrade_keeps_old_version_and_reason() {
         (Some("no room"), None)
     );
 
+    // An abort during `pg_upgrade` also lets the old cluster resume.
     let mut state = converting();
     request_action(&mut state, UpgradeRequest::Abort)
         .expect("an abort is allowed before the new version accepts clients");

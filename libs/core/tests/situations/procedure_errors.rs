@@ -2,7 +2,9 @@
 //! procedures that it executes. A procedure is a long operation, such as a restart.
 //!
 //! `started(kind)` returns a cluster in which such a procedure began at the time `AT`. Its primary (the `holder`) is
-//! n1.
+//! n1. `healthy` builds the coordinator's view of it, `proposal` returns the command that the coordinator proposes,
+//! and `first_state` the procedure's state. `primary` takes a WAL position (`at(timeline, lsn)`), the LSN at which its
+//! timeline forked, its epoch (term as primary) and its standbys.
 
 use crate::fixtures::{N1, N2, N3, at, down, healthy_holder, node_view, observed, primary, report};
 use crate::procedures::{AT, control, first_state, healthy, proposal, started};
@@ -137,8 +139,8 @@ fn a_conflict_does_not_make_a_scheduled_restart_run_late() {
     state.restart.as_mut().unwrap().due = Some(AT);
     let begin = proposal(&healthy(&state)).unwrap();
     state.apply(&begin).unwrap();
-    // Between two nodes of the restart, the cutover of an upgrade begins. It blocks the restart beyond its ten-minute
-    // window.
+    // While it is no node's `turn` to restart, the cutover of an upgrade begins. It blocks the restart beyond its
+    // ten-minute window.
     state.restart.as_mut().unwrap().turn = None;
     state
         .apply(&crate::procedures::start("upgrade", "second"))
@@ -229,7 +231,7 @@ fn manual_failover_expires_if_primary_keeps_serving() {
 fn a_scheduled_restart_does_not_switch_over_long_after_its_window() {
     let mut state = started("restart");
     let restart = state.restart.as_mut().unwrap();
-    // Only the primary remains to be restarted, so the next step within the window is a switchover.
+    // Only the primary is `left` to be restarted, so the next step within the window is a switchover.
     (restart.due, restart.left) = (Some(AT), [N1].into());
     let begin = proposal(&healthy(&state)).unwrap();
     state.apply(&begin).unwrap();

@@ -208,6 +208,7 @@ fn grant(state: &mut ClusterState, cause: Cause, to: NodeId) {
         to,
         cause,
         why: "test".to_owned(),
+        // The nodes that have given up the old epoch, each with its WAL position.
         released: [(to, pledged_at(2, 150))].into(),
         receipt: None,
         sync: rule(state.epoch.0 + 1, to, 0, &[]),
@@ -368,6 +369,7 @@ fn records_match_for_all_pairs_of_kinds() {
 
 #[test]
 fn older_procedure_gets_record_when_level_rises() {
+    // Below `PROCEDURE_LEVEL`, no record is derived for a reinitialization or a password rotation.
     for (kind, ..) in KINDS
         .into_iter()
         .filter(|(kind, ..)| !["reinit", "password-rotation"].contains(kind))
@@ -477,6 +479,7 @@ fn a_restore_does_not_repeat_the_rollout_that_it_undid() {
         for command in [
             RestoreCommand::Stopped {
                 id: id.clone(),
+                // These voters no longer support the old primary.
                 released: nodes(&[N1, N2]),
             },
             RestoreCommand::Reached {

@@ -10,8 +10,9 @@
 //! * `rule(epoch, primary, k, members)`: commits of that epoch wait for `k` of `members`. With `k` = 0 they wait for no
 //!   standby, which is called degraded unless the mode is asynchronous.
 //!
-//! Check IDs are released names. `old-holder-is-fenced` requires releases from a majority, `target-can-hold` a node
-//! that may be promoted, and `automation-is-on` a cluster that is not paused.
+//! A check's ID is part of the public API, and states the condition that must hold. `old-holder-is-fenced` requires
+//! releases from a majority, `target-can-hold` a node that may be promoted, and `automation-is-on` a cluster that is
+//! not paused. A failover's `may_lose_bytes` is the amount of WAL whose loss it accepts.
 
 use crate::fixtures::{N1, N2, N3, at, nodes, pledged_at, rule, serving};
 use agent_core::cluster::{
@@ -42,7 +43,7 @@ pub fn change(to: NodeId, released: &[(NodeId, Release)]) -> EpochChange {
     }
 }
 
-/// Returns the IDs of the blocked checks.
+/// Returns the IDs of the checks that have failed (are not `open`), and asserts that each has a hint (`next`).
 fn blocked_checks(state: &ClusterState, change: &EpochChange) -> Vec<String> {
     promotion_gate::check(state, change)
         .into_iter()
@@ -177,11 +178,14 @@ fn unused_grant() -> (ClusterState, EpochChange) {
     state.promotion = None;
     state.sync = vec![rule(1, N1, 1, &[N2]), rule(2, N1, 0, &[])];
     // `left_out` means that this position is not considered when the new primary is chosen.
-    let holder = Release {
+    let holder_release = Release {
         left_out: true,
         ..pledged_at(previous_timeline.0, 400)
     };
-    let mut change = change(N2, &[(N1, holder), (N2, pledged_at(previous_timeline.0, 300))]);
+    let mut change = change(
+        N2,
+        &[(N1, holder_release), (N2, pledged_at(previous_timeline.0, 300))],
+    );
     change.from = Epoch(2);
     change.sync = rule(3, N2, 0, &[]);
     (state, change)
@@ -206,8 +210,8 @@ fn keeps_rule_of_possibly_promoted_holder() {
         left_out: true,
         ..pledged_at(state.timeline.0, 400)
     };
-    for holder in [silent, promoted] {
-        change.released.insert(N1, holder);
+    for holder_release in [silent, promoted] {
+        change.released.insert(N1, holder_release);
         assert_eq!(blocked_checks(&state, &change), ["acknowledged-commits-are-kept"]);
     }
 }

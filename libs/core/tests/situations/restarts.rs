@@ -194,6 +194,7 @@ fn a_node_restarts_its_server_once_in_its_turn() {
     let restarts = |state: &ClusterState, already_restarted: bool| {
         let mut view = node_view(N2, state, standby(at(2, 300), true));
         view.holder = Some(report(N1, primary(at(2, 300), 100, 1, &BOTH_STANDBYS)).into());
+        // n2's data is already known to be in the primary's timeline history.
         view.memory.lineage = Some(Epoch(1));
         view.memory.restarted_for = already_restarted.then(|| request("order"));
         node::decide(&view).actions.contains(&NodeAction::Restart)
@@ -222,6 +223,7 @@ fn restart_schedule_applies_pending_restarts_once() {
         None,
         "no restart is pending"
     );
+    // n1 and n2 now have a setting that needs a restart.
     for report in &mut node_reports[..2] {
         let pg = report.pg.as_mut().expect("a server");
         pg.pending_restart = vec!["shared_buffers".to_owned()];

@@ -12,6 +12,8 @@
 //!
 //! In most tests, the primary n1 has written up to LSN 300, and n2 restores to LSN 150. `at` (a position) and
 //! `pledged_at` (a release) take a timeline and an LSN. Strings such as `"back"`, `"yes"` and `"no"` are request IDs.
+//! `released` lists the voters that have given their release. Unlike a restore's `round`, the fixture
+//! `round(epoch, releases)` is the coordinator's collection of releases before it starts that epoch.
 
 use crate::fixtures::{
     N1, N2, N3, at, coordinator_view, nodes, pledged_at, report, request, round, rule, serving, standby,
@@ -284,6 +286,7 @@ fn abort_keeps_epoch_rules_and_commits() {
             (before.epoch, before.holder, &before.sync, None),
             "{phase:?}"
         );
+        // The restore is recorded as ended without a commit.
         assert_eq!(state.restores.was_committed(&id()), Some(false));
     }
 }
@@ -317,7 +320,8 @@ fn only_restored_history_is_promoted_after_commit() {
         &state,
         &to_restored_node
     )));
-    // The operator can still return to the discarded history by accepting the loss.
+    // The operator can still return to the discarded history by accepting the loss. That clears `restores.restored`,
+    // the record of the restored history.
     let mut accepted = failover_to(N1, &[(N1, pledged_at(2, 300)), (N3, pledged_at(2, 300))]);
     accepted.cause = Cause::ManualFailover;
     accepted.may_lose_bytes = Some(150);

@@ -3,7 +3,8 @@
 //! Each case builds one node's view, runs `decide` on it, and checks which rule fires and which action comes first. n1
 //! is the old primary, and n2 restores. The restoring node keeps a marker (`memory.restored`) that says how far its
 //! data directory has been restored. In rule IDs and actions, to "put back" is to return to the data directory from
-//! before the restore.
+//! before the restore. `data(round, ready)` builds the marker, and `KeepRestored` removes it. `restore-under-way` is
+//! the rule under which a node only waits, and `state.holder` is the node that was chosen as primary.
 //!
 //! Among the fixtures, `at(timeline, lsn)` is a WAL position. `standby(position, streaming)`, `primary(position,
 //! fork_lsn, epoch, standbys)`, `observed(server, control_state, timeline)` and `down()` describe the node's server.
@@ -120,6 +121,7 @@ fn only_restored_server_runs() {
         assert_decides(case, &node_view(N3, &state, pg), rule, action);
     }
     let mut old = node_view(N1, &state, down());
+    // The old primary has confirmed that its server of epoch 1 has stopped.
     old.lease.fenced = Epoch(1);
     assert_decides(
         "the old primary does not come back",
@@ -417,6 +419,7 @@ fn granted_node_keeps_recovery_target_until_promoted() {
 
 #[test]
 fn restored_data_reports_position_only_after_commit() {
+    // Only the fully restored data of the committed round (1) may report its WAL position for the choice of a primary.
     assert!(!data(1, true).may_report_position(&restoring(RestorePhase::Inspecting)));
     let mut committing = restoring(RestorePhase::Committing);
     assert!(data(1, true).may_report_position(&committing));

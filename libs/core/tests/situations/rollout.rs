@@ -328,18 +328,27 @@ fn abort_cleans_up_and_optionally_undoes() {
     .expect("can be undone");
     assert_eq!(next_on_primary(&state), RolloutAction::CleanUp(1));
     // A step without undo statements allows only an abort without undo.
-    let mut refused = started(1);
-    refused.rollouts.current.as_mut().expect("a rollout").plan.steps[0]
+    let mut without_undo = started(1);
+    without_undo
+        .rollouts
+        .current
+        .as_mut()
+        .expect("a rollout")
+        .plan
+        .steps[0]
         .undo
         .clear();
-    apply_rollout(&mut refused, record_intent(0, E1, N1)).expect("intended");
+    apply_rollout(&mut without_undo, record_intent(0, E1, N1)).expect("intended");
     let undo = RolloutCommand::Abort {
         id: rollout(),
         undo: true,
     };
-    assert_eq!(conflict_id(apply_rollout(&mut refused, undo)), "cannot-be-undone");
+    assert_eq!(
+        conflict_id(apply_rollout(&mut without_undo, undo)),
+        "cannot-be-undone"
+    );
     apply_rollout(
-        &mut refused,
+        &mut without_undo,
         RolloutCommand::Abort {
             id: rollout(),
             undo: false,
@@ -352,6 +361,7 @@ fn abort_cleans_up_and_optionally_undoes() {
         id: rollout(),
         step: 1,
         epoch: E1,
+        // Nothing remains of the step.
         left: String::new(),
     };
     apply_rollout(&mut clean, cleaned).expect("cleaned");
@@ -452,6 +462,7 @@ fn pause_finishes_current_step_and_starts_none() {
     assert_eq!(next_on_primary(&state), RolloutAction::RecordIntent(1));
 }
 
+/// Generates the ways in which a step is executed: in a transaction, `Outside` one, or as the removal of an index.
 fn any_class() -> impl Strategy<Value = StepClass> {
     prop_oneof![
         3 => Just(StepClass::Transaction),

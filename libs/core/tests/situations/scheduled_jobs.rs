@@ -1,8 +1,12 @@
 //! Tests scheduled jobs, such as backups: when they are due, which node runs them, and that none runs twice.
 //!
 //! The coordinator, a part of the Raft leader, assigns a job to a node with a *claim*. Before the node publishes its
-//! result, it *seals* the claim: it confirms in the Raft log that the job is still its own. `duty` is the released name
-//! for a job in IDs. In the fixtures, n1 is the primary, and `at(timeline, lsn)` is a WAL position.
+//! result, it *seals* the claim: it confirms in the Raft log that the job is still its own. IDs in the public API call
+//! a job a `duty`. `state.jobs.handled` holds the due time of the last run of each kind that was dealt with.
+//!
+//! In the fixtures, n1 is the primary, and `at(timeline, lsn)` is a WAL position. `standby` takes a position and
+//! whether it is streaming. `primary` takes a position, the LSN at which its timeline forked, its epoch (term as
+//! primary), and its standbys with their flush LSNs.
 
 use crate::fixtures::{
     N1, N2, N3, NOW, at, coordinator_view, healthy_holder, primary, report, request, serving, standby,
@@ -134,6 +138,7 @@ fn standby_claims_job_once_due() {
 #[test]
 fn ignores_runs_due_before_schedule_was_set() {
     let mut state = scheduled(|_| ());
+    // The schedule was set one millisecond after this run was due.
     state.jobs.since.insert(JobKind::Backup, after(1));
     assert!(proposed_commands(&view_at(&state, reports(), after(MINUTE))).is_empty());
     assert_eq!(
@@ -288,6 +293,7 @@ fn backup_uses_primary_only_if_allowed() {
                 "does not stream" => {
                     *report = archiving(crate::fixtures::report(report.node, standby(at(2, 900), false)))
                 }
+                // The remaining reason is "behind".
                 _ => *report = archiving(crate::fixtures::report(report.node, standby(at(2, 1), true))),
             }
         }

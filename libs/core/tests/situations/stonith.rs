@@ -87,7 +87,8 @@ fn receipt(epoch: u64, node: NodeId) -> FenceReceipt {
     }
 }
 
-/// Returns the IDs of the promotion checks that block `change`. These tests meet three of them:
+/// Returns the IDs of the promotion checks that block `change` (are not `open`), and asserts that each has a hint
+/// (`next`). These tests meet three of them:
 ///
 /// * `old-holder-is-off` requires a proof or its equivalent.
 /// * `old-holder-is-fenced` requires releases from a majority.
@@ -352,6 +353,7 @@ fn powered_off_holder_does_not_resume_its_epoch() {
     ));
 }
 
+/// Fences `node` manually, as an operator would.
 fn fence(state: &mut ClusterState, node: NodeId) {
     let fence = Command::FenceNode {
         request: request(&format!("fence {node}")),
@@ -400,6 +402,7 @@ fn failover_skips_manually_fenced_node() {
 fn manually_fenced_primary_kills_its_server() {
     let mut state = serving(SyncMode::Quorum);
     fence(&mut state, N1);
+    // The primary of epoch 1 is on timeline 2, which forked at LSN 100, and n2 has caught up.
     let serves = primary(crate::fixtures::at(2, 300), 100, 1, &[(N2, 300)]);
     let mut view = node_view(N1, &state, serves);
     let decision = node::decide(&view);
@@ -407,7 +410,7 @@ fn manually_fenced_primary_kills_its_server() {
         &decision.actions[..],
         [NodeAction::Fence { epoch: Epoch(1), .. }]
     ));
-    // Once the server is down, the node leaves it stopped.
+    // Once the server is down and the agent has recorded that (`lease.fenced`), the node leaves it stopped.
     view.lease.fenced = Epoch(1);
     view.pg = down();
     let decision = node::decide(&view);

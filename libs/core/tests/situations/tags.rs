@@ -175,6 +175,7 @@ fn cascades_only_while_upstream_standby_streams() {
             host: "n1".to_owned(),
             port: 5432,
             application_name: state.application_name(N2, state.epoch, None),
+            // The upstream's certificate is not verified, and the upstream is a node of this cluster.
             certified: false,
             outside: false,
         });
@@ -250,6 +251,7 @@ fn rewinds_standby_that_followed_manual_promotion() {
     let state = tagged(&[(N3, "replicatefrom", "n2")]);
     // No epoch reserved timeline 3, so it stems from a manual promotion.
     let mut view = node_view(N3, &state, standby(at(3, 350), false));
+    // The rewind is due although n3's data was earlier found to be in the primary's timeline history.
     view.memory.lineage = Some(state.epoch);
     view.holder = Some(healthy_holder(N1, 1, primary(at(2, 300), 100, 1, &[])).into());
     let decision = agent_core::decide::node::decide(&view);
@@ -262,6 +264,7 @@ fn rewinds_standby_that_followed_manual_promotion() {
 fn rejects_switchover_to_nosync_node() {
     let state = tagged(&[(N3, "nosync", "true")]);
     let reports = ClusterView::default();
+    // The closure gives every report an age of zero.
     let result = check_switchover_target(&state, &reports, |_| Some(Duration::ZERO), N3);
     assert_eq!(result.map(|_| ()).unwrap_err().id, "not-in-the-synchronous-set");
 }

@@ -68,6 +68,7 @@ fn primary_view(state: &ClusterState, probes: ProbeResults) -> NodeView<'_> {
         settings: Default::default(),
     };
     configured(&mut view, conf);
+    // The primary already accepts writes in epoch 1.
     view.memory.client_gate_epoch = Some(Epoch(1));
     view.peers = vec![
         standby_report(N2, 50 * GIB).into(),
@@ -271,6 +272,7 @@ fn node_without_lease_does_not_step_down() {
     view.lease.valid = false;
     assert_eq!(fence_if_unhealthy(&view), None);
     view.lease.valid = true;
+    // The node has already fenced its server in this epoch.
     view.lease.fenced = Epoch(1);
     assert_eq!(fence_if_unhealthy(&view), None);
 }
@@ -380,7 +382,7 @@ fn full_wal_volume_switches_to_node_with_space() {
         _ => None,
     };
     assert_eq!(proposed_switchover(&view).map(|(to, _)| to), Some(N2));
-    // n2 cannot archive either, and will be full soon.
+    // n2 cannot archive either: 100 WAL files are waiting (`ready`), so it will be full soon.
     let mut filling = standby_report(N2, 1 << 30);
     filling.archive.get_or_insert_default().ready = 100;
     view.peers[0] = filling.into();
@@ -448,7 +450,8 @@ fn full_data_volume_causes_no_switchover() {
 #[test]
 fn fences_crash_looping_lease_holder() {
     let mut state = serving(SyncMode::Quorum);
-    // n1 holds the lease, but its server is down. It is restarted after two crashes and fenced after the third.
+    // n1 holds the lease and is still to be promoted (`promotion` is `None`), but its server is down. It is restarted
+    // after two crashes and fenced after the third.
     state.promotion = None;
     state.timeline = agent_core::pg::TimelineId(3);
     let mut view = node_view(N1, &state, down());

@@ -3,7 +3,8 @@
 //! acknowledged commit.
 //!
 //! `clients.sequence` numbers each change of whether a cluster accepts clients, and an epoch is one term of a primary.
-//! Commands carry both, so that outdated ones are rejected.
+//! Commands carry both, so that outdated ones are rejected. A cluster accepts clients while `clients.refused`, the
+//! reason for rejecting them, is `None`.
 
 use crate::fixtures::{request, serving};
 use agent_core::cluster::{
@@ -102,7 +103,7 @@ struct World {
     /// The messages in flight to the old cluster.
     to_old: Vec<Command>,
     to_new: Vec<Command>,
-    /// The number of the attempt that this executor started, and may therefore complete.
+    /// The `clients.sequence` of the cutover or rollback that this executor started, and may therefore complete.
     own_attempt: Option<u64>,
 }
 
@@ -306,6 +307,7 @@ fn an_abort_survives_the_steps_that_were_already_running() {
             .apply(&reach_phase_command(&state, phase))
             .expect("accepted");
     }
+    // `request_dropped` clears a pending request for a cutover. It must not clear the abort.
     let failed_cutover = UpgradeCommand::Note {
         id: request("u"),
         text: "could not start the cutover".to_owned(),

@@ -54,6 +54,7 @@ pub(super) fn state() -> ClusterState {
         sync: vec![SyncRule {
             epoch: Epoch(5),
             primary: N1,
+            // Each commit waits for `k` of the standbys in `members`.
             k: 1,
             members: BTreeSet::from([N2]),
             data: BTreeMap::new(),
@@ -118,13 +119,16 @@ pub(super) fn report(node: NodeId, server: Server) -> NodeReport {
         incarnation: 1,
         pg: Some(observed(server).as_ref().clone()),
         voter: VoterReport::default(),
+        // The state of the lease: `left` is the time until it expires, and an open gate admits clients that write.
         holder: (node == N1).then(|| HolderReport {
             epoch: Epoch(5),
             left: Duration::from_secs(2),
             client_gate_open: true,
             fenced: None,
         }),
+        // The node supports no epoch below this one.
         pledge: Epoch(5),
+        // The last applied Raft log index. The fields below it describe a node with nothing special to report.
         applied: 10,
         prepared_for: None,
         preparation: None,
@@ -169,6 +173,7 @@ pub(super) fn view() -> ClusterView {
     }
 }
 
+/// Returns a snapshot of `node` without a lease, just after a probe found its server in the state `server`.
 pub(super) fn snapshot(node: NodeId, server: Server) -> HealthSnapshot {
     HealthSnapshot {
         membership: Default::default(),

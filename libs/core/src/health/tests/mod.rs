@@ -4,8 +4,8 @@
 //! its lease (its permission to be primary). n2 is a synchronous standby whose replay is 256 bytes behind, n3 is an
 //! asynchronous standby, and w4 is a witness, which runs no PostgreSQL.
 //!
-//! Strings such as `lease-is-held` are the released IDs of checks. Each states the condition that should have held. The
-//! client gate is open once the synchronous standbys have confirmed a write of the primary.
+//! Strings such as `lease-is-held` are the IDs of checks in the public API. Each states the condition that should have
+//! held. The client gate is open once the synchronous standbys have confirmed a write of the primary.
 
 mod bodies;
 mod fixture;
@@ -75,14 +75,14 @@ fn status_codes_of_synchronous_standby() {
 
 #[test]
 fn status_codes_of_asynchronous_standby() {
-    let outside = snapshot(N3, Server::Standby(standby_view()));
+    let async_standby = snapshot(N3, Server::Standby(standby_view()));
     for (path, expected) in [
         ("/async", 200),
         ("/replica", 200),
         ("/sync", 503),
         ("/read-only-sync", 503),
     ] {
-        assert_status(path, &outside, expected);
+        assert_status(path, &async_standby, expected);
     }
 }
 
@@ -99,6 +99,7 @@ fn primary_fails_from_last_tenth_of_lease() {
 
 #[test]
 fn primary_fails_when_either_clock_expires() {
+    // The lease is timed on two system clocks. Advance each one alone by the two seconds that remain.
     for reading in [
         ClockReading {
             boot_ns: NOW.reading.boot_ns + 2_000_000_000,

@@ -133,6 +133,7 @@ pub static KINDS: &[Kind] = &[
         start: |world| Some(world.new_rollout()),
         next_command: |world, state| {
             // Abort and undo the rollout once it has completed a step, or when it is paused.
+            // `next_index` is the index of the next step to run.
             let begun = rollout_in_phase(state, RolloutPhase::Running).filter(|it| it.next_index() > 0);
             let id = begun
                 .or(rollout_in_phase(state, RolloutPhase::Paused))?
@@ -158,6 +159,7 @@ pub static KINDS: &[Kind] = &[
         name: "pg_upgrade and rollback",
         start: |world| begin_upgrade(world, Some(TransferMode::Copy)),
         next_command: cut_over_and_roll_back,
+        // Unlike a logical upgrade, this one records only one such move.
         succeeded: |world, _| world.coverage.times("an upgrade moved clients") == 1,
     },
     Kind {
@@ -297,6 +299,7 @@ fn rollout_in_phase(state: &ClusterState, phase: RolloutPhase) -> Option<&Rollou
         .filter(|rollout| rollout.phase == phase)
 }
 
+/// Wraps `command` as an operator's request about a rollout.
 fn rollout(world: &mut World, command: RolloutCommand) -> Option<Command> {
     Some(Command::Rollout {
         request: Some(world.next_request_id()),
@@ -335,11 +338,13 @@ fn cut_over_and_roll_back(world: &mut World, state: &ClusterState) -> Option<Com
         }
         UpgradePhase::Following => UpgradeRequest::Abort,
         UpgradePhase::Switched if time_in_phase > 1_000 * MS => UpgradeRequest::Rollback,
+        // The other phases need no command from the operator now.
         _ => return None,
     };
     upgrade(world, UpgradeCommand::Request { action: request })
 }
 
+/// Wraps `command` as an operator's request about a major upgrade.
 fn upgrade(world: &mut World, command: UpgradeCommand) -> Option<Command> {
     Some(Command::Upgrade {
         request: Some(world.next_request_id()),
@@ -348,6 +353,7 @@ fn upgrade(world: &mut World, command: UpgradeCommand) -> Option<Command> {
     })
 }
 
+/// Wraps `command` as an operator's request to follow another site or to take over from it.
 fn site(world: &mut World, command: SiteCommand) -> Option<Command> {
     Some(Command::Site {
         request: Some(world.next_request_id()),

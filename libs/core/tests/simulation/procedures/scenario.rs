@@ -238,6 +238,7 @@ impl World {
                 // The command is lost if the primary's own agent has proposed it.
                 self.nodes[proposer].agent.as_ref()?;
             }
+            // The other injections follow the commit.
             _ => {}
         }
         // Commit the command, and record it as a step if it changes the state.
@@ -273,6 +274,7 @@ impl World {
                         Some((record.id, self.now + PAUSE)).filter(|_| control == ProcedureControl::Pause);
                 }
             }
+            // No injection is due, or it has preceded the commit.
             _ => {}
         }
         Some(accepted)
@@ -318,6 +320,8 @@ impl World {
         let others_serve = state.promotion.is_some_and(|it| it.epoch > outage.epoch)
             && state.holder != Some(id(outage.node))
             && state.accepts_clients();
+        // The first two branches end the outage, and the node restarts below. The third fails the run, and the last
+        // keeps waiting.
         if lasted >= SHORTEST_OUTAGE && others_serve && !self.effects.pooler_paused {
             self.coverage
                 .count("the others served while the killed primary was down");

@@ -88,11 +88,14 @@ impl World {
         if self.nodes[node].server.hung_until > self.now {
             return;
         }
+        // The production code chooses the action. It is told the epoch (term of a primary) in which this server is
+        // writable.
         let next = next_move(state, id(node), self.writable_epoch(node));
         let (id, epoch) = (rollout.id.clone(), state.epoch);
         let rollout_command = match next {
             RolloutAction::Idle => return,
-            // Reports how many of the steps that are recorded as done are really in this node's database.
+            // Reports how many of the steps that are recorded as done (`next_index`) are really in this node's
+            // database. `reverted: false` attributes any missing ones to a failover.
             RolloutAction::Verify => RolloutCommand::Verified {
                 id,
                 epoch,
@@ -105,6 +108,7 @@ impl World {
                 epoch,
                 node: crate::raft::id(node),
             },
+            // The step was started but not applied. `left` would describe leftovers that could not be removed.
             RolloutAction::CleanUp(step) if !self.step_is_applied(node, rollout, step) => {
                 RolloutCommand::Cleaned {
                     id,
@@ -195,6 +199,7 @@ impl World {
             (Some(rollout), Some(holder)) => {
                 self.count_applied_steps(index(holder), rollout) == rollout.next_index()
             }
+            // Without a completed rollout or a primary, there is nothing to check.
             _ => true,
         }
     }

@@ -83,6 +83,7 @@ impl World {
         self.propose(node, command);
     }
 
+    /// Proposes that the upgrade enter `phase`. The basis lets the log reject a delayed proposal of an earlier attempt.
     fn propose_phase(
         &mut self,
         node: usize,
@@ -131,7 +132,8 @@ impl World {
         }
     }
 
-    /// Advances the executor's current stage. An arm that does not return ends the step, and releases the pooler.
+    /// Advances the executor's current stage. An arm that does not return ends the step, and releases the pooler: it
+    /// gives up the upgrade's pause of client connections. `Pause::Held` means that this pause is in effect.
     fn next_upgrade_stage(
         &mut self,
         node: usize,
@@ -229,6 +231,7 @@ impl World {
             },
             (Switched, action) => {
                 self.update_new_cluster_admission(upgrade);
+                // Tell the pooler's task that the new cluster has accepted clients under this change of client access.
                 self.tasks(node).pooler.new_cluster_serves = Some(upgrade.new_cluster_sequence);
                 return match action {
                     Some(UpgradeRequest::Rollback) => Stage::Pausing(RollingBack, basis),
@@ -242,6 +245,7 @@ impl World {
                 self.propose_upgrade(node, UpgradeCommand::CleanedUp { id, epoch });
                 return Stage::Idle;
             }
+            // The upgrade waits for the operator, for the servers to stop, or for the new cluster's agents to stop.
             _ => return Stage::Idle,
         };
         self.propose_phase(node, upgrade, basis, next_phase);
@@ -263,6 +267,7 @@ impl World {
     /// Sets whether the new cluster accepts clients. An outdated request is ignored.
     fn update_new_cluster_admission(&mut self, upgrade: &Upgrade) {
         let (wanted, cluster) = (upgrade.new_cluster_admission(), self.new_cluster(upgrade));
+        // Changes of client access are numbered. `refused` holds the reason if clients are to be rejected.
         if wanted.sequence > cluster.sequence {
             cluster.sequence = wanted.sequence;
             cluster.serves = wanted.refused.is_none();
@@ -275,6 +280,8 @@ impl World {
     fn stop_new_agent(&mut self, node: usize, state: &ClusterState, upgrade: &Upgrade) {
         let now = self.now;
         let since = *self.tasks(node).upgrade.stopping_since.get_or_insert(now);
+        // `promise_ms` is how long a vote for a lease lasts. `ended` lists the nodes that have already reported their
+        // stop.
         if now - since >= state.settings.timing.promise_ms * MS && !upgrade.ended.contains(&id(node)) {
             self.new_cluster(upgrade).stopped.insert(id(node));
             let (id, node_id) = (upgrade.id.clone(), id(node));
