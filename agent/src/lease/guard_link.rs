@@ -1,11 +1,17 @@
-//! The lease thread's connection to the guard, a separate process that kills the server when its lease (the
-//! time-limited permission to be primary) expires.
+//! The lease thread's connection to the guard, a separate process that kills the server when its lease expires. The
+//! lease is the time-limited permission to be primary during a numbered epoch.
 //!
-//! After each renewal, the agent sends the new deadline (`Arm`). The lease counts only up to the deadline that the
-//! guard has confirmed (`Armed`). A guard that stops replying is replaced.
+//! The agent and the guard exchange messages (`Frame`):
 //!
-//! The agent can also request a deferral (`Defer`): at the deadline, the guard then freezes the server, and kills it
-//! only later. See "The guard" and "Suspension" in `docs/safety.md`.
+//! * After each renewal, the agent sends the new deadline (`Arm`). The lease counts only up to the deadline that the
+//!   guard has confirmed (`Armed`).
+//! * The agent can request a deferral (`Defer`). If the guard agrees (`Deferred`), it freezes the server at the
+//!   deadline, and kills it only later.
+//! * With nothing else to send, the agent checks that the guard is alive (`Ping`). A guard without a deadline replies
+//!   `Idle`. A guard that stops replying is replaced.
+//!
+//! A `ClockReading` holds the times of two clocks, and `any_reached` is true once either has reached the given time.
+//! See "The guard" and "Suspension" in `docs/safety.md`.
 
 use agent_core::ids::Epoch;
 use agent_core::time::ClockReading;
@@ -22,6 +28,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// A lease lasts only until the deadline that the guard has confirmed. If the guard is lost, its replacement must be
 /// ready before that deadline.
 pub(super) struct GuardLink {
+    /// The handle that provides the socket of the current guard process, and replaces a lost one.
     guard: Guard,
     socket: Option<Arc<Socket>>,
     state: LinkState,
@@ -38,8 +45,8 @@ struct LinkState {
     last_reply: Option<ClockReading>,
     /// The latest deadline that a guard has confirmed.
     confirmed: Option<ClockReading>,
-    /// The last deferral request to this guard, if any: the time of the deferred kill, or `Some(None)` for a
-    /// cancellation.
+    /// The last `Defer` frame that was sent to this guard. `None` means that none was sent, `Some(None)` is a
+    /// cancellation, and `Some(Some(time))` is a request to defer the kill until `time`.
     requested_deferral: Option<Option<ClockReading>>,
     deferral: Deferral,
     /// The epoch for which an earlier agent has armed this guard.
@@ -101,11 +108,11 @@ impl GuardLink {
     /// Reads the guard's replies, sends it the current deadline, and has it replaced if it has not replied within
     /// `timeout`. Returns the latest epoch whose server the guard reports having killed.
     ///
-    /// `held` is the epoch and deadline of this node's lease, if it has one. `kill_at` requests a deferral until that
-    /// time.
+    /// `held_lease` is the epoch and deadline of this node's lease, if it has one. `kill_at` requests a deferral until
+    /// that time.
     pub fn synchronize(
         &mut self,
-        held: Option<(Epoch, ClockReading)>,
+        held_lease: Option<(Epoch, ClockReading)>,
         kill_at: Option<ClockReading>,
         timeout: Duration,
         now: ClockReading,
@@ -135,8 +142,8 @@ impl GuardLink {
         let loss_reason = loss_reason.or_else(|| {
             let frame = self
                 .state
-                .next_deferral_frame(held, kill_at, now)
-                .or_else(|| self.state.next_frame(held, now))?;
+                .next_deferral_frame(held_lease, kill_at, now)
+                .or_else(|| self.state.next_frame(held_lease, now))?;
             guard::send(&socket, frame)
                 .err()
                 .map(|_| "could not send to the guard process")
@@ -194,24 +201,24 @@ impl LinkState {
     }
 
     /// Returns the `Defer` frame to send, if any. It requests a deferral until `kill_at`, or cancels the deferral if
-    /// `kill_at` is `None`. `held` is the epoch and deadline of this node's lease.
+    /// `kill_at` is `None`. `held_lease` is the epoch and deadline of this node's lease.
     fn next_deferral_frame(
         &mut self,
-        held: Option<(Epoch, ClockReading)>,
+        held_lease: Option<(Epoch, ClockReading)>,
         kill_at: Option<ClockReading>,
         now: ClockReading,
     ) -> Option<Frame> {
         // Send nothing unless the guard already has the current deadline. A new deadline goes first.
         let (epoch, _) = self
             .last_sent
-            .filter(|last_sent| held.is_none_or(|held| held == *last_sent))?;
+            .filter(|last_sent| held_lease.is_none_or(|held_lease| held_lease == *last_sent))?;
         let is_past_deadline = self.confirmed.is_some_and(|until| now.any_reached(until));
         // Past the deadline, the request is repeated to learn whether the guard has frozen the server.
         let awaits_freeze =
             is_past_deadline && self.deferral == Deferral::Promised && self.unanswered_since.is_none();
         // Cancel a deferral only while the lease lasts; afterward, the agent kills the server itself. The cancellation
         // is sent even if this agent requested no deferral, because an earlier agent may have.
-        let is_cancelable = self.confirmed.is_some() && !is_past_deadline && held.is_some();
+        let is_cancelable = self.confirmed.is_some() && !is_past_deadline && held_lease.is_some();
         if kill_at.is_none() && !is_cancelable {
             return None;
         }
@@ -223,6 +230,7 @@ impl LinkState {
             self.deferral = Deferral::None;
         }
         self.unanswered_since.get_or_insert(now);
+        // The frame expresses a cancellation as a `kill_at` of zero, the default.
         Some(Frame::Defer {
             epoch,
             kill_at: kill_at.unwrap_or_default(),
@@ -265,6 +273,8 @@ impl LinkState {
                 .last_sent
                 .map(|(sent_epoch, _)| sent_epoch)
                 .filter(|sent_epoch| *sent_epoch <= fenced),
+            // Ignore a confirmation for another epoch, a deferral that is not requested, and the frames
+            // that only an agent sends.
             _ => None,
         }
     }
@@ -275,9 +285,9 @@ impl LinkState {
     }
 
     /// Returns the next frame to send, if any: a new deadline or a liveness check.
-    fn next_frame(&mut self, held: Option<(Epoch, ClockReading)>, now: ClockReading) -> Option<Frame> {
-        if let Some((epoch, until)) = held.filter(|held| self.last_sent != Some(*held)) {
-            self.last_sent = held;
+    fn next_frame(&mut self, held_lease: Option<(Epoch, ClockReading)>, now: ClockReading) -> Option<Frame> {
+        if let Some((epoch, until)) = held_lease.filter(|held_lease| self.last_sent != Some(*held_lease)) {
+            self.last_sent = held_lease;
             self.unanswered_since.get_or_insert(now);
             return Some(Frame::Arm { epoch, until });
         }

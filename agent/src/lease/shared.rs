@@ -1,14 +1,15 @@
-//! The handle through which the rest of the agent reads and controls the lease (see "The lease" in `docs/safety.md`).
+//! The handle (`Lease`) through which the rest of the agent reads and controls the lease, the time-limited permission
+//! of one node to be primary during a numbered epoch. See "The lease" in `docs/safety.md`.
 //!
-//! The lease is the time-limited permission of one node, the holder, to be primary during a numbered epoch. The holder
-//! renews it with the voters. With each renewal, a voter promises to support no new primary for a fixed time.
+//! The node with the lease (the holder) keeps renewing it with the voters. With each renewal, a voter *promises* to
+//! support no new primary for a fixed time, and is *bound* for that long.
 //!
 //! If the renewals stop, the holder's server is fenced (stopped). A packet filter, the kernel lease, blocks its clients
 //! before the deadline. At the deadline, a separate process, the guard, kills the server or suspends (freezes) it.
 //!
-//! A new primary needs the voters to release the old epoch. A voter does so by pledging, on disk, never to support that
-//! epoch again. It is bound by its promise until that expires, or until a fence receipt confirms that the old primary
-//! has stopped.
+//! Before a new primary can start, the voters must *pledge*, on disk, never to support the old epoch again
+//! (`Lease::release`). Unlike a promise, a pledge is permanent. A voter gives it only once its promise has expired, or
+//! a `FenceReceipt` confirms that the old primary has stopped.
 
 use super::addresses::Addresses;
 use super::clock;
@@ -91,9 +92,11 @@ pub(super) struct Shared {
     pub(super) status: watch::Sender<LeaseStatus>,
     pub(super) fencer: Option<Fencer>,
     pub(super) kernel: Option<KernelLease>,
+    /// Resolves the members' host names in the background, and caches the addresses.
     names: AddressCache,
     /// The number of iterations of the lease thread.
     pub(super) iterations: AtomicU64,
+    /// Stores the voter's pledge, and the longest promise that it may give.
     file: PledgeFile,
     /// Serializes writes of the pledge file, so that an older pledge never replaces a newer one.
     pledge_write_lock: Mutex<()>,
@@ -109,6 +112,7 @@ impl Shared {
     pub(super) fn publish(&self, lease_state: &LeaseState) {
         let status = lease_state.status();
         let mut previous_status = status;
+        // Always store the new status, but do not wake the watchers for an ordinary renewal.
         self.status.send_if_modified(|old| {
             previous_status = std::mem::replace(old, status);
             !previous_status.differs_only_by_renewal(&status)
@@ -122,7 +126,8 @@ impl Shared {
             kernel.request_state(status.epoch, filter_state);
         }
         // While the server may be suspended (until `kill_at`), the filter drops packets instead of resetting
-        // connections. Tell it whenever that time changes or a lease begins.
+        // connections. Tell it whenever that time changes or a lease begins. `keep_until` subtracts a safety margin,
+        // and the default time of zero means that no connections are kept.
         if let Some(kernel) = self.kernel.as_ref().filter(|_| {
             previous_status.kill_at != status.kill_at
                 || (previous_status.deadline.is_none() && status.deadline.is_some())
@@ -188,6 +193,7 @@ impl Lease {
     /// A voter with an unresolved name gets renewals once it is resolved ([`Lease::refresh_addresses`]). Timing that
     /// needs a longer promise than the local voter may give ([`Lease::allows_promise`]) is not applied yet.
     pub fn apply_cluster_state(&self, me: NodeId, state: &ClusterState) {
+        // Look up each member's cached addresses before taking the lock.
         let names = state.members.iter().map(|(node, member)| (*node, &member.peer));
         let resolved = names
             .clone()
@@ -211,32 +217,32 @@ impl Lease {
             lease_state.peers.set_resolved(node, name, resolved);
         }
         if state.voters.has_old_sets() && lease_state.voters.version != state.voters.version {
-            // The old voters are needed until the next renewal.
+            // The membership has changed, and the old voters are needed until the next renewal. So renew at once.
             lease_state.next_renewal = clock::read();
         }
         lease_state.voters = state.voters.clone();
-        // Suspension needs feature level 3, because older voters take a suspended node's probe (a renewal without a
-        // promise) for a sign of new commits. It also needs STONITH to be off, which would power off a node that gives
-        // no fence receipt.
+        // Suspension needs all agents to understand protocol version (`level`) 3, because older voters take a suspended
+        // node's probe (a renewal without a promise) for a sign of new commits. It also needs STONITH to be off,
+        // because STONITH would power off a node that gives no fence receipt.
         lease_state.may_suspend = state.level >= 3 && state.settings.stonith == StonithMode::None;
         if lease_state.voter.promise_limit() >= state.settings.timing.promise() {
             lease_state.timing = state.settings.timing;
         }
-        let (lease, interval) = (lease_state.timing.lease(), lease_state.timing.renew());
-        lease_state.peers.set_interval(interval);
+        let (lease_duration, renew_interval) = (lease_state.timing.lease(), lease_state.timing.renew());
+        lease_state.peers.set_interval(renew_interval);
         // Start, keep or drop the role of lease holder, as the cluster state says.
         let held_epoch = lease_state.holder.as_ref().map(Holder::epoch);
         match (state.holder == Some(me), held_epoch) {
             // This node remains the holder of the same epoch.
             (true, Some(epoch)) if epoch == state.epoch => {
                 if let Some(holder) = lease_state.holder.as_mut() {
-                    holder.set_lease(lease);
+                    holder.set_lease(lease_duration);
                 }
             }
             // This node has been granted a new epoch, which it has neither fenced nor pledged to reject.
             (true, _) if state.epoch > lease_state.fenced && state.epoch >= lease_state.voter.pledge() => {
                 lease_state.previous_holder = lease_state.holder.take();
-                lease_state.holder = Some(Holder::new(state.epoch, lease));
+                lease_state.holder = Some(Holder::new(state.epoch, lease_duration));
                 lease_state.next_renewal = clock::read();
             }
             (false, Some(epoch)) => {
@@ -249,6 +255,8 @@ impl Lease {
                     fencer.on_lease_end(epoch);
                 }
             }
+            // Either this node neither is nor was the holder, or it was granted an epoch that it has already
+            // fenced or pledged to reject.
             _ => {}
         }
         self.shared.publish(&lease_state);
@@ -266,8 +274,8 @@ impl Lease {
             .names()
             .filter(|(node, ..)| *node != lease_state.me);
         let lookups: Vec<(NodeId, String, Duration)> = others
-            .map(|(node, name, heard)| {
-                let max_age = match lease_state.is_silent(heard, now) {
+            .map(|(node, name, last_heard)| {
+                let max_age = match lease_state.is_silent(last_heard, now) {
                     true => SILENT_RESOLVE_INTERVAL,
                     false => RESOLVE_INTERVAL,
                 };
@@ -319,8 +327,8 @@ impl Lease {
         Ok(())
     }
 
-    /// Returns the longest delay of a lease datagram from each node since both agents started. `incarnations` has the
-    /// start counter of each peer's agent.
+    /// Returns the longest delay of a lease datagram from each node since both agents started. To notice restarts, it
+    /// first records `incarnations`, the start counter of each peer's agent.
     #[must_use]
     pub fn longest_silences_ms(&self, incarnations: &[(NodeId, u64)]) -> Vec<(NodeId, u64)> {
         let mut lease_state = self.shared.lock();
@@ -336,7 +344,8 @@ impl Lease {
         self.shared.lock().voter.report(next, clock::read())
     }
 
-    /// Returns how much longer this node is bound to epochs below `next`, taking `receipt` into account.
+    /// Returns how much longer this node is bound to epochs below `next`. The voter first records `receipt`, which can
+    /// end its promise early.
     #[must_use]
     pub fn bound_for(&self, next: Epoch, receipt: Option<&FenceReceipt>) -> Duration {
         let mut lease_state = self.shared.lock();
@@ -346,7 +355,8 @@ impl Lease {
         lease_state.bound_for(next, clock::read())
     }
 
-    /// Pledges to `next` unless this node is still bound. Blocks until the pledge is on disk.
+    /// Gives up the epochs below `next` by pledging never to support them again, unless this node is still bound. The
+    /// voter first records `receipt`, which can end its promise early. Blocks until the pledge is on disk.
     ///
     /// # Errors
     ///
@@ -426,6 +436,7 @@ impl Lease {
         names: AddressCache,
     ) -> Lease {
         let now = clock::read();
+        // `NodeId(0)` is a placeholder until `apply_cluster_state`, and `Epoch(0)` means that nothing was fenced yet.
         let lease_state = LeaseState {
             me: NodeId(0),
             incarnation,

@@ -37,6 +37,7 @@ pub(super) struct LeaseState {
     pub(super) key: Option<Key>,
     /// The previous key, and until when it is accepted. Nodes learn of a new key at different times.
     pub(super) former_key: Option<(Key, ClockReading)>,
+    /// This node's own role as a voter: the promise and the pledge that it has given.
     pub(super) voter: Voter,
     /// The lease that this node holds or is acquiring.
     pub(super) holder: Option<Holder>,
@@ -44,9 +45,12 @@ pub(super) struct LeaseState {
     pub(super) previous_holder: Option<Holder>,
     /// The latest epoch whose server this agent has fenced.
     pub(super) fenced: Epoch,
+    /// The nodes of which a majority must acknowledge a renewal. Each change of the set has a version number.
     pub(super) voters: LeaseVoters,
+    /// The members' addresses, and when each member was last heard.
     pub(super) peers: Addresses,
-    /// Tracks which voter set gave the deadlines that may still be in use.
+    /// Tracks which version of the voter set gave the deadlines that may still be in use. After a membership change,
+    /// the old set is needed until the new one has given a later deadline.
     pub(super) support: Support,
     pub(super) timing: Timing,
     pub(super) next_renewal: ClockReading,
@@ -70,9 +74,10 @@ impl LeaseState {
         self.key.iter().chain(former.map(|(key, _)| key))
     }
 
+    /// Returns the lease as the rest of the agent sees it. The epoch is 0 if this node has no `holder`.
     pub(super) fn status(&self) -> LeaseStatus {
         let now = clock::read();
-        let current = self.holder.as_ref();
+        let current_holder = self.holder.as_ref();
         // The deadline counts only as far as both the voters and the guard have confirmed it.
         let deadline = self
             .confirmed_by_voters(now)
@@ -82,10 +87,11 @@ impl LeaseState {
             })
             .filter(|deadline| !now.any_reached(*deadline));
         LeaseStatus {
-            epoch: current.map_or(Epoch(0), Holder::epoch),
+            epoch: current_holder.map_or(Epoch(0), Holder::epoch),
             deadline,
             fenced: self.fenced,
             pledge: self.voter.pledge(),
+            // When the latest acknowledged renewal was sent. Readings are ordered by the smaller of their clocks.
             renewed: deadline.and_then(|_| {
                 self.valid_holders(now)
                     .filter_map(Holder::renewed_at)
@@ -99,7 +105,8 @@ impl LeaseState {
             just_resumed: self
                 .last_suspended
                 .is_some_and(|at| !now.any_reached(at.plus(RESUME_GRACE))),
-            inherited: current
+            // Whether the guard still enforces a deadline of this epoch from before this agent's start.
+            inherited: current_holder
                 .zip(self.guard_link.as_ref())
                 .is_some_and(|(holder, guard_link)| guard_link.has_inherited(holder.epoch())),
             kill_at: self.kill_at(now).filter(|_| self.freezes_at_deadline()),
@@ -196,12 +203,14 @@ impl LeaseState {
         }
     }
 
-    /// Returns the epoch to fence if a lease was held and none is valid now.
+    /// Returns the epoch to fence if a lease was held and none is valid now. Also ends this node's leases if the
+    /// guard's deadline has passed.
     ///
     /// Epochs that were already fenced are ignored, because the first renewal of a later epoch may still be in flight.
     pub(super) fn expired_epoch(&mut self, now: ClockReading) -> Option<Epoch> {
         let fenced = self.fenced;
-        // Allow a third of `fence_ms` for the freeze. The rest remains for the kill if the freeze fails.
+        // Of the time that fencing may take (`fence_ms`), allow a third for the freeze. The rest remains for the kill
+        // if the freeze fails.
         let freeze_within = Duration::from_millis(self.timing.fence_ms) / 3;
         let guard_deadline_passed = self
             .guard_link
@@ -222,6 +231,7 @@ impl LeaseState {
         if holders.iter().any(|holder| holder.is_valid(now)) {
             return None;
         }
+        // No lease is valid. Fence only if one has ended, as opposed to still awaiting its first majority.
         let is_expired = holders.iter_mut().any(|holder| holder.is_over(now));
         let newest = holders.iter().map(|holder| holder.epoch()).max()?;
         is_expired.then_some(newest)
@@ -251,12 +261,12 @@ impl LeaseState {
             return Vec::new();
         };
         // Renew rapidly until the first majority, and then at the configured interval.
-        let pause = if holder.is_valid(now) {
+        let renew_interval = if holder.is_valid(now) {
             self.timing.renew()
         } else {
             INITIAL_RENEW_INTERVAL
         };
-        self.next_renewal = now.plus(pause);
+        self.next_renewal = now.plus(renew_interval);
         self.peers
             .record_sent((renewal.epoch, self.incarnation, renewal.round), now);
         // A probe is the renewal of a suspended lease that asks for no promise.
@@ -265,6 +275,7 @@ impl LeaseState {
         } else {
             self.timing.promise()
         };
+        // Before a planned restart of this agent, also tell the voters how long to wait for it.
         let restart_by = self
             .restart_by
             .filter(|_| self.freezes_at_deadline() && !renewal.is_probe);
@@ -317,17 +328,18 @@ impl LeaseState {
         }
     }
 
-    /// Returns whether a voter last heard at `heard` has missed two of this node's renewals.
-    pub(super) fn is_silent(&self, heard: Option<ClockReading>, now: ClockReading) -> bool {
+    /// Returns whether a voter has missed two of this node's renewals since `last_heard`.
+    pub(super) fn is_silent(&self, last_heard: Option<ClockReading>, now: ClockReading) -> bool {
         let is_renewing = self
             .holder
             .as_ref()
             .is_some_and(|holder| holder.epoch() > self.fenced);
+        // Allow two renewal intervals. Without a deadline, the lease is still being acquired at the initial interval.
         let timeout = match self.holder.as_ref().and_then(Holder::deadline) {
             Some(_) => self.timing.renew() * 2,
             None => INITIAL_RENEW_INTERVAL * 2,
         };
-        is_renewing && heard.is_none_or(|heard| now.any_reached(heard.plus(timeout)))
+        is_renewing && last_heard.is_none_or(|last_heard| now.any_reached(last_heard.plus(timeout)))
     }
 
     /// Handles a datagram, and returns the reply for its sender, if any.
@@ -340,6 +352,7 @@ impl LeaseState {
         if datagram.to != self.me {
             return None;
         }
+        // Every kind other than a renewal is treated as a reply here, including a restart notice.
         let is_reply = !matches!(datagram.kind, Kind::Renew { .. });
         // A reply to an earlier start of this agent is never new. `record_datagram` returns whether the datagram is the
         // latest from its sender.

@@ -34,9 +34,12 @@ use agent_postgres::{Instance, upgrade_role_sql};
 
 /// The context of one step: the local node, and the state that the step is based on.
 pub(super) struct UpgradeExecutor<'a> {
+    /// The agent's upgrade service. Its `propose` writes a command to the Raft log. The steps pass `None` as the
+    /// request ID, because they do not answer an API call.
     pub upgrades: &'a Upgrades,
     pub server: &'a Instance,
     pub state: &'a ClusterState,
+    /// The replicated record of the running upgrade. Its `to` is the new major version.
     pub upgrade: &'a Upgrade,
     /// The numbered period of the current primary in which this step runs.
     pub epoch: Epoch,
@@ -44,7 +47,8 @@ pub(super) struct UpgradeExecutor<'a> {
 
 impl UpgradeExecutor<'_> {
     /// Records the upgrade's status message for operators, unless it is unchanged. `request_dropped` also discards the
-    /// operator's pending request, such as a cutover. `pause_ms` records how long clients were paused.
+    /// operator's pending request, such as a cutover. `pause_ms` records how long clients were paused. So the usual
+    /// arguments, `false` and `None`, change only the message.
     pub(super) async fn set_status(&self, text: &str, request_dropped: bool, pause_ms: Option<u64>) {
         let text = redact::status_message(text);
         let current_status = self.upgrade.note.as_deref().unwrap_or_default();
@@ -62,6 +66,7 @@ impl UpgradeExecutor<'_> {
         }
     }
 
+    /// Proposes entering `phase`, based on the cluster state that this step began with.
     pub(super) async fn advance_to(&self, phase: UpgradePhase) -> Result<(), UpgradeError> {
         Ok(self.advance_from_turn(self.state.clients.sequence, phase).await?)
     }
@@ -173,7 +178,7 @@ impl UpgradeExecutor<'_> {
         self.upgrades
             .meters
             .update(ProcedureKind::Upgrade, WorkUnit::Tables, ready, Some(tables));
-        // While tables remain, only report the health of the forward replication and the progress.
+        // While tables remain, only report the progress and the health of the forward (`false`) replication.
         if ready < tables {
             let replication = if errors > 0 {
                 ReplicationStatus::CopyHadErrors
@@ -191,6 +196,7 @@ impl UpgradeExecutor<'_> {
             not_valid_constraints::restore(&old.open(&database.name).await?, &session).await?;
             query_without_timeout(&session, "ANALYZE").await?;
         }
+        // Make the subscriptions that keep up commit synchronously.
         adapt_commits(old, new, databases).await?;
         self.advance_to(UpgradePhase::Following).await
     }
@@ -223,6 +229,7 @@ impl UpgradeExecutor<'_> {
         // rollback has left it otherwise.
         cutover_database::reverse_replication(&old, &new, &databases).await?;
         let replication = adapt_commits(&old, &new, &databases).await?;
+        // `false` means that this is the forward replication, not the reverse one.
         self.report_health((&old, &new), replication, false).await
     }
 
@@ -249,6 +256,7 @@ impl UpgradeExecutor<'_> {
             .health
             .as_ref()
             .and_then(|health| health.error.as_ref());
+        // Name the cause in the status message. A lack of disk space takes precedence over a replication error.
         let text = match (self.disk_space_problem(), error) {
             (None, Some(error)) => format!(
                 "paused while {error}; fix the cause and run `pgctl upgrade resume`, or run `pgctl upgrade abort`"
@@ -266,13 +274,13 @@ impl UpgradeExecutor<'_> {
 
     /// Fails while a rollout, a schema change that pgctl executes, is in progress.
     pub(super) fn require_no_rollout(&self) -> Result<(), UpgradeError> {
-        let busy = self
+        let unfinished_rollout = self
             .state
             .rollouts
             .current
             .as_ref()
             .filter(|rollout| !rollout.phase.has_ended());
-        if let Some(rollout) = busy {
+        if let Some(rollout) = unfinished_rollout {
             return Err(UpgradeError::RolloutInProgress {
                 name: rollout.plan.name.clone(),
             });
@@ -330,7 +338,7 @@ impl UpgradeExecutor<'_> {
             }
             // The request was dropped with a reason, or replaced by another one.
             Some(UpgradeRequest::Finish) => Ok(()),
-            // With nothing to do, report the health of the reverse (`true`) replication.
+            // With no request to roll back or finish, report the health of the reverse (`true`) replication.
             _ => {
                 let replication = adapt_commits(&new, &old, &databases).await?;
                 self.report_health((&new, &old), replication, true).await
@@ -396,15 +404,19 @@ impl UpgradeExecutor<'_> {
     }
 }
 
-/// Chooses whether each subscription commits synchronously (see [`crate::upgrade::replication::continuity`]), and
-/// returns whether replication is lagging.
+/// Makes each subscription commit synchronously if it keeps up, and asynchronously if it does not. Returns `Lagging` if
+/// any does not keep up.
+///
+/// A synchronous subscription confirms only changes that survive a failover of the subscriber, but it cannot keep up
+/// with every load.
 async fn adapt_commits(
     from: &Primary,
     to: &Primary,
     databases: &[Database],
 ) -> Result<ReplicationStatus, UpgradeError> {
     let mut replication = ReplicationStatus::Current;
-    // Each database takes a connection on both primaries.
+    // Handle four databases at a time, because each takes a connection on both primaries. The result for a
+    // database is whether it keeps up.
     for batch in databases.chunks(4) {
         let adapt = |database| async move { ReplicationLink { from, to, database }.adapt_commits().await };
         if futures::future::try_join_all(batch.iter().map(adapt))

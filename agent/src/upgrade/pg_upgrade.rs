@@ -7,6 +7,9 @@
 //! * `activate_new_cluster` hands the converted directory to the new cluster's agent on this node.
 //!
 //! The new cluster's agents run from the start, without a data directory.
+//!
+//! `Successor::progress` tells how far this node has come: `NotStarted`, `Initialized` (ready for `pg_upgrade`),
+//! `Converted` (`pg_upgrade` has succeeded), or `Installed` (handed to the new agent).
 
 use super::cutover::reconcile::Difference;
 use super::error::UpgradeError;
@@ -38,6 +41,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether a running or stopped standby has WAL beyond the start of `primary`'s last checkpoint record.
 fn has_checkpoint_of(standby: &PgObservation, primary: &ControlFile) -> bool {
+    // A running standby reports its position. For any other, the minimum recovery point in its control file is used.
     let timeline_and_lsn = match (&standby.server, standby.control) {
         (Server::Standby(running), _) => (running.position.timeline, running.position.lsn),
         (_, Some(control)) => (control.min_recovery_timeline, control.min_recovery),
@@ -101,6 +105,8 @@ impl UpgradeExecutor<'_> {
             let cluster = fetch_new_cluster(self.upgrades, self.state, self.upgrade).await?;
             // Collect the problems that the operator must have accepted with `--accept`. The first are the obstacles to
             // forwarding the old ports, if they block this upgrade.
+            // The call also records whether the ports are forwarded. `classify_obstacles` returns the blocking ones
+            // first.
             let (_, obstacles) = self.decide_on_forwarding().await?;
             let mut differences = self.classify_obstacles(obstacles).0;
             // Skip this check while some agents are too old for `--accept`, because the operator could not accept its
@@ -162,6 +168,8 @@ impl UpgradeExecutor<'_> {
         let me = self.upgrades.consensus.node_id();
         let replicated = async {
             loop {
+                // Poll the agents' reports until the local control file shows a clean shutdown, and another node has
+                // the checkpoint that it names.
                 let view = (self.upgrades.reports)();
                 let servers = || {
                     view.reports
@@ -186,6 +194,8 @@ impl UpgradeExecutor<'_> {
     /// Runs `pg_upgrade`, and reverts to the old version if it fails. Writes are unavailable until then.
     pub(super) async fn convert(&self) -> Result<(), UpgradeError> {
         let successor = self.successor().await?;
+        // Run `pg_upgrade`, unless an earlier attempt has completed it. `Swap` moves the files out of the old data
+        // directory, so a standby must first have all of the WAL.
         let result = match successor.progress() {
             ConversionProgress::Converted => Ok(()),
             ConversionProgress::Initialized
@@ -212,6 +222,7 @@ impl UpgradeExecutor<'_> {
             why = why.to_string(),
             "cutover failed; returning to the old version"
         );
+        // `false` and `None` mean that only the status message changes.
         self.set_status(
             &format!("cutover failed and was reverted to the old version: {why}"),
             false,
@@ -247,7 +258,8 @@ impl UpgradeExecutor<'_> {
             return Ok(false);
         };
         self.release_poolers(self.upgrade);
-        // Record, once, how many milliseconds clients had to wait since the old server stopped.
+        // Record, once, how many milliseconds clients had to wait since the old server stopped. `stamp` returns the
+        // current time. The status message is cleared, and no request is dropped (`false`).
         if self.upgrade.pause_ms.is_none()
             && let Some(since) = self.upgrade.stopped_at
         {

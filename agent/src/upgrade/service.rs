@@ -92,7 +92,8 @@ impl UpgradeService {
         ))
     }
 
-    /// Runs the checks of `pgctl upgrade plan` against this node's server.
+    /// Runs the checks of `pgctl upgrade plan` against this node's server. `is_admin` says that the caller has the role
+    /// `admin`.
     async fn check(&self, request: wire::PlanRequest, is_admin: bool) -> Result<wire::PlanReply, Status> {
         let wire::PlanRequest {
             to,
@@ -149,6 +150,7 @@ impl UpgradeService {
         reply
             .checks
             .push(checks::check_unused_paths(&self.upgrades.file.paths(to)));
+        // A rehearsal adds one more check, which tries out the new version with the parameters that the plan computed.
         if rehearse {
             let bin_dir = Some(bin_dir).filter(|dir| !dir.is_empty());
             let minimums = reply.parameters.clone().into_iter().collect();
@@ -191,7 +193,8 @@ impl UpgradeService {
                     .map_err(unreachable)?;
                 UpgradeClient::new(channel).plan(request).await?.into_inner()
             }
-            // The last argument is `is_admin`. Only an administrator can start an upgrade.
+            // This node has a server, or there is no primary to ask. `is_admin` is true, because only an
+            // administrator can start an upgrade.
             _ => self.check(request, true).await?,
         };
         reject_blocked(&reply).map(|()| reply)
@@ -336,8 +339,8 @@ impl UpgradeRpc for UpgradeService {
             self.check_preview_role(&state, role, transfer).await?;
         }
         let mut options = UpgradeOptions::default();
-        // Run the checks only if an upgrade can start. Otherwise the state machine rejects the request, or repeats its
-        // first answer.
+        // Run the checks only if an upgrade can start. Otherwise the state machine rejects the request or, if it is a
+        // retry, repeats its first answer.
         if state.upgrade.is_none() && state.may_start(ProcedureKind::Upgrade).is_ok() {
             let plan = wire::PlanRequest {
                 to,
@@ -357,6 +360,7 @@ impl UpgradeRpc for UpgradeService {
                 };
             }
         }
+        // Record the upgrade, with a random password for its database role. The request's ID becomes the upgrade's ID.
         let begin_command = UpgradeCommand::Begin {
             to,
             bin_dir: Some(bin_dir).filter(|dir| !dir.is_empty()),
@@ -429,6 +433,7 @@ impl UpgradeRpc for UpgradeService {
             }
         };
         let state = self.upgrades.consensus.state();
+        // Validate the operator's consent: to the data loss of a rollback after `pg_upgrade`, and to differences.
         let rollback_loses_data = state
             .upgrade
             .as_ref()
@@ -452,6 +457,7 @@ impl UpgradeRpc for UpgradeService {
         }
         let accept: BTreeSet<String> = accept.into_iter().collect();
         // Record the differences between the clusters that the operator accepts, unless this request is a retry.
+        // `state.requests` has the IDs of the requests that were already applied.
         let is_retry = state
             .requests
             .iter()
@@ -546,6 +552,8 @@ pub(super) async fn set_new_cluster_admission(
         // Sequence number 0 is the setting with which the cluster was bootstrapped, so it is already in effect.
         return Ok(());
     }
+    // `turn` is the sequence number of this decision. `refused` is the reason for rejecting clients, or empty to accept
+    // them.
     let request = wire::AdmitRequest {
         turn: wanted.sequence,
         refused: wanted.refused.unwrap_or_default(),

@@ -12,6 +12,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use test_support::eventually;
 
+/// A running test cluster. Each vector has one entry per node: its directory and address (`nodes`), its entry in the
+/// configured member list (`members`), its running Raft layer (`agents`), and the handle for using that (`handles`).
 struct Cluster {
     nodes: Vec<TestNode>,
     members: Vec<InitialMember>,
@@ -79,6 +81,8 @@ async fn wait_for_voters(handle: &ConsensusHandle, expected: &[u64]) {
     let expected: BTreeSet<NodeId> = expected.iter().copied().map(NodeId).collect();
     eventually(&format!("the voters {expected:?}"), || {
         let voters = handle.state().voters.clone();
+        // `sets` lists voter sets, the newest last. `current` counts those of the current membership, which is 1 unless
+        // Raft is in a joint configuration.
         (voters.sets.last() == Some(&expected) && voters.current == 1).then_some(())
     })
     .await;
@@ -156,12 +160,12 @@ async fn rejects_second_agent_with_same_name() {
 async fn wiped_node_rejoins_with_new_id() {
     let mut cluster = cluster(3).await;
     let leader_id = cluster.leader().await.node_id();
-    // A follower first, then the Raft leader.
-    let follower = if leader_id == NodeId(1) { 1 } else { 0 };
-    let leader_at = usize::try_from(leader_id.0 - 1).expect("small");
+    // Wipe a follower first, and then the Raft leader. They rejoin with the next unused IDs, 4 and 5.
+    let follower_index = if leader_id == NodeId(1) { 1 } else { 0 };
+    let leader_index = usize::try_from(leader_id.0 - 1).expect("small");
     let mut expected_voters: Vec<u64> = vec![1, 2, 3];
-    for (index, new_id) in [(follower, 4), (leader_at, 5)] {
-        let old = cluster.handles[index].node_id();
+    for (index, new_id) in [(follower_index, 4), (leader_index, 5)] {
+        let old_id = cluster.handles[index].node_id();
         let agent = cluster.agents.remove(index);
         agent.kill().await;
         cluster.nodes[index].wipe();
@@ -170,13 +174,13 @@ async fn wiped_node_rejoins_with_new_id() {
         assert_eq!(handle.node_id(), NodeId(new_id));
         cluster.agents.insert(index, agent);
         cluster.handles[index] = handle;
-        expected_voters.retain(|number| *number != old.0);
+        expected_voters.retain(|number| *number != old_id.0);
         expected_voters.push(new_id);
         for handle in &cluster.handles {
             wait_for_voters(handle, &expected_voters).await;
         }
         let state = cluster.handles[index].state();
-        assert!(!state.members.contains_key(&old));
+        assert!(!state.members.contains_key(&old_id));
         assert_eq!(
             state
                 .member_named(&cluster.nodes[index].name)
@@ -195,14 +199,14 @@ async fn wiped_node_rejoins_with_new_id() {
 async fn removes_any_member_except_the_last() {
     let mut cluster = cluster(3).await;
     let leader_id = cluster.leader().await.node_id();
-    let leader_at = usize::try_from(leader_id.0 - 1).expect("small");
+    let leader_index = usize::try_from(leader_id.0 - 1).expect("small");
     // A leader that is asked to remove itself transfers leadership first.
-    cluster.handles[leader_at]
+    cluster.handles[leader_index]
         .remove_member(request("remove leader"), leader_id)
         .await
         .expect("removed");
-    cluster.agents.remove(leader_at).kill().await;
-    cluster.handles.remove(leader_at);
+    cluster.agents.remove(leader_index).kill().await;
+    cluster.handles.remove(leader_index);
     let rest: Vec<u64> = cluster.handles.iter().map(|handle| handle.node_id().0).collect();
     wait_for_voters(&cluster.handles[0], &rest).await;
     assert_eq!(
@@ -213,6 +217,7 @@ async fn removes_any_member_except_the_last() {
         "a repeated request must succeed"
     );
 
+    // Remove one of the two remaining members. The last one must then be refused.
     let removed = cluster.handles[1].node_id();
     cluster.handles[1]
         .remove_member(request("remove second"), removed)
@@ -235,6 +240,7 @@ async fn removes_any_member_except_the_last() {
 async fn removed_node_does_not_disrupt_cluster() {
     let mut cluster = cluster(3).await;
     let leader_id = cluster.leader().await.node_id();
+    // Stop a follower, and remove it while it is down. Then restart it with its old state.
     let index = if leader_id == NodeId(3) { 1 } else { 2 };
     let removed = cluster.handles[index].node_id();
     cluster.agents.remove(index).kill().await;
@@ -251,6 +257,7 @@ async fn removed_node_does_not_disrupt_cluster() {
     assert!(!handle.leads());
     assert_eq!(cluster.leader().await.node_id(), leader_before);
     propose_note(&cluster.handles[0], "undisturbed").await;
+    // The node must learn of its removal and store it, so that it still knows when all other nodes are down.
     let knows_of_removal =
         |handle: &ConsensusHandle| (handle.membership() == Membership::Removed).then_some(());
     eventually("the node knows of its removal", || knows_of_removal(&handle)).await;
@@ -270,7 +277,8 @@ async fn removed_node_does_not_disrupt_cluster() {
 async fn with_a_node_down_the_leader_leaves_but_the_majority_stays() {
     let mut cluster = cluster(4).await;
     let leader_id = cluster.leader().await.node_id();
-    // Among equally current voters, the highest ID would get the leadership.
+    // Stop the follower with the highest ID. Among equally current voters, the leaving leader would choose it as its
+    // successor, so this checks that a node that is down is passed over.
     let down = if leader_id == NodeId(4) { 2 } else { 3 };
     cluster.agents.remove(down).kill().await;
     let down = cluster.handles.remove(down).node_id();
@@ -301,6 +309,7 @@ async fn with_a_node_down_the_leader_leaves_but_the_majority_stays() {
 async fn lagging_node_receives_snapshot() {
     let mut cluster = cluster(3).await;
     let leader_id = cluster.leader().await.node_id();
+    // Stop a follower, so that it falls behind.
     let index = if leader_id == NodeId(3) { 1 } else { 2 };
     cluster.agents.remove(index).kill().await;
     let lagging = cluster.handles.remove(index);

@@ -22,6 +22,7 @@ use tokio::time::Instant;
 #[derive(Clone)]
 pub struct SimNetwork(Arc<Mutex<Links>>);
 
+/// The shared state of the network. Nodes are identified by their numbers, and `nodes` has only those that are up.
 pub struct Links {
     pub nodes: BTreeMap<u64, SimRaft>,
     /// The cut links, as (from, to).
@@ -57,6 +58,7 @@ impl SimNetwork {
     /// `trace`.
     fn draw_delay(&self, from: u64, to: u64, kind: u64) -> Option<Duration> {
         self.with(|links| {
+            // Three percent of the messages are slow.
             let delay = if links.random.chance(3) {
                 links.random.between_ms(20, 200)
             } else {
@@ -66,6 +68,7 @@ impl SimNetwork {
             if links.cut.contains(&(from, to)) || links.random.chance(lost_percent) {
                 return None;
             }
+            // Add the message to the hash in `trace`. The multiplier is the FNV prime.
             let at = u64::try_from(links.start.elapsed().as_micros()).expect("short");
             for part in [
                 from,
@@ -101,7 +104,8 @@ pub struct SimLink {
 }
 
 impl SimLink {
-    /// Delivers a request to its handler and returns the reply, or times out.
+    /// Delivers a request to `handle`, which runs it on the target node, and returns the reply. `handle` returns `None`
+    /// if that node's Raft has stopped. A lost request or reply never arrives, so the call times out after `deadline`.
     async fn call<T, F: Future<Output = Option<T>>>(
         &self,
         action: RPCTypes,
@@ -148,6 +152,7 @@ impl RaftNetworkV2<SimTypes> for SimLink {
         rpc: AppendEntriesRequest<SimTypes>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<SimTypes>, RPCError<SimTypes>> {
+        // A heartbeat has no entries, and uses the timeout that Raft suggests (`soft_ttl`). Entries get a full second.
         let deadline = if rpc.entries.is_empty() {
             option.soft_ttl()
         } else {

@@ -147,6 +147,7 @@ impl World {
     async fn start(&mut self, node: u64) {
         let tasks = Tasks::default();
         let disk = self.disks[&node].clone();
+        // `true` allows creating the log if the disk has none yet.
         let opened = LogStore::open(Box::new(disk), true);
         let (store, mut worker, snapshot) = match opened {
             Ok(opened) => opened,

@@ -1,5 +1,8 @@
-//! Runs several nodes in one process for the driver tests, each with its own PostgreSQL server. A shared in-memory log
-//! replaces Raft.
+//! Runs several nodes in one process for the tests of the driver, the part of the agent that observes the servers and
+//! carries out its decisions. Each node has its own PostgreSQL server. A shared in-memory log replaces Raft.
+//!
+//! A node uses two ports: that of its server, and a peer port on which the agents exchange gRPC calls (TCP) and lease
+//! renewals (UDP).
 
 use crate::shared_log::{SharedLog, SharedLogHandle};
 use agent::driver::coordinator::Coordinator;
@@ -90,6 +93,7 @@ impl Nodes {
                 follows: None,
             })
             .expect("bootstrap the cluster");
+        // The arguments are the version of the voter set, and the sets that need a majority.
         state.apply_voters(1, &[ids().collect::<BTreeSet<_>>()]);
         let log = SharedLog::new(state);
         // Start the nodes.
@@ -109,9 +113,9 @@ impl Nodes {
                 port,
                 secrets: &secrets,
             };
-            let (node, instance, running) = start_node(params, consensus, listener, address, &stopped);
+            let (node, instance, node_loop_task) = start_node(params, consensus, listener, address, &stopped);
             nodes.insert(id, (node, instance));
-            loops.push(running);
+            loops.push(node_loop_task);
         }
         Some(Nodes {
             log,
@@ -148,8 +152,12 @@ impl Nodes {
         self.log.state().members[&id].peer.clone()
     }
 
-    /// Returns whether the primary accepts writes, no change of its synchronous rule is in progress, and commits wait
-    /// for one (`k`) of `members` standbys.
+    /// Returns whether the cluster has settled with `members` synchronous candidates:
+    ///
+    /// * The primary accepts writes, because its promotion in the current epoch (the numbered period of one primary) is
+    ///   recorded.
+    /// * No change of the synchronous rule is in progress.
+    /// * That rule makes commits wait for one (`k`) of `members` standbys.
     pub fn settled(&self, members: usize) -> bool {
         let state = self.log.state();
         state
@@ -170,8 +178,8 @@ impl Nodes {
     /// Stops the node loops, and then kills the servers.
     pub async fn stop(&mut self) {
         self.stop.send_replace(true);
-        for running in self.loops.drain(..) {
-            running.await.expect("no panic");
+        for node_loop_task in self.loops.drain(..) {
+            node_loop_task.await.expect("no panic");
         }
         for (_, instance) in self.nodes.values() {
             let killer = instance.killer();
@@ -248,10 +256,10 @@ fn start_node(
     };
     let instance = Instance::open(config, credentials).expect("an instance");
     // The fencer kills the server when its lease, the time-limited permission to be primary, expires.
-    let (killer, observer) = (instance.killer(), instance.killer());
+    let (killer, process_observer) = (instance.killer(), instance.killer());
     let fencer = Fencer::start(ServerControl {
         kill: kill_callback(killer, Rule::Fence),
-        is_only_finishing: Box::new(move || observer.is_only_finishing()),
+        is_only_finishing: Box::new(move || process_observer.is_only_finishing()),
     })
     .expect("a thread");
     // Start the lease thread. `promise` is how long a voter supports the primary after a renewal, and 1 is the
@@ -276,7 +284,9 @@ fn start_node(
         Default::default(),
         &state_dir,
     );
-    // Start the gRPC service and the background tasks.
+    // Start the gRPC service and the background tasks. `follow_state` applies changes of the cluster state, the
+    // reporter sends this node's observations to the Raft leader, the coordinator makes the cluster-wide decisions
+    // there, and the node loop manages the local server.
     let coordinator = Coordinator::new(node.clone());
     let service = SupervisionServer::new(SupervisionService::new(node.clone(), coordinator.clone()));
     listener.set_nonblocking(true).expect("non-blocking");
@@ -289,8 +299,8 @@ fn start_node(
     tokio::spawn(follow_state(node.clone(), stop.clone()));
     tokio::spawn(reporter::run(node.clone(), stop.clone()));
     tokio::spawn(coordinator.run(stop.clone()));
-    let running = tokio::spawn(node_loop::run(node.clone(), stop.clone()));
-    (node, instance, running)
+    let node_loop_task = tokio::spawn(node_loop::run(node.clone(), stop.clone()));
+    (node, instance, node_loop_task)
 }
 
 fn chown_to_postgres(path: &Path) {

@@ -2,7 +2,8 @@
 //!
 //! Each test runs against real servers of every installed PostgreSQL version. `fixture.primary("n1", 2)` starts a
 //! primary named n1 on timeline 2. `conf(None)` is a configuration without an upstream server. pgctl starts every
-//! server as a standby, and promotes it if it is to be the primary.
+//! server as a standby, and promotes it if it is to be the primary. The closure passed to `base_backup` is a progress
+//! callback, which these tests ignore.
 
 use crate::fixture::{Node, TIMEOUT, conf, make_world_readable, on_each_version};
 use agent_core::pg::{ControlState, Lsn, TimelineId};
@@ -43,16 +44,16 @@ fn compare(node: &Node) {
             .env("LC_ALL", "C")
             .output()
             .unwrap();
-        let again = node
+        let reread_values = node
             .pg
             .data_directory()
             .control_file()
             .unwrap()
             .expect("a control file");
-        if again == agent_values {
+        if reread_values == agent_values {
             break String::from_utf8(output.stdout).unwrap();
         }
-        agent_values = again;
+        agent_values = reread_values;
     };
     let controldata: BTreeMap<&str, &str> = controldata
         .lines()
@@ -137,6 +138,7 @@ fn rejects_unusable_directories_with_hints() {
             make_world_readable(parent);
         }
 
+        // Flip one arbitrary bit of the control file, so that its checksum fails.
         let control = data.join("global/pg_control");
         let original = std::fs::read(&control).unwrap();
         let mut damaged = original.clone();
@@ -154,6 +156,8 @@ fn interrupted_copy_does_not_block_a_retry() {
     on_each_version(|fixture| async move {
         let primary = fixture.primary("n1", 2).await;
         let node = fixture.node("n2");
+        // A copy is written to `data.pgctl-new`, and renamed once it is complete. A leftover one does not count as
+        // data.
         let leftover = node.config.data_dir.with_file_name("data.pgctl-new");
         std::fs::create_dir(&leftover).unwrap();
         std::fs::write(leftover.join("PG_VERSION"), "15").unwrap();
@@ -167,6 +171,7 @@ fn interrupted_copy_does_not_block_a_retry() {
                 .is_err()
         );
         assert_eq!(node.pg.observer().observe().await.server, Server::NoData);
+        // A copy that fails leaves no data directory either, and its error is reported.
         let mut wrong = crate::fixture::credentials();
         wrong.replication_password = "wrong".into();
         node.pg.set_credentials(wrong);
@@ -180,6 +185,7 @@ fn interrupted_copy_does_not_block_a_retry() {
         let observation = node.pg.observer().observe().await;
         assert_eq!(observation.server, Server::NoData);
         assert!(observation.last_error.is_some());
+        // With the right password, the retry succeeds and clears the error.
         node.pg.set_credentials(crate::fixture::credentials());
         node.pg.data_copy().base_backup(&from, |_, _| {}).await.unwrap();
         assert!(!leftover.exists());
@@ -193,6 +199,7 @@ fn running_job_is_reported_and_exclusive() {
     on_each_version(|fixture| async move {
         let node = fixture.node("n1");
         let pg = node.pg.clone();
+        // A job is a long operation on the data directory. While one runs, a second job and a start are refused.
         let initdb_task = tokio::spawn(async move { pg.data_directory().initdb().await });
         node.until(
             "busy",
@@ -207,6 +214,7 @@ fn running_job_is_reported_and_exclusive() {
             node.pg.lifecycle().start(&conf(None)).await,
             Err(PgError::Busy { .. } | PgError::Unusable { .. })
         ));
+        // Afterward, the server starts. While it runs, its data directory cannot be moved away (`set_data_aside`).
         initdb_task.await.unwrap().unwrap();
         node.pg.lifecycle().start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;

@@ -15,6 +15,7 @@ fn restarted_agent(node: &Node) -> Instance {
     Instance::open(node.config.clone(), credentials()).unwrap()
 }
 
+/// Waits until the server runs as a primary or a standby, and starts it with `conf` whenever it is down.
 async fn until_up(pg: &Instance, conf: &ServerConf) -> PgObservation {
     let started = Instant::now();
     loop {
@@ -41,6 +42,7 @@ async fn value(pg: &Instance, sql: &str) -> String {
 #[test]
 fn invalid_settings_do_not_block_valid_ones() {
     on_each_version(|fixture| async move {
+        // Configure a misspelled name, an invalid value and an invalid `pg_hba.conf` entry, next to valid ones.
         let mut node = fixture.primary("n1", 2).await;
         for (name, value) in [
             ("wrok_mem", "4MB"),
@@ -56,21 +58,22 @@ fn invalid_settings_do_not_block_valid_ones() {
             "hostssl all all 10.0.0.0/8 scram-sha-256".to_owned(),
         ];
         // Add an administrator's misspelled setting, below a comment that is not UTF-8.
-        let main = node.config.data_dir.join("postgresql.conf");
-        let mut text = std::fs::read(&main).unwrap();
+        let main_conf_file = node.config.data_dir.join("postgresql.conf");
+        let mut text = std::fs::read(&main_conf_file).unwrap();
         text.splice(
             0..0,
             b"# gr\xf6\xdfer\nmaintenence_work_mem = 9MB\n".iter().copied(),
         );
-        std::fs::write(&main, text).unwrap();
+        std::fs::write(&main_conf_file, text).unwrap();
 
+        // A restarted agent takes over the running server, and reloads it. The valid settings must take effect.
         let agent = restarted_agent(&node);
         agent.lifecycle().adopt().await.expect("the running server");
-        let set = ServerConf {
+        let with_sync_standbys = ServerConf {
             synchronous_standby_names: "ANY 1 (a, b)".to_owned(),
             ..conf(None)
         };
-        agent.reloader().reconfigure(&set).await.unwrap();
+        agent.reloader().reconfigure(&with_sync_standbys).await.unwrap();
         assert_eq!(
             value(&agent, "SHOW synchronous_standby_names").await,
             "ANY 1 (a, b)"
@@ -80,6 +83,7 @@ fn invalid_settings_do_not_block_valid_ones() {
         let hostssl_rules_sql = "SELECT count(*) FROM pg_hba_file_rules WHERE type = 'hostssl'";
         assert_eq!(value(&agent, invalid_rules_sql).await, "0");
         assert_eq!(value(&agent, hostssl_rules_sql).await, "1");
+        // Each invalid setting is reported with its reason.
         let messages = agent.observer().observe().await.ineffective_settings.join("\n");
         for (what, why) in [
             ("wrok_mem", "did you mean work_mem?"),
@@ -93,7 +97,7 @@ fn invalid_settings_do_not_block_valid_ones() {
             );
         }
 
-        // An invalid value or `pg_hba.conf` entry would keep the server from starting.
+        // The server must also restart, which an invalid value or `pg_hba.conf` entry would normally prevent.
         agent.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
         agent.lifecycle().wait_exit(TIMEOUT).await.unwrap();
         let agent = restarted_agent(&node);
@@ -115,6 +119,7 @@ fn invalid_settings_do_not_block_valid_ones() {
 fn role_and_database_settings_do_not_affect_agent() {
     on_each_version(|fixture| async move {
         let node = fixture.primary("n1", 2).await;
+        // Set defaults that would break any session that inherits them. A restarted agent must still be able to write.
         for sql in [
             "CREATE ROLE app",
             "ALTER ROLE postgres SET role = 'app'",
@@ -148,6 +153,7 @@ fn role_and_database_settings_do_not_affect_agent() {
         let (admin, connection) = libpq.connect(tokio_postgres::NoTls).await.unwrap();
         tokio::spawn(connection);
         let rename = "ALTER DATABASE postgres RENAME TO prod";
+        // The rename fails while the database has sessions, so keep terminating them until it succeeds.
         let terminate_sql =
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'postgres'";
         admin.simple_query(terminate_sql).await.unwrap();
@@ -172,6 +178,7 @@ fn role_and_database_settings_do_not_affect_agent() {
 fn former_standbys_slot_releases_its_xmin() {
     on_each_version(|fixture| async move {
         let primary = fixture.primary("n1", 2).await;
+        // Run a standby whose feedback sets an `xmin` on its slot, which holds back vacuum on the primary.
         let mut config = fixture.config("n2");
         config
             .parameters
@@ -214,6 +221,7 @@ fn former_standbys_slot_releases_its_xmin() {
         primary.pg.lifecycle().start(&conf(None)).await.unwrap();
         primary.until_standby(|_| true).await;
         assert_eq!(primary.value(slots_with_xmin_sql).await, "1");
+        // The slot has kept the stale `xmin`. `ensure_slots` must clear it without moving the slot.
         let restart_lsn_sql = "SELECT restart_lsn FROM pg_replication_slots";
         let before = primary.value(restart_lsn_sql).await;
         primary.pg.slots().ensure_slots(&slots).await.unwrap();

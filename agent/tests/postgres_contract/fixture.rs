@@ -91,7 +91,7 @@ impl Fixture {
             std::fs::create_dir_all(dir).unwrap();
             make_world_readable(dir);
         }
-        let user = |name: &str| nix::unistd::User::from_name(name).ok().flatten().is_some();
+        let user_exists = |name: &str| nix::unistd::User::from_name(name).ok().flatten().is_some();
         let parameters = [
             ("shared_buffers", "16MB"),
             ("max_connections", "40"),
@@ -105,7 +105,8 @@ impl Fixture {
             socket_dir: node_dir.join("run"),
             listen_addresses: "127.0.0.1".to_owned(),
             port: free_port(),
-            os_user: (nix::unistd::Uid::effective().is_root() && !user("postgres"))
+            // PostgreSQL refuses to run as root, so use `nobody` if there is no `postgres` account.
+            os_user: (nix::unistd::Uid::effective().is_root() && !user_exists("postgres"))
                 .then(|| "nobody".to_owned()),
             parameters: parameters
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
@@ -172,7 +173,8 @@ impl Node {
         }
     }
 
-    /// Returns this node as the upstream of a standby that connects with `application_name`.
+    /// Returns this node as the upstream of a standby that connects with `application_name`. The connection needs no
+    /// verified TLS certificate (`certified`), and the upstream is not in another cluster (`outside`).
     pub fn upstream(&self, application_name: &str) -> Upstream {
         Upstream {
             host: "127.0.0.1".to_owned(),

@@ -8,15 +8,16 @@ use agent_core::pg::TimelineId;
 use agent_core::view::Server;
 use agent_postgres::{Instance, PgError, StopMode};
 
-/// Disconnects and promotes the standby, and writes different rows on both servers.
+/// Makes the histories of the primary `old` and its standby `new` diverge. Both get row 1. Then `new` is disconnected,
+/// `old` alone gets many more rows, and `new` is promoted to timeline 5 and gets row 2.
 async fn diverge(old: &Node, new: &Node) {
     old.pg
         .sessions()
         .run_sql("INSERT INTO public.t VALUES (1)")
         .await
         .unwrap();
-    let shared = old.pg.checkpoints().current_wal_flush().await.unwrap();
-    new.until_standby(|view| view.replay >= shared).await;
+    let shared_lsn = old.pg.checkpoints().current_wal_flush().await.unwrap();
+    new.until_standby(|view| view.replay >= shared_lsn).await;
     new.pg.standby().disconnect_upstream(&conf(None)).await.unwrap();
     old.pg
         .sessions()
@@ -36,6 +37,7 @@ async fn diverge(old: &Node, new: &Node) {
 async fn assert_rewinds_and_streams(old: &Node, new: &Node) {
     let report = old.pg.rewinder().rewind(&new.upstream("n1")).await.unwrap();
     assert!(report.rewound);
+    // `fork` is the last position that both histories share.
     assert_eq!(report.fork.timeline, TimelineId(2));
     let saved_wal_dir = report.diverged_wal.expect("the diverged WAL");
     assert!(
@@ -43,8 +45,10 @@ async fn assert_rewinds_and_streams(old: &Node, new: &Node) {
         "{}",
         saved_wal_dir.display()
     );
+    // The name of a WAL segment has 24 characters.
     let segments = std::fs::read_dir(&saved_wal_dir).unwrap().flatten();
     assert!(segments.filter(|entry| entry.file_name().len() == 24).count() >= 1);
+    // The rewind has kept what `write_node_specific_files` wrote.
     let key = old.config.data_dir.join("server.key");
     assert_eq!(std::fs::read_to_string(key).unwrap(), "n1");
     let text = std::fs::read_to_string(old.config.data_dir.join("postgresql.conf")).unwrap();
@@ -58,6 +62,7 @@ async fn assert_rewinds_and_streams(old: &Node, new: &Node) {
         .start(&conf(Some(new.upstream("n1"))))
         .await
         .unwrap();
+    // The rewound server must receive a new row, 3, and must have lost the rows that only it had.
     let view = old.until_streaming().await;
     new.pg
         .sessions()
@@ -115,13 +120,14 @@ fn a_cleanly_stopped_primary_with_extra_wal_is_rewound_and_streams() {
         let new = fixture.standby_of(&old, "n2").await;
         write_node_specific_files(&old);
         diverge(&old, &new).await;
-        let running = old.pg.rewinder().rewind(&new.upstream("n1")).await.unwrap_err();
+        // A rewind is refused while the server is running.
+        let refusal = old.pg.rewinder().rewind(&new.upstream("n1")).await.unwrap_err();
         assert!(
             matches!(
-                running,
+                refusal,
                 PgError::StillRunning { .. } | PgError::StartFailed { .. }
             ),
-            "{running}"
+            "{refusal}"
         );
         old.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
         old.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
@@ -172,6 +178,7 @@ fn rewind_rejects_invalid_sources() {
             .unwrap_err();
         assert!(error.to_string().contains("database cluster"), "{error}");
 
+        // Besides a server of another cluster, an unreachable source and a wrong password are rejected.
         let mut unreachable = other_cluster.upstream("n1");
         unreachable.port = 1;
         let error = old.pg.rewinder().rewind(&unreachable).await.unwrap_err();
@@ -200,6 +207,7 @@ fn partially_rewound_directory_is_never_started() {
         let node = fixture.primary("n1", 2).await;
         node.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
         node.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
+        // Create the marker file that an interrupted rewind leaves behind. The server must then refuse to start.
         std::fs::write(node.config.state_dir.join("rewind.unfinished"), "data\n").unwrap();
         assert_eq!(node.pg.observer().observe().await.server, Server::Down);
         assert!(node.pg.rewinder().half_rewound());
@@ -211,6 +219,7 @@ fn partially_rewound_directory_is_never_started() {
             .unwrap_err()
             .to_string();
         assert!(refused.contains("interrupted"), "{refused}");
+        // Moving the directory away keeps its files and records the reason. The node can then get a new one.
         let aside = node
             .pg
             .data_directory()
@@ -245,7 +254,8 @@ fn node_files_survive_interrupted_reinit() {
             .unwrap();
         standby.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
 
-        // A replication slot without a connected standby does not prove that the source's data has a second copy.
+        // Before its old directory is deleted, the standby asks whether the source's data has a second copy
+        // (`source_is_replicated`). A replication slot without a connected standby does not prove that.
         let create = "SELECT pg_create_physical_replication_slot('idle', true)";
         primary.pg.sessions().run_sql(create).await.unwrap();
         let slots = ["idle".to_owned()];
@@ -258,6 +268,7 @@ fn node_files_survive_interrupted_reinit() {
         // Simulate an agent that exits after it has moved the data directory aside, but before it has deleted it.
         let aside = standby.pg.data_directory().set_data_aside("a test").unwrap();
         standby.pg.data_directory().schedule_deletion(&aside).unwrap();
+        // The next agent's copy must delete the old directory, but keep the node's own key file.
         let restarted = Node::open(standby.config.clone());
         restarted
             .pg

@@ -61,6 +61,7 @@ fn reports_rejected_login_by_sqlstate() {
         let primary = fixture.primary("n1", 2).await;
         let standby = fixture.standby_of(&primary, "n2").await;
         assert_eq!(standby.pg.observer().observe().await.not_streaming, None);
+        // Break the replication role in three ways, each with its own SQLSTATE. `ensure_roles` repairs the role.
         for (change, code) in [
             ("PASSWORD 'another'", "28P01"),
             ("NOREPLICATION", "42501"),
@@ -242,8 +243,11 @@ fn reports_low_limits_and_restart_fixes_them() {
     });
 }
 
-/// Returns the commands for an archive in a directory. If `broken`, a fetch fails with an exit status that does not
-/// reveal whether the file exists.
+/// Returns the commands for an archive in a directory. `push` archives a file. `follow`, `exact` and `recover` are
+/// three variants of the restore command, of which the diagnosis uses `exact` to look for a particular file.
+///
+/// Exit status 1 means that the file is absent. If `broken`, a fetch fails with another status, which does not reveal
+/// whether the file exists.
 fn archive_commands(dir: &Path, broken: bool) -> agent_ports::WalCommands {
     let file = dir.join("%f").display().to_string();
     let exact = if broken {
@@ -284,8 +288,8 @@ fn searches_archive_for_removed_wal() {
         let supports_archive_search = standby.pg.version_num() >= 140_000;
         let mut config = standby.config.clone();
         drop(standby);
-        // Each case has the standby's WAL commands, and whether the diagnosis finds the removed WAL in the archive.
-        // `None` means that this is unknown.
+        // Each case has the standby's WAL commands, and whether the diagnosis finds the removed WAL in the archive
+        // (`elsewhere`). `None` means that this is unknown. Before version 14, the archive is not searched.
         let cases = [
             // No archive is configured.
             (None, Some(false)),
@@ -321,8 +325,8 @@ fn searches_archive_for_removed_wal() {
             stop_server(&standby).await;
         }
 
-        // Without the WAL since its last checkpoint, the server never accepts connections. Its replay position is still
-        // reported.
+        // Without the WAL since its last checkpoint, the server never accepts connections. Its replay position
+        // (`replays`) is still reported.
         let standby = Node::open(config);
         for segment in wal_segment_files(&standby) {
             std::fs::remove_file(segment).unwrap();
@@ -350,7 +354,8 @@ fn concurrent_first_commits_do_not_conflict() {
     on_each_version(|fixture| async move {
         for round in 0..3 {
             let primary = fixture.primary(&format!("n{round}"), 2).await;
-            // `write_epoch_row` is the first commit of a new primary. It runs concurrently with the commit probes here.
+            // `write_epoch_row` is the first commit of a new primary. Here it runs concurrently with commit probes,
+            // the test commits with which the agent checks a primary. None of them may fail.
             let commits = (1..=6).map(|epoch| {
                 let pg = primary.pg.clone();
                 tokio::spawn(async move {

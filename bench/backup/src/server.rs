@@ -1,5 +1,8 @@
 //! The PostgreSQL server of the backup benchmark. It is created once with a backlog of unarchived WAL, and every tool
 //! starts from an identical copy. To "drain" is to archive that backlog.
+//!
+//! The template is the directory `base`, and the working copy is `data`. `ready_count` counts the segments that still
+//! await archiving, and `drain_rate` waits for the drain and returns its speed.
 
 use crate::archiver::socket;
 use crate::measure::{self, Samples, drain_rate, ready_count, user_seconds};
@@ -48,7 +51,8 @@ pub struct Workspace {
 }
 
 impl Workspace {
-    /// Creates a server with a backlog of `segments` unarchived WAL segments, then stops it.
+    /// Creates a server with a backlog of at least `segments` unarchived WAL segments, then stops it. `postgres` is the
+    /// directory of the binaries, and `scale` is the scale factor of `pgbench`.
     pub fn prepare(parent_dir: &Path, postgres: &Path, segments: u64, scale: u32) -> Result<Workspace> {
         let user = OsUser::for_servers()?;
         let dir = tempfile::Builder::new()
@@ -77,6 +81,7 @@ impl Workspace {
         );
         workspace.configure(&base, &settings)?;
         workspace.start(&base)?;
+        // The closure catches errors, so that the server is stopped before one is returned.
         let populated = (|| {
             // Generate a realistic mix of WAL: a bulk load, small transactions and index builds.
             workspace.run(workspace.client("pgbench").args([
@@ -116,6 +121,7 @@ impl Workspace {
         self.dir.path().join(name)
     }
 
+    /// Appends `text` to the `postgresql.auto.conf` of the data directory `data`.
     fn configure(&self, data: &Path, text: &str) -> Result<()> {
         let file = data.join("postgresql.auto.conf");
         let mut file = fs::OpenOptions::new()
@@ -241,6 +247,8 @@ impl Workspace {
         Ok(format!("'{}' '{}' push %p", helper.display(), socket.display()))
     }
 
+    /// Runs the server in `data` until its backlog is drained. Records the rate and the user CPU time per segment under
+    /// the label `name`.
     fn measured_drain(&self, data: &Path, name: &'static str, samples: &mut Samples) -> Result<()> {
         let before = user_seconds()?;
         let (backlog, started) = (ready_count(data), Instant::now());
@@ -301,7 +309,8 @@ impl Workspace {
         remove(&into)
     }
 
-    /// Records the rate at which the data directory was processed in `seconds`.
+    /// Records the rate, in MB per second, at which the data directory was processed in `seconds`. `measure` names the
+    /// metric, and `name` the tool. Also reaps child processes that have exited.
     pub fn record_throughput(
         &self,
         samples: &mut Samples,

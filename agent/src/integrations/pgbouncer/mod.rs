@@ -67,8 +67,8 @@ struct LocalPauseState {
     resumed: BTreeMap<NodeId, Epoch>,
     /// Whether a pooler had an error in the last attempt.
     failing: bool,
-    /// Whether this agent has applied a Raft entry that was committed after its start, so that its cluster state is not
-    /// stale.
+    /// Whether this agent's cluster state is known not to be stale, because the agent has applied a Raft entry that was
+    /// committed after its start.
     is_current: bool,
 }
 
@@ -84,8 +84,8 @@ pub struct Poolers {
     consensus: Arc<dyn Consensus>,
     lease: Lease,
     local: Mutex<LocalPauseState>,
-    /// In a major upgrade, the sequence number of the latest switch of clients after which the new cluster was seen to
-    /// accept them.
+    /// A major upgrade numbers its decisions on whether the new cluster accepts clients (`new_cluster_sequence`). This
+    /// is the number of the latest decision after which the new cluster was seen to accept them.
     new_cluster_serves: watch::Sender<Option<u64>>,
     on_event: Box<dyn Fn(PoolerEvent) + Send + Sync>,
 }
@@ -122,17 +122,17 @@ impl Poolers {
             addresses: addresses.map(|(host, port)| (host.to_owned(), port)).collect(),
             backends,
         };
-        let plans = self
+        let databases_by_pooler = self
             .consoles
             .iter()
             .map(|console| databases_to_pause(console, &state, node, &identity));
-        let plans = self.reachable(&mut local, join_all(plans).await)?;
+        let databases_by_pooler = self.reachable(&mut local, join_all(databases_by_pooler).await)?;
         // Note the databases before pausing them. The new record replaces this node's earlier one, so it must include
         // what that one may still keep paused.
         if let Some(earlier) = state.pooler_pauses.get(&node) {
             self.add_still_paused(&mut local.paused, node, earlier);
         }
-        for (console, databases) in &plans {
+        for (console, databases) in &databases_by_pooler {
             let names = databases.iter().map(|database| database.name.clone());
             local
                 .paused
@@ -156,15 +156,16 @@ impl Poolers {
         local.resumed.remove(&node);
         // Pause all poolers concurrently.
         let begun = Instant::now();
-        let pausing = plans
+        let pausing = databases_by_pooler
             .iter()
             .map(|(console, databases)| pause_all(console, databases));
         self.reachable(&mut local, join_all(pausing).await)?;
-        local.since = Some(begun).filter(|_| !plans.is_empty());
+        local.since = Some(begun).filter(|_| !databases_by_pooler.is_empty());
         Ok(Hold { _local: local })
     }
 
-    /// Reports that the new cluster of an upgrade accepts clients, which this cluster's state cannot show.
+    /// Reports that the new cluster of an upgrade accepts clients, which this cluster's state cannot show. `sequence`
+    /// is the number of the upgrade's decision that admitted them.
     pub fn new_cluster_serves(&self, sequence: u64) {
         self.new_cluster_serves.send_replace(Some(sequence));
     }
@@ -173,9 +174,9 @@ impl Poolers {
     pub async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
         let mut states = self.consensus.watch();
         let mut cutovers = self.new_cluster_serves.subscribe();
-        // `rerouting` is set once clients are rejected, as in a cutover. The resume then waits for `REROUTE_DELAY`.
+        // `needs_reroute_delay` is set once clients are rejected, as in a cutover. The next resume then waits first.
         // `last_served_epoch` is the epoch of the previous round, if clients could be served in that round.
-        let (mut rerouting, mut last_served_epoch) = (false, None);
+        let (mut needs_reroute_delay, mut last_served_epoch) = (false, None);
         loop {
             let mut local = self.local.lock().await;
             let state = states.borrow_and_update().clone();
@@ -198,14 +199,17 @@ impl Poolers {
             // Resume if either cluster serves clients. Otherwise leave the poolers paused.
             if state.accepts_clients() || clients_on_new_cluster {
                 self.resume_for_older_agents(&mut local, &state, &mut last_served_epoch);
-                if std::mem::take(&mut rerouting) && !self.pending_resumes(&local, &state).is_empty() {
+                if std::mem::take(&mut needs_reroute_delay)
+                    && !self.pending_resumes(&local, &state).is_empty()
+                {
                     drop(local);
                     tokio::time::sleep(REROUTE_DELAY).await;
                     continue;
                 }
                 self.resume(&mut local, &state).await;
             } else {
-                rerouting |= state.clients.refused.is_some() || state.stopped_by_upgrade().is_some();
+                needs_reroute_delay |=
+                    state.clients.refused.is_some() || state.stopped_by_upgrade().is_some();
                 last_served_epoch = None;
             }
             drop(local);
@@ -237,7 +241,8 @@ impl Poolers {
         }
     }
 
-    /// The databases that this agent still has to resume.
+    /// Returns the databases that this agent still has to resume: those that it paused itself, and those in the records
+    /// that it must end (`pooler_pauses_for`), which are its own and those of former primaries.
     fn pending_resumes(&self, local: &LocalPauseState, state: &ClusterState) -> PoolerDatabases {
         let mut pending_resumes = local.paused.clone();
         for (owner, pause) in state.pooler_pauses_for(self.consensus.node_id()) {
@@ -261,6 +266,8 @@ impl Poolers {
 
     /// Resumes every pending database, and checks poolers that had an error. Then updates the records in the Raft log.
     async fn resume(&self, local: &mut LocalPauseState, state: &ClusterState) {
+        // Resume on all poolers concurrently. After an error, a pooler with nothing to resume is only inspected, to
+        // learn whether it is healthy.
         let (node, pending_resumes, should_probe) = (
             self.consensus.node_id(),
             self.pending_resumes(local, state),
@@ -285,7 +292,7 @@ impl Poolers {
             .filter(|(_, result)| result.is_err());
         let failed: BTreeSet<&String> = failed.map(|(console, _)| &console.address).collect();
         local.paused.retain(|address, _| failed.contains(address));
-        // Other nodes' pauses are retried only while their records list a failed pooler.
+        // Mark a record as resumed unless it lists a failed pooler. Unmarked records are retried in the next round.
         let resumed_pauses = state.pooler_pauses_for(node).filter(|(_, pause)| {
             !failed
                 .iter()
@@ -313,6 +320,7 @@ impl Poolers {
         let node = self.consensus.node_id();
         for (owner, pause) in state.pooler_pauses_for(node).filter(|(owner, _)| *owner != node) {
             for Console { address, .. } in &self.consoles {
+                // Skip a pooler that the record does not keep paused, or that could not be resumed.
                 if pause.pending(address).is_none() || failed.contains(address) {
                     continue;
                 }
@@ -352,7 +360,8 @@ impl Poolers {
         self.consensus.propose(command, RECORD_TIMEOUT).await.map(drop)
     }
 
-    /// Leaves out the results of unreachable poolers, and fails on any other error.
+    /// Returns the results of the reachable poolers, or the first error of such a pooler. Also reports all errors,
+    /// including those of unreachable poolers, as a `Health` event.
     fn reachable<T>(
         &self,
         local: &mut LocalPauseState,
@@ -416,8 +425,11 @@ async fn pause_all(console: &Console, databases: &[Selected]) -> Result<(), Cons
     Ok(())
 }
 
-/// Returns the databases of `console` that `pause` may still keep paused. Only the node that recorded the pause
-/// (`is_own`) is sure to reach the same local pooler.
+/// Returns the databases of `console` that `pause` may still keep paused. `is_own` says that this node recorded it.
+///
+/// Normally that is none once another agent has recorded that it resumed the pooler. But an address that is not shared,
+/// such as a loopback address or a host name, may mean a different pooler on each machine. For such an address, the
+/// node that recorded the pause ignores what other agents have resumed.
 fn pending<'a>(console: &Console, pause: &'a PoolerPause, is_own: bool) -> Option<&'a BTreeSet<String>> {
     if is_own && !console.is_shared() {
         pause.databases.get(&console.address)

@@ -3,11 +3,16 @@
 //!
 //! Both run on the old cluster's primary, in the same steps:
 //!
-//! * Compare the clusters (`UpgradeGate`) and prepare the target, while clients are still served.
-//! * Pause the connection poolers and reject clients (phase `CuttingOver` or `RollingBack`).
-//! * Replicate the remaining changes, and compare again.
-//! * Commit the one Raft log entry that decides which cluster serves clients: phase `Switched` for the new one, or
-//!   `Following` for the old one.
+//! * Step 1: Compare the clusters and prepare the target, while clients are still served. `UpgradeGate::pass` does the
+//!   comparison, and fails on any difference that the operator has not accepted.
+//! * Step 2: Pause the connection poolers and reject clients (phase `CuttingOver` or `RollingBack`).
+//! * Step 3: Replicate the remaining changes, and compare again. Then commit the one Raft log entry that decides which
+//!   cluster serves clients: phase `Switched` for the new one, or `Following` for the old one.
+//! * Step 4: Let the target accept clients, or clean up after a failed attempt.
+//!
+//! In the methods here, `self.upgrade` is the upgrade's record as it was when the step began, and `self.upgrades` is
+//! the agent's upgrade service. A *consumer slot* is a logical replication slot that the preparation provides on the
+//! target for a consumer of the source's changes.
 
 pub(super) mod cutover_database;
 pub(super) mod database_pair;
@@ -42,7 +47,8 @@ impl UpgradeExecutor<'_> {
     /// Switches clients to the new cluster. Until the entry that records the switch is committed, any failure reverts
     /// the attempt.
     pub(super) async fn cut_over(&self) -> Result<(), UpgradeError> {
-        // Step 1: compare and prepare, while clients are still served. A failure only discards the operator's request.
+        // Step 1: compare and prepare, while clients are still served. A failure only discards the operator's request,
+        // which is what the argument `true` of `set_status` does.
         let readiness = self.wait_until_ready().await;
         let (old, new) = (self.old_primary()?, self.new_primary().await?);
         let databases = self.databases(&old).await?;
@@ -69,9 +75,9 @@ impl UpgradeExecutor<'_> {
             route_subscriptions(&publisher, &new, &databases).await?;
             // The new cluster must have the old one's latest settings and other operator state.
             self.confirm_inheritance(&new.agent).await?;
-            let (blocking, remark) = self.classify_obstacles(obstacles);
+            let (blocking_obstacles, remark) = self.classify_obstacles(obstacles);
             // Reconcile the clusters. Any difference that was not accepted stops the cutover.
-            let mut snapshot = gate.pass(blocking).await?;
+            let mut snapshot = gate.pass(blocking_obstacles).await?;
             snapshot.remarks.extend(remark);
             let new_agent_channel = connect(self.upgrades, &new.agent).await?;
             Ok::<_, UpgradeError>((
@@ -80,6 +86,7 @@ impl UpgradeExecutor<'_> {
                 new_agent_channel,
             ))
         };
+        // `snapshot` is what the comparison saw, and `prepared.pairs` has sessions to both clusters for each database.
         let (snapshot, prepared, new_agent_channel) = match prepared.await {
             Ok(prepared) => prepared,
             Err(why) => {
@@ -88,14 +95,15 @@ impl UpgradeExecutor<'_> {
                 return Ok(());
             }
         };
+        // Step 2: pause the poolers, and reject clients.
         let Some(paused_at) = self
             .begin_switch_or_clean_up(&prepared, UpgradePhase::CuttingOver)
             .await?
         else {
             return Ok(());
         };
-        // With the poolers paused, wait until the old server has no clients, replicate the rest, and record the
-        // outcome.
+        // Step 3: wait until the old server has no clients (`admits_clients` is then `Some(false)`), replicate the
+        // rest, and record the outcome.
         let attempt = self.wait_for_phase(UpgradePhase::CuttingOver).await?;
         let finish_switch = async {
             while self.server.clients().admits_clients() != Some(false) {
@@ -117,7 +125,7 @@ impl UpgradeExecutor<'_> {
             UpgradePhase::Following,
         )
         .await?;
-        // If the switch was recorded, let the new cluster accept clients. Otherwise clean up the attempt.
+        // Step 4: if the switch was recorded, let the new cluster accept clients. Otherwise clean up the attempt.
         let state = self.upgrades.consensus.state();
         if let Some(upgrade) = state
             .upgrade
@@ -148,7 +156,8 @@ impl UpgradeExecutor<'_> {
             direction: Direction::Rollback,
         };
         let prepared = async {
-            // Take over what operators changed on the new cluster, and reconcile the clusters while clients are served.
+            // Step 1: take over what operators changed on the new cluster, and reconcile the clusters while clients are
+            // served. Unlike a cutover, a rollback knows of no differences beforehand, hence the empty list.
             self.adopt_changes(&new).await?;
             let snapshot = gate.pass(Vec::new()).await?;
             Ok::<_, UpgradeError>((snapshot, cutover_database::prepare(&new, &old, &databases).await?))
@@ -156,18 +165,20 @@ impl UpgradeExecutor<'_> {
         let (snapshot, prepared) = match prepared.await {
             Ok(prepared) => prepared,
             Err(why) => {
+                // `true` discards the operator's request.
                 self.set_status(&format!("could not start the rollback: {why}"), true, None)
                     .await;
                 return Ok(());
             }
         };
+        // Step 2: pause the poolers, and record that clients must be rejected.
         let Some(paused_at) = self
             .begin_switch_or_clean_up(&prepared, UpgradePhase::RollingBack)
             .await?
         else {
             return Ok(());
         };
-        // With the poolers paused, make the new cluster reject clients, replicate the rest, and record the outcome.
+        // Step 3: make the new cluster reject clients, replicate the rest, and record the outcome.
         let attempt = self.wait_for_phase(UpgradePhase::RollingBack).await?;
         let admission = self
             .upgrades
@@ -193,8 +204,8 @@ impl UpgradeExecutor<'_> {
             UpgradePhase::Switched,
         )
         .await?;
-        // If the rollback was recorded, wait until the old server accepts clients, and replicate to the new cluster
-        // again. Otherwise clean up the attempt.
+        // Step 4: if the rollback was recorded, wait until the old server accepts clients, and replicate to the new
+        // cluster again. Otherwise clean up the attempt.
         if self.current_phase() == Some(UpgradePhase::Following) {
             while self.server.clients().admits_clients() != Some(true)
                 && paused_at.elapsed() < CUTOVER_TIMEOUT
@@ -256,6 +267,7 @@ impl UpgradeExecutor<'_> {
             Ok(pooler_hold) => pooler_hold,
             Err(why) => {
                 let why = format!("clients were not switched: could not pause a connection pooler: {why}");
+                // `true` discards the operator's request.
                 self.set_status(&why, true, None).await;
                 return Ok(None);
             }
@@ -282,7 +294,8 @@ impl UpgradeExecutor<'_> {
     }
 
     /// Runs `work` within the remaining pause, and records which cluster serves clients: `success_phase` on success,
-    /// `failure_phase` otherwise. `attempt` is the result of `wait_for_phase`.
+    /// `failure_phase` otherwise. `attempt` is the number from `wait_for_phase`. `advance_from_turn` proposes a phase
+    /// together with that number, which ties the proposal to this attempt.
     async fn record_outcome(
         &self,
         paused_at: Instant,
@@ -313,6 +326,7 @@ impl UpgradeExecutor<'_> {
             // The next step sees in the state which entry, if any, was committed.
             tracing::warn!(%error, "could not immediately revert the attempt to switch clients");
         }
+        // Only set the message: `false` discards no request, and `None` records no duration of the pause.
         self.set_status(&format!("clients were not switched: {why}"), false, None)
             .await;
         Ok(())
@@ -320,9 +334,9 @@ impl UpgradeExecutor<'_> {
 
     /// Logs the completed switch, and records in the upgrade's status how long clients were paused.
     async fn report_pause(&self, paused_at: Instant, remarks: &str) {
-        let pause = u64::try_from(paused_at.elapsed().as_millis()).unwrap_or(u64::MAX);
-        tracing::info!(pause_ms = pause, "switched clients to the other cluster");
-        self.set_status(remarks, false, Some(pause)).await;
+        let pause_millis = u64::try_from(paused_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        tracing::info!(pause_ms = pause_millis, "switched clients to the other cluster");
+        self.set_status(remarks, false, Some(pause_millis)).await;
     }
 
     fn current_phase(&self) -> Option<UpgradePhase> {

@@ -1,9 +1,17 @@
 //! Keeps the old PostgreSQL and HTTP ports working after the cutover of a major upgrade, by redirecting them to the new
-//! cluster on each node. The new cluster's ports are higher by `port_offset`.
+//! cluster on each node.
+//!
+//! The new cluster's ports are higher by `port_offset`. With an old server on port 5432 and an offset of 1:
+//!
+//! * The new server listens on 5433.
+//! * Port 5432 is redirected to 5433 while the new cluster serves clients.
+//! * The *bypass port*, 5434, is redirected to the old server, because the old servers still need to reach each other.
+//!
+//! The old cluster may itself be the result of upgrades. The ports of those earlier clusters are redirected too, always
+//! to the cluster that serves clients.
 //!
 //! The old cluster's agent derives the redirects from the replicated state that decides which cluster serves clients.
-//! If the new cluster's agent outlives it, that agent keeps them. The old servers still need to reach each other, so a
-//! third port bypasses the redirect. See "Port forwarding" in `docs/safety.md`.
+//! If the new cluster's agent outlives it, that agent keeps them. See "Port forwarding" in `docs/safety.md`.
 
 use crate::upgrade::cutover::reconcile::Difference;
 use crate::upgrade::error::UpgradeError;
@@ -58,12 +66,14 @@ impl Ports<'_> {
         // The `predecessor` is the cluster that this one replaced. `refused` is set while this cluster rejects clients.
         let is_wanted = state.predecessor.as_ref().is_some_and(|it| it.forwards_ports);
         match is_wanted && state.clients.refused.is_none() {
+            // The target offset 0 means this cluster's own ports.
             true => self.redirects(self.offsets, 0),
             false => Vec::new(),
         }
     }
 
-    /// Returns the redirects to the new cluster of an upgrade, while that cluster serves clients.
+    /// Returns the redirects to the new cluster of an upgrade, while that cluster serves clients (its admission has no
+    /// `refused` reason).
     fn to_new_cluster(&self, upgrade: &Upgrade) -> Vec<Redirect> {
         // The offset 0 adds this cluster's own ports to those of the earlier clusters.
         match upgrade.forwards_ports && upgrade.new_cluster_admission().refused.is_none() {
@@ -107,6 +117,8 @@ impl RedirectTable {
 
     /// Installs `wanted`, unless it is installed already and the table still exists.
     async fn set(&mut self, wanted: Vec<Redirect>) -> Result<(), RedirectError> {
+        // `installed` stays `None` after a failure, so that the next call installs the redirects again. An empty list
+        // that is already current needs no check of the table.
         let is_current = self.installed.take().as_ref() == Some(&wanted);
         let table = Redirects::for_agent(&self.state_dir);
         self.installed = Some(if is_current && wanted.is_empty() {
@@ -147,19 +159,22 @@ pub async fn forward_ports(
             .upgrade
             .as_ref()
             .filter(|it| it.phase != UpgradePhase::Aborting);
-        let state_dir = upgrade.map(|upgrade| file.paths(upgrade.to).state_dir);
+        let new_agent_state_dir = upgrade.map(|upgrade| file.paths(upgrade.to).state_dir);
         // Clear the table of an upgrade that has ended or was aborted.
-        if let Some(mut table) = successor_table.take_if(|it| Some(&it.state_dir) != state_dir.as_ref()) {
+        if let Some(mut table) =
+            successor_table.take_if(|it| Some(&it.state_dir) != new_agent_state_dir.as_ref())
+        {
             result = result.and(table.set(Vec::new()).await);
         }
-        if let Some((upgrade, state_dir)) = upgrade.zip(state_dir) {
-            // The bypass must not take the connections of another program. The cutover then finds that it is missing.
+        if let Some((upgrade, new_agent_state_dir)) = upgrade.zip(new_agent_state_dir) {
+            // Install the bypass only if its port can be bound, so that it takes no connections from another program.
+            // Otherwise the cutover finds that the bypass is missing.
             let bypass = ports
                 .bypass(upgrade)
                 .filter(|it| TcpListener::bind(it.from).is_ok());
             let wanted = bypass.into_iter().chain(ports.to_new_cluster(upgrade)).collect();
             let successor_result = successor_table
-                .get_or_insert_with(|| RedirectTable::new(state_dir))
+                .get_or_insert_with(|| RedirectTable::new(new_agent_state_dir))
                 .set(wanted)
                 .await;
             // A failure matters only if this upgrade is going to forward the ports.
@@ -243,8 +258,9 @@ impl UpgradeExecutor<'_> {
         Ok(differences)
     }
 
-    /// Finds the `pgoutput` consumers. Through a forwarded port, they would resume at an LSN of the old cluster and
-    /// silently skip changes.
+    /// Returns a difference for each logical replication consumer that uses the `pgoutput` plugin, apart from the
+    /// upgrade's own. Such a consumer remembers its position. Through a forwarded port, it would resume at an LSN of
+    /// the old cluster and silently skip changes.
     async fn consumers_with_positions(&self) -> Result<Vec<Difference>, UpgradeError> {
         let sql = format!(
             "SELECT slot_name FROM pg_replication_slots WHERE plugin = 'pgoutput' AND NOT temporary \
@@ -268,10 +284,10 @@ pub(in crate::upgrade) async fn route_subscriptions(
     let sql = format!(
         "SELECT datname, subconninfo FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid WHERE subname = '{UPGRADE_OBJECT_NAME}'"
     );
-    let present = query_pairs(&new.open("postgres").await?, &sql).await?;
+    let conninfo_by_database = query_pairs(&new.open("postgres").await?, &sql).await?;
     for database in databases {
         let wanted = old.subscription_conninfo(&database.name);
-        if present.get(&database.name) != Some(&wanted) {
+        if conninfo_by_database.get(&database.name) != Some(&wanted) {
             let session = new.open(&database.name).await?;
             if subscription_column(&session, "subname").await?.is_some() {
                 query_without_timeout(

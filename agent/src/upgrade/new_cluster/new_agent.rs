@@ -1,11 +1,11 @@
 //! Supervises the new cluster's agent on each node during a major upgrade, and cleans up after an abort.
 //!
 //! The new agent is this same program with its own configuration, and exits with its parent. As usual, its server keeps
-//! running and the next agent adopts it.
+//! running and the next agent adopts it. At the end of an upgrade with `--replace`, each node in turn *moves*: its new
+//! agent replaces the old one for good, on the old ports.
 //!
-//! `upgrade.transfer` is set if the upgrade runs `pg_upgrade` offline instead of using logical replication. A
-//! `Successor` describes the new version's directories. A node "moves" when its new agent replaces the old one for
-//! good.
+//! `upgrade.transfer` is set if the upgrade runs `pg_upgrade` offline instead of using logical replication. `to` is the
+//! new major version, and a `Successor` describes that version's directories.
 
 use crate::upgrade::new_cluster::error::NewAgentError;
 use crate::upgrade::new_cluster::node_file::new_cluster_name;
@@ -76,6 +76,7 @@ impl Upgrades {
             // poll until the cluster state changes.
             let work = async {
                 match active_upgrade {
+                    // A rollback after `pg_upgrade` needs the new cluster to stop on every node.
                     Some(upgrade) if is_pg_upgrade_rollback(&upgrade) => {
                         stop_agent(agent.take()).await;
                         self.stop_new_cluster_here(&state, upgrade).await.map(|()| false)
@@ -85,6 +86,7 @@ impl Upgrades {
                         stop_agent(agent.take()).await;
                         self.remove_aborted_upgrades(&state).await.map(|_| false)
                     }
+                    // The normal case: keep the new agent running, until it is this node's turn to move.
                     Some(upgrade) => {
                         self.ensure_new_agent(&state, upgrade, &mut agent).await?;
                         if self.is_next_to_move(&state, upgrade).await {
@@ -96,6 +98,7 @@ impl Upgrades {
                         }
                         Ok(false)
                     }
+                    // There is no upgrade, or it is being aborted. Stop the new agent, and remove what is left.
                     None => {
                         stop_agent(agent.take()).await;
                         match rollback_is_pending(&state) {
@@ -105,6 +108,7 @@ impl Upgrades {
                     }
                 }
             };
+            // Run that work. The result is `None` if this agent is told to stop first.
             let result = tokio::select! {
                 result = work => Some(result),
                 _ = stop.wait_for(|stop| *stop) => None,
@@ -184,6 +188,7 @@ impl Upgrades {
                 let programs = programs.transpose()?;
                 let config_text = node_file.new_agent_config(&state, &upgrade_copy, programs.as_deref())?;
                 let paths = node_file.paths(upgrade_copy.to);
+                // Refuse to adopt files that no upgrade has created, because an abort would delete them.
                 if let Some(path) = paths.foreign_files().first() {
                     return Err(NewAgentError::ForeignFile { path: path.clone() });
                 }
@@ -214,8 +219,8 @@ impl Upgrades {
     /// Cleans up after a `pg_upgrade` run that was reverted. Each node does this itself, because the current primary
     /// may be another node, which cannot see how far the run got here.
     async fn clear_reverted_conversion(&self, upgrade: &Upgrade) -> Result<(), NewAgentError> {
-        // With a file copy, the primary (the writable node) may be using these directories right now. Otherwise, a
-        // conversion that has begun although the cutover has not must stem from a reverted run.
+        // `Building` and `Ready` precede the cutover, so traces of `pg_upgrade` (`is_begun`) stem from a reverted run.
+        // The exception is the primary (the writable node) during a file copy, which may be using the directories now.
         let is_copying = upgrade.copies_files && (self.writable)().is_some();
         let is_reverted =
             matches!(upgrade.phase, UpgradePhase::Building | UpgradePhase::Ready) && !is_copying;
@@ -228,7 +233,7 @@ impl Upgrades {
         }
     }
 
-    /// Describes the target of `pg_upgrade` without its binaries, for cleanup.
+    /// Describes the target directories of `pg_upgrade`, for cleanup only. `bin_dir` and `transfer` are placeholders.
     fn successor(&self, to: u32) -> Option<Successor> {
         let paths = self.file.paths(to);
         Some(Successor {
@@ -248,6 +253,7 @@ impl Upgrades {
         upgrade: &Upgrade,
     ) -> Result<(), NewAgentError> {
         let me = self.consensus.node_id();
+        // `ended` lists the nodes that have already reported this.
         if upgrade.ended.contains(&me) {
             return Ok(());
         }
@@ -266,6 +272,7 @@ impl Upgrades {
         Ok(self.propose(None, command).await?)
     }
 
+    /// Kills all processes of this node's server of the new major version `to`.
     async fn kill_new_server(
         &self,
         state: &ClusterState,
@@ -273,7 +280,8 @@ impl Upgrades {
         data_dir: &Path,
         state_dir: &Path,
     ) -> Result<(), NewAgentError> {
-        // The state no longer records which cluster name an aborted upgrade used, so try both.
+        // The new cluster's name depends on `--replace`. The state no longer records that option for an aborted
+        // upgrade, so try both names.
         for replaces in [false, true] {
             let (cluster, node) = (
                 new_cluster_name(state, to, replaces),
@@ -420,6 +428,7 @@ fn write_state_dir(dir: &Path, upgrade_id: &str, config_text: &str) -> io::Resul
 
 /// Starts the new agent with the configuration `file`. Its standard input is the pipe through which it is stopped.
 fn spawn_agent(file: &Path) -> io::Result<Child> {
+    // `--beside` tells the new agent that it runs next to the old cluster's agent.
     let mut command = Command::new("/proc/self/exe");
     command
         .arg("--beside")
@@ -428,7 +437,7 @@ fn spawn_agent(file: &Path) -> io::Result<Child> {
         .stdin(Stdio::piped());
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
-        // Configuration overrides are already included in the new agent's file.
+        // Configuration overrides (`PGCTL_SECTION__KEY`) are already included in the new agent's file.
         if UNINHERITED_VARIABLES.contains(&&*text) || (text.starts_with("PGCTL_") && text.contains("__")) {
             command.env_remove(&name);
         }

@@ -121,6 +121,7 @@ impl NodeFile {
         state: &ClusterState,
         upgrade: &Upgrade,
     ) -> std::io::Result<()> {
+        // This is `None` in the three cases that `PredecessorInfo::old_server` lists.
         let postgres = self
             .config
             .postgres
@@ -188,8 +189,10 @@ impl NodeFile {
                 "cluster.awaits_data",
                 (upgrade.transfer.is_some() || upgrade.copies_files).into(),
             ),
+            // The new cluster is not a standby cluster that follows another one, and this node may bootstrap it.
             ("cluster.follows", "".into()),
             ("cluster.join_only", false.into()),
+            // The agent's own ports are shifted too.
             ("peer.listen", offset_listen_address(config.peer.listen, offset)?),
             (
                 "peer.advertise",
@@ -238,6 +241,8 @@ impl NodeFile {
 /// Returns the new server's parameters, raised as needed for logical replication in both directions.
 fn replication_parameters(postgres: &Postgres, upgrade: &Upgrade) -> BTreeMap<String, String> {
     let mut parameters = postgres.parameters.clone();
+    // Two clusters must not write to one WAL archive, so remove the archive parameters. An upgrade that an earlier
+    // release started (empty `options`) keeps them.
     if !upgrade.options.is_empty() {
         parameters.retain(|name, _| !ARCHIVE_PARAMETERS.contains(&name.to_ascii_lowercase().as_str()));
     }
@@ -248,6 +253,7 @@ fn replication_parameters(postgres: &Postgres, upgrade: &Upgrade) -> BTreeMap<St
     // Start from the defaults for zero databases. The minimums recorded in the upgrade's options override them.
     let mut minimums = crate::upgrade::plan::capacity::default_parameters(0, upgrade.to);
     minimums.extend(upgrade.options.parameters.clone());
+    // Raise each parameter to its minimum, and keep a configured value that is higher.
     for (name, minimums) in minimums {
         let configured = parameters.get(&name).and_then(|value| value.parse::<u64>().ok());
         parameters.insert(
@@ -260,7 +266,8 @@ fn replication_parameters(postgres: &Postgres, upgrade: &Upgrade) -> BTreeMap<St
     parameters
 }
 
-/// The new cluster's name.
+/// Returns the new cluster's name. With `--replace` (`replaces`), it is the old cluster's name. Otherwise the new major
+/// version is appended.
 pub(in crate::upgrade) fn new_cluster_name(state: &ClusterState, to: u32, replaces: bool) -> String {
     match replaces {
         true => state.name.clone(),
@@ -296,6 +303,8 @@ fn bootstrap_settings(state: &ClusterState) -> Table {
     let mut settings = state.settings.clone();
     settings.stonith = StonithMode::None;
     let mut table = Table::new();
+    // Skip `timing`, which names a preset, because the individual `timing.*` values are copied. A value that looks like
+    // an integer is written as one.
     for setting in SETTING_KEYS.iter().filter(|setting| setting.name != "timing") {
         let value = setting.value(&settings);
         let value = value.parse().map_or_else(|_| Value::from(value), Value::Integer);

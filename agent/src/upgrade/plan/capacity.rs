@@ -30,7 +30,7 @@ pub(in crate::upgrade) struct ClusterScale {
     pub relations: u64,
 }
 
-/// The old server's integer parameters, in their own units.
+/// The old server's integer parameters, in their own units. Those with a negative value are left out.
 pub(in crate::upgrade) struct Parameters(BTreeMap<String, u64>);
 
 impl Parameters {
@@ -56,7 +56,8 @@ impl Parameters {
         to: u32,
     ) -> Result<BTreeMap<String, u64>, UpgradeError> {
         let mut minimums = default_parameters(scale.databases, to);
-        // The schema is loaded in one transaction, which locks each relation, and its types and constraints.
+        // The schema is loaded in one transaction, which locks each relation, and its types and constraints. So allow
+        // four locks per relation. The lock table holds about `max_locks_per_transaction` times `max_connections`.
         let locks = (4 * scale.relations).div_ceil(self.get("max_connections")?.max(1));
         minimums.insert("max_locks_per_transaction".to_owned(), locks);
         for (name, value) in &mut minimums {
@@ -89,8 +90,10 @@ pub(in crate::upgrade) async fn checks(
     scale: ClusterScale,
     copies_files: bool,
 ) -> Result<Vec<Check>, UpgradeError> {
-    // Each step finds the problems for one check. For a rollback, the old cluster must be able to subscribe to every
-    // database of the new one.
+    // Each block below finds the problems for one check, and the list at the end turns them into results.
+    //
+    // For a rollback, the old cluster must be able to subscribe to every database of the new one. The query returns
+    // each parameter that is too low for that.
     let sql = SUBSCRIBER_LIMITS.replace("$DATABASES", &scale.databases.to_string());
     let low_subscriber_limits = session.rows(&sql).await?.into_iter();
     let low_subscriber_limits =
@@ -123,7 +126,7 @@ pub(in crate::upgrade) async fn checks(
     // Estimate how much WAL the replication slots retain during the initial copy.
     let wal_bytes_per_second = wal_rate(session).await?;
     let retained_wal_bytes = wal_bytes_per_second.saturating_mul(scale.bytes / COPY_BYTES_PER_SECOND);
-    // The parameter is -1, and therefore absent here, if there is no limit.
+    // Convert the limit from MiB to bytes. Without a limit, the parameter is -1, which `Parameters` leaves out.
     let budget = parameters.0.get("max_slot_wal_keep_size").map(|mib| mib << 20);
     let exceeds_budget = budget
         .filter(|budget| retained_wal_bytes > *budget)

@@ -1,8 +1,8 @@
 //! The checks of `pgctl upgrade plan` that are a single query. `$TO` stands for the new major version, and
 //! `$MAX_TEMPLATE_BYTES` for the size limit of a template database.
 //!
-//! Each title states the condition under which the check passes. The IDs are released names. The cutover is the moment
-//! at which clients are switched to the new cluster.
+//! Each title states the condition under which the check passes. The IDs are part of the public API. The cutover is the
+//! moment at which clients are switched to the new cluster.
 
 use crate::upgrade::plan::findings::Severity;
 use crate::upgrade::replication::wal_marker;
@@ -37,6 +37,8 @@ const FOR_PG_UPGRADE: [&str; 6] = [
     "own-archive",
 ];
 
+/// The ID of the check for `FOR ALL TABLES` publications. It is needed only while outdated agents force the upgrade to
+/// mark its progress with a table row, which such a publication would include, instead of in the WAL (`wal_marker`).
 const ALL_TABLES: &str = "all-tables-publications";
 
 /// Returns whether the check `id` is needed. `replicates` is false for the `pg_upgrade` method, and `level` is the
@@ -60,6 +62,8 @@ pub(in crate::upgrade) const CHECKS: &[Check] = &[
         title: "there are enough replication slots and WAL senders for all databases",
         scope: CheckScope::Cluster,
         verdict: Severity::Block,
+        // The upgrade needs three per database, for one apply worker and two table synchronization workers. The query
+        // adds the existing slots, and two more.
         sql: "SELECT name || ' = ' || setting || ', ' || needed || ' are needed' FROM pg_settings, \
               (SELECT 2 + 3 * count(*) + (SELECT count(*) FROM pg_replication_slots) AS needed FROM pg_database \
                WHERE datallowconn AND NOT datistemplate) n \
@@ -71,6 +75,8 @@ pub(in crate::upgrade) const CHECKS: &[Check] = &[
         title: "updates and deletes can be replicated",
         scope: CheckScope::Database,
         verdict: Severity::Block,
+        // Finds permanent user tables whose replica identity is NOTHING (`n`), the default (`d`) without a usable
+        // primary key, or an index (`i`) that no longer exists. Tables of extensions are left out.
         sql: "SELECT c.oid::regclass::text || CASE c.relreplident WHEN 'n' THEN ': REPLICA IDENTITY NOTHING' \
                 WHEN 'i' THEN ': its replica identity index was dropped' ELSE ': no primary key' END FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
               WHERE c.relkind = 'r' AND c.relpersistence = 'p' AND n.nspname !~ '^pg_' \
@@ -87,6 +93,7 @@ pub(in crate::upgrade) const CHECKS: &[Check] = &[
         title: "no replica identity contains a generated column",
         scope: CheckScope::Database,
         verdict: Severity::Block,
+        // Finds generated columns in the identifying index. From version 18 on, REPLICA IDENTITY FULL (`f`) counts too.
         sql: "SELECT format('%s: column %I', c.oid::regclass, attname) FROM pg_class c JOIN pg_attribute a ON attrelid = c.oid \
               WHERE relkind = 'r' AND relpersistence = 'p' AND attgenerated <> '' AND NOT attisdropped \
               AND (relreplident = 'f' AND $TO >= 18 OR EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND attnum = ANY (indkey) \
@@ -98,6 +105,8 @@ pub(in crate::upgrade) const CHECKS: &[Check] = &[
         title: "rows of tables without a key can be compared",
         scope: CheckScope::Database,
         verdict: Severity::Block,
+        // `parts` lists the column types of tables with REPLICA IDENTITY FULL and no primary key, and expands domains,
+        // arrays and composite types. The query reports each base type without a default B-tree or hash operator class.
         sql: "WITH RECURSIVE parts (relid, attname, typid) AS ( \
                 SELECT c.oid, attname, atttypid FROM pg_class c JOIN pg_attribute ON attrelid = c.oid \
                 WHERE relkind = 'r' AND relpersistence = 'p' AND relreplident = 'f' AND attnum > 0 AND NOT attisdropped \
@@ -117,7 +126,9 @@ pub(in crate::upgrade) const CHECKS: &[Check] = &[
         title: "constraints and indexes work without a search path",
         scope: CheckScope::Database,
         verdict: Severity::Block,
-        // A plan must not run the application's functions, so this finds only calls of other functions.
+        // `users` lists check constraints, domain constraints, and expression or partial indexes. `called` lists their
+        // SQL and PL/pgSQL functions that set no search path. A plan must not run those, so the query searches their
+        // source text, which finds only unqualified calls of functions outside `pg_catalog`.
         sql: "WITH users (relid, classid, objid) AS ( \
                 SELECT conrelid, tableoid, oid FROM pg_constraint WHERE contype = 'c' AND conrelid <> 0 \
                 UNION ALL SELECT attrelid, c.tableoid, c.oid FROM pg_constraint c JOIN pg_attribute ON atttypid = contypid \
@@ -154,6 +165,7 @@ pub(in crate::upgrade) const CHECKS: &[Check] = &[
         title: "only this cluster's nodes receive physical replication",
         scope: CheckScope::Cluster,
         verdict: Severity::Warn,
+        // Finds physical slots and slotless streaming connections whose names do not look like pgctl's own.
         sql: "SELECT 'slot ' || slot_name FROM pg_replication_slots WHERE slot_type = 'physical' AND NOT temporary \
               AND NOT starts_with(slot_name, 'pgctl_') UNION ALL SELECT format('%s at %s', application_name, client_addr) \
               FROM pg_stat_replication r WHERE state = 'streaming' AND application_name !~ '^pgctl|_e[0-9]+(_|$)' \
@@ -270,7 +282,7 @@ pub(in crate::upgrade) const CHECKS: &[Check] = &[
         title: "user data in extension tables can be copied",
         scope: CheckScope::Database,
         verdict: Severity::Warn,
-        // The limit is that of `extension_rows`, compared with the server's row estimate.
+        // The cutover copies an extension's table only up to 10,000 rows. This uses the server's row estimate.
         sql: "SELECT c.oid::regclass || ' of ' || extname || ', ' || c.reltuples::bigint || ' rows' \
               FROM pg_extension, unnest(extconfig) AS id JOIN pg_class c ON c.oid = id WHERE c.relkind = 'r' AND c.reltuples > 10000",
         hint: "These rows will be missing on the new cluster. Delete old rows, or copy them manually after the cutover (pg_dump --data-only --table).",

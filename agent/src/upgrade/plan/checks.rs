@@ -1,7 +1,7 @@
 //! The read-only checks of `pgctl upgrade plan`, which find blockers of a major upgrade while the server keeps serving.
 //!
 //! `Check` is the definition of a check that consists of one query, and `Found` is the result of any check. Check IDs,
-//! such as `room` (disk space), are released names.
+//! such as `room` (disk space), are part of the public API.
 
 use crate::upgrade::cutover::reconcile::MAX_TEMPLATE_BYTES;
 use crate::upgrade::error::UpgradeError;
@@ -19,7 +19,8 @@ use std::path::Path;
 /// Runs the checks against the local server, and computes the new cluster's parameters.
 ///
 /// `to_major` is the new version. `transfer` is the mode of `pg_upgrade`, or `None` for logical replication. With
-/// `copies_files`, the initial copy is a base backup instead of a copy of the rows.
+/// `copies_files`, the initial copy is a base backup instead of a copy of the rows. `view` has the latest report of
+/// each node's agent.
 pub(in crate::upgrade) async fn plan(
     server: &Instance,
     state: &ClusterState,
@@ -71,7 +72,7 @@ pub(in crate::upgrade) async fn plan(
         .filter(is_applicable)
         .map(|it| (it, Vec::new()))
         .collect();
-    let query = |check: &Check| {
+    let sql_for = |check: &Check| {
         let sql = check.sql.replace("$TO", &to_major.to_string());
         sql.replace("$MAX_TEMPLATE_BYTES", &MAX_TEMPLATE_BYTES.to_string())
     };
@@ -79,7 +80,7 @@ pub(in crate::upgrade) async fn plan(
         .iter_mut()
         .filter(|(it, _)| it.scope == CheckScope::Cluster)
     {
-        *findings = query_column(cluster_session.as_ref(), &query(check)).await?;
+        *findings = query_column(cluster_session.as_ref(), &sql_for(check)).await?;
     }
     let mut scale = ClusterScale {
         databases: database_names.len() as u64,
@@ -92,15 +93,16 @@ pub(in crate::upgrade) async fn plan(
             .iter_mut()
             .filter(|(it, _)| it.scope == CheckScope::Database)
         {
-            let found = query_column(session.as_ref(), &query(check)).await?;
+            let found = query_column(session.as_ref(), &sql_for(check)).await?;
             findings.extend(found.into_iter().map(|line| format!("{name}: {line}")));
         }
         // Track the largest number of user tables and relations (OIDs from 16384 upward) in any database.
-        for (max_count, kinds) in [
+        for (max_count, relkind_condition) in [
             (&mut scale.tables, "IN ('r', 'p')"),
             (&mut scale.relations, "IS NOT NULL"),
         ] {
-            let sql = format!("SELECT count(*) FROM pg_class WHERE oid >= 16384 AND relkind {kinds}");
+            let sql =
+                format!("SELECT count(*) FROM pg_class WHERE oid >= 16384 AND relkind {relkind_condition}");
             let count = query_column(session.as_ref(), &sql)
                 .await?
                 .first()
@@ -160,6 +162,7 @@ async fn query_column(session: &dyn SqlSession, sql: &str) -> Result<Vec<String>
 }
 
 async fn check_new_version(server: &Instance, to: u32, bin_dir: Option<&str>) -> Found {
+    // `server_version_num` is, for example, 160004 for version 16.4.
     let current_major = server.version_num() / 10_000;
     let mut findings = Vec::new();
     if to <= current_major {

@@ -52,7 +52,7 @@ struct TableComparison {
 type Buckets = BTreeMap<String, (String, String)>;
 
 /// Compares the table that comes after `after_table` of `after_database` and, with `batch`, further ones of its
-/// database. Returns `None` after the last table.
+/// database. Empty names start with the first table. Returns `None` after the last table.
 pub(in crate::upgrade) async fn compare_next(
     upgrades: &Upgrades,
     after_database: &str,
@@ -130,7 +130,8 @@ async fn compare_batch(
     Ok(results)
 }
 
-/// Returns the next replicated tables, as quoted SQL names.
+/// Returns up to `limit` replicated tables that follow the table `after` in OID order, as quoted SQL names. An empty
+/// `after` starts with the first table. The upgrade's own marker table is left out.
 async fn tables_after(
     from: &Primary,
     database: &Database,
@@ -151,6 +152,9 @@ async fn tables_after(
 }
 
 /// Starts a transaction on both servers in which `table` has the same rows, if replication is correct.
+///
+/// A third session blocks writes to the table on the publisher. Once the subscriber has caught up, both servers take
+/// their snapshots, and the lock is released.
 async fn take_matching_snapshots(
     publisher: &Primary,
     (from, to): (&Session, &Session),
@@ -189,6 +193,7 @@ async fn compare_table(
     let mut rows = 0;
     let mut idle_rounds = 0;
     while idle_rounds < MAX_IDLE_ROUNDS {
+        // From the second round on, first let the subscriber catch up.
         if unmatched.is_some() {
             tokio::time::sleep(ROUND_INTERVAL).await;
             wait_for_marker(from, to, database, MarkerKind::Comparison, CATCH_UP_TIMEOUT).await?;
@@ -199,6 +204,7 @@ async fn compare_table(
                 .await
                 .is_ok();
         if has_matching_snapshots {
+            // The conclusive scan replaces the results of earlier rounds, so it considers all buckets again.
             unmatched = None;
         } else if unmatched.is_some() {
             // The failed attempt may have left transactions open.
@@ -208,7 +214,7 @@ async fn compare_table(
             )?;
         }
         // Scan both clusters, and then release the snapshots, if any.
-        let (source, target) =
+        let (publisher_buckets, subscriber_buckets) =
             tokio::try_join!(buckets(publisher, from, &sql), buckets(subscriber, to, &sql))?;
         if has_matching_snapshots {
             tokio::try_join!(
@@ -216,21 +222,26 @@ async fn compare_table(
                 query_without_timeout(to, "ROLLBACK")
             )?;
         }
-        rows = source
+        rows = publisher_buckets
             .values()
             .filter_map(|(count, _)| count.parse::<u64>().ok())
             .sum();
         // Keep the buckets that still differ.
-        let differs = |bucket: &&String| source.get(*bucket) != target.get(*bucket);
+        let differs = |bucket: &&String| publisher_buckets.get(*bucket) != subscriber_buckets.get(*bucket);
         let still_unmatched: Vec<String> = match &unmatched {
             Some(unmatched) => unmatched.iter().filter(differs).cloned().collect(),
             None => {
-                let mut all: Vec<&String> = source.keys().chain(target.keys()).collect();
+                let mut all: Vec<&String> = publisher_buckets
+                    .keys()
+                    .chain(subscriber_buckets.keys())
+                    .collect();
                 all.sort();
                 all.dedup();
                 all.into_iter().filter(differs).cloned().collect::<Vec<_>>()
             }
         };
+        // Stop once all buckets match, or after a conclusive scan. A round is idle unless it has matched another
+        // bucket.
         let done = still_unmatched.is_empty() || has_matching_snapshots;
         let progressed = unmatched
             .as_ref()

@@ -133,57 +133,66 @@ impl ReplicationLink<'_> {
     pub async fn subscribe(&self, start: SubscriptionStart) -> Result<(), UpgradeError> {
         let copies_rows = start == SubscriptionStart::CopyRows;
         let action = "subscribe to the other cluster";
-        let to = self.to.open(&self.database.name).await?;
+        let subscriber_session = self.to.open(&self.database.name).await?;
         // An existing subscription needs at most to be enabled.
-        match subscription_column(&to, "subenabled").await?.as_deref() {
+        match subscription_column(&subscriber_session, "subenabled")
+            .await?
+            .as_deref()
+        {
             Some("t") => return Ok(()),
-            Some(_) => return self.enable(&to, start).await,
+            Some(_) => return self.enable(&subscriber_session, start).await,
             None => {}
         }
         // Before the initial copy, remove what earlier attempts have left in both clusters.
         if copies_rows {
-            let from = self.from.open(&self.database.name).await?;
+            let publisher_session = self.from.open(&self.database.name).await?;
             // After an interrupted rollback, reverse replication would send the `TRUNCATE` below to the cluster that
             // serves clients.
-            unsubscribe(&from).await?;
-            drop_slot(&to, self.database).await?;
+            unsubscribe(&publisher_session).await?;
+            drop_slot(&subscriber_session, self.database).await?;
             // An earlier attempt may have created the slot but not the subscription.
-            drop_slot(&from, self.database).await?;
+            drop_slot(&publisher_session, self.database).await?;
             // An earlier copy may have left rows. User tables have OIDs from 16384 on.
             let has_rows_sql = "SELECT 1 FROM pg_class WHERE oid >= 16384 AND relkind = 'r' AND pg_relation_size(oid) > 0 LIMIT 1";
-            if query_text(&to, action, has_rows_sql).await?.is_some()
-                && let Some(tables) = query_text(&to, action, REPLICATED_TABLES_SQL).await?
+            if query_text(&subscriber_session, action, has_rows_sql)
+                .await?
+                .is_some()
+                && let Some(tables) = query_text(&subscriber_session, action, REPLICATED_TABLES_SQL).await?
             {
                 self.to
                     .run_long(
-                        &to,
+                        &subscriber_session,
                         &format!("SET LOCAL session_replication_role = replica; TRUNCATE {tables}"),
                     )
                     .await?;
             }
             // Old rows may violate `NOT VALID` check constraints, so these are dropped until the copy is complete.
-            super::cutover::not_valid_constraints::remove(&to).await?;
+            super::cutover::not_valid_constraints::remove(&subscriber_session).await?;
         }
-        // Record that the subscriber is complete so far (its "baseline"), so that changes that it misses in a later
-        // failover can be detected.
+        // Record the subscriber's baseline: the timeline on which it has missed nothing, and how it commits from now
+        // on. That lets `gap` detect changes that it misses in a later failover.
         match start {
-            SubscriptionStart::CopyRows => continuity::record_baseline(&to, CommitMode::Asynchronous).await?,
-            SubscriptionStart::AfterFileCopy => {
-                continuity::record_baseline(&to, CommitMode::Synchronous).await?
+            SubscriptionStart::CopyRows => {
+                continuity::record_baseline(&subscriber_session, CommitMode::Asynchronous).await?
             }
-            // The baseline (see `continuity`) was recorded before clients were switched.
+            SubscriptionStart::AfterFileCopy => {
+                continuity::record_baseline(&subscriber_session, CommitMode::Synchronous).await?
+            }
+            // The baseline was recorded before clients were switched.
             SubscriptionStart::AtCutover => {}
         }
-        // The second argument is the subscription's `synchronous_commit`.
-        let commit_settings = continuity::commit_options(&to, if copies_rows { "off" } else { "on" }).await?;
+        // Choose the subscription's options, and create it. Its `synchronous_commit` is off only for a copy of rows.
+        let commit_settings =
+            continuity::commit_options(&subscriber_session, if copies_rows { "off" } else { "on" }).await?;
         // Without `failover = true`, the subscription would clear the slot's failover flag.
         let is_failover_slot = start == SubscriptionStart::AtCutover
-            && supports_failover_slots(&to).await?
+            && supports_failover_slots(&subscriber_session).await?
             && supports_failover_slots(&self.from.open(&self.database.name).await?).await?;
-        // From version 16 on, workers act as each table's owner, and refuse a table whose policies apply to that role.
+        // From version 16 on, workers act as each table's owner, and refuse a table whose row security policies
+        // apply to that role. `run_as_owner` makes them act as the subscription's owner instead.
         let forces_policies_sql = "SELECT 1 FROM pg_class WHERE relforcerowsecurity AND relrowsecurity \
                                AND current_setting('server_version_num')::int >= 160000 LIMIT 1";
-        let owner_option = query_text(&to, action, forces_policies_sql)
+        let owner_option = query_text(&subscriber_session, action, forces_policies_sql)
             .await?
             .map_or("", |_| ", run_as_owner = true");
         let sql = format!(
@@ -193,11 +202,11 @@ impl ReplicationLink<'_> {
             slot_name(self.database),
             if is_failover_slot { ", failover = true" } else { "" },
         );
-        self.to.run_long(&to, &sql).await?;
+        self.to.run_long(&subscriber_session, &sql).await?;
         // A subscription that copies no rows was created disabled, so that `enable` can set its start position first.
         match copies_rows {
             true => Ok(()),
-            false => self.enable(&to, start).await,
+            false => self.enable(&subscriber_session, start).await,
         }
     }
 
@@ -215,6 +224,7 @@ impl ReplicationLink<'_> {
                 slot_name(self.database)
             );
             if let Some(start_lsn) = query_text(&from, action, &start_lsn).await? {
+                // A subscription's origin is named `pg_` and its OID. Set it only if it has no position yet.
                 let advance_sql = format!(
                     "SELECT pg_replication_origin_advance('pg_' || oid, '{start_lsn}') FROM pg_subscription \
                      WHERE subname = '{UPGRADE_OBJECT_NAME}' AND subdbid = (SELECT oid FROM pg_database WHERE datname = current_database()) \
@@ -263,6 +273,7 @@ impl ReplicationLink<'_> {
 
     pub async fn copy_progress(&self) -> Result<CopyProgress, UpgradeError> {
         let to = self.to.open(&self.database.name).await?;
+        // Count all tables, those in state `r` (ready), and the errors of this database's workers.
         let errors = "SELECT coalesce(sum(apply_error_count + sync_error_count), 0) FROM pg_stat_subscription_stats s \
                       JOIN pg_subscription u ON u.oid = s.subid AND u.subdbid = \
                       (SELECT oid FROM pg_database WHERE datname = current_database())";
@@ -326,7 +337,8 @@ pub(super) async fn pause(to: &Session) -> Result<(), UpgradeError> {
     Ok(())
 }
 
-/// Returns whether the server's version can synchronize logical slots to standbys.
+/// Returns whether the server's version can synchronize logical slots to standbys. `server_version_num` is 10,000 times
+/// the major version, plus the minor version.
 pub(super) async fn supports_failover_slots(session: &Session) -> Result<bool, UpgradeError> {
     let sql = format!(
         "SELECT current_setting('server_version_num')::int >= {}",
@@ -371,6 +383,7 @@ pub(super) async fn drop_slot(session: &Session, database: &Database) -> Result<
     );
     let active_sql =
         format!("SELECT 1 FROM pg_replication_slots WHERE active_pid IS NOT NULL AND ({condition})");
+    // An active slot cannot be dropped, so terminate the WAL senders until none is left.
     let begun = tokio::time::Instant::now();
     while query_text(session, action, &active_sql).await?.is_some() {
         if begun.elapsed() > SQL_TIMEOUT {

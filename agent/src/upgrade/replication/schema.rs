@@ -103,7 +103,8 @@ pub(in crate::upgrade) async fn require_replica_identities(
     Ok(())
 }
 
-/// Creates the marker that is written to measure the subscriber's progress.
+/// Creates the marker that is written to measure the subscriber's progress. It has one row for each kind of waiter, a
+/// cutover or a comparison. A waiter changes `turn` in its row, and waits for that change to reach the subscriber.
 const MARKER_TABLE: &str = "CREATE TABLE pgctl_upgrade.mark (id int PRIMARY KEY, turn bigint NOT NULL);";
 /// Replaces the table where a `FOR ALL TABLES` publication would include it.
 const MARKER_SEQUENCE: &str = "CREATE SEQUENCE pgctl_upgrade.mark;";
@@ -237,11 +238,13 @@ impl ClientPrograms<'_> {
             .collect();
         let schema =
             omit_fixed_extension_schemas(&without_upgrade_objects(&schema), &fixed_schema_extensions);
+        // The new cluster's agents may already have created the schema `pgctl`.
         let schema = tolerate_missing_functions(&schema).replacen(
             "\nCREATE SCHEMA pgctl;\n",
             "\nCREATE SCHEMA IF NOT EXISTS pgctl;\n",
             1,
         );
+        // Use the same kind of marker as the old cluster. `wal_marker::is_used` is true if that is the sequence.
         let marker = match wal_marker::is_used(&old.open(&database.name).await?).await? {
             true => MARKER_SEQUENCE,
             false => MARKER_TABLE,
@@ -269,8 +272,8 @@ impl ClientPrograms<'_> {
 
     /// Runs a client program against `server`.
     ///
-    /// A dump has the encoding of its database, so each character of `input` and of the standard output represents one
-    /// byte.
+    /// A dump has the encoding of its database, which need not be UTF-8. To pass it through a `String` unchanged, each
+    /// character of `input` and of the standard output represents one byte.
     async fn run(
         &self,
         program: &'static str,
@@ -306,6 +309,8 @@ impl ClientPrograms<'_> {
                 let _ = stdin.write_all(&bytes).await;
             }
         };
+        // Write the input and collect the output concurrently. `while_program_works` returns `None` if the program
+        // makes no progress for `PROGRAM_STALL_TIMEOUT`.
         let finished = async { tokio::join!(write, child.wait_with_output()).1 };
         let output = while_program_works(pid, PROGRAM_STALL_TIMEOUT, Box::pin(finished))
             .await
@@ -450,8 +455,8 @@ pub(in crate::upgrade) async fn update_extensions(
             .flatten()
             .flatten()
         {
-            // Run the update as the bootstrap superuser. An extension's new objects belong to the user that runs the
-            // script, and PostgreSQL records that user in their privileges.
+            // Run the update as the bootstrap superuser (OID 10). An extension's new objects belong to the user that
+            // runs the script, and PostgreSQL records that user in their privileges.
             let update = format!(
                 "SELECT set_config('role', rolname, true) FROM pg_roles WHERE oid = 10; ALTER EXTENSION {name} UPDATE"
             );

@@ -65,6 +65,7 @@ impl CrashPlan {
         })
     }
 
+    /// Never crashes, because no run reaches operation `u32::MAX`. Operations are still counted.
     pub fn none() -> Arc<CrashPlan> {
         CrashPlan::at(u32::MAX, CrashKind::Before)
     }
@@ -80,6 +81,8 @@ impl CrashPlan {
         let _ = self.dead.subscribe().wait_for(|dead| *dead).await;
     }
 
+    /// Counts the operation that is about to run, and returns what happens at it. With `only_statement`, other
+    /// operations proceed uncounted until the crash.
     fn next(&self, statement: &str) -> NextOutcome {
         if self
             .only_statement
@@ -101,7 +104,8 @@ impl CrashPlan {
         std::future::pending().await
     }
 
-    /// Runs an operation, or crashes at it as planned.
+    /// Runs an operation, or crashes at it as planned. `statement` is its SQL, or empty if it opens a session or makes
+    /// a proposal.
     async fn run_or_crash<T>(&self, statement: &str, operation: impl Future<Output = T>) -> T {
         match self.next(statement) {
             NextOutcome::Proceed => operation.await,

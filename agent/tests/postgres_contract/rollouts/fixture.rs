@@ -52,7 +52,9 @@ SELECT coalesce(string_agg(line, E'\\n' ORDER BY line), '') FROM (
 /// A server with a database, and the replicated state of a single-node cluster.
 pub struct RolloutHarness {
     pub node: Node,
+    /// The replicated cluster state, which outlives the agents.
     group: SharedState,
+    /// The server's current timeline. Each start promotes it to the next one.
     timeline: u32,
     /// The number of rollouts started so far.
     changes: u32,
@@ -115,6 +117,7 @@ impl RolloutHarness {
         });
     }
 
+    /// Returns access to the server that never crashes, for dumping the schema.
     fn session(&self) -> CrashingServer {
         CrashingServer {
             server: self.node.pg.clone(),
@@ -149,6 +152,7 @@ impl RolloutHarness {
         let terminate_and_wait = "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE application_name = 'pgctl-rollout'";
         let terminate =
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'pgctl-rollout'";
+        // Only PostgreSQL 14 and later can wait for a terminated backend to exit.
         let version = self.node.pg.server_version();
         self.query(if version >= 140_000 {
             terminate_and_wait
@@ -226,6 +230,7 @@ impl RolloutHarness {
 
     /// Requests an abort with undo. Returns whether it was accepted.
     pub fn request_undo(&self) -> bool {
+        // `true` also undoes the steps that were applied.
         self.observer().abort(true)
     }
 
@@ -262,6 +267,7 @@ impl RolloutHarness {
             group: self.group.clone(),
             crash_plan: Arc::clone(crash_plan),
         };
+        // This is the agent's executor of rollouts. The closure tells it that the server accepts writes in `epoch`.
         let rollouts = Rollouts::new(
             Arc::new(consensus),
             Some(Arc::new(server)),
@@ -295,6 +301,7 @@ impl RolloutHarness {
     }
 }
 
+/// Converts a step of the planner into the form in which the cluster state stores it.
 fn to_rollout_step(step: Step) -> RolloutStep {
     let class = match step.class {
         Class::Transaction => StepClass::Transaction,

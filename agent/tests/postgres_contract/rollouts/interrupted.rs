@@ -15,7 +15,7 @@ const FAILED: RunOutcome = RunOutcome::Settled(RolloutPhase::Failed);
 const ABORTED: RunOutcome = RunOutcome::Settled(RolloutPhase::Aborted);
 const DONE: RunOutcome = RunOutcome::Settled(RolloutPhase::Done);
 
-/// Selects the session that is running a rollout statement.
+/// The end of a query that selects the session that is running a rollout statement.
 const WORKER: &str = "FROM pg_stat_activity WHERE application_name = 'pgctl-rollout' AND state = 'active'";
 
 #[test]
@@ -31,7 +31,8 @@ fn backfill_updates_only_selected_rows_once() {
                  INSERT INTO base SELECT n, 0 FROM generate_series(1, 10) n; INSERT INTO heir SELECT n, 0 FROM generate_series(11, 20) n",
             )
             .await;
-        // The planner never produces such a step, but a trigger could change the key without its knowledge.
+        // A backfill that changes the primary key must fail without changing a row. The planner never produces such a
+        // step, but a trigger could change the key without its knowledge.
         let mut steps = harness.plan("UPDATE orders SET touched = 1").await;
         steps[0].class = StepClass::Backfill {
             table: "days".to_owned(),
@@ -172,6 +173,8 @@ fn undo_keeps_preexisting_index() {
 fn abort_completes_irreversible_step() {
     on_each_version(|fixture| async move {
         let mut harness = RolloutHarness::new(&fixture).await;
+        // Each case has a change that cannot be undone, a query that is true once it is half done, and one that is true
+        // once it is complete. An abort must complete the change instead of leaving it half done.
         for (change, is_half_done, is_finished) in [
             (
                 "DROP INDEX CONCURRENTLY orders_state",
@@ -191,6 +194,8 @@ fn abort_completes_irreversible_step() {
                 let steps = harness.plan(change).await;
                 harness.start_rollout(&steps);
                 let observer = harness.observer();
+                // An open transaction that has read both tables holds the statement up halfway. Interrupt the
+                // statement there, wait until its session is gone, and only then end that transaction.
                 let read = "SELECT count(*) FROM orders; SELECT count(*) FROM parts";
                 let client = observer.open_transaction("report", read).await;
                 let interference = async {
@@ -237,16 +242,18 @@ fn interrupted_reindex_cleans_up_toast_indexes() {
     on_each_version(|fixture| async move {
         let mut harness = RolloutHarness::new(&fixture).await;
         harness.reset().await;
-        let broken = "EXISTS (SELECT FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid WHERE NOT i.indisvalid \
+        let has_invalid_toast_index = "EXISTS (SELECT FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid WHERE NOT i.indisvalid \
                       AND c.relnamespace = 'pg_toast'::regnamespace)";
         let steps = harness.plan("REINDEX TABLE CONCURRENTLY orders").await;
         harness.start_rollout(&steps);
         let observer = harness.observer();
+        // An open write transaction holds the reindex up. Terminate its session once an invalid TOAST index exists.
+        // The rollout must retry, and leave no invalid index behind.
         let client = observer
             .open_transaction("shop", "UPDATE orders SET touched = 1 WHERE id = 1")
             .await;
         let interference = async {
-            observer.until(&format!("SELECT {broken}")).await;
+            observer.until(&format!("SELECT {has_invalid_toast_index}")).await;
             observer
                 .query(&format!("SELECT pg_terminate_backend(pid) {WORKER}"))
                 .await;
@@ -265,6 +272,7 @@ fn tolerates_index_on_dropped_partition() {
     on_each_version(|fixture| async move {
         let mut harness = RolloutHarness::new(&fixture).await;
         harness.reset().await;
+        // Point the step at a partition that does not exist. It must succeed only if its `if_exists` is set.
         for (tolerate_missing, expected) in [(true, DONE), (false, FAILED)] {
             let mut steps = harness.plan("CREATE INDEX CONCURRENTLY i ON parts_1 (x)").await;
             if let StepClass::CreateIndex { table, if_exists, .. } = &mut steps[0].class {

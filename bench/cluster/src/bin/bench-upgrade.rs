@@ -144,6 +144,7 @@ async fn measure(args: &Args) -> Result<()> {
     start_arguments.extend(args.copy_files.then_some("--copy-files"));
     let started = Instant::now();
     cluster.pgctl_ok(&start_arguments).await?;
+    // `DEADLINE` is the lab's timeout for an ordinary wait. Allow the copy far more, and extra time for each table.
     let copy_timeout = 20 * DEADLINE + Duration::from_millis(200) * args.tables;
     wait_until(
         "the new cluster replicates from the old one",
@@ -204,7 +205,8 @@ async fn measure(args: &Args) -> Result<()> {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     let history = writer.stop().await;
-    // Check that the final primary has every acknowledged row exactly once.
+    // Find the final primary, and check that it has every acknowledged row exactly once.
+    // The cluster that does not serve clients rejects the connection, so only the serving primary answers `f`.
     let mut final_primary = None;
     for server in &all_servers {
         if sql::value(*server, "SELECT pg_is_in_recovery()")
@@ -219,6 +221,7 @@ async fn measure(args: &Args) -> Result<()> {
         &history,
     )
     .await?;
+    // Write the results. Each entry of `history.failures` starts with how often that error occurred.
     let gaps = gaps(&history, &cutover_windows);
     let results = json!({
         "from": old_version,
@@ -279,7 +282,7 @@ fn percentile(values: &[u64], percent: usize) -> Option<u64> {
 
 /// Measures the downtime of `pg_upgrade --link` for a single server with the same data, from shutdown until the new
 /// server accepts a write.
-async fn pg_upgrade_downtime(old: &Path, new: &Path, rows: u64) -> Result<Duration> {
+async fn pg_upgrade_downtime(old_bin_dir: &Path, new_bin_dir: &Path, rows: u64) -> Result<Duration> {
     let lab = Lab::new()?;
     let mut host = lab.host("offline")?;
     host.power_on().await?;
@@ -290,7 +293,7 @@ async fn pg_upgrade_downtime(old: &Path, new: &Path, rows: u64) -> Result<Durati
     // Create the data directories of both versions.
     let (old_data, new_data) = (path("old"), path("new"));
     let run = |program: PathBuf, arguments: &[&str]| host.output(user, &program, arguments);
-    for (bin, data) in [(old, &old_data), (new, &new_data)] {
+    for (bin, data) in [(old_bin_dir, &old_data), (new_bin_dir, &new_data)] {
         // Use the agent's `initdb` options. `pg_upgrade` requires both clusters to match.
         let arguments = [
             "--pgdata",
@@ -324,28 +327,28 @@ async fn pg_upgrade_downtime(old: &Path, new: &Path, rows: u64) -> Result<Durati
     };
     let server: SocketAddr = format!("127.0.0.1:{port}").parse()?;
     // Load the test data into the old server.
-    start(old, &old_data)?;
+    start(old_bin_dir, &old_data)?;
     sql::query(server, &test_data_sql(rows)).await?;
     // The downtime covers stopping the old server, upgrading, starting the new one and its first write.
     let started = Instant::now();
     run(
-        old.join("pg_ctl"),
+        old_bin_dir.join("pg_ctl"),
         &["stop", "--wait", "--silent", "--mode=fast", "--pgdata", &old_data],
     )?;
     let script = format!(
         "cd {} && exec {} --link -b {} -B {} -d {old_data} -D {new_data} -U postgres -s {}",
         dir.display(),
-        new.join("pg_upgrade").display(),
-        old.display(),
-        new.display(),
+        new_bin_dir.join("pg_upgrade").display(),
+        old_bin_dir.display(),
+        new_bin_dir.display(),
         dir.display(),
     );
     run(PathBuf::from("/bin/sh"), &["-c", &script])?;
-    start(new, &new_data)?;
+    start(new_bin_dir, &new_data)?;
     sql::query(server, "SELECT nextval('numbers')").await?;
     let took = started.elapsed();
     run(
-        new.join("pg_ctl"),
+        new_bin_dir.join("pg_ctl"),
         &[
             "stop",
             "--wait",

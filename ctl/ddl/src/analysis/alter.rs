@@ -1,6 +1,10 @@
 //! Analyzes `ALTER TABLE` for the DDL linter, one subcommand at a time. It records which locks each subcommand takes,
 //! whether it scans or rewrites the table, and which findings (lint messages) apply. Strings such as `H14` are lint
 //! rule IDs (see `docs/ddl-rules.md`).
+//!
+//! `self.catalog` models the schema as the earlier statements have left it. `add_relation_finding` reports a finding,
+//! and `danger` reports one of the severity `Danger`. Their last argument is suggested SQL, which may be empty. A
+//! `TablePart` is one subcommand, with its parsed `action` and its `sql` text.
 
 use super::lock::LockMode::{AccessExclusive, AccessShare, Share, ShareRowExclusive, ShareUpdateExclusive};
 use super::safe_sql::{EXPAND_HINT, IN_TRANSACTION, Replacement, SafeSql, is_independent, pending_names};
@@ -60,6 +64,8 @@ impl Analyzer<'_> {
         let (kind, only) = (*kind, *only);
         let table = self.catalog.resolve(table);
         self.only = only;
+        // Note the constraint names that the statement frees and the columns that it adds, for naming suggested
+        // objects.
         self.names = pending_names(parts);
         let mut replacements_by_part = Vec::new();
         let mut strongest_lock: Option<LockMode> = None;
@@ -93,8 +99,8 @@ impl Analyzer<'_> {
                 | TableAction::SetLogged(_) => false,
                 _ => !only,
             };
-            // Apply the effect to the table and, if the subcommand recurses, to its children. A partitioned table has
-            // no rows of its own to scan or rewrite.
+            // Apply the effect to the table and, if the subcommand recurses, to its children. The second argument of
+            // `tree` leaves them out, like `ONLY`. A partitioned table has no rows of its own to scan or rewrite.
             for relation in self.tree(&table, !recurses) {
                 self.lock(&relation, effect.lock);
                 let is_partitioned = self
@@ -112,6 +118,7 @@ impl Analyzer<'_> {
             let last_finding = (findings_before..self.analysis.findings.len()).last();
             replacements_by_part.push((part, effect.replacement, last_finding));
         }
+        // A table that this file has created needs no fix, because no other session can be using it yet.
         if kind == AlteredKind::Table && !self.catalog.is_new(&table) {
             self.build_fix(&table, *if_exists, &replacements_by_part);
         }
@@ -207,13 +214,13 @@ impl Analyzer<'_> {
         Effect::brief(AccessExclusive)
     }
 
-    /// Reports that clients of the old name will fail. `what` is "renamed" or "moved", and `safe` is the suggested SQL.
-    fn report_old_name_break(&mut self, relation: &Name, what: &str, safe: String) {
+    /// Reports that clients of the old name will fail. `what` is "renamed" or "moved", and `suggested_sql` may be empty.
+    fn report_old_name_break(&mut self, relation: &Name, what: &str, suggested_sql: String) {
         let message = format!(
             "Clients that use the old name of the {what} object fail as soon as the change commits. An application cannot be \
              deployed at the same instant."
         );
-        self.danger(relation, "H14", message, safe);
+        self.danger(relation, "H14", message, suggested_sql);
     }
 
     /// Reports the findings for one subcommand on a table and returns the subcommand's effect.
@@ -276,16 +283,16 @@ impl Analyzer<'_> {
                 let message = format!(
                     "Changing the expression of {column} rewrites the table while reads and writes are blocked."
                 );
-                let safe = self.replace_generated_column(table, column, value);
-                self.danger(table, "H31", message, safe);
+                let suggested_sql = self.replace_generated_column(table, column, value);
+                self.danger(table, "H31", message, suggested_sql);
                 Effect::rewriting()
             }
             TableAction::SetStatistics(_) | TableAction::ClusterOn => Effect::brief(ShareUpdateExclusive),
             TableAction::SetColumnOptions(_) => Effect::brief(ShareUpdateExclusive),
             TableAction::SetOptions(names) => {
                 // `user_catalog_table` is the only storage parameter here that needs the stronger lock.
-                let weak = names.iter().all(|name| name != "user_catalog_table");
-                if weak {
+                let needs_only_weak_lock = names.iter().all(|name| name != "user_catalog_table");
+                if needs_only_weak_lock {
                     Effect::brief(ShareUpdateExclusive)
                 } else {
                     self.report_brief_lock(table);
@@ -315,23 +322,23 @@ impl Analyzer<'_> {
             TableAction::AlterConstraint { name, enforced } => self.alter_constraint(table, name, *enforced),
             TableAction::RenameConstraint { .. } => Effect::brief(AccessExclusive),
             TableAction::RenameColumn { from, to } => {
-                let safe = format!(
+                let suggested_sql = format!(
                     "{EXPAND_HINT}\n-- Manually: a view provides both names while applications migrate.\n\
                      CREATE VIEW {} AS SELECT *, {} AS {} FROM {table};",
                     table.in_same_schema(identifier::with_suffix(&table.name, &format!("_with_{to}"))),
                     quote(from),
                     quote(to)
                 );
-                self.report_old_name_break(table, "renamed", safe);
+                self.report_old_name_break(table, "renamed", suggested_sql);
                 Effect::brief(AccessExclusive)
             }
             TableAction::Rename(to) => {
-                let safe = format!(
+                let suggested_sql = format!(
                     "{EXPAND_HINT}\n-- Manually: create an updatable view with the new name; the table keeps its name.\n\
                      CREATE VIEW {} AS SELECT * FROM {table};",
                     table.in_same_schema(to.clone())
                 );
-                self.report_old_name_break(table, "renamed", safe);
+                self.report_old_name_break(table, "renamed", suggested_sql);
                 Effect::brief(AccessExclusive)
             }
             TableAction::SetSchema(_) => {
@@ -349,12 +356,12 @@ impl Analyzer<'_> {
                     "All of {table} is copied to a new file while reads and writes are blocked, and the copy is written to \
                      WAL."
                 );
-                let safe = format!(
+                let suggested_sql = format!(
                     "-- Create a new table, fill it in batches, and swap the tables in one short transaction.\n\
                      CREATE TABLE {} (LIKE {table} INCLUDING ALL);",
                     table.in_same_schema(identifier::with_suffix(&table.name, "_new"))
                 );
-                self.danger(table, "H51", message, safe);
+                self.danger(table, "H51", message, suggested_sql);
                 Effect::rewriting()
             }
             TableAction::Inherit { parent, .. } => {

@@ -1,5 +1,9 @@
 //! Analyzes `ADD COLUMN` and `SET NOT NULL` for the DDL linter: their locks, whether they scan or rewrite the table,
 //! and which safer SQL to suggest. Strings such as `H03` are lint rule IDs (see `docs/ddl-rules.md`).
+//!
+//! `self.catalog` models the schema, and is `complete` if it was loaded from a dump. `add_relation_finding` reports a
+//! finding (a lint message), and `danger` reports one of the severity `Danger`. Their last argument is suggested SQL,
+//! which may be empty. `Effect::brief` means that a subcommand takes its lock, but neither scans nor rewrites.
 
 use super::alter::Effect;
 use super::lock::LockMode::{AccessExclusive, ShareRowExclusive};
@@ -80,6 +84,7 @@ impl Analyzer<'_> {
                 effect = Effect::rewriting();
             }
             Some(Generated::Virtual(_)) => fills_existing_rows = true,
+            // The column is not generated.
             _ => {}
         }
         // The type: a domain with constraints rewrites the table. Unless the catalog is complete, an unknown type may
@@ -108,6 +113,7 @@ impl Analyzer<'_> {
         // The constraints: most of them scan the table.
         for constraint in &column.constraints {
             match &constraint.kind {
+                // Existing rows are checked if they get no value, or only a virtual one, which may be NULL.
                 ConstraintKind::NotNull { .. }
                     if !fills_existing_rows || matches!(column.generated, Some(Generated::Virtual(_))) =>
                 {
@@ -151,6 +157,7 @@ impl Analyzer<'_> {
                     }
                     self.check_foreign_key_index(table, std::slice::from_ref(name));
                 }
+                // This leaves NOT NULL on a column that gets a value, and exclusion constraints.
                 _ => {}
             }
         }
@@ -232,7 +239,8 @@ fn proves_not_null(table: &Table, column: &str) -> bool {
         })
 }
 
-/// Returns whether the type is a well-known one and therefore not a domain.
+/// Returns whether the type is a well-known one and therefore not a domain. The empty name is the placeholder for a
+/// column of a partition or typed table, whose type is defined elsewhere.
 fn is_built_in(ty: &TypeName) -> bool {
     const BUILTIN_TYPES: &[&str] = &[
         "int2",

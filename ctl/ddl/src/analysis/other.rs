@@ -120,6 +120,8 @@ impl Analyzer<'_> {
                 for relation in self.tree(&table, !includes_descendants) {
                     self.lock(&relation, AccessExclusive);
                 }
+                // Dropping a trigger has its own rule and is a warning. The other commands get the general
+                // advice about a brief lock.
                 let rule = if *what == "DROP TRIGGER" { "H55" } else { "H53" };
                 let severity = if rule == "H55" {
                     Severity::Warning
@@ -169,6 +171,7 @@ impl Analyzer<'_> {
                     self.lock(&table, ShareUpdateExclusive);
                 }
             }
+            // `GRANT` locks its tables only from PostgreSQL 18 on.
             StatementKind::Grant { tables } if self.context.version >= 18 => {
                 for table in tables {
                     let table = self.catalog.resolve(table);
@@ -179,6 +182,7 @@ impl Analyzer<'_> {
                 self.lock_for_reading(reads);
                 self.lock_relation(table, RowExclusive);
             }
+            // `into` means `COPY FROM`, which writes into the table.
             StatementKind::Copy {
                 table: Some(table),
                 into,
@@ -189,7 +193,8 @@ impl Analyzer<'_> {
                 calls,
                 ..
             } => {
-                // Built-in functions do not change the schema, and IMMUTABLE or STABLE functions change nothing.
+                // Built-in functions (those with a `function_kind`) do not change the schema. Functions that are
+                // known not to be volatile, that is, IMMUTABLE or STABLE ones, change nothing.
                 let may_have_effects = |function: &&String| {
                     function_kind(function).is_none() && self.catalog.volatile(function) != Some(false)
                 };
@@ -225,6 +230,7 @@ impl Analyzer<'_> {
                      last copy completes, so move them one by one."
                 );
                 self.add_finding("H51", Severity::Danger, message, String::new());
+                // The relations are not listed, so record the rewrite and the scan under the tablespace's name.
                 self.analysis.rewrites.insert(Name::plain(tablespace));
                 self.analysis.scans.insert(Name::plain(tablespace));
             }
@@ -235,6 +241,7 @@ impl Analyzer<'_> {
                 );
                 self.add_finding("H74", Severity::Warning, message, String::new());
             }
+            // The remaining statements are analyzed elsewhere, or have no lock or finding to record.
             _ => {}
         }
     }
@@ -256,6 +263,7 @@ impl Analyzer<'_> {
         }
     }
 
+    /// Like `lock`, but takes the name as it was written, and resolves its schema first.
     fn lock_relation(&mut self, table: &Name, mode: LockMode) {
         let table = self.catalog.resolve(table);
         self.lock(&table, mode);
@@ -500,6 +508,8 @@ impl Analyzer<'_> {
                 "Every row of {table} is changed in one transaction, which locks the rows until it ends, sends a burst of WAL \
                  to the standbys and holds back vacuum."
             );
+            // Suggest batches. For an `UPDATE`, `split_update` checks whether pgctl can batch it without changing the
+            // result.
             let safe_sql = match statement.kind {
                 StatementKind::Delete { .. } => batched_delete_sql(&table),
                 _ => match batches::split_update(&statement.sql, &table, self.catalog) {

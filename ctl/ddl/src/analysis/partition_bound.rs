@@ -5,6 +5,10 @@
 //!
 //! Only simple cases are handled: one key column, and AND-ed comparisons with constants of the column's type. The
 //! server may find a proof that this module misses, but never the reverse.
+//!
+//! `Bound` does the comparison, by reducing the constraints to a `ValueRange`. `BoundConditions` goes the other way, and
+//! writes a bound as SQL conditions for suggested constraints. Both work on tokens: `with_tokens(prefix, sql, f)` passes
+//! the tokens of `sql` to `f`, where `prefix` only makes it a complete statement.
 
 use crate::model::{Expr, TypeName, quote};
 use crate::parse::{SqlToken, SqlTokenKind, with_tokens};
@@ -82,21 +86,22 @@ impl Bound {
         if let Some(list) = strip_keywords(tokens, &["in"]) {
             let values = split(unparenthesized(list)?, ",")
                 .into_iter()
+                // `None` accepts a cast to any type.
                 .map(|value| parse_constant(value, None));
             return Some(Bound::List(
                 values.map(|value| Some(Limit(value?))).collect::<Option<_>>()?,
             ));
         }
-        let from = strip_keywords(tokens, &["from"])?;
-        let to = from.iter().position(|token| token.is("to"))?;
+        let range_tokens = strip_keywords(tokens, &["from"])?;
+        let to_keyword_index = range_tokens.iter().position(|token| token.is("to"))?;
         // Returns `Some(None)` for an unbounded limit, and `None` for an unsupported one.
         let limit = |tokens: &[SqlToken<'_>], unbounded_keyword: &str| match unparenthesized(tokens)? {
             [token] if token.is(unbounded_keyword) => Some(None),
             inner => Some(Some(Limit(parse_constant(inner, None)?))),
         };
         Some(Bound::Range(
-            limit(&from[..to], "minvalue")?,
-            limit(&from[to + 1..], "maxvalue")?,
+            limit(&range_tokens[..to_keyword_index], "minvalue")?,
+            limit(&range_tokens[to_keyword_index + 1..], "maxvalue")?,
         ))
     }
 
@@ -212,16 +217,16 @@ impl BoundConditions {
                     !nulls.is_empty(),
                 ));
             }
-            let from = strip_keywords(tokens, &["from"])?;
-            let to = from.iter().position(|token| token.is("to"))?;
+            let range_tokens = strip_keywords(tokens, &["from"])?;
+            let to_keyword_index = range_tokens.iter().position(|token| token.is("to"))?;
             let limit = |tokens: &[SqlToken<'_>], unbounded_keyword: &str| match unparenthesized(tokens)? {
                 [token] if token.is(unbounded_keyword) => Some(None),
                 inner if split(inner, ",").len() == 1 => Some(Some(text(inner)?.to_owned())),
                 _ => None,
             };
             // Each limit is its SQL text, or `None` if it is unbounded. It adds one comparison to each condition.
-            let low = limit(&from[..to], "minvalue")?;
-            let high = limit(&from[to + 1..], "maxvalue")?;
+            let low = limit(&range_tokens[..to_keyword_index], "minvalue")?;
+            let high = limit(&range_tokens[to_keyword_index + 1..], "maxvalue")?;
             let (mut within, mut outside) = (format!("{key} IS NOT NULL"), format!("{key} IS NULL"));
             for (limit, inside_operator, outside_operator) in [(low, ">=", "<"), (high, "<", ">=")] {
                 if let Some(limit) = limit {
@@ -261,6 +266,7 @@ pub(super) fn same_condition(one: &str, other: &str) -> bool {
             let mut bare = Vec::new();
             let mut tokens = tokens.iter().peekable();
             while let Some(token) = tokens.next() {
+                // Skip a cast: its colons, and the type name after them.
                 if token.text.starts_with(':') {
                     while tokens.next_if(|next| next.text.starts_with(':')).is_some() {}
                     tokens.next();
@@ -275,6 +281,7 @@ pub(super) fn same_condition(one: &str, other: &str) -> bool {
 }
 
 impl ValueRange {
+    /// Returns the values that `checks` allow in the column `key`.
     fn from_checks(key: &str, key_type: Option<&TypeName>, checks: &[&Expr]) -> ValueRange {
         let mut range = ValueRange::default();
         for check in checks {
@@ -322,6 +329,7 @@ impl ValueRange {
                         .map(|value| parse_constant(value, key_type))
                         .collect()
                 });
+                // If the list is not made up of supported constants, keep the values that were known before.
                 self.one_of = values.unwrap_or(None).or(self.one_of.take());
             }
             [name, rest @ ..] if is_key(name, key) => {

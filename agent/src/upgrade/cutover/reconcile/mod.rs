@@ -35,6 +35,8 @@ const CONFIGURATION_TIMEOUT: Duration = Duration::from_secs(8);
 const MAX_DIFFERENCES_SHOWN: usize = 8;
 
 /// Selects the parameters that limit a server's subscriptions and are too low for `$DATABASES` more subscriptions.
+/// Each must cover those and the existing subscriptions other than the upgrade's own. `max_worker_processes` must be
+/// one higher, for the logical replication launcher.
 pub(in crate::upgrade) const SUBSCRIBER_LIMITS: &str = "SELECT name, format('is %s, but reverse replication needs %s', setting, needed) \
     FROM pg_catalog.pg_settings, LATERAL (SELECT $DATABASES + (name = 'max_worker_processes')::int + \
       (SELECT count(*) FROM pg_catalog.pg_subscription WHERE subname <> 'pgctl_upgrade') AS needed) n \
@@ -114,6 +116,7 @@ pub(in crate::upgrade) struct UpgradeGate<'a> {
 
 /// A snapshot of the objects that clients can still change between the gate and the pause.
 pub(in crate::upgrade) struct GateSnapshot {
+    /// The source's roles and other cluster-wide objects, by name.
     globals: Inventory,
     /// The session that read `globals`. Its catalog caches are warm, and reading through it does not delay the wait for
     /// replication, which uses other sessions.
@@ -158,6 +161,7 @@ impl UpgradeGate<'_> {
         all_differences.extend(
             too_low.map(|(name, detail)| Difference::new(format!("reverse-replication:{name}"), detail)),
         );
+        // Compare the server settings. `configuration.unknown` lists those that the target's version does not have.
         let configuration = self.compare_configuration(&from).await?;
         all_differences.extend(configuration.differences);
         let globals = self.read_globals(&from).await?;
@@ -230,6 +234,7 @@ impl UpgradeGate<'_> {
     fn globals_query(&self) -> String {
         let target_major = match self.direction {
             Direction::Cutover => self.executor.upgrade.to,
+            // The local server is the old one. Its `server_version_num` is, for example, 160004 for version 16.4.
             Direction::Rollback => self.executor.server.version_num() / 10_000,
         };
         include_str!("globals.sql").replace("$TARGET", &target_major.to_string())
@@ -246,8 +251,9 @@ impl UpgradeGate<'_> {
         to: &Session,
     ) -> Result<Vec<Difference>, UpgradeError> {
         if self.direction == Direction::Rollback && self.executor.upgrade.options.is_empty() {
-            // Keep the target's `default:` settings even if `wanted` lacks them. A cutover by release 0.2.0 lost
-            // them, so the old cluster has the only copy.
+            // Empty `options` mean that pgctl 0.2.0 started the upgrade. Its cutover loses the settings of roles and
+            // databases (the items named `default:...`), so the old cluster has the only copy. Keep them there even
+            // if `wanted` lacks them.
             wanted.tolerate(&self.read_globals(to).await?, "default:");
         }
         wanted.apply_to(to, &self.globals_query()).await

@@ -14,12 +14,15 @@ use crate::system::{Setup, System, servers_in_sync};
 
 const POLL: Duration = Duration::from_millis(1);
 
+/// Three plain PostgreSQL servers, each on a simulated host of the `Lab`. A `node` is an index into `hosts` and
+/// `servers`.
 pub struct Bare {
     lab: Lab,
     bin_dir: PathBuf,
     wal_level: &'static str,
     hosts: Vec<Host>,
     primary: usize,
+    /// Each node's `postgres` process, if it was started.
     servers: Vec<Option<Program>>,
 }
 
@@ -89,6 +92,7 @@ impl Bare {
         self.start_server(node).await
     }
 
+    /// Sends `signal` to the node's postmaster. Returns the monotonic time just before it was sent.
     fn signal(&self, node: usize, signal: Signal) -> Result<Mono> {
         let pid = self.hosts[node].postmaster_pid(&self.data_dir(node));
         let at = Mono::now();
@@ -98,6 +102,7 @@ impl Bare {
 
     /// Promotes the standby with the most WAL, lets the other one follow it, and waits for its first commit.
     async fn replace_primary(&mut self, old: usize) -> Result<()> {
+        // These are the two standbys. Subtracting `0/0` turns the LSN that each has received into a number.
         let (a, b) = ((old + 1) % 3, (old + 2) % 3);
         let received = "SELECT pg_last_wal_receive_lsn() - '0/0'";
         let (lsn_a, lsn_b) = tokio::try_join!(
@@ -109,6 +114,8 @@ impl Bare {
         } else {
             (b, a)
         };
+        // Point the other standby at the new primary, but reload it (`SIGHUP`) only once the promotion has removed
+        // `standby.signal`.
         let follow = async {
             let set = format!("ALTER SYSTEM SET primary_conninfo = '{}'", self.conninfo(new));
             sql::query(self.address(other), &set).await?;
@@ -163,6 +170,7 @@ impl System for Bare {
         Ok(())
     }
 
+    /// Returns the primary's index, or an error unless both standbys stream from it synchronously.
     async fn in_sync(&self) -> Result<usize> {
         servers_in_sync(&self.servers()).await
     }
@@ -171,6 +179,7 @@ impl System for Bare {
         (0..self.hosts.len()).map(|node| self.address(node)).collect()
     }
 
+    /// Without a manager, there are no HTTP health endpoints.
     fn health(&self) -> Vec<SocketAddr> {
         Vec::new()
     }
@@ -202,6 +211,7 @@ impl System for Bare {
 
     async fn switchover(&mut self, node: usize) -> Result<()> {
         sql::query(self.address(node), "CHECKPOINT").await?;
+        // `SIGINT` requests a fast shutdown.
         self.signal(node, Signal::SIGINT)?;
         let mut server = self.servers[node].take().context("the server is not running")?;
         while server.exit_status()?.is_none() {
@@ -218,6 +228,7 @@ impl System for Bare {
         Vec::new()
     }
 
+    /// There is no consensus store, such as etcd.
     fn store_pids(&self) -> Vec<i32> {
         Vec::new()
     }

@@ -141,6 +141,8 @@ async fn compare(args: &Args) -> Result<()> {
     for run in 1..=args.runs {
         for kind in &args.systems {
             eprintln!("== run {run} of {}: {}", args.runs, kind.label());
+            // Each system gets two clusters, because the silent-standby scenario needs two data nodes instead of three.
+            // The busy scenario has a logical replication consumer, so it needs `wal_level = logical`.
             for data_nodes in [3, 2] {
                 let setup = Setup {
                     postgres: postgres.clone(),
@@ -190,6 +192,7 @@ async fn measure(
         pgbench: args.pgbench.map(|rate| Pgbench::new(&setup.postgres, rate)),
         postgres: setup.postgres.clone(),
     };
+    // The other systems run here and return. For pgctl, this only selects the timing profile.
     let profile = match kind {
         SystemKind::Pgctl | SystemKind::PgctlOpen => "default",
         SystemKind::PgctlFastest => "lan-fastest",
@@ -209,6 +212,7 @@ async fn measure(
             return Ok(());
         }
     };
+    // The last argument says whether the cluster has a secret.
     let pgctl_system = PgctlSystem::new(&lab, setup, profile, kind != SystemKind::PgctlOpen)?;
     run_system(pgctl_system, kind, &plan, samples).await;
     Ok(())
