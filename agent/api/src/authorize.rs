@@ -1,9 +1,12 @@
 //! Middleware for the agent's gRPC services. It checks the credential, role and size of each request, and writes its
 //! audit record.
 //!
-//! `required_role` maps each RPC to a role. `check_request` admits or rejects a request, and audits it with the outcome
-//! `STARTED` or the reason for the rejection. After the service has answered, `finish` writes the record again with the
-//! final outcome. Most RPCs that a viewer may call are audited only if they are rejected here.
+//! `required_role` maps each RPC to a role. In ascending order, the roles are joiner (a node that is joining the
+//! cluster), viewer, operator, admin and agent.
+//!
+//! `check_request` admits or rejects a request, and audits it with the outcome `STARTED` or the reason for the
+//! rejection. After the service has answered, `finish` writes the record again with the final outcome. Most RPCs that a
+//! viewer may call are audited only if they are rejected here.
 
 use super::audit_log::{AuditRecord, STARTED};
 use super::errors::refuse;
@@ -26,10 +29,12 @@ use trust::Role;
 
 /// The maximum size of the arguments, and of the change, in an audit record.
 const RECORDED_BYTES: usize = 16 << 10;
-/// Smaller, so that viewers and denied requests cannot quickly displace other records.
+/// The maximum size of the recorded arguments of a viewer RPC or a rejected request. It is smaller, so that these
+/// cannot quickly displace other records.
 const UNPRIVILEGED_RECORDED_BYTES: usize = 1 << 10;
 
-/// Wraps a gRPC service with authorization and auditing.
+/// Wraps a gRPC service with authorization and auditing. `request_state` is shared by all requests: it holds the
+/// revoked credentials, the rate limits and the audit log.
 #[derive(Clone)]
 pub struct Authorized<S> {
     service: S,
@@ -84,7 +89,7 @@ where
         let mut service = std::mem::replace(&mut self.service, spare);
         let request_state = self.request_state.clone();
         Box::pin(async move {
-            // gRPC reflection is open to viewers. It starts no operation, hence the `false` for `while_valid`.
+            // gRPC reflection is open to viewers, and is not audited.
             if is_reflection(service_and_method(request.uri().path()).0) {
                 // The request is a stream, so its body cannot be read in advance.
                 let permitted = match role_permits(client.caller.role, Role::Viewer) {
@@ -95,6 +100,8 @@ where
                     return Ok(status.into_http());
                 }
                 let response = service.call(request).await?;
+                // End the stream if the credential becomes invalid. `false` omits the warning that an operation may
+                // continue, because reflection starts none.
                 return Ok(
                     response.map(|body| revocation::while_valid(body, request_state, client.caller, false))
                 );
@@ -131,9 +138,9 @@ async fn check_request(
     // `CheckSettings` changes nothing, but runs PostgreSQL programs on the caller's input.
     let mut audited = required != Role::Viewer || method == "CheckSettings";
     let permitted = role_permits(client.caller.role, required);
-    // The caller's role is passed to the reader only if it may call this RPC and its credential is not revoked.
-    let trusted = permitted && !request_state.is_revoked(&client.caller);
-    let read_result = arguments::read(head.uri.path(), body, trusted.then_some(client.caller.role)).await;
+    // The role determines how large the body may be. A caller that will be denied gets the limit for no role.
+    let may_call = permitted && !request_state.is_revoked(&client.caller);
+    let read_result = arguments::read(head.uri.path(), body, may_call.then_some(client.caller.role)).await;
     // Comparing the two clusters of an upgrade (`Compare`) takes one request per table. Only the first request is
     // audited and counted against the rate limit.
     let continues_comparison =
@@ -148,6 +155,7 @@ async fn check_request(
             return Err(permission_denied(&client, required, &method));
         }
         let (bytes, decoded) = read_result.as_ref().map_err(Status::clone)?;
+        // The empty field path selects the whole request.
         arguments::check_sizes(&method, "", &decoded.fields)?;
         if audited && !request_state.try_acquire_token(&client, Instant::now()) {
             return Err(rate_limit_error());
@@ -198,7 +206,8 @@ impl AcceptedCall {
     /// Writes the outcome to the audit log. Wraps a streamed response so that it ends if the credential becomes
     /// invalid.
     async fn finish(self, response: http::Response<Body>) -> http::Response<Body> {
-        // A rejection is reported in the headers. The cluster's events report the result of a streamed operation.
+        // The service reports a rejection in the headers. The later result of a streamed operation is not audited: it
+        // appears in the cluster's events.
         let refused = Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok);
         // In the audit log, the outcome `taken` means that the service accepted the request, and `what` describes the
         // change.
@@ -214,6 +223,7 @@ impl AcceptedCall {
             return response;
         }
         let (request_state, caller) = (self.request_state, self.client_identity.caller);
+        // An audited stream reports on an operation, so its final error warns that the operation may continue.
         response.map(|body| revocation::while_valid(body, request_state, caller, is_audited))
     }
 }
@@ -296,6 +306,7 @@ fn required_role(path: &str) -> (Role, String) {
         | ("pgctl.upgrade.v1.Upgrade", "Start" | "Direct") => Role::Admin,
         _ => Role::Agent,
     };
+    // The method name comes from the client, so its length is limited.
     (role, limits::truncate(method, 100))
 }
 

@@ -1,14 +1,10 @@
 //! Builds the cluster status for `pgctl` from the replicated state and each node's last report.
 //!
-//! The protobuf fields keep their released names:
+//! `cluster` fills in the cluster-wide fields, and `StatusInputs::member` those of each node. The other functions
+//! convert single values to the protobuf types in `wire`, whose field names are part of the public API.
 //!
-//! * `holder` is the node that holds the lease, the time-limited permission to be primary. An `epoch` is a numbered
-//!   period with at most one such node.
-//! * `gate_open` means that the primary accepts writes.
-//! * `trouble` is the last error, and `ailments` are health problems.
-//! * `failover_order` is a manual failover request, and `held_back` is the reason why a node is not promoted
-//!   automatically.
-//! * A `Gate` is a check: `open` means passed, `found` is the detail and `next` is the hint.
+//! The primary is called the `holder`, because it holds the lease: the time-limited permission to accept writes. An
+//! `epoch` is a numbered period with at most one holder.
 
 use super::feature_level::feature_level;
 use super::{milliseconds, restarts, site};
@@ -89,6 +85,7 @@ pub(super) fn cluster(consensus: &dyn Consensus, overview: &dyn Overview) -> wir
                 succeeded: last.succeeded,
                 message: last.message.clone(),
             }),
+        // The manual failover that an operator has requested, if any.
         failover_order: state
             .manual_failover
             .as_ref()
@@ -101,6 +98,7 @@ pub(super) fn cluster(consensus: &dyn Consensus, overview: &dyn Overview) -> wir
         history: state.history.iter().map(epoch_record).collect(),
         answered_by: name(consensus.node_id()),
         applied_index: consensus.applied_index(),
+        // The Raft log index up to which changes are visible on all nodes.
         visible_index: super::visibility::visible_index(consensus, overview),
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
         planned_switchover: state
@@ -112,9 +110,12 @@ pub(super) fn cluster(consensus: &dyn Consensus, overview: &dyn Overview) -> wir
             }),
         restart,
         last_restart,
+        // Describes the replication from another cluster, if this is a standby cluster.
         site: site::describe(&state, &view),
         safety: Some(inputs.safety()),
+        // The reason why all clients are rejected, or empty if they are accepted.
         clients_refused: state.clients.refused.clone().unwrap_or_default(),
+        // The feature level is the protocol version that all agents understand.
         feature_level: Some(feature_level(&state, &view, consensus, |node| {
             overview.report_age(node)
         })),
@@ -150,6 +151,7 @@ impl StatusInputs<'_> {
         };
         let safety =
             agent_core::health::assess(self.state, |node| self.report(node).filter(|_| is_recent(node)));
+        // Each loss is a hypothetical failure, with whether the cluster would survive it.
         let losses = safety.losses.into_iter().map(|loss| wire::Loss {
             lost: loss.lost,
             survived: loss.survived,
@@ -167,6 +169,7 @@ impl StatusInputs<'_> {
                 .flat_map(|period| &period.backups)
                 .map(|at| at.0)
                 .collect(),
+            // A drill is a test restore of a backup.
             last_drill_unix_ms: safety.last_drill.map(|at| at.0),
         }
     }
@@ -179,7 +182,8 @@ impl StatusInputs<'_> {
         let lease = self.report(holder).and_then(|report| report.holder);
         let age = self.overview.report_age(holder);
         lease.zip(age).is_some_and(|(lease, age)| {
-            // `left` is the lease time that remained when the report was made, so it must exceed the report's age.
+            // `client_gate_open` means that the primary accepts writes. `left` is the lease time that remained when the
+            // report was made, so it must exceed the report's age.
             lease.epoch == self.state.epoch && lease.client_gate_open && lease.left > age
         })
     }
@@ -204,13 +208,13 @@ impl StatusInputs<'_> {
             Some(Server::Standby(standby)) => Some(standby),
             _ => None,
         };
-        let primary_end = self.primary_wal_end();
+        let primary_wal_end = self.primary_wal_end();
         let lag_of = |standby_lsn: Option<Lsn>| {
-            primary_end
+            primary_wal_end
                 .zip(standby_lsn)
-                .map(|(primary_end, standby_lsn)| primary_end.bytes_since(standby_lsn))
+                .map(|(primary_wal_end, standby_lsn)| primary_wal_end.bytes_since(standby_lsn))
         };
-        // Below, `report.holder` is the state of the node's own lease. It is current only if it belongs to this epoch.
+        // `report.holder` is the state of the node's own lease. It is current only if it belongs to this epoch.
         let lease = report
             .and_then(|report| report.holder)
             .filter(|lease| lease.epoch == self.state.epoch);
@@ -220,6 +224,7 @@ impl StatusInputs<'_> {
             .and_then(|report| report.holder)
             .filter(|_| self.state.holder != Some(node) && matches!(server, Some(Server::Primary(_))))
             .map(|lease| lease.left);
+        // The reason why this node is not promoted automatically, if there is one.
         let held_back = self.state.no_failover_reason(node);
         wire::Member {
             id: node.0,
@@ -227,6 +232,7 @@ impl StatusInputs<'_> {
             kind: kind_name(member.kind).to_owned(),
             role: role(member.kind, server).to_owned(),
             state: member_state(member.kind, age, silent_after(former_lease_left), server).to_owned(),
+            // The addresses for other agents, for HTTP requests and for PostgreSQL clients.
             peer: member.peer.clone(),
             http: member.http.clone(),
             postgres: member.postgres.clone(),
@@ -236,10 +242,12 @@ impl StatusInputs<'_> {
             holder: self.state.holder == Some(node),
             raft_leader: self.raft_leader == Some(node),
             voter: self.state.voters.all().contains(&node),
+            // Commits wait for `k` of the rule's members, so nobody is synchronous if `k` is zero.
             in_sync_set: self
                 .state
                 .sync_rule()
                 .is_some_and(|rule| rule.k > 0 && rule.members.contains(&node)),
+            // Replication progress.
             timeline: position.map(|position| position.timeline.0),
             lsn: position.map(|position| position.lsn.to_string()),
             replay_lsn: standby.map(|standby| standby.replay.to_string()),
@@ -257,27 +265,37 @@ impl StatusInputs<'_> {
             agent_version: report
                 .map(|report| report.agent_version.clone())
                 .unwrap_or_default(),
+            // The lease time that remains now: the reported time minus the age of the report.
             lease_left_ms: lease
                 .map(|lease| milliseconds(lease.left.saturating_sub(age.unwrap_or_default()))),
+            // Whether the node accepts writes.
             gate_open: lease.map(|lease| lease.client_gate_open),
             applied_index: report.map(|report| report.applied).unwrap_or_default(),
             disks: pg
                 .map(|pg| pg.probes.disks.iter().map(disk).collect())
                 .unwrap_or_default(),
             ailments: report.map(health_problems).unwrap_or_default(),
+            // Set if an operator has fenced the node.
             fenced: self.state.fenced.get(&node).map(|fence| wire::FenceState {
                 reason: fence.reason.clone(),
                 since_unix_ms: fence.since.0,
             }),
+            // Three mechanisms stop a primary whose lease has expired. The watchdog resets the machine, the guard is a
+            // separate process that kills the server, and the kernel lease is a packet filter that blocks clients.
             watchdog: report.and_then(|report| report.watchdog.as_ref()).map(watchdog),
             guard: fencing.map(|fencing| fence_layer(&fencing.guard)),
             kernel_lease: fencing.map(|fencing| fence_layer(&fencing.kernel_lease)),
+            // Whether the agent accepts unauthenticated clients.
             open_port: report.and_then(|report| report.open_port),
+            // The longest delay of a lease datagram from any node since the agent started.
             longest_silence_ms: report.and_then(|report| report.silences_ms.iter().map(|(_, ms)| *ms).max()),
             maintenance_until_unix_ms: self.state.maintenance_until.get(&node).map(|until| until.0),
             held_back: held_back.unwrap_or_default().to_owned(),
+            // Settings that an operator has lowered, and that take effect when the primary restarts in place.
             lowered: pg.map(|pg| pg.lowered.clone()).unwrap_or_default(),
+            // Whether the server presents a certificate from the cluster's CA.
             certified: pg.and_then(|pg| pg.certified),
+            // Cluster-wide PostgreSQL settings for which the node's `node.toml` has another value.
             overridden_settings: pg.map(|pg| pg.overridden_settings.clone()).unwrap_or_default(),
             // This is false without a report, and unknown if the agent does not report its progress. Otherwise a
             // witness always counts as up to date.
@@ -290,6 +308,7 @@ impl StatusInputs<'_> {
     }
 }
 
+/// Converts the usage of a volume. The ballast is reserved space that the agent frees when the volume is full.
 fn disk(disk: &Disk) -> wire::Disk {
     wire::Disk {
         path: disk.path.clone(),
@@ -303,7 +322,8 @@ fn disk(disk: &Disk) -> wire::Disk {
 
 /// Returns the health problems that the node derived from its probes.
 fn health_problems(report: &NodeReport) -> Vec<String> {
-    // `explain` lists the checks behind the node's current decision. A check that is not `open` has failed.
+    // `explain` lists the checks behind the node's current decision. A check that is not `open` has failed, and `found`
+    // describes what it observed.
     let is_problem = |reason: &&Reason| HEALTH_CHECKS.contains(&reason.id.as_str()) && !reason.open;
     report
         .explain
@@ -313,6 +333,7 @@ fn health_problems(report: &NodeReport) -> Vec<String> {
         .collect()
 }
 
+/// Describes synchronous replication. While the set of synchronous standbys is changing, several rules apply at once.
 fn sync_set(state: &ClusterState) -> wire::SyncSet {
     let rule = state.sync_rule();
     // `k` is the number of standbys that must have a commit. It is zero in asynchronous or degraded operation.
@@ -329,8 +350,9 @@ fn sync_set(state: &ClusterState) -> wire::SyncSet {
     }
 }
 
-/// Converts an entry of the cluster's history, and adds the time from the start of the epoch until the primary accepted
-/// writes as the step `promotion`.
+/// Converts an entry of the cluster's history. Its `steps` are the timed phases that led up to the epoch. This adds the
+/// step `promotion`: the time from the start of the epoch (`granted_at`) until the primary accepted writes
+/// (`opened_at`).
 fn epoch_record(record: &EpochRecord) -> wire::EpochRecord {
     let promotion = record
         .opened_at
@@ -344,12 +366,14 @@ fn epoch_record(record: &EpochRecord) -> wire::EpochRecord {
         holder: record.holder_name.clone(),
         cause: cause_name(record.cause).to_owned(),
         why: record.why.clone(),
+        // The checks that permitted the promotion, as text.
         proof: record.proof.clone(),
         timeline: record.timeline.0,
         lsn: record.position.map(|position| position.lsn.to_string()),
         granted_at_unix_ms: record.granted_at.0,
         opened_at_unix_ms: record.opened_at.map(|at| at.0),
         may_have_lost_bytes: record.may_have_lost_bytes,
+        // The evidence that this epoch's primary was powered off.
         stonith: record
             .stonith
             .iter()
@@ -367,6 +391,7 @@ fn epoch_record(record: &EpochRecord) -> wire::EpochRecord {
     }
 }
 
+/// Converts the state of one fencing mechanism: the guard process or the kernel's packet filter.
 fn fence_layer(layer: &FenceLayer) -> wire::FenceLayer {
     let state = match layer.state {
         FenceLayerState::On => "on",
@@ -395,7 +420,8 @@ fn watchdog(report: &WatchdogReport) -> wire::WatchdogState {
     }
 }
 
-/// Converts one check of a decision to protobuf.
+/// Converts one check of a decision to protobuf. `open` means that it passed, `found` is what it observed, and `next`
+/// is a hint.
 pub(super) fn gate(reason: Reason) -> wire::Gate {
     wire::Gate {
         id: reason.id,
@@ -443,7 +469,9 @@ fn cause_name(cause: Cause) -> &'static str {
         Cause::Failover => "failover",
         Cause::Switchover => "switchover",
         Cause::ManualFailover => "manual-failover",
+        // The same node got a new epoch, because it has returned, or its server failed and nobody could take over.
         Cause::Renewal => "renewal",
+        // The same node continued in a new epoch, because a voter had already promised to support no earlier one.
         Cause::PledgeRepair => "pledge-repair",
         Cause::Restore => "restore",
     }
@@ -458,8 +486,11 @@ fn role(kind: MemberKind, server: Option<&Server>) -> &'static str {
     }
 }
 
-/// The age at which a report is outdated. A replaced primary's report expires with the lease time that it had left. The
-/// lower bound keeps a server visible as running if its agent continues to report it as a primary.
+/// Returns the report age beyond which a node is shown as silent.
+///
+/// For a replaced primary, this is the lease time that it had left when it reported, so that it is not shown as running
+/// after its lease has expired. The minimum of one second keeps it visible as running if its agent continues to report
+/// it as a primary.
 fn silent_after(former_lease_left: Option<Duration>) -> Duration {
     former_lease_left.map_or(SILENT_AFTER, |left| {
         left.clamp(Duration::from_secs(1), SILENT_AFTER)
@@ -505,6 +536,7 @@ mod tests {
         let ms = Duration::from_millis;
         let silent =
             |age, lease| member_state(MemberKind::Data, Some(ms(age)), silent_after(lease), None) == "silent";
+        // The arguments are the report's age in milliseconds and the lease time that a replaced primary had left.
         assert!(silent(2_100, Some(ms(1_800))));
         assert!(!silent(2_100, None));
         assert!(!silent(100, Some(Duration::ZERO)));

@@ -1,7 +1,7 @@
-//! The gRPC control service that `pgctl` calls. Reads are served from this node's applied state and its peers' reports.
-//!
-//! Writes go to the Raft leader: `propose` commits a command, and `change` also waits until it is visible and builds
-//! the reply. Each write has the client's request ID (the field `request`), so a retry on any agent executes only once.
+//! The gRPC control service that `pgctl` calls. Reads use this node's replicated state, in which `holder` is the
+//! primary, and the nodes' reports (`overview`). Writes go to the Raft leader: `propose` commits a command, and
+//! `change` also waits until it is visible (all running nodes have acted on it) and builds the reply. Each write has
+//! the client's request ID (the field `request`), so a retry on any agent executes only once.
 
 pub use super::control_service::ControlService;
 
@@ -253,11 +253,11 @@ impl Control for ControlService {
             ));
         }
         let watchdogs = settings::Watchdogs::from_reports(&state, &self.overview.view());
-        let mut changed = settings::validated_settings(&state, &assignments, &watchdogs)?;
-        settings::validate_on_server(self.server.as_ref(), &state.settings, &changed).await?;
+        let mut new_settings = settings::validated_settings(&state, &assignments, &watchdogs)?;
+        settings::validate_on_server(self.server.as_ref(), &state.settings, &new_settings).await?;
         self.propose(Command::ChangeSettings {
             request,
-            settings: Box::new(changed.clone()),
+            settings: Box::new(new_settings.clone()),
             at: now(),
             // Older agents would drop this field, and a log entry must be identical on every node.
             by: author
@@ -266,9 +266,9 @@ impl Control for ControlService {
         })
         .await?;
         self.wait_until_visible().await;
-        // This node may not have applied the change yet.
-        changed.version += 1;
-        let reply = settings::to_proto(&state, &changed);
+        // This node may not have applied the change yet, so the reply uses the proposed settings and the next version.
+        new_settings.version += 1;
+        let reply = settings::to_proto(&state, &new_settings);
         let audit_detail = AuditDetail::settings(&settings::to_proto(&state, &state.settings), &reply);
         let mut response = Response::new(reply);
         response.extensions_mut().insert(audit_detail);
@@ -399,7 +399,7 @@ impl Control for ControlService {
         .await
     }
 
-    /// Lists the user credentials ("accesses" in the released API).
+    /// Lists the user credentials, which the public API calls "accesses".
     async fn get_accesses(
         &self,
         _: Request<wire::GetAccessesRequest>,
@@ -440,7 +440,7 @@ impl Control for ControlService {
         let client = request.extensions().get::<ClientIdentity>().cloned();
         let redeem_invitation = async |name, invited| {
             let change = CredentialChange::Joined { invited };
-            // Use a fresh request ID, so that a retry is not deduplicated: the secret is released only once.
+            // Use a fresh request ID, so that a retry is not deduplicated: the secret is handed out only once.
             let request = RequestId(format!("join-{:x}", rand::random::<u128>()));
             let at = now();
             let join = Command::ChangeCredential {

@@ -1,8 +1,8 @@
 //! Reads, validates and changes cluster settings by name, for `pgctl config`.
 //!
 //! The lease timing (how long a primary may act without a renewal) must satisfy several constraints, some of which
-//! involve the watchdog, a device that resets a machine whose agent hangs. The released field `arithmetic` shows the
-//! calculation of a constraint, and `holds` whether it is satisfied.
+//! involve the watchdog, a device that resets a machine whose agent hangs. In a `TimingCheck`, `rule` states one
+//! constraint, `arithmetic` shows its calculation, and `holds` says whether it is satisfied.
 
 use super::errors;
 use agent_core::cluster::{AssignError, ClusterState, SETTING_KEYS, Settings};
@@ -15,7 +15,8 @@ use proto::control as wire;
 use std::collections::BTreeMap;
 use tonic::Status;
 
-/// Lists all settings with their defaults and allowed values. Secrets are redacted.
+/// Lists all settings with their defaults and allowed values: first pgctl's own, then the PostgreSQL parameters.
+/// `RedactedSettings::show` replaces each secret with a placeholder.
 pub(super) fn to_proto(state: &ClusterState, settings: &Settings) -> wire::Settings {
     let redacted = RedactedSettings::from_state(state);
     let defaults = Settings::default();
@@ -51,12 +52,12 @@ pub(super) fn past_settings(state: &ClusterState) -> wire::PastSettings {
             .collect(),
         ..wire::SettingsVersion::default()
     };
-    let kept = state.past_settings.iter().map(|entry| wire::SettingsVersion {
+    let retained = state.past_settings.iter().map(|entry| wire::SettingsVersion {
         at_unix_ms: entry.at.map(|at| at.0),
         by: entry.by.clone(),
         ..version(&entry.settings)
     });
-    let mut versions: Vec<wire::SettingsVersion> = kept.collect();
+    let mut versions: Vec<wire::SettingsVersion> = retained.collect();
     if versions.is_empty() {
         versions.push(version(&state.settings));
     }
@@ -94,17 +95,19 @@ pub(super) fn apply_assignments(
     state: &ClusterState,
     assignments: &[wire::Assignment],
 ) -> (Settings, Vec<String>) {
-    let mut changed = state.settings.clone();
+    let mut new_settings = state.settings.clone();
     let mut problems = Vec::new();
     for wire::Assignment { key, value, unset } in assignments {
+        // This key is no setting. Clients send it with redacted values so that older agents, which would store the
+        // placeholders literally, reject the request.
         if key == KEEP_SECRETS {
             continue;
         }
-        let done = match unset {
-            true => changed.unassign(key),
-            false => changed.assign(key, value),
+        let result = match unset {
+            true => new_settings.unassign(key),
+            false => new_settings.assign(key, value),
         };
-        match done {
+        match result {
             Ok(()) => {}
             Err(error @ AssignError::UnknownKey { .. }) => {
                 let suggestion = closest_match(key, SETTING_KEYS.iter().map(|known| known.name));
@@ -116,15 +119,16 @@ pub(super) fn apply_assignments(
             Err(error) => problems.push(error.to_string()),
         }
     }
-    if let Err(error) = RedactedSettings::from_state(state).restore(&mut changed) {
+    // A client may send back a value that it received with placeholders. Put the stored secrets in their place.
+    if let Err(error) = RedactedSettings::from_state(state).restore(&mut new_settings) {
         problems.push(error.to_string());
     }
     if problems.is_empty()
-        && let Err(error) = changed.validate()
+        && let Err(error) = new_settings.validate()
     {
         problems.push(error.to_string());
     }
-    (changed, problems)
+    (new_settings, problems)
 }
 
 /// Like `apply_assignments`, but also checks the watchdogs and rejects the request on any error.
@@ -140,10 +144,10 @@ pub(super) fn validated_settings(
             "Use \"pgctl config set KEY=VALUE\".",
         ));
     }
-    let (changed, mut problems) = apply_assignments(state, assignments);
-    problems.extend(watchdogs.problems(&changed.timing));
+    let (new_settings, mut problems) = apply_assignments(state, assignments);
+    problems.extend(watchdogs.problems(&new_settings.timing));
     if problems.is_empty() {
-        Ok(changed)
+        Ok(new_settings)
     } else {
         Err(errors::invalid(
             "bad-settings",
@@ -159,42 +163,49 @@ pub(super) fn check_report(
     assignments: &[wire::Assignment],
     watchdogs: &Watchdogs,
 ) -> wire::SettingsCheck {
-    let (changed, mut problems) = apply_assignments(state, assignments);
-    problems.extend(watchdogs.problems(&changed.timing));
-    let timing = changed.timing.check().into_iter().map(|check| wire::TimingCheck {
-        rule: check.rule,
-        arithmetic: check.arithmetic,
-        holds: check.holds,
-    });
+    let (new_settings, mut problems) = apply_assignments(state, assignments);
+    problems.extend(watchdogs.problems(&new_settings.timing));
+    let timing = new_settings
+        .timing
+        .check()
+        .into_iter()
+        .map(|check| wire::TimingCheck {
+            rule: check.rule,
+            arithmetic: check.arithmetic,
+            holds: check.holds,
+        });
     wire::SettingsCheck {
         timing: timing.collect(),
         problems,
-        watchdog: watchdogs.checks(&changed.timing),
-        survives: Some(state.describe_fault_tolerance(&changed)),
+        watchdog: watchdogs.checks(&new_settings.timing),
+        // Describes which failures the cluster would survive with the new settings.
+        survives: Some(state.describe_fault_tolerance(&new_settings)),
     }
 }
 
-/// The names of the nodes that report a watchdog, grouped by its timeout and whether it is required.
+/// The names of the nodes that report a watchdog. The key is the watchdog's timeout in seconds, and whether the node
+/// requires the watchdog in order to be promoted.
 #[derive(Debug, Default)]
 pub(super) struct Watchdogs(BTreeMap<(u64, bool), Vec<String>>);
 
 impl Watchdogs {
     /// Collects the watchdogs from the latest reports.
     pub(super) fn from_reports(state: &ClusterState, view: &ClusterView) -> Watchdogs {
-        let mut found = Watchdogs::default();
+        let mut watchdogs = Watchdogs::default();
         for (node, (_, report)) in &view.reports {
             if let Some(watchdog) = &report.watchdog {
-                let nodes = found
+                let nodes = watchdogs
                     .0
                     .entry((watchdog.timeout_s, watchdog.required))
                     .or_default();
                 nodes.push(state.name_of(*node));
             }
         }
-        found
+        watchdogs
     }
 
-    /// Yields each constraint with whether its watchdog is required and the names of its nodes.
+    /// Evaluates the watchdog constraints for `timing`. Each item has whether the watchdog is required, the
+    /// comma-separated names of its nodes, and the result of one constraint.
     fn evaluate<'a>(&'a self, timing: &'a Timing) -> impl Iterator<Item = (bool, String, TimingCheck)> + 'a {
         self.0.iter().flat_map(|((timeout_s, required), nodes)| {
             let checks = timing.watchdog_check(*timeout_s).into_iter();
@@ -202,7 +213,7 @@ impl Watchdogs {
         })
     }
 
-    /// Evaluates the watchdog constraints for `timing`. `arithmetic` shows each calculation.
+    /// Returns the results of all watchdog constraints for display, each labeled with its nodes.
     fn checks(&self, timing: &Timing) -> Vec<wire::TimingCheck> {
         let checks = self.evaluate(timing).map(|(_, nodes, check)| wire::TimingCheck {
             rule: format!("watchdog of {nodes}: {}", check.rule),

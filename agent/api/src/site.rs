@@ -2,8 +2,11 @@
 //!
 //! A standby cluster is a read-only cluster that replicates from another one. `state.following` is set in it, and
 //! `state.creator` is the node that streams from the other site. `pgctl site follow` turns a cluster into a standby
-//! cluster, and `pgctl site promote` makes it writable. The checks here keep both commands from losing WAL or leaving
-//! two writable sites.
+//! cluster, and `pgctl site promote` makes it writable.
+//!
+//! The checks here keep both commands from losing WAL or leaving two writable sites. They query the other site's
+//! servers (`probe_site`) and compare their WAL positions with this cluster's (`ours`). PostgreSQL's `system_id` shows
+//! whether those servers have copies of the same database.
 
 use super::control_service::ControlService;
 use super::errors::{conflict, invalid};
@@ -43,6 +46,7 @@ pub(super) async fn handle_command(
         if needs_checks {
             check_promotion(service, &state).await?;
         }
+        // This command promotes the cluster.
         SiteCommand::TakeOver
     } else {
         let site = source_conninfo::parse(&message.follow, &message.slot).map_err(|why| {
@@ -70,7 +74,8 @@ pub(super) async fn handle_command(
         .await
 }
 
-/// The WAL position in the last report of `node`, however old.
+/// Returns the WAL position in the last report of `node`, however old. Each entry of `reports` pairs a time with the
+/// report.
 fn position(view: &ClusterView, node: NodeId) -> Option<Position> {
     view.reports.get(&node)?.1.pg.as_ref()?.position()
 }
@@ -95,7 +100,7 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
         tokio::time::sleep(POLL).await;
     };
     let view = service.overview.view();
-    // Find the WAL position of the local node that would be promoted.
+    // Find `ours`, the WAL position of the node of this cluster that would be promoted.
     let is_running = |node| {
         service
             .overview
@@ -111,11 +116,12 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
         let excluded = state.fenced.contains_key(node) || state.maintenance.contains(node);
         is_running(*node) && !excluded
     });
-    // Prefer the most advanced node that may be promoted automatically (it has no `no_failover_reason`). Like the
-    // coordinator, fall back to the node that streams from the other site if tags exclude all nodes.
+    // Prefer the most advanced node that may be promoted automatically (it has no `no_failover_reason`). If tags
+    // exclude all nodes, fall back to the node that streams from the other site, as the actual promotion does.
     let best = candidates
         .filter(|(_, node)| state.no_failover_reason(*node).is_none() || state.creator == Some(*node))
         .max_by_key(|(at, node)| (state.no_failover_reason(*node).is_none(), *at));
+    // The comparison needs both a candidate here and a probe result from the other site.
     let Some((ours, _)) = best.filter(|_| !remote_servers.is_empty()) else {
         return Err(conflict(
             "site-not-ready",
@@ -123,8 +129,8 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
             "Check the nodes with \"pgctl list\".",
         ));
     };
-    // Compare it with the other site, and then with the remaining local nodes. An active stream from the other site
-    // counts as a running primary there.
+    // The other site must neither accept writes nor be further ahead. An active stream from it counts as a running
+    // primary there.
     let mut verdict = site_handover::may_promote(system_id, ours, &remote_servers);
     if state.creator.is_some_and(is_running) && receiving_standby(state, &view).is_some_and(is_streaming) {
         verdict = Err(Obstacle::Primary(following.site.to_string()));
@@ -137,14 +143,17 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
         let server = format!("node \"{}\"", state.name_of(node));
         verdict = verdict.and(Err(Obstacle::MissingWal { server, theirs, ours }));
     }
-    // A running node whose position is unknown may have WAL that the promotion would lose.
+    // A running node whose position is unknown may have WAL that the promotion would lose. A node whose WAL is known to
+    // have `diverged` from the cluster's history is ignored.
     for (node, _) in state.data_members() {
         let pg = view.reports.get(&node).and_then(|(_, report)| report.pg.as_ref());
-        let unknown = pg.is_none_or(|pg| pg.diverged.is_none() && site_handover::has_unknown_wal(&pg.server));
-        if unknown && is_running(node) {
+        let position_is_unknown =
+            pg.is_none_or(|pg| pg.diverged.is_none() && site_handover::has_unknown_wal(&pg.server));
+        if position_is_unknown && is_running(node) {
             verdict = verdict.and(Err(Obstacle::UnknownPosition(state.name_of(node))));
         }
     }
+    // Turn the obstacle into an error with a hint.
     verdict.map_err(|obstacle| match obstacle {
         Obstacle::UnknownPosition(_) => conflict(
             "site-not-ready",
@@ -158,6 +167,7 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
             "Start the node that is ahead, or promote the other site and let this one catch up. \
              To discard the missing transactions, use --force.",
         ),
+        // The remaining obstacles are reported as a risk that the other site accepts writes.
         _ => conflict(
             "other-site-serves",
             obstacle.to_string(),
@@ -174,7 +184,8 @@ async fn check_other_site_keeps_up(
     site: &SourceSite,
 ) -> Result<(), Status> {
     let view = service.overview.view();
-    // Without a running primary, no write downtime starts here. The verification afterward still applies.
+    // `holder` is the primary. If it has no known position, it is not running, so this request interrupts no writes.
+    // `verify_handover` still checks the WAL afterward.
     let (Some(system_id), Some(ours)) = (
         state.system_id,
         state.holder.and_then(|node| position(&view, node)),
@@ -222,7 +233,8 @@ async fn verify_handover(
         return Ok(());
     }
     let view = service.overview.view();
-    // Only as a standby does the former primary report the final end of its WAL.
+    // The former primary is the `holder` in the last entry of the history. It reports the final end of its WAL only
+    // once it has restarted as a standby.
     let former_primary_end = || match &view
         .reports
         .get(&state.history.back()?.holder)?
@@ -266,6 +278,7 @@ pub(super) fn describe(state: &ClusterState, view: &ClusterView) -> Option<wire:
     Some(wire::Site {
         follows: following.site.to_string(),
         phase: following.phase.name().to_owned(),
+        // The node that streams from the other site.
         lead: state.creator.map(|node| state.name_of(node)).unwrap_or_default(),
         streams: receiving_standby.is_some_and(is_streaming),
         lsn: receiving_standby

@@ -3,9 +3,11 @@
 //! The stages derive from the replicated state alone, so any agent can report them, even if the agent that received the
 //! request has died.
 //!
-//! A change of primary starts a new epoch (a numbered period with at most one primary), whose primary is the `holder`.
-//! The released phase name `ordered` means that a failover was requested, and `granted` that the target was given the
-//! new epoch and is being promoted.
+//! A switchover passes through the phases `preparing`, `stopping` and `granted`. A failover passes through `ordered`
+//! (it was requested) and `granted`. Both end with `done` or `failed`. These names are part of the public API.
+//!
+//! `granted` means that the target was given a new epoch (a numbered period with at most one primary) and is being
+//! promoted. From then on, it is `state.holder`, the holder of the primary's lease.
 
 use super::control_service::ControlService;
 use super::{errors, milliseconds, visibility};
@@ -23,7 +25,8 @@ use tonic::Status;
 /// A stream of progress messages that ends with the request's outcome.
 pub(super) type ProgressStream = ReceiverStream<Result<wire::Progress, Status>>;
 
-/// Grace period beyond the switchover's own deadlines, after which the outcome is reported as unknown.
+/// Grace period beyond the switchover's own deadlines, after which the outcome is reported as unknown. It is also the
+/// maximum age of a report that shows the primary at work.
 const GRACE_PERIOD: Duration = Duration::from_secs(15);
 
 const POLL: Duration = Duration::from_secs(1);
@@ -33,6 +36,7 @@ const POLL: Duration = Duration::from_secs(1);
 pub(super) struct WatchedRequest {
     pub(super) request: RequestId,
     pub(super) kind: Kind,
+    /// The primary before the request, if there was one.
     pub(super) from: Option<NodeId>,
     pub(super) to: NodeId,
     /// The latest epoch before the request.
@@ -77,17 +81,17 @@ pub(super) fn stream_progress(service: &ControlService, watched: WatchedRequest)
     let (sender, receiver) = mpsc::channel(16);
     tokio::spawn(async move {
         let started = Instant::now();
-        let deadline = consensus
+        let idle_limit = consensus
             .state()
             .settings
             .switchover_deadline_ms
             .saturating_mul(2);
-        let deadline = Duration::from_millis(deadline).saturating_add(GRACE_PERIOD);
+        let idle_limit = Duration::from_millis(idle_limit).saturating_add(GRACE_PERIOD);
         // This future completes once the primary has been idle for `deadline`. Time spent working does not count,
         // because a checkpoint, shutdown or promotion may take arbitrarily long. The agents abort those that stall.
         let idle_timeout = async {
             let mut idle = Duration::ZERO;
-            while idle < deadline {
+            while idle < idle_limit {
                 tokio::time::sleep(POLL).await;
                 let state = consensus.state();
                 let stopping = state
@@ -96,17 +100,19 @@ pub(super) fn stream_progress(service: &ControlService, watched: WatchedRequest)
                     .is_some_and(|running| running.phase == SwitchoverPhase::Stopping);
                 // A new epoch has begun, but its primary has not recorded its promotion yet.
                 let promoting = state.epoch > watched.epoch && state.promotion.is_none();
-                let reports = overview.view();
+                let view = overview.view();
                 // Only a recent report shows what the primary is doing.
                 let reporting_primary = state.holder.filter(|reporting_primary| {
                     overview
                         .report_age(*reporting_primary)
                         .is_some_and(|age| age < GRACE_PERIOD)
                 });
-                // The primary counts as working while it prepares the switchover, while it shuts down (its check
-                // `server-free` fails), or while it holds the new lease but is still in recovery.
+                // The primary counts as working in three cases:
+                // * It prepares the switchover, so its report has a `preparation`.
+                // * It shuts down its server, so the check `server-free` in its report fails (is not `open`).
+                // * It has time `left` on the new lease (`report.holder`), but is still in recovery.
                 let working = reporting_primary
-                    .and_then(|reporting_primary| reports.reports.get(&reporting_primary))
+                    .and_then(|reporting_primary| view.reports.get(&reporting_primary))
                     .is_some_and(|(_, report)| {
                         let in_recovery = report
                             .pg
@@ -125,6 +131,7 @@ pub(super) fn stream_progress(service: &ControlService, watched: WatchedRequest)
                 idle = if working { Duration::ZERO } else { idle + POLL };
             }
         };
+        // Send the stages until the client leaves, the request finishes, or the idle timeout expires.
         let send_until_finished =
             send_stages(consensus.as_ref(), overview.as_ref(), &watched, started, &sender);
         tokio::select! {
@@ -154,7 +161,8 @@ async fn send_stages(
     loop {
         let state = Arc::clone(&states.borrow_and_update());
         let stage = stage(&state, watched);
-        // Report a new stage. Otherwise wait for the next change of the state, and look again.
+        // A new stage is sent below. Otherwise wait for the next change of the state, and look again. That wait fails
+        // only if the agent is stopping.
         if stage.is_some() && stage != last_sent {
             last_sent.clone_from(&stage);
         } else if states.changed().await.is_err() {
@@ -255,6 +263,8 @@ fn failover_stage(state: &ClusterState, watched: &WatchedRequest) -> Option<Stag
     }
     // The request was applied and is no longer pending. Either its target became primary, another node did, or it was
     // dropped.
+    // Check whether the latest epoch went to the target. On a retry, `watched.epoch` may already be that epoch, so its
+    // cause counts too.
     let granted = state.history.back().filter(|record| {
         record.holder == watched.to && (record.epoch > watched.epoch || record.cause == Cause::ManualFailover)
     });
@@ -286,6 +296,7 @@ fn failover_stage(state: &ClusterState, watched: &WatchedRequest) -> Option<Stag
 /// writes.
 fn stage_after_grant(state: &ClusterState, watched: &WatchedRequest, why: &str) -> Stage {
     let to = state.name_of(watched.to);
+    // The new primary's `promotion` is recorded when it is complete.
     let accepts_writes = state
         .promotion
         .is_some_and(|promotion| promotion.epoch == state.epoch);

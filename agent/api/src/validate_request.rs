@@ -203,6 +203,7 @@ fn is_reporting(overview: &dyn Overview, node: NodeId) -> bool {
 /// Whether the primary has recently reported a valid lease. Only then can a change of voters complete.
 pub(super) fn lease_is_held(state: &ClusterState, overview: &dyn Overview) -> bool {
     let holder = state.holder.filter(|holder| is_reporting(overview, *holder));
+    // In the primary's report, `holder` is the state of its lease, and `left` is the remaining time.
     let lease = holder.and_then(|holder| overview.view().reports.get(&holder)?.1.holder);
     lease.is_some_and(|lease| lease.epoch == state.epoch && !lease.left.is_zero())
 }

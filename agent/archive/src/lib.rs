@@ -89,6 +89,7 @@ pub struct ArchiveConfig {
 /// The WAL archiving and backup subsystem of this node.
 pub struct Archive {
     config: ArchiveConfig,
+    /// The local PostgreSQL server.
     source: Arc<dyn BackupSource>,
     /// Stores the server's WAL files in the repositories.
     pusher: Arc<Pusher>,
@@ -107,6 +108,7 @@ pub struct Archive {
     drill_lock: Arc<tokio::sync::Mutex<()>>,
     /// Serves WAL to the server during an in-place restore.
     recovering: Arc<RecoveryWalSource>,
+    /// Publishes the archive's status, which becomes part of this node's report to the cluster.
     reports: watch::Sender<ArchiveReport>,
     runtime: ArchiveRuntime,
 }
@@ -152,6 +154,7 @@ impl Archive {
             drill::temp_server::temp_dir_path(&config),
             Arc::clone(&drill_lock),
         );
+        // Remove the temporary files of an earlier run in the background.
         let dump_dir = dump::directory_dump::temp_dir_path(&config);
         runtime.spawn_blocking(move || match os_account::managed::remove_dir_all(&dump_dir) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -169,6 +172,7 @@ impl Archive {
                 );
             }
         });
+        // Create the components that store and fetch WAL, and serve them on the socket for `pgctl-wal`.
         let repository_set = Arc::new(RepositorySet::new(&config, Arc::clone(&view)));
         let pusher = Arc::new(Pusher::new(
             config.clone(),

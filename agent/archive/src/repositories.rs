@@ -1,6 +1,11 @@
 //! Opens the configured repositories lazily, and retries after failures. An unresponsive repository does not delay the
 //! others.
 //!
+//! Each repository has a `RepositorySlot`, which caches its open handle or its last error. Opening runs in a background
+//! task that holds the slot's lock. A caller that gives up waiting marks the slot as `slow`, so that later callers fail
+//! at once until that task ends. The slot reports its own failures, such as a timeout, as `Error::WrongRepository` with
+//! the reason in `why`.
+//!
 //! A repository is opened for an `incarnation`: the part of it that belongs to one cluster name and system identifier.
 
 use super::ArchiveConfig;
@@ -194,6 +199,7 @@ impl RepositorySlot {
         if let Some((at, why)) = self.last_error().clone()
             && at.elapsed() < RETRY_DELAY
         {
+            // The last attempt failed recently, so repeat its error. Strip the prefix that the new error adds again.
             let prefix = format!("repository \"{}\": ", self.config.name);
             let why = why.strip_prefix(&prefix).unwrap_or(&why).to_owned();
             return Err(Error::WrongRepository {
@@ -221,6 +227,7 @@ impl RepositorySlot {
         });
         match tokio::time::timeout(timeout.saturating_sub(begun.elapsed()), opening).await {
             Ok(Ok(opened)) => opened,
+            // The opening task panicked or was canceled.
             Ok(Err(_)) => Err(self.still_opening()),
             Err(_) => Err(self.mark_slow()),
         }
@@ -237,6 +244,7 @@ impl RepositorySlot {
         let (slot, opened) = (Arc::clone(self), opened.clone());
         tokio::spawn(async move {
             let repository = &slot.config.name;
+            // The result is `true` if the key was missing and has been stored again.
             match opened.wal.ensure_data_key(&opened.incarnation).await {
                 Ok(false) => {}
                 Ok(true) => {
@@ -256,6 +264,8 @@ impl RepositorySlot {
         });
     }
 
+    /// Makes later callers fail without waiting while the repository is still opening. Returns the error for this
+    /// caller.
     fn mark_slow(&self) -> Error {
         // The opening task clears the flag, so set it only if that task still holds the lock.
         self.slow.store(self.open.try_lock().is_err(), Ordering::Relaxed);
@@ -275,15 +285,17 @@ impl RepositorySlot {
     }
 }
 
+/// Opens a repository for writing, checks its ID and encryption key, and claims the incarnation for this cluster.
 async fn try_open(
     config: &RepositoryConfig,
     context: &OpenContext,
     incarnation: &IncarnationKey,
 ) -> Result<OpenRepository, Error> {
     let name = &config.name;
-    let id = context.ids.all()?.remove(name);
-    let plain = Repository::open_to_write(config, id.as_deref()).await?;
-    if id.as_deref() != Some(plain.id()) {
+    // Look up the ID that this node has recorded for the repository. `remove` changes only a copy of the list.
+    let recorded_id = context.ids.all()?.remove(name);
+    let plain = Repository::open_to_write(config, recorded_id.as_deref()).await?;
+    if recorded_id.as_deref() != Some(plain.id()) {
         // This is the first use of the repository, or it replaces a lost one.
         context.ids.add(name, plain.id())?;
     }
@@ -368,6 +380,7 @@ mod tests {
             .1
             .expect("the emptied repository should report an error")
             .to_string();
+        // A row consists of the name, the ID and the last error.
         assert_eq!(cached, repositories.rows()[0].2);
         // After the repository is reinitialized, the same set opens it under its new ID.
         let lost = std::slice::from_ref(&first);

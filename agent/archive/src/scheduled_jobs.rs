@@ -108,7 +108,8 @@ impl JobExecutor {
         match (stored_result, step) {
             (Some((_, Ok(done))), _) => Ok(done),
             (_, JobStep::Abandon(why)) => Err(Arc::new(JobError::Abandoned(why))),
-            (Some((_, failed)), JobStep::Run { .. }) => failed,
+            // A stored failure is reported again, without another run.
+            (Some((_, stored_failure)), JobStep::Run { .. }) => stored_failure,
             (None, JobStep::Run { .. }) => {
                 tracing::info!(duty = job.id, attempt = job.attempt, "starting scheduled job");
                 // This result remains if the runner interrupts the job and it is still assigned to this node.
@@ -130,6 +131,7 @@ impl JobExecutor {
 impl Executor for JobExecutor {
     type Step = JobStep;
 
+    /// Returns the step to perform (run or abandon) if a job of this kind is assigned to this node.
     fn next(&self, state: &ClusterState) -> Next<JobStep> {
         let step = next_job_step(state, self.kind, self.consensus.node_id(), self.incarnation);
         let Some((step, job)) = step.zip(state.jobs.running.get(&self.kind)) else {
@@ -139,6 +141,7 @@ impl Executor for JobExecutor {
             kind: ProcedureKind::Job(self.kind),
             request: job.id.clone(),
         };
+        // The runner's `Claim` describes the step to execute. It has no deadline, and the runner may interrupt it.
         Next::Run(Claim {
             key,
             step,
@@ -147,6 +150,7 @@ impl Executor for JobExecutor {
         })
     }
 
+    /// Runs or abandons the job, and reports its result. `Then::Done` tells the runner that the step is complete.
     fn execute<'a>(
         &'a self,
         state: &'a ClusterState,
@@ -156,7 +160,7 @@ impl Executor for JobExecutor {
             let Some((archive, job)) = self.archive.upgrade().zip(state.jobs.running.get(&self.kind)) else {
                 return Ok(Then::Done);
             };
-            let _reported = ReportedJob::new(&archive, &job.id);
+            let _listed_in_reports = ReportedJob::new(&archive, &job.id);
             let outcome = self.outcome(&archive, state, job, step).await;
             report_result(&self.consensus, state, job, outcome).await?;
             Ok(Then::Done)
@@ -249,6 +253,7 @@ fn start_job(
                 .map(str::to_owned)
                 .collect();
             let runs_to_keep = state.settings.dump_keep as usize;
+            // The number of parallel connections per database, as in `pg_dump --jobs`.
             let jobs = state.settings.dump_jobs;
             async move {
                 Ok(

@@ -1,9 +1,8 @@
 //! The archive's gRPC service, which `pgctl` and the other agents call.
 //!
-//! The protobuf API keeps its released names: `order` asks the cluster to run a backup as a scheduled job, and the
-//! phase `ordered` confirms that request. `trouble` is a repository's last error. In the result of a restore drill (a
-//! test restore), `which` is `newest` or `older`, and `canary_unix_ms` is the latest probe timestamp in the restored
-//! data.
+//! `pgctl` uses it to run backups, dumps and restore drills (test restores), to control an in-place restore, and to
+//! read the archive's status and schedule. Other agents call `switch_wal` and `fetch_wal`. A long operation runs in its
+//! own task and streams its progress to the client.
 
 use super::backup::backups;
 use super::drill::drill_target::DrillTarget;
@@ -47,7 +46,8 @@ impl ArchiveService {
         ArchiveService { archive, consensus }
     }
 
-    /// Requests a backup as a scheduled job, on a node that the cluster chooses.
+    /// Requests a full backup as a scheduled job, on a node that the cluster chooses. The stream has a single message,
+    /// whose phase `ordered` confirms the request.
     async fn request_backup(
         &self,
     ) -> Result<Response<ReceiverStream<Result<BackupProgress, Status>>>, Status> {
@@ -131,14 +131,18 @@ impl From<DrillResult> for DrillOutcome {
             checks_ms: result.checks_ms,
             bytes: result.bytes,
             wal_segments: result.wal_segments,
+            // The outcomes of `pg_verifybackup` and `pg_amcheck`.
             verified: result.verified,
             amcheck: result.amcheck,
+            // The newest epoch (the numbered tenure of a primary) that is recorded in the restored data, and its time.
             newest_epoch: result.newest_epoch,
             newest_epoch_at: result.newest_epoch_at,
             query_rows: result.query_rows,
             warnings: result.warnings,
             repository: result.repository,
+            // Which backup was restored: `newest` or `older`.
             which: result.which,
+            // The latest of the timestamps that the primary writes every second, as found in the restored data.
             canary_unix_ms: result.canary_unix_ms,
             reached_unix_ms: result.reached_unix_ms,
         }
@@ -167,6 +171,7 @@ impl ArchiveRpc for ArchiveService {
             return self.request_backup().await;
         }
         check_id(&id)?;
+        // Zero means that the rate is unlimited.
         let rate = (max_rate_kb > 0).then_some(max_rate_kb);
         let begin = || {
             let progress = backups::begin(archive, &id, rate, incremental, resume);
@@ -202,6 +207,8 @@ impl ArchiveRpc for ArchiveService {
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
 
+    /// Returns this node's archiving status: the WAL files that wait to be archived (`ready`), the counters for
+    /// archiving (`pusher`) and for fetching WAL (`fetcher`), and each repository's last error (`trouble`).
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<ArchiveStatus>, Status> {
         let archive = self.archive()?;
         let data_dir = archive.config.data_dir.clone();
@@ -209,11 +216,11 @@ impl ArchiveRpc for ArchiveService {
             .await
             .map_err(|error| Status::internal(error.to_string()))?;
         let oldest = ready_queue::oldest(&waiting, now());
-        let counters = archive.pusher.counters();
-        let (last_archived, last_archived_at) = counters.last_archived.unzip();
-        let (last_error, last_error_at) = counters.last_error.unzip();
-        let fetched = archive.fetcher.counters();
-        let (last_fetched, last_fetched_at) = fetched.last.unzip();
+        let push_counters = archive.pusher.counters();
+        let (last_archived, last_archived_at) = push_counters.last_archived.unzip();
+        let (last_error, last_error_at) = push_counters.last_error.unzip();
+        let fetch_counters = archive.fetcher.counters();
+        let (last_fetched, last_fetched_at) = fetch_counters.last.unzip();
         let repositories = archive
             .repository_set
             .rows()
@@ -233,15 +240,15 @@ impl ArchiveRpc for ArchiveService {
             last_archived_at_unix_ms: last_archived_at,
             last_error: last_error.unwrap_or_default(),
             last_error_at_unix_ms: last_error_at,
-            archived: counters.archived,
-            already_there: counters.already_archived,
-            failed: counters.failed,
-            quarantined: counters.quarantined,
-            fetched_from_peers: fetched.from_peers,
-            fetched_from_repositories: fetched.from_repositories,
+            archived: push_counters.archived,
+            already_there: push_counters.already_archived,
+            failed: push_counters.failed,
+            quarantined: push_counters.quarantined,
+            fetched_from_peers: fetch_counters.from_peers,
+            fetched_from_repositories: fetch_counters.from_repositories,
             last_fetched: last_fetched.unwrap_or_default(),
             last_fetched_at_unix_ms: last_fetched_at,
-            fetch_error: fetched.error,
+            fetch_error: fetch_counters.error,
             running_backup: archive.backups.running().unwrap_or_default(),
         }))
     }
@@ -391,6 +398,7 @@ impl ArchiveRpc for ArchiveService {
                 "WAL file \"{name}\" is missing or incomplete on this node"
             ))
         };
+        // The system identifier comes from the local data directory. Without one, this node has no WAL to send.
         let (system_id, _) = archive.source.identity().ok_or_else(not_found)?;
         // Limit the number of concurrent transfers. The permit is held until the last chunk has been sent.
         let permit = Arc::clone(&archive.peer_transfers).acquire_owned().await;

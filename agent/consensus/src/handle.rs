@@ -43,6 +43,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 pub struct ConsensusHandle {
     context: Arc<RpcContext>,
     node: Arc<Node>,
+    /// The queue of pending writes to the state directory.
     disk: DiskJobs,
     health: watch::Receiver<RaftHealth>,
 }
@@ -115,12 +116,13 @@ impl ConsensusHandle {
 
     /// Applies `change` on the Raft leader, retrying until `deadline`. After an attempt with an unknown outcome, only
     /// an idempotent change is sent again.
-    async fn submit_to_leader(&self, change: Change, deadline: Duration) -> Result<Applied, ProposeError> {
-        let until = Instant::now() + deadline;
+    async fn submit_to_leader(&self, change: Change, timeout: Duration) -> Result<Applied, ProposeError> {
+        let until = Instant::now() + timeout;
         let mut last_error = "no Raft leader is known".to_owned();
         let mut unknown_outcome: Option<String> = None;
-        let mut tried = false;
-        // The leader cannot reach a node whose address has changed, so that node must search for the leader.
+        let mut has_attempted = false;
+        // A node announces a new address with `AnnounceMember`. Until then the leader cannot reach it, so the node may
+        // not know the leader. For that command only, retries go to each member in turn (`guesses`).
         let is_announcement =
             matches!(&change, Change::Propose(it) if matches!(**it, Command::AnnounceMember { .. }));
         let members: Vec<NodeId> = match is_announcement {
@@ -129,23 +131,25 @@ impl ConsensusHandle {
         };
         // Do not cut a removal short, because the leader would have to start it over.
         let attempt_timeout = match change {
-            Change::RemoveMember { .. } => deadline,
+            Change::RemoveMember { .. } => timeout,
             Change::Propose(_) | Change::AddMember { .. } => ATTEMPT_TIMEOUT,
         };
         let mut guesses = members.into_iter().cycle();
         loop {
             let remaining = until.saturating_duration_since(Instant::now());
-            if remaining.is_zero() || (tried && remaining < MIN_ATTEMPT_TIME) {
+            if remaining.is_zero() || (has_attempted && remaining < MIN_ATTEMPT_TIME) {
                 return Err(match unknown_outcome {
                     Some(detail) => ProposeError::Unknown { detail },
                     None => ProposeError::NoLeader {
-                        waited: deadline,
+                        waited: timeout,
                         detail: last_error,
                     },
                 });
             }
-            let guess = guesses.next().filter(|_| tried);
-            tried = true;
+            // The first attempt goes to the known leader. If there is none, or it is this node, try to apply the change
+            // locally, which fails unless this node leads.
+            let guess = guesses.next().filter(|_| has_attempted);
+            has_attempted = true;
             let outcome = match guess.or(self.node.raft_leader()) {
                 Some(leader) if leader != self.node.id() => {
                     self.forward(leader, &change, remaining.min(attempt_timeout))
@@ -183,7 +187,7 @@ impl ConsensusHandle {
         &self,
         leader: NodeId,
         change: &Change,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<Applied, ProposalFailure> {
         let not_leader = |detail: String| ProposalFailure::NotLeader { leader: None, detail };
         let Some(address) = address_of(&self.node, leader) else {
@@ -199,13 +203,13 @@ impl ConsensusHandle {
                 to: leader.0,
                 agent_version: env!("CARGO_PKG_VERSION").to_owned(),
             }),
-            deadline_ms: u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX),
+            deadline_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
             change: Some(change.to_message()),
         };
         let reply = self
             .node
             .channels
-            .call(&address, deadline, |mut peer| async move {
+            .call(&address, timeout, |mut peer| async move {
                 peer.forward(request).await
             })
             .await;
@@ -248,15 +252,16 @@ impl ConsensusHandle {
 const MAX_CORE_SILENCE: Duration = Duration::from_secs(10);
 
 impl Consensus for ConsensusHandle {
+    /// Completes with the reason once Raft has stopped on this node, or has not responded for `MAX_CORE_SILENCE`.
     fn failed(&self) -> BoxFuture<'_, String> {
         let mut health = self.health.clone();
         Box::pin(async move {
             loop {
                 match &*health.borrow_and_update() {
                     RaftHealth::Running => {}
-                    RaftHealth::Silent { since } if *since < MAX_CORE_SILENCE => {}
-                    RaftHealth::Silent { since } => {
-                        return format!("Raft has not responded for {}", HumanDuration(*since));
+                    RaftHealth::Silent { since: silent_for } if *silent_for < MAX_CORE_SILENCE => {}
+                    RaftHealth::Silent { since: silent_for } => {
+                        return format!("Raft has not responded for {}", HumanDuration(*silent_for));
                     }
                     RaftHealth::Stopped { detail } => return detail.clone(),
                 }
@@ -279,6 +284,7 @@ impl Consensus for ConsensusHandle {
         self.node.id()
     }
 
+    /// Returns what this node knows about its own membership in the cluster.
     fn membership(&self) -> Membership {
         *self.node.own_membership.borrow()
     }
@@ -287,6 +293,7 @@ impl Consensus for ConsensusHandle {
         self.node.raft_leader()
     }
 
+    /// Returns the latency of this node's writes to the Raft log.
     fn log_writes(&self) -> Option<LogWriteLatency> {
         self.node.disk.writes()
     }

@@ -28,7 +28,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// # Errors
 /// The identity could not be written.
 pub(super) async fn obtain_identity(context: &RpcContext) -> Result<Arc<Identity>, IdentityError> {
-    let mut adopted = context.identity_store.watch();
+    let mut identity_changes = context.identity_store.watch();
     loop {
         if let Some(identity) = context.identity_store.get() {
             return Ok(identity);
@@ -50,7 +50,7 @@ pub(super) async fn obtain_identity(context: &RpcContext) -> Result<Arc<Identity
         tokio::select! {
             done = round => done?,
             // The founder has assigned this node its identity.
-            _ = adopted.changed() => {}
+            _ = identity_changes.changed() => {}
         }
     }
 }
@@ -87,7 +87,8 @@ enum NextStep {
     Bootstrap(Vec<Member>),
 }
 
-/// Decides the next step from the replies. It is pure, so that each case can be tested.
+/// Decides the next step from the replies. It is pure, so that each case can be tested. `members` is the configured
+/// member list, sorted by name, and `members_hash` is its hash.
 fn next_step(
     config: &StartConfig,
     members: &[InitialMember],
@@ -127,6 +128,7 @@ fn next_step(
                 hello.name
             ));
         } else if member.name == *me && hello.start_id != config.start_id {
+            // The start ID is unique to a process, so another agent answered under this node's name.
             reasons.push(format!(
                 "{agent} is not this agent; node names must be unique, so correct node.name or peer.listen"
             ));
@@ -154,6 +156,7 @@ fn next_step(
             }
         }
     }
+    // Join an existing cluster, provided that there is only one. Unresponsive members do not prevent that.
     if clusters.len() > 1 {
         for (cluster, addresses) in clusters {
             reasons.push(format!("cluster {cluster} includes {}", addresses.join(", ")));
@@ -164,6 +167,7 @@ fn next_step(
     if let Some(addresses) = clusters.into_values().next() {
         return NextStep::Join(addresses);
     }
+    // No cluster exists yet. Bootstrapping one requires that there is no reason to wait.
     if !members.iter().any(|member| member.name == *me) {
         reasons.push(format!(
             "no member belongs to a cluster yet, and node \"{me}\" can only join one because it is not in \
@@ -180,6 +184,7 @@ fn next_step(
     if !reasons.is_empty() {
         return NextStep::Wait(reasons);
     }
+    // The first member is the founder. The flag says whether that is this node.
     match unassigned.first() {
         Some((_, true)) => NextStep::Bootstrap(unassigned.into_iter().map(|(member, _)| member).collect()),
         Some((first, false)) => NextStep::Wait(vec![format!(
@@ -205,6 +210,7 @@ async fn join_one_of(context: &RpcContext, addresses: &[String]) -> Result<(), I
             cluster_name: context.config.cluster_name.clone(),
             member: wire::to_json(&context.config.member),
             start_id: context.config.start_id,
+            // The request comes directly from the joining node, and no member has forwarded it.
             passed_on: false,
             feature_level: FEATURE_LEVEL,
         };
@@ -293,6 +299,7 @@ mod tests {
         }
     }
 
+    /// Returns an arbitrary start ID that differs between the test nodes.
     fn start_id(name: &str) -> u64 {
         name.bytes().map(u64::from).sum()
     }

@@ -67,12 +67,14 @@ async fn reconcile_once(node: &Node) -> Result<bool, ProposalFailure> {
     if node.view.state().cluster_id.is_empty() {
         return propose_bootstrap(node).await;
     }
+    // Hold the lock that serializes membership changes. Then try the pending steps until one succeeds.
     let _changing = node.membership.lock().await;
     let metrics = node.metrics();
     let state = node.view.state();
     for step in pending_steps(&state, &metrics) {
         let done = match step {
             MembershipStep::FinishJointChange => {
+                // An empty change makes openraft leave the joint configuration.
                 change(node, &metrics, ChangeMembers::AddVoterIds(BTreeSet::new()))
                     .await
                     .map(|()| true)?
@@ -83,6 +85,7 @@ async fn reconcile_once(node: &Node) -> Result<bool, ProposalFailure> {
                     .membership()
                     .voter_ids()
                     .any(|id| id == removed.0);
+                // A voter first becomes a learner, which a later round removes.
                 let members = match is_voter {
                     true => ChangeMembers::RemoveVoters([removed.0].into()),
                     false => ChangeMembers::RemoveNodes([removed.0].into()),
@@ -96,14 +99,14 @@ async fn reconcile_once(node: &Node) -> Result<bool, ProposalFailure> {
             MembershipStep::Admit { node: new } => match state.members.get(&new) {
                 Some(member) if agent_responds(node, new, member).await => {
                     tracing::info!(node = %new, name = member.name, "adding node to the Raft group");
-                    let listed = RaftNode {
+                    let raft_node = RaftNode {
                         name: member.name.clone(),
                         peer: member.peer.clone(),
                     };
                     change(
                         node,
                         &metrics,
-                        ChangeMembers::AddNodes(BTreeMap::from([(new.0, listed)])),
+                        ChangeMembers::AddNodes(BTreeMap::from([(new.0, raft_node)])),
                     )
                     .await?;
                     true
@@ -125,8 +128,8 @@ fn pending_steps(state: &ClusterState, metrics: &RaftMetrics<RaftTypes>) -> Vec<
         return vec![MembershipStep::FinishJointChange];
     }
     let voters: BTreeSet<u64> = group.voter_ids().collect();
-    let listed: BTreeSet<u64> = group.nodes().map(|(id, _)| *id).collect();
-    let removed = listed
+    let voters_and_learners: BTreeSet<u64> = group.nodes().map(|(id, _)| *id).collect();
+    let removed = voters_and_learners
         .iter()
         .copied()
         .map(NodeId)
@@ -136,7 +139,7 @@ fn pending_steps(state: &ClusterState, metrics: &RaftMetrics<RaftTypes>) -> Vec<
         if voters.contains(&node.0) {
             continue;
         }
-        if !listed.contains(&node.0) {
+        if !voters_and_learners.contains(&node.0) {
             steps.push(MembershipStep::Admit { node });
         } else if caught_up(metrics, node) {
             steps.push(MembershipStep::Promote { node });
@@ -145,6 +148,7 @@ fn pending_steps(state: &ClusterState, metrics: &RaftMetrics<RaftTypes>) -> Vec<
     steps
 }
 
+/// Returns whether the log that the leader has replicated to `node` is within `MAX_LEARNER_LAG` entries of its own.
 fn caught_up(metrics: &RaftMetrics<RaftTypes>, node: NodeId) -> bool {
     let matched = metrics
         .replication
@@ -171,14 +175,15 @@ async fn agent_responds(node: &Node, id: NodeId, member: &Member) -> bool {
         .is_some_and(|reply| reply.node_id == id.0)
 }
 
-/// Proposes the first entry of the replicated state.
+/// Proposes the first entry of the replicated state. Returns `false` if this node does not know the founding members.
 async fn propose_bootstrap(node: &Node) -> Result<bool, ProposalFailure> {
     let members = node.identity.founding_members.clone();
     if members.is_empty() {
         return Ok(false);
     }
     let mut settings = Box::new(node.settings.clone());
-    // An automatic standby count is carried in a flag of its own, and the setting holds a plain number.
+    // `AUTO` is the special value for an automatic standby count. The command carries that in a flag of its own, and
+    // the setting holds a plain number.
     let auto_standbys = settings.sync_standbys == AUTO;
     if auto_standbys {
         settings.sync_standbys = 1;
@@ -190,6 +195,8 @@ async fn propose_bootstrap(node: &Node) -> Result<bool, ProposalFailure> {
         settings,
         secrets: agent_ports::secrets::new_secrets(),
         auto_standbys,
+        // The startup configuration says whether the new cluster initially rejects clients, whether it waits for its
+        // data to be supplied, and which other cluster it replicates from.
         refuses_clients: node.refuses_clients,
         awaits_data: node.awaits_data,
         follows: node.follows.clone(),
@@ -209,7 +216,8 @@ async fn promote(node: &Node, learner: NodeId, member: &Member) -> Result<bool, 
         return Ok(false);
     }
     tracing::info!(node = %learner, name = member.name, "making node a Raft voter");
-    // An entry that is not applied yet could delete the member.
+    // Require that the log ends at the last applied entry, because an entry that is not applied yet could delete the
+    // member.
     let nothing_pending = Precondition::LastLogId { last_log_id };
     change_if(
         node,
@@ -260,6 +268,7 @@ async fn change_if(
     members: ChangeMembers<u64, RaftNode>,
 ) -> Result<(), ProposalFailure> {
     let raft = node.raft();
+    // `true` retains a removed voter as a learner.
     let change = raft.change_membership_if(members, true, [condition]);
     match tokio::time::timeout(CHANGE_TIMEOUT, change).await {
         Ok(Ok(_)) => Ok(()),

@@ -18,7 +18,8 @@ use std::sync::{Arc, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Mutex, watch};
 
-/// Returns this agent's observations of a member. The `peer` and `node_id` fields are filled in by the caller.
+/// Returns what this agent has last seen of a member. A starting agent uses such sightings to detect that its state
+/// directory is a copy (the clone check). The `peer` and `node_id` fields are filled in by the caller.
 pub type SightingSource = Box<dyn Fn(NodeId) -> peer::Sighting + Send + Sync>;
 
 /// The Raft instance of this node, with its shared state.
@@ -35,7 +36,9 @@ pub(super) struct Node {
     /// The source cluster, if this node bootstraps a standby cluster.
     pub follows: Option<SourceSite>,
     pub instance: std::sync::Mutex<RaftInstance>,
+    /// The replicated state that this node has applied.
     pub view: StateView,
+    /// The connections to the other agents.
     pub channels: PeerChannels,
     pub disk: Arc<DiskHealth>,
     /// Held for the duration of a membership change.
@@ -75,6 +78,7 @@ pub(super) enum ProposalFailure {
 }
 
 impl ProposalFailure {
+    /// Returns a rejection with the error ID `id`, for a request that conflicts with the cluster's state.
     pub fn conflict(id: &str, message: impl Into<String>) -> ProposalFailure {
         ProposalFailure::Rejected(Rejected::Conflict {
             id: id.to_owned(),
@@ -175,7 +179,7 @@ impl Node {
     pub async fn propose_here(
         &self,
         command: Command,
-        deadline: Duration,
+        time_limit: Duration,
     ) -> Result<Applied, ProposalFailure> {
         if let Some(detail) = self.stopped() {
             return Err(ProposalFailure::Stopped { detail });
@@ -188,13 +192,14 @@ impl Node {
         }
         let raft = self.raft();
         let write = raft.client_write(Proposal(command));
-        match tokio::time::timeout(deadline, write).await {
+        match tokio::time::timeout(time_limit, write).await {
             Err(_) => Err(ProposalFailure::Unknown {
                 detail: format!(
                     "request was not acknowledged by a majority of the agents within {}",
-                    HumanDuration(deadline)
+                    HumanDuration(time_limit)
                 ),
             }),
+            // The state machine returns a result for every command, and none for Raft's own entries.
             Ok(Ok(response)) => match response.data.0 {
                 Some(outcome) => outcome.map_err(ProposalFailure::Rejected),
                 None => Err(ProposalFailure::Unknown {
@@ -212,7 +217,7 @@ pub(super) fn to_proposal_failure(
 ) -> ProposalFailure {
     match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => forward.into(),
-        // The membership change is no longer valid. Nothing was written.
+        // The membership change is no longer valid. Nothing was written, so `NotLeader` lets the caller retry.
         RaftError::APIError(
             error @ (ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_)),
         ) => ProposalFailure::NotLeader {

@@ -2,6 +2,9 @@
 //!
 //! The PostgreSQL primary may accept writes only while it renews a lease with a majority of the voters, so a voter is
 //! deleted only after the lease no longer depends on it. See "Adding and removing members" in `docs/safety.md`.
+//!
+//! A removal that must be retried fails with `ProposalFailure::NotLeader`, even on the leader, because the caller
+//! retries after that error. `hello` asks another agent for its identity and its member list.
 
 use super::membership::{best_successor_among, change, hello};
 use super::node::{Node, ProposalFailure, wall_time};
@@ -63,6 +66,7 @@ pub(super) async fn revoke_vote_then_propose(
     require_leadership(node)?;
     let initial_state = node.view.state();
     let responding = responding(node, &initial_state).await;
+    // Each round performs the step that the replicated state calls for, until the member may be deleted.
     loop {
         let metrics = node.metrics();
         let state = node.view.state();
@@ -83,6 +87,7 @@ pub(super) async fn revoke_vote_then_propose(
         }
         let step = state.next_removal_step(leaving, &responding);
         match step.map_err(ProposalFailure::Rejected)? {
+            // A leader that is leaving hands over first. Its successor then revokes the vote.
             RemovalStep::RevokeVote if leaving == node.id() => {
                 return Err(transfer_leadership(node, &responding).await);
             }
@@ -90,6 +95,7 @@ pub(super) async fn revoke_vote_then_propose(
                 tracing::info!(node = %leaving, name = state.name_of(leaving), "revoking the node's Raft vote");
                 change(node, &metrics, ChangeMembers::RemoveVoters([leaving.0].into())).await?;
             }
+            // The primary has yet to renew its lease with the remaining voters. Give up when time runs out.
             RemovalStep::AwaitLease if Instant::now() + REPLY_MARGIN >= expires_at => {
                 return Err(ProposalFailure::conflict(
                     "voters-unsettled",

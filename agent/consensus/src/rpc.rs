@@ -75,8 +75,9 @@ impl RaftRpc {
 
     // --- joining ---
 
-    /// Reports this node's identity and its view of the cluster. The `sightings` are the last reports seen from each
-    /// member, from which a starting agent can detect that its state directory is a copy.
+    /// Reports this node's identity and its view of the cluster. A node without a cluster reports an empty cluster ID
+    /// and node ID zero. The `sightings` are the last reports seen from each member, from which a starting agent can
+    /// detect that its state directory is a copy.
     #[must_use]
     pub fn handle_hello(&self, request: &peer::HelloRequest) -> peer::HelloReply {
         let context = &self.context;
@@ -135,6 +136,8 @@ impl RaftRpc {
         })
     }
 
+    /// Checks that the founder's cluster name, node name and member list match this node's configuration, and stores
+    /// the assigned identity.
     async fn adopt(
         &self,
         request: peer::AdoptRequest,
@@ -353,6 +356,7 @@ impl RaftRpc {
             Ok(applied) => Outcome::Applied(wire::to_json(&applied)),
             Err(ProposalFailure::Rejected(rejected)) => Outcome::Rejected(wire::to_json(&rejected)),
             Err(ProposalFailure::NotLeader { leader, detail }) => Outcome::NotLeader(peer::NotLeader {
+                // No node has ID zero, so it means that the leader is unknown.
                 leader: leader.map_or(0, |leader| leader.0),
                 detail,
             }),
@@ -402,10 +406,11 @@ impl RaftRpc {
 /// Rejects a message that cannot be decoded. If it is from the Raft leader and needs a newer agent, also marks this
 /// agent as too old so that it exits. It would otherwise keep answering heartbeats without being able to follow.
 fn reject_undecodable(node: &Node, route: Option<&peer::Route>, vote: &Vote, error: WireError) -> Status {
+    // In openraft, a vote is `committed` once a majority has granted it, so its candidate is the leader of that term.
     let is_from_leader = vote.committed && vote.leader_id.term >= node.metrics().vote.leader_id.term;
     let sender = route.filter(|route| is_from_leader && route.from == vote.leader_id.node_id);
     if let (WireError::TooOld(what), Some(sender)) = (&error, sender) {
-        // Keep the first reason.
+        // Record what was not understood, and that the sender's version understands it. Keep the first reason.
         let _ = node
             .too_old
             .set(what.clone().understood_by(&sender.agent_version));
@@ -450,17 +455,17 @@ pub(super) fn address_of(node: &Node, other: NodeId) -> Option<String> {
 pub(super) async fn apply_as_leader(
     node: &Node,
     change: Change,
-    deadline: Duration,
+    time_limit: Duration,
 ) -> Result<Applied, ProposalFailure> {
     match change {
-        Change::Propose(command) => node.propose_here(*command, deadline).await,
-        Change::AddMember { request, member } => membership::add_as_leader(node, request, member, deadline)
+        Change::Propose(command) => node.propose_here(*command, time_limit).await,
+        Change::AddMember { request, member } => membership::add_as_leader(node, request, member, time_limit)
             .await
             .map(|node_id| Applied::Member { node: node_id }),
         Change::RemoveMember {
             request,
             node: leaving,
-        } => removal::remove_as_leader(node, request, leaving, deadline)
+        } => removal::remove_as_leader(node, request, leaving, time_limit)
             .await
             .map(|()| Applied::Done),
     }

@@ -78,13 +78,15 @@ impl ConsensusStartup {
         Ok(startup)
     }
 
+    /// Reads the identity, the log and the snapshot, checks that they fit together, and starts the writer thread.
     fn load(config: StartConfig, directory: Box<dyn Directory>) -> Result<ConsensusStartup, OpenError> {
         let identity_store = IdentityStore::open(&config.state_dir, &config.member.name)?;
         let identity = identity_store.get();
-        // The log is created before a node can get an identity. With an identity, a missing log was therefore lost.
+        // Create a missing log only if the node has no identity. The log is created before a node can get an identity,
+        // so with an identity, a missing log was lost.
         let (store, writer_thread, snapshot) = LogStore::open(directory, identity.is_none())?;
-        let fresh = snapshot.is_none() && store.content().is_fresh();
-        identity::check_against_log(&config.state_dir, identity.as_deref(), fresh)?;
+        let is_store_empty = snapshot.is_none() && store.content().is_fresh();
+        identity::check_against_log(&config.state_dir, identity.as_deref(), is_store_empty)?;
         let (machine, view) = StateMachine::new(snapshot, store.jobs()).map_err(|error| {
             let path = config.state_dir.join(SNAPSHOT_FILE).display().to_string();
             match error {
@@ -147,10 +149,10 @@ impl ConsensusStartup {
         let _reporter = AbortOnDrop(reporter.abort_handle());
 
         let identity = join::obtain_identity(&self.context).await?;
-        // Raft's timeouts follow the timing of the primary's lease: from the stored state, or else from the
-        // configuration.
-        let stored = raft_timing::stored_state(&self.view, &self.store.content());
-        let lease_timing = stored.map(|state| state.settings.timing);
+        // Unless `config.timing` fixes them, Raft's timeouts follow the timing of the PostgreSQL primary's lease. That
+        // comes from the stored state, or else from the configured initial settings.
+        let stored_state = raft_timing::stored_state(&self.view, &self.store.content());
+        let lease_timing = stored_state.map(|state| state.settings.timing);
         let timing_from_lease =
             RaftTiming::for_lease(&lease_timing.unwrap_or(self.context.config.settings.timing));
         let timing = self.context.config.timing.unwrap_or(timing_from_lease);
@@ -184,6 +186,8 @@ impl ConsensusStartup {
             identity: Arc::clone(&identity),
             cluster_name: self.context.config.cluster_name.clone(),
             settings: self.context.config.settings.clone(),
+            // These three options apply only if this node bootstraps the cluster: whether it initially rejects clients,
+            // whether it waits for an existing data directory, and which other cluster it replicates from.
             refuses_clients: self.context.config.refuses_clients,
             awaits_data: self.context.config.awaits_data,
             follows: self.context.config.follows.clone(),
@@ -193,9 +197,11 @@ impl ConsensusStartup {
             disk,
             membership: Mutex::new(()),
             own_membership: watch::channel(Membership::Unchecked).0,
+            // Set later if the leader sends data that this agent is too old to understand.
             too_old: OnceLock::new(),
             shutting_down: AtomicBool::new(false),
             last_append: watch::Sender::new(None),
+            // Set later to the source of this agent's observations of the other members.
             sightings: OnceLock::new(),
         });
         let node = self.context.set_node(node);

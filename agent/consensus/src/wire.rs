@@ -21,6 +21,7 @@ pub enum WireError {
     #[error("could not decode the {what} in the message: {why}")]
     Unreadable { what: &'static str, why: String },
     #[error("the message contains {0}")]
+    /// This agent is too old to understand the message.
     TooOld(#[from] TooOld),
 }
 
@@ -42,7 +43,7 @@ pub(super) fn from_json<T: serde::de::DeserializeOwned>(
 
 /// Decodes a command of the replicated state.
 pub(super) fn decode_command(json: &[u8]) -> Result<Command, WireError> {
-    /// The only field that is read from an unknown command. `do` is the released JSON tag that names the command.
+    /// The only field that is read from an unknown command. In the stored format, the JSON tag `do` names it.
     #[derive(Deserialize)]
     struct Name {
         #[serde(rename = "do")]
@@ -53,7 +54,7 @@ pub(super) fn decode_command(json: &[u8]) -> Result<Command, WireError> {
         // supports.
         Ok(Command::RaiseLevel { level, .. }) if level > FEATURE_LEVEL => Err(level_too_high(level)),
         Ok(command) => Ok(command),
-        // The JSON is well-formed, so a newer agent wrote it.
+        // The JSON is well-formed but matches no known command. If it has a name, a newer agent wrote it.
         Err(error) if error.is_data() => {
             let Name { name } = from_json(json, "command")?;
             Err(TooOld::new(format!("command {name:?} in an unknown format")).into())

@@ -3,6 +3,9 @@
 //! A primary may accept writes only while it holds a time-limited lease. Each lease belongs to an epoch, a numbered
 //! period with at most one primary.
 //!
+//! Requests are numbered, and merged into one pending `FenceRequest`. The thread retries until the server is gone, and
+//! then publishes a `FenceOutcome` with the number of the last request that it covers.
+//!
 //! The fencer is the only source of fence receipts. A fence receipt confirms to the other agents that this server has
 //! stopped, so that a failover need not wait for the lease to expire. See "Fence receipt" in `docs/safety.md`.
 
@@ -158,24 +161,27 @@ impl Shared {
 
     /// Merges a new request into the pending one, wakes the thread, and returns the request's number.
     fn submit(&self, request: &mut FenceRequest, epoch: Epoch, clean_end: Option<CleanShutdown>) -> u64 {
-        // A pending kill request takes precedence over a reported shutdown.
-        let idle = self.fenced.borrow().request == request.number;
+        // A pending kill request takes precedence over a reported shutdown, so `clean_end` is kept only if every
+        // earlier request has been completed.
+        let is_nothing_pending = self.fenced.borrow().request == request.number;
         request.number += 1;
         request.epoch = request.epoch.max(epoch);
         request.at.get_or_insert_with(Instant::now);
-        request.clean_end = clean_end.filter(|_| idle);
+        request.clean_end = clean_end.filter(|_| is_nothing_pending);
         self.wake.notify_one();
         request.number
     }
 
+    /// Executes requests forever. A failed kill is repeated with increasing delays.
     fn run(&self, control: &ServerControl) {
         agent_ports::hardening::set_realtime_priority();
         let mut pause = MIN_RETRY_DELAY;
         let mut logged_at: Option<Instant> = None;
         loop {
             let request = self.next_request();
+            // After a clean shutdown, processes that cannot acknowledge a commit are left to exit on their own.
             let may_finish = request.clean_end.is_some() && (control.is_only_finishing)();
-            let waited = request.at.map(|at| at.elapsed()).unwrap_or_default();
+            let queued_for = request.at.map(|at| at.elapsed()).unwrap_or_default();
             let outcome = if may_finish {
                 Ok(KillOutcome::default())
             } else {
@@ -190,7 +196,7 @@ impl Shared {
                         tracing::info!(%epoch, took = %took_text, "the server was shut down");
                     } else {
                         // The log field `powerless` is the time from the request until no process could run anymore.
-                        let (processes, powerless) = (outcome.processes, waited + outcome.harmless_after);
+                        let (processes, powerless) = (outcome.processes, queued_for + outcome.harmless_after);
                         let powerless = format!("{powerless:.1?}");
                         // Fencing a stopped server is routine.
                         if processes == 0 {
@@ -223,6 +229,7 @@ impl Shared {
         }
     }
 
+    /// Blocks until there is a request that has not been completed, and returns it.
     fn next_request(&self) -> FenceRequest {
         let mut request = self.lock();
         loop {
@@ -248,7 +255,8 @@ mod tests {
         data: Some(DataId(7)),
     };
 
-    /// Returns a fencer whose first `failures` attempts fail, and its attempt counter.
+    /// Returns a fencer whose first `failures` attempts fail, and its attempt counter. `is_only_finishing` says whether
+    /// the server's remaining processes are unable to acknowledge a commit.
     fn fencer(failures: usize, is_only_finishing: bool) -> (Fencer, Arc<AtomicUsize>) {
         let attempts = Arc::new(AtomicUsize::new(0));
         let counter = attempts.clone();

@@ -130,10 +130,10 @@ struct FakeDevices;
 
 impl FakeDevices {
     /// Returns the result of agent `by`: the power state if it can reach the device, and otherwise an error.
-    fn answer(by: NodeId, power: &str) -> DeviceTest {
-        let reached = by == N2;
+    fn answer(tester: NodeId, power: &str) -> DeviceTest {
+        let reached = tester == N2;
         DeviceTest {
-            by,
+            by: tester,
             power: if reached { power } else { "" }.to_owned(),
             device: "a device".to_owned(),
             output: String::new(),
@@ -147,6 +147,7 @@ impl FakeDevices {
 struct FakeServer;
 
 impl LocalServerControl for FakeServer {
+    /// Finds no servers in the other cluster, from which a standby cluster would replicate.
     fn probe_site(
         &self,
         _: agent_core::cluster::SourceSite,
@@ -198,9 +199,12 @@ impl Overview for FakeOverview {
             .get(&node)
             .map(|(age, _)| *age)
     }
+    /// Returns the checks behind the cluster-wide decision. Each has an ID and an observation, and a failed one also
+    /// has a hint.
     fn explain(&self) -> BoxFuture<'_, Result<Vec<Reason>, ProposeError>> {
         Box::pin(async { Ok(vec![Reason::blocked("lease-is-over", "n1 renews", "nothing")]) })
     }
+    /// Returns the checks behind the local node's decision.
     fn explain_node(&self) -> Vec<Reason> {
         vec![Reason::passed("follows-holder", "streams from n1")]
     }
@@ -224,7 +228,8 @@ pub(super) fn member(name: &str, kind: MemberKind) -> Member {
     }
 }
 
-/// Returns a minimal report of a node in epoch 5 that runs PostgreSQL 15.
+/// Returns a minimal report of a node that runs PostgreSQL 15. The node has pledged to epoch 5, which means that it
+/// supports no earlier epoch.
 pub(super) fn report(node: NodeId, server: Server) -> NodeReport {
     NodeReport {
         node,
@@ -273,6 +278,7 @@ pub(super) fn primary(lsn: u64) -> NodeReport {
     };
     let holder = HolderReport {
         epoch: Epoch(5),
+        // The lease has two seconds left, and the primary accepts writes.
         left: Duration::from_secs(2),
         client_gate_open: true,
         fenced: None,
@@ -316,6 +322,7 @@ pub(super) fn control_fixture() -> ControlFixture {
         sync: vec![SyncRule {
             epoch: Epoch(5),
             primary: N1,
+            // A commit waits for `k` of the `members`.
             k: 1,
             members: BTreeSet::from([N2, N3]),
             data: BTreeMap::new(),
@@ -357,7 +364,8 @@ impl ControlFixture {
         reports.get_mut(&node).expect("a report").0 = Duration::from_secs(60);
     }
 
-    /// Starts a new epoch with `to` as its primary.
+    /// Simulates a grant of the lease: starts a new epoch with `to` as its primary, and ends any manual failover or
+    /// switchover. The new primary accepts no writes until `open_gate` is called.
     pub(super) fn grant(&self, to: NodeId, cause: Cause) {
         self.consensus.change(|state| {
             state.epoch = state.epoch.next();
@@ -390,7 +398,7 @@ impl ControlFixture {
         });
     }
 
-    /// Records that the new primary accepts writes.
+    /// Records that the new primary accepts writes. A `promotion` in the state means that the promotion is complete.
     pub(super) fn open_gate(&self) {
         self.consensus.change(|state| {
             state.promotion = Some(Promotion {
@@ -426,6 +434,7 @@ impl ControlFixture {
     }
 }
 
+/// Returns the next progress message of a switchover or failover.
 pub(super) async fn next(stream: &mut ProgressStream) -> wire::Progress {
     let item = tokio::time::timeout(Duration::from_secs(20), stream.next()).await;
     item.expect("in time").expect("a message").expect("no error")

@@ -64,7 +64,8 @@ async fn recording_proxy(server: SocketAddr) -> (SocketAddr, Arc<Mutex<Vec<u8>>>
     (address, captured)
 }
 
-/// Returns the bytes that a client sends for each kind of request.
+/// Sends seven kinds of requests, and returns the bytes that the client sent for each. None changes the state: the
+/// settings change is based on a wrong version (77), and the switchover names an unknown node.
 async fn record_requests(server: SocketAddr) -> Vec<Vec<u8>> {
     let mut recorded = Vec::new();
     for request_kind in 0..7 {
@@ -139,6 +140,7 @@ async fn send(address: SocketAddr, bytes: &[u8]) -> usize {
     received
 }
 
+/// Spot-checks the fixture's state: n1 is still the primary (`holder`), n2 is still a member, and there is no node 9.
 fn assert_state_unchanged(consensus: &FakeConsensus) {
     let state = Arc::clone(&consensus.state.borrow());
     assert_eq!(state.holder, Some(N1));
@@ -147,8 +149,8 @@ fn assert_state_unchanged(consensus: &FakeConsensus) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupt_traffic_affects_neither_clients_nor_state() {
-    let rig = control_fixture();
-    let address = serve(rig.service).await;
+    let fixture = control_fixture();
+    let address = serve(fixture.service).await;
     let recorded = record_requests(address).await;
     // The inputs are corrupted recordings, random bytes, random bytes after the HTTP/2 preface, and random frames. The
     // `mangled` crate provides the strategies that corrupt valid input.
@@ -172,7 +174,7 @@ async fn corrupt_traffic_affects_neither_clients_nor_state() {
     }
     assert!(answered > 0, "the server answered none of the corrupted requests");
     assert_eq!(query_cluster_name(address).await, "demo");
-    assert_state_unchanged(&rig.consensus);
+    assert_state_unchanged(&fixture.consensus);
 }
 
 /// Encodes well-formed HTTP/2 frames from arbitrary (type, flags, stream, payload) tuples.
@@ -198,7 +200,7 @@ async fn query_cluster_name(address: SocketAddr) -> String {
 #[tokio::test]
 async fn arbitrary_arguments_succeed_or_return_error_id() {
     use proto::control::control_server::Control;
-    let rig = control_fixture();
+    let fixture = control_fixture();
     let mut runner = TestRunner::new(mangled::cases(256));
     let words = prop::collection::vec(
         prop_oneof![
@@ -214,20 +216,24 @@ async fn arbitrary_arguments_succeed_or_return_error_id() {
         let [request, to, key, value] = drawn.as_slice() else {
             unreachable!("the strategy generates four strings")
         };
+        // The wrong settings version (77) and the `!` in the member name ensure that no request changes the state.
         let refusals = [
-            rig.service
+            fixture
+                .service
                 .preview_failover(tonic::Request::new(wire::PreviewFailoverRequest {
                     to: to.clone(),
                 }))
                 .await
                 .err(),
-            rig.service
+            fixture
+                .service
                 .check_settings(tonic::Request::new(wire::CheckSettingsRequest {
                     assignments: vec![assignment(key, value)],
                 }))
                 .await
                 .err(),
-            rig.service
+            fixture
+                .service
                 .change_settings(tonic::Request::new(wire::ChangeSettingsRequest {
                     request: request.clone(),
                     version: 77,
@@ -235,7 +241,8 @@ async fn arbitrary_arguments_succeed_or_return_error_id() {
                 }))
                 .await
                 .err(),
-            rig.service
+            fixture
+                .service
                 .remove_member(tonic::Request::new(wire::RemoveMemberRequest {
                     request: request.clone(),
                     name: format!("{to}!"),
@@ -248,5 +255,5 @@ async fn arbitrary_arguments_succeed_or_return_error_id() {
             assert!(status.metadata().contains_key("pgctl-id"), "{status:?}");
         }
     }
-    assert_state_unchanged(&rig.consensus);
+    assert_state_unchanged(&fixture.consensus);
 }

@@ -20,23 +20,24 @@ use super::fixture::*;
 
 #[tokio::test]
 async fn switchover_picks_most_advanced_standby_and_streams_progress() {
-    let rig = control_fixture();
+    let fixture = control_fixture();
     // An empty target lets the service choose one.
-    let mut stream = rig.switchover("s1", "").await.expect("started");
+    let mut stream = fixture.switchover("s1", "").await.expect("started");
     let progress = next(&mut stream).await;
     assert_eq!(progress.phase, "preparing");
     assert!(progress.message.contains("n3"), "{}", progress.message);
     let request = RequestId("s1".to_owned());
-    rig.consensus
+    fixture
+        .consensus
         .apply(&Command::StopForSwitchover {
             request,
             at: WallTime(2),
         })
         .expect("applied");
     assert_eq!(next(&mut stream).await.phase, "stopping");
-    rig.grant(N3, Cause::Switchover);
+    fixture.grant(N3, Cause::Switchover);
     assert_eq!(next(&mut stream).await.phase, "granted");
-    rig.open_gate();
+    fixture.open_gate();
     let progress = next(&mut stream).await;
     let outcome = progress.outcome.expect("the last message has an outcome");
     assert!(outcome.succeeded);
@@ -49,11 +50,12 @@ async fn switchover_picks_most_advanced_standby_and_streams_progress() {
 
 #[tokio::test]
 async fn aborted_switchover_reports_reason() {
-    let rig = control_fixture();
-    let mut stream = rig.switchover("s1", "n2").await.expect("started");
+    let fixture = control_fixture();
+    let mut stream = fixture.switchover("s1", "n2").await.expect("started");
     assert_eq!(next(&mut stream).await.phase, "preparing");
     let request = RequestId("s1".to_owned());
-    rig.consensus
+    fixture
+        .consensus
         .apply(&Command::EndSwitchover {
             request,
             why: "n2 lags".to_owned(),
@@ -75,16 +77,16 @@ async fn aborted_switchover_reports_reason() {
 
 #[tokio::test]
 async fn repeated_switchover_request_is_deduplicated() {
-    let rig = control_fixture();
-    let _first = rig.switchover("s1", "n2").await.expect("started");
+    let fixture = control_fixture();
+    let _first = fixture.switchover("s1", "n2").await.expect("started");
     // n2 is no longer eligible, but the repeated request must not be validated again.
-    rig.make_report_stale(N2);
-    let mut second = rig.switchover("s1", "n2").await.expect("joined");
+    fixture.make_report_stale(N2);
+    let mut second = fixture.switchover("s1", "n2").await.expect("joined");
     assert_eq!(next(&mut second).await.phase, "preparing");
-    assert_eq!(rig.consensus.proposals(), 1);
-    rig.grant(N2, Cause::Switchover);
-    rig.open_gate();
-    let mut third = rig
+    assert_eq!(fixture.consensus.proposals(), 1);
+    fixture.grant(N2, Cause::Switchover);
+    fixture.open_gate();
+    let mut third = fixture
         .switchover("s1", "n2")
         .await
         .expect("the retry succeeds after the switchover");
@@ -97,21 +99,21 @@ async fn repeated_switchover_request_is_deduplicated() {
     );
 }
 
-fn set_report(rig: &ControlFixture, report: NodeReport) {
-    let mut reports = rig.overview.reports.lock().expect("no panic");
+fn set_report(fixture: &ControlFixture, report: NodeReport) {
+    let mut reports = fixture.overview.reports.lock().expect("no panic");
     reports.insert(report.node, (Duration::ZERO, report));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_switchover_waits_for_a_restarting_target_unless_the_primary_changes() {
     for primary_changes in [false, true] {
-        let rig = control_fixture();
-        set_report(&rig, report(N2, Server::Starting));
-        let (started, ()) = tokio::join!(rig.switchover("s1", "n2"), async {
+        let fixture = control_fixture();
+        set_report(&fixture, report(N2, Server::Starting));
+        let (started, ()) = tokio::join!(fixture.switchover("s1", "n2"), async {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            set_report(&rig, standby(N2, 1000));
+            set_report(&fixture, standby(N2, 1000));
             if primary_changes {
-                rig.grant(N3, Cause::Failover);
+                fixture.grant(N3, Cause::Failover);
             }
         });
         assert_eq!(started.is_ok(), !primary_changes);
@@ -120,35 +122,35 @@ async fn a_switchover_waits_for_a_restarting_target_unless_the_primary_changes()
 
 #[tokio::test(start_paused = true)]
 async fn rejects_ineligible_switchover_targets() {
-    let rig = control_fixture();
+    let fixture = control_fixture();
     for (to, id) in [
         ("n9", "not-a-member"),
         ("w4", "witness"),
         ("n1", "already-primary"),
     ] {
-        assert_rejected(rig.switchover("s1", to).await, Code::FailedPrecondition, id);
+        assert_rejected(fixture.switchover("s1", to).await, Code::FailedPrecondition, id);
     }
-    rig.make_report_stale(N2);
+    fixture.make_report_stale(N2);
     assert_rejected(
-        rig.switchover("s1", "n2").await,
+        fixture.switchover("s1", "n2").await,
         Code::FailedPrecondition,
         "target-is-gone",
     );
-    rig.make_report_stale(N3);
+    fixture.make_report_stale(N3);
     assert_rejected(
-        rig.switchover("s1", "").await,
+        fixture.switchover("s1", "").await,
         Code::FailedPrecondition,
         "no-target",
     );
-    assert_eq!(rig.consensus.proposals(), 0);
+    assert_eq!(fixture.consensus.proposals(), 0);
 }
 
 #[tokio::test]
 async fn rejects_concurrent_switchover() {
-    let rig = control_fixture();
-    let _first = rig.switchover("s1", "n2").await.expect("started");
+    let fixture = control_fixture();
+    let _first = fixture.switchover("s1", "n2").await.expect("started");
     assert_rejected(
-        rig.switchover("s2", "n3").await,
+        fixture.switchover("s2", "n3").await,
         Code::FailedPrecondition,
         "switchover-running",
     );
@@ -156,12 +158,12 @@ async fn rejects_concurrent_switchover() {
 
 #[tokio::test]
 async fn lossy_failover_requires_accepting_data_loss() {
-    let rig = control_fixture();
-    rig.make_report_stale(N1);
-    rig.make_report_stale(N3);
+    let fixture = control_fixture();
+    fixture.make_report_stale(N1);
+    fixture.make_report_stale(N3);
     // Only n2 still reports, and it lacks WAL that the other two nodes have.
     let preview = wire::PreviewFailoverRequest { to: "n2".to_owned() };
-    let risk = rig
+    let risk = fixture
         .service
         .preview_failover(Request::new(preview))
         .await
@@ -173,18 +175,18 @@ async fn lossy_failover_requires_accepting_data_loss() {
     );
     assert!(!risk.acknowledged_is_safe && risk.target_ready);
     // The last argument is `accept_data_loss`.
-    let status = rig.failover("n2", false).await.expect_err("refused");
+    let status = fixture.failover("n2", false).await.expect_err("refused");
     assert!(status.message().contains("256 B"), "{}", status.message());
     assert_rejected(
-        rig.failover("n2", false).await,
+        fixture.failover("n2", false).await,
         Code::FailedPrecondition,
         "data-loss-not-accepted",
     );
-    let mut stream = rig.failover("n2", true).await.expect("request the failover");
+    let mut stream = fixture.failover("n2", true).await.expect("request the failover");
     assert_eq!(next(&mut stream).await.phase, "ordered");
-    rig.grant(N2, Cause::ManualFailover);
+    fixture.grant(N2, Cause::ManualFailover);
     assert_eq!(next(&mut stream).await.phase, "granted");
-    rig.open_gate();
+    fixture.open_gate();
     assert!(
         next(&mut stream)
             .await
@@ -196,24 +198,25 @@ async fn lossy_failover_requires_accepting_data_loss() {
 
 #[tokio::test]
 async fn lossless_failover_needs_no_confirmation() {
-    let rig = control_fixture();
-    rig.make_report_stale(N1);
+    let fixture = control_fixture();
+    fixture.make_report_stale(N1);
     assert_rejected(
-        rig.failover("n1", true).await,
+        fixture.failover("n1", true).await,
         Code::FailedPrecondition,
         "already-primary",
     );
-    let mut stream = rig.failover("n3", false).await.expect("request the failover");
+    let mut stream = fixture.failover("n3", false).await.expect("request the failover");
     assert_eq!(next(&mut stream).await.phase, "ordered");
 }
 
 #[tokio::test]
 async fn dropped_failover_request_reports_failure() {
-    let rig = control_fixture();
-    let mut stream = rig.failover("n3", true).await.expect("request the failover");
+    let fixture = control_fixture();
+    let mut stream = fixture.failover("n3", true).await.expect("request the failover");
     assert_eq!(next(&mut stream).await.phase, "ordered");
     let request = RequestId("f1".to_owned());
-    rig.consensus
+    fixture
+        .consensus
         .apply(&Command::DropFailoverRequest {
             request,
             why: "n3 went away".to_owned(),

@@ -1,7 +1,8 @@
 //! Runs base backups, one at a time, and reports their progress.
 //!
-//! `run_scheduled` and `begin` start a scheduled and a manual backup. Both run a `BackupJob`, which copies the server's
-//! data into every repository, and then waits until the WAL that the backup needs is archived.
+//! `run_scheduled` and `begin` start a scheduled and a manual backup. Both run a `BackupJob`, which copies the data of
+//! the local server (`archive.source`) into every repository, and then waits until the WAL that the backup needs is
+//! archived. Meanwhile `archive.pusher` archives this node's WAL, and `archive.view` returns the current cluster state.
 //!
 //! A scheduled backup runs under a claim: the cluster's record that the job is assigned to this node. An `incarnation`
 //! is the part of a repository that belongs to one cluster name and system identifier.
@@ -65,7 +66,8 @@ impl BackupTracker {
         is_running.then(|| resumed.unwrap_or_else(|| id.clone()))
     }
 
-    /// Returns the progress of backup `id`. Calls `begin` to start it, unless it is the current backup.
+    /// Returns the progress of backup `id`. Calls `begin` to start it, unless it is the current backup. Fails if
+    /// another backup is running.
     pub(crate) fn join_or_begin(
         &self,
         id: &str,
@@ -143,7 +145,7 @@ pub(crate) async fn run_scheduled(
 }
 
 /// Starts a manual backup in the background, and returns its progress channel. `resume` allows it to continue an
-/// interrupted backup.
+/// interrupted backup. A manual incremental backup has no limit on the length of its chain.
 pub(crate) fn begin(
     archive: &Arc<Archive>,
     id: &str,
@@ -214,15 +216,22 @@ impl BackupJob {
         });
     }
 
+    /// Copies the data, unless an earlier attempt already has, and waits for the backup's WAL. Returns the backup's
+    /// metadata.
     async fn run(&self, max_rate_kb: Option<u32>) -> Result<BackupMetadata, BackupError> {
-        let facts = self.archive.source.facts().await?;
-        let incarnation = IncarnationKey::new(&self.archive.config.cluster, facts.system_id);
+        let server_facts = self.archive.source.facts().await?;
+        let incarnation = IncarnationKey::new(&self.archive.config.cluster, server_facts.system_id);
         let repositories = self.archive.repository_set.open_all(&incarnation).await?;
         let entry = match self.finish_earlier_attempt(&repositories, &incarnation).await? {
             Some(entry) => entry,
             None => {
-                tracing::info!(backup = self.id, standby = facts.standby, "starting base backup");
-                self.copy(&repositories, &incarnation, facts, max_rate_kb).await?
+                tracing::info!(
+                    backup = self.id,
+                    standby = server_facts.standby,
+                    "starting base backup"
+                );
+                self.copy(&repositories, &incarnation, server_facts, max_rate_kb)
+                    .await?
             }
         };
         self.update_progress(|progress| "waiting-for-wal".clone_into(&mut progress.phase));
@@ -240,6 +249,7 @@ impl BackupJob {
             .scheduled
             .as_ref()
             .map(|scheduled| scheduled.earlier_attempts.clone());
+        // Skip any attempt whose WAL is lost, because its backup cannot be restored.
         let mut earlier_attempts = earlier_attempts.unwrap_or_default();
         while !earlier_attempts.is_empty() {
             let found = finish_backup(repositories, incarnation, &earlier_attempts).await?;
@@ -285,17 +295,24 @@ impl BackupJob {
         &self,
         repositories: &[Repository],
         incarnation: &IncarnationKey,
-        facts: SourceFacts,
+        server_facts: SourceFacts,
         max_rate_kb: Option<u32>,
     ) -> Result<BackupMetadata, BackupError> {
-        // Each round of this loop is one attempt to copy all data.
+        // Each round of this loop is one attempt to copy all data. `start` opens the server's backup stream and the
+        // writer for the repositories, and continues `interrupted_attempt` if there is one.
         let (mut interrupted_attempt, mut attempt) = (None, 1);
         let (mut writer, mut stream) = loop {
             let StartedBackup {
                 mut writer,
                 mut stream,
             } = self
-                .start(repositories, incarnation, facts, max_rate_kb, interrupted_attempt)
+                .start(
+                    repositories,
+                    incarnation,
+                    server_facts,
+                    max_rate_kb,
+                    interrupted_attempt,
+                )
                 .await?;
             writer.tolerate_outages(OUTAGE_TIMEOUT);
             let (mut last_report, mut received) = (Instant::now(), 0);
@@ -315,7 +332,7 @@ impl BackupJob {
                     });
                 }
             }
-            // Reusing parts needs the packed backup format, which all agents must understand.
+            // Reusing parts needs the packed backup format. `packs_backups` means that all agents understand it.
             let can_repeat = attempt < CONTROL_FILE_ATTEMPTS && (self.archive.view)().packs_backups;
             match writer.check_control_file() {
                 ControlCheck::Valid => break (writer, stream),
@@ -356,6 +373,7 @@ impl BackupJob {
         Ok(entry)
     }
 
+    /// Records and reports why this backup is full although an incremental one was expected.
     pub(crate) fn fall_back_to_full(&self, why: String) {
         tracing::info!(backup = self.id, why, "taking a full backup");
         self.update_progress(|progress| progress.message = format!("full backup: {why}"));
@@ -385,14 +403,15 @@ impl BackupJob {
         let (mut last_stored, mut last_advance) = (None, begun);
         let mut switch_requested = false;
         let mut poll_interval = POLL_INTERVAL_STEP;
-        let mut archived = self.archive.pusher.archived();
-        let mut archived_count = *archived.borrow();
+        let mut archived_files = self.archive.pusher.archived();
+        let mut archived_count = *archived_files.borrow();
         loop {
             // Archiving an earlier backlog also counts as progress, although those segments are not listed.
-            if *archived.borrow() != archived_count {
+            if *archived_files.borrow() != archived_count {
                 last_advance = Instant::now();
             }
-            archived_count = *archived.borrow_and_update();
+            archived_count = *archived_files.borrow_and_update();
+            // `gap` is a range of needed segments that `repository` still lacks.
             let (repository, gap) = match self.check_wal(repositories, incarnation, entry).await? {
                 BackupWalStatus::Archived => return Ok(()),
                 BackupWalStatus::Missing {
@@ -437,7 +456,7 @@ impl BackupJob {
             });
             // Each poll lists the repository, so poll early only when this node has archived a file.
             tokio::time::sleep(MIN_POLL_DELAY).await;
-            let notified = tokio::time::timeout(poll_interval, archived.changed()).await;
+            let notified = tokio::time::timeout(poll_interval, archived_files.changed()).await;
             // A closed channel returns at once, so sleep instead.
             if matches!(notified, Ok(Err(_))) {
                 tokio::time::sleep(poll_interval).await;
@@ -449,7 +468,8 @@ impl BackupJob {
     /// Asks the primary to switch to a new WAL segment, optionally after a checkpoint.
     pub(crate) async fn switch_wal(&self, checkpoint: bool) -> Result<(), SwitchWalError> {
         let view = (self.archive.view)();
-        // The lease holder is the primary. Another node must ask the primary's agent.
+        // `is_holder` means that this node is the primary. Any other node asks the primary's agent, whose address is
+        // `view.holder`.
         if view.is_holder {
             if checkpoint {
                 self.archive.source.checkpoint().await?;

@@ -1,7 +1,10 @@
 //! Decides whether a backup is incremental, and chooses its parent.
 //!
-//! A chain is a full backup followed by the incremental backups that build on it. An `incarnation` is the part of a
-//! repository that belongs to one cluster name and system identifier.
+//! A chain is a full backup followed by the incremental backups that build on it. pgctl finds the changes for an
+//! incremental backup by comparing blocks. A backup that was taken from PostgreSQL's WAL summaries instead is
+//! `unreliable`: it may restore wrong rows, so its chain is not continued.
+//!
+//! An `incarnation` is the part of a repository that belongs to one cluster name and system identifier.
 
 use agent_core::pg::{TimelineHistory, TimelineId};
 use repository::{
@@ -51,8 +54,9 @@ pub(crate) enum NoParent {
 }
 
 /// Finds the newest backup that can be a parent in every repository. Returns that backup with its ancestors, oldest
-/// first, or the reason why there is none. `history` is the history of `timeline`, which the repositories may not have
-/// yet.
+/// first. `history` is the history of `timeline`, which the repositories may not have yet.
+///
+/// The outer error is a failure to read a repository. The inner one is the reason why there is no parent.
 pub(crate) async fn find_parent_chain(
     repositories: &[Repository],
     incarnation: &IncarnationKey,
@@ -73,6 +77,7 @@ pub(crate) async fn find_parent_chain(
     let candidates = listings.first().map_or(&[][..], |(_, entries, _)| entries);
     'candidates: for candidate in candidates.iter().rev() {
         for (repository, entries, expiring) in &listings {
+            // List the archived WAL against which the candidate is checked, and add the current timeline's history.
             let mut archived = inventory_for(repository, incarnation, candidate).await?;
             archived
                 .histories
@@ -97,6 +102,7 @@ pub(crate) async fn find_parent_chain(
 /// Why the chain that ends with backup `id` must not be continued.
 fn reason_for_full(entries: &[BackupMetadata], id: &str, chain_max: usize) -> Option<NoParent> {
     if let Some(found) = unreliable(entries, id) {
+        // `cause` is the backup in the chain that was taken from WAL summaries.
         return Some(NoParent::Unreliable { backup: found.cause });
     }
     let length = chain(entries, id).map_or(0, |found| found.len());
@@ -154,7 +160,8 @@ pub(crate) mod tests {
         }
     }
 
-    /// A full backup, an incremental one from WAL summaries, and one from pgctl's block comparison.
+    /// Returns a chain of a full backup, an incremental one from WAL summaries, and one from pgctl's block comparison.
+    /// Only the last kind has `blocks`.
     pub(crate) fn chain_from_summaries() -> [BackupMetadata; 3] {
         let mut entries = [
             entry("full", 1, 2),
@@ -176,6 +183,7 @@ pub(crate) mod tests {
     #[test]
     fn a_chain_from_wal_summaries_is_not_continued() {
         let entries = chain_from_summaries();
+        // The last argument of `reason_for_full` is the maximum chain length.
         let is_full = ["full", "summaries", "compared"].map(|id| reason_for_full(&entries, id, 7).is_some());
         assert_eq!(is_full, [false, true, true]);
         assert!(reason_for_full(&entries, "full", 1).is_some());
@@ -208,6 +216,7 @@ pub(crate) mod tests {
             entry("going", 2, 8),
             entry("without its wal", 2, 9),
         ];
+        // The backup `going` is marked for deletion. The due time does not matter.
         let expiring = BTreeMap::from([("going".to_owned(), 1)]);
         let eligible = |timeline| -> Vec<&str> {
             let eligible = |entry: &&BackupMetadata| {

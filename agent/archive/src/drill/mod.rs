@@ -1,6 +1,10 @@
 //! Restore drills. A drill restores a backup into a temporary directory, recovers it, checks it and deletes it. The
 //! result is stored in the repository.
 //!
+//! `run` takes the node's drill lock and stores the result, and `execute` performs the steps. The checks are that the
+//! files match the manifest, that recovery reached the expected LSN, that the latest promotion is in the restored data,
+//! that `pg_amcheck` finds no corruption, and that the operator's `drill_sql` runs.
+//!
 //! An `incarnation` is the part of a repository that belongs to one cluster name and system identifier.
 
 pub(super) mod drill_target;
@@ -119,6 +123,7 @@ pub(super) async fn run_scheduled(
 /// Returns the repository names, starting after the repository of the last successful drill. A failing repository stays
 /// first, so that successes of the others do not hide it.
 pub(super) fn repository_rotation(archive: &Archive, state: &ClusterState) -> Vec<String> {
+    // `drilled` lists the backups that the last successful drill job restored.
     let last = state.jobs.last_done.get(&JobKind::Drill);
     let last = last.and_then(|record| record.drilled.last());
     let names = archive.config.repositories.iter().map(|it| it.name.clone());
@@ -146,20 +151,20 @@ pub(super) async fn run(
         return result;
     };
     // The result is stored even if the drill fails, provided that it got as far as choosing a repository.
-    let mut result_target = None;
+    let mut result_destination = None;
     let outcome = execute(
         archive,
         which,
         repositories,
         lock,
         &mut result,
-        &mut result_target,
+        &mut result_destination,
         on_phase,
     )
     .await;
     result.succeeded = outcome.is_ok();
     result.error = outcome.err().map(|error| error.to_string()).unwrap_or_default();
-    if let Some((repository, incarnation)) = result_target {
+    if let Some((repository, incarnation)) = result_destination {
         let save = async {
             let json = serde_json::to_vec_pretty(&result)?;
             repository.put_drill_result(&incarnation, id, json).await?;
@@ -235,6 +240,7 @@ async fn execute(
     let (system_id, _) = archive.source.identity().ok_or(DrillError::NoDataDirectory)?;
     let incarnation = IncarnationKey::new(&archive.config.cluster, system_id);
     let (usable, last_error) = archive.repository_set.usable(&incarnation).await;
+    // `plain` is the repository handle for everything except writing WAL.
     let mut usable = usable.into_iter().map(|opened| opened.plain).collect::<Vec<_>>();
     usable.retain(|repository| candidates.iter().any(|name| name == repository.name()));
     usable.sort_by_key(|repository| candidates.iter().position(|name| name == repository.name()));
@@ -245,7 +251,8 @@ async fn execute(
     };
     repository.name().clone_into(&mut result.repository);
     *result_target = Some((repository.clone(), incarnation.clone()));
-    // Choose the backup and the recovery target.
+    // Choose the backup and the recovery target. `archived` lists the repository's WAL, and recovery must reach at
+    // least `required_lsn`.
     let archived = inventory(&repository, &incarnation).await?;
     let all_backups = backups(&repository, &incarnation).await?;
     let (plan, required_lsn) = choose(&all_backups, &archived, which, rand::random_range)?;
@@ -283,7 +290,7 @@ async fn execute(
     };
     let pgctl = command::installed_program("pgctl", "restore drills")?;
     check_free_space(&setup, estimated_data_bytes)?;
-    // The second element of `restored_sizes` lists the tablespaces.
+    // Map the backup's tablespaces, the second element of `restored_sizes`, into the temporary directory.
     let mappings = temp_server.tablespace_mappings(&restored_sizes(&backup_chain).1)?;
     on_phase("restoring");
     let begun = Instant::now();
@@ -300,7 +307,7 @@ async fn execute(
     (result.files, result.bytes) = (restored.files, restored.bytes);
     result.verified = verify(archive, &temp_server.data()).await?;
     result.restore_ms = elapsed_ms(begun);
-    // Only the server's account can reach the socket directory.
+    // Configure the recovery. `trust` is safe, because only the server's account can reach the socket directory.
     os_account::write(setup.data.join(HBA_FILE), "local all all trust\n")
         .map_err(FileError::at(Path::new(HBA_FILE)))?;
     setup.configure(&pgctl, None, settings(&temp_server, &plan.target))?;
@@ -325,6 +332,7 @@ async fn execute(
     check_epoch(archive, &server, lsn, result).await?;
     find_newest_commit(&server, result).await?;
     result.amcheck = amcheck(archive, &temp_server).await?;
+    // Run the operator's own check, if one is configured.
     let query = (archive.view)().drill_sql;
     if !query.is_empty() {
         let server = TempServerClient::connect(&temp_server, &(archive.view)().drill_database).await?;
@@ -345,6 +353,7 @@ fn check_free_space(setup: &RecoverySetup<'_>, bytes: u64) -> Result<(), DrillEr
     let last_segment = match plan.target {
         RecoveryTarget::Lsn(lsn) => archived.segment_number(lsn),
         RecoveryTarget::Immediate => archived.segment_number(setup.backup.stop),
+        // For any other target, the last segment is not known in advance, so count all of them.
         _ => u64::MAX,
     };
     // Recovery replays the archived segments on its path through the timelines, up to the target's segment. They need
@@ -384,6 +393,7 @@ async fn verify(archive: &Archive, data: &Path) -> Result<String, DrillError> {
     let mut command = archive.source.low_priority_command("pg_verifybackup");
     // The WAL is replayed next, which is a stricter check than parsing it.
     command.arg("--no-parse-wal").arg("--quiet").arg(data);
+    // The result is `None` if the program is missing, and otherwise whether it succeeded, with its output.
     match run_to_completion(command).await.map_err(DrillError::Process)? {
         None => Ok("not installed".to_owned()),
         Some((true, _)) => Ok("ok".to_owned()),
@@ -403,6 +413,7 @@ async fn amcheck(archive: &Archive, temp_server: &TempServer) -> Result<String, 
         .arg(format!("--username={}", temp_server.superuser))
         .arg(format!("--host={}", temp_server.sockets().display()))
         .arg(format!("--port={PORT}"));
+    // The result is `None` if the program is missing, and otherwise whether it succeeded, with its output.
     match run_to_completion(command).await.map_err(DrillError::Process)? {
         None => Ok("not installed".to_owned()),
         Some((true, _)) => Ok("ok".to_owned()),

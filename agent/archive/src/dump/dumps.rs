@@ -22,13 +22,18 @@ const SCHEDULED_ID_PREFIX: &str = "dump-";
 /// An unfinished dump counts as abandoned if it has not been written to for this long.
 const ABANDONED_MS: i64 = 2 * 86_400_000;
 
+/// What to dump. `databases`, `globals` and `all` combine as follows:
+///
+/// * If databases are named, those are dumped, and the global objects too if `globals` is set.
+/// * If none is named and only `globals` is set, only the global objects are dumped.
+/// * Otherwise all databases that allow connections, except templates, and the global objects are dumped.
 pub(crate) struct DumpOptions {
     pub id: String,
-    /// The databases to dump. If empty, all databases that allow connections, unless only `globals` is set.
+    /// The names of the databases to dump.
     pub databases: Vec<String>,
-    /// Dump the global objects, such as roles. They are always dumped if no database is named.
+    /// Requests the global objects, such as roles.
     pub globals: bool,
-    /// If no database is named, dump all of them even though `globals` is set.
+    /// Requests all databases. Ignored if any database is named.
     pub all: bool,
     /// When the dumps may be deleted, in Unix milliseconds.
     pub keep_until_ms: Option<i64>,
@@ -42,14 +47,14 @@ pub(crate) async fn run(
     options: DumpOptions,
     sender: mpsc::Sender<Result<DumpProgress, Status>>,
 ) {
-    let mut done = Vec::new();
-    let outcome = dump_all(archive, &options, &sender, &mut done).await;
+    let mut finished_dumps = Vec::new();
+    let outcome = dump_all(archive, &options, &sender, &mut finished_dumps).await;
     let last = DumpProgress {
         database: String::new(),
         bytes: 0,
         ended: true,
         error: outcome.err().map(|error| error.to_string()).unwrap_or_default(),
-        dumps: done,
+        dumps: finished_dumps,
     };
     // The client may have disconnected.
     let _ = sender.send(Ok(last)).await;
@@ -74,10 +79,10 @@ pub(crate) async fn run_scheduled(
     };
     // No client receives the progress.
     let (sender, _) = mpsc::channel(1);
-    let mut done = Vec::new();
-    dump_all(&archive, &options, &sender, &mut done).await?;
-    let stored: u64 = done.iter().map(|dump| dump.stored_bytes).sum();
-    let mut summary = format!("{} dumps, {} stored", done.len(), Size(stored));
+    let mut finished_dumps = Vec::new();
+    dump_all(&archive, &options, &sender, &mut finished_dumps).await?;
+    let stored: u64 = finished_dumps.iter().map(|dump| dump.stored_bytes).sum();
+    let mut summary = format!("{} dumps, {} stored", finished_dumps.len(), Size(stored));
     if keep > 0 {
         let deleted = expire_scheduled(&archive, keep).await;
         summary += &deleted.map_or_else(
@@ -111,7 +116,7 @@ async fn dump_all(
     archive: &Arc<Archive>,
     options: &DumpOptions,
     sender: &mpsc::Sender<Result<DumpProgress, Status>>,
-    done: &mut Vec<DumpEntry>,
+    finished_dumps: &mut Vec<DumpEntry>,
 ) -> Result<(), DumpError> {
     let facts = archive.source.facts().await?;
     let (incarnation, repositories) = archive.all_repositories().await?;
@@ -136,7 +141,7 @@ async fn dump_all(
             begun_ms: now_ms(),
             keep_until_ms: options.keep_until_ms,
             ..Dump::new(
-                &format!("{}-{sanitized}-{}", options.id, done.len()),
+                &format!("{}-{sanitized}-{}", options.id, finished_dumps.len()),
                 &incarnation,
             )
         };
@@ -151,6 +156,7 @@ async fn dump_all(
             // Progress messages are dropped rather than waited for.
             let _ = sender.try_send(Ok(progress));
         };
+        // The global objects cannot be dumped in parallel.
         let dump = if options.jobs > 1 && !database.is_empty() {
             directory_dump::dump_in_parallel(
                 archive,
@@ -169,7 +175,7 @@ async fn dump_all(
             source: Box::new(error),
         })?;
         tracing::info!(dump = dump.id, bytes = dump.bytes, "dump completed");
-        done.push(DumpEntry {
+        finished_dumps.push(DumpEntry {
             id: dump.id,
             database: dump.database,
             bytes: dump.bytes,
@@ -205,13 +211,13 @@ async fn dump_one(
     let mut child = tokio::process::Command::from(command)
         .kill_on_drop(true)
         .spawn()?;
-    let (Some(mut output), Some(mut errors)) = (child.stdout.take(), child.stderr.take()) else {
+    let (Some(mut output), Some(mut stderr_pipe)) = (child.stdout.take(), child.stderr.take()) else {
         return Err(DumpError::NoOutput);
     };
     let stderr_text = tokio::spawn(async move {
         let mut stderr_text = String::new();
         // A read error only loses part of the error message.
-        let _ = errors.read_to_string(&mut stderr_text).await;
+        let _ = stderr_pipe.read_to_string(&mut stderr_text).await;
         stderr_text
     });
     let mut writer = DumpWriter::begin(repositories, incarnation, metadata).await?;
@@ -237,6 +243,7 @@ async fn all_databases(archive: &Archive) -> Result<Vec<String>, DumpError> {
     let mut command = client_command(archive, "psql");
     command.args(["-AtX", "--dbname=postgres", "-c"]);
     command.arg("SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY 1");
+    // The result is `None` if `psql` is missing, and otherwise whether it succeeded, with its output.
     match run_to_completion(command).await? {
         Some((true, output)) => Ok(output.lines().map(str::to_owned).collect()),
         Some((false, output)) => Err(DumpError::Psql { output }),

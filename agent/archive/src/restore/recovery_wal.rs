@@ -19,7 +19,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-/// This constant and the next limit how much WAL is prefetched.
+/// The maximum size of the prefetched WAL. At least one segment is prefetched regardless.
 const MAX_PREFETCH_BYTES: u64 = 64 << 20;
 const MAX_PREFETCH_SEGMENTS: u64 = 4;
 /// How long a prefetched segment is kept if it is not requested.
@@ -74,7 +74,9 @@ impl ReplayProgress {
         self.ended = false;
     }
 
-    /// Returns the last segment once the server has replayed all WAL. A standby keeps requesting that segment.
+    /// Returns the last segment of the WAL if the server has replayed all of it, and otherwise `None`. The server has
+    /// reached the end if the next segment does not exist, or if it keeps requesting the same segment, as a standby
+    /// does.
     fn last_segment(&self) -> Option<Segment> {
         let (last, times) = self.last?;
         (self.ended || times >= REPEATS_AT_END).then_some(last)
@@ -104,10 +106,10 @@ impl RecoveryWalSource {
     pub(crate) fn set(&self, plan: Option<ActiveRecoveryPlan>) -> Result<(), RestoreError> {
         let active = match plan {
             None => None,
-            Some(given) => Some(Arc::new(ActiveRecovery {
-                plan: serde_json::from_str(&given.recovery_plan).map_err(RestoreError::DecodePlan)?,
-                aside_wal: given.aside_wal,
-                round: given.round,
+            Some(new_plan) => Some(Arc::new(ActiveRecovery {
+                plan: serde_json::from_str(&new_plan.recovery_plan).map_err(RestoreError::DecodePlan)?,
+                aside_wal: new_plan.aside_wal,
+                round: new_plan.round,
                 prefetches: Mutex::default(),
                 progress: Mutex::default(),
             })),
@@ -146,7 +148,7 @@ impl RecoveryWalSource {
         };
         let fetched = match fetched {
             Ok(Some(content)) => self.validate(&active, name, content).await,
-            none => none,
+            missing_or_error => missing_or_error,
         };
         if let WalName::Segment(segment) = name {
             // Track how far the server has replayed, and prefetch what it will request next.
@@ -155,7 +157,9 @@ impl RecoveryWalSource {
                     active.lock_progress().record_served(segment);
                     self.prefetch(&active, segment);
                 }
+                // The server has asked for a segment beyond the end of the planned WAL.
                 Ok(None) if active.plan.ends_before(segment) => active.lock_progress().ended = true,
+                // An error or any other missing segment says nothing about the end.
                 _ => {}
             }
         }
@@ -230,6 +234,7 @@ pub(crate) async fn report_unreached_target(archive: Weak<Archive>, consensus: A
             confirmations = 0;
             continue;
         };
+        // The server appears to be at the end. Report that only after several consecutive checks agree.
         confirmations += 1;
         let this_round = Some((running.id.clone(), running.round));
         if confirmations < END_CONFIRMATIONS || reported == this_round {
@@ -266,6 +271,7 @@ async fn fetch_by_plan(
     name: WalName,
 ) -> FetchResult {
     let opened = open_planned_repository(repository_set, active).await?;
+    // `plain` is the repository handle for everything except writing WAL.
     let fetched = match active.plan.fetch(&opened.plain, name).await? {
         Some(fetched) => Some(fetched.content),
         None => read_set_aside_wal(active, name).await,
@@ -336,6 +342,7 @@ mod tests {
             None,
             "the end cannot be reached before a segment is served"
         );
+        // Segment 6 is served four times, one short of `REPEATS_AT_END`. The fifth time marks the end.
         for number in [4, 4, 5, 6, 6, 6, 6] {
             progress.record_served(segment(number));
             assert_eq!(progress.last_segment(), None, "{number}");

@@ -5,11 +5,15 @@
 //! restore, aborts it, or steps to another target, which starts a new round.
 //!
 //! `handle_request` turns each request into a command for the Raft log. For a new target, `preflight` first makes a
-//! plan, so that an impossible restore is refused before anything is stopped. A plan names the backup, the timeline and
-//! the recovery settings, and includes a description for the operator.
+//! plan, so that an impossible restore is refused before anything is stopped. Planning has three stages:
 //!
-//! An `incarnation` is the part of a repository that belongs to one cluster name and system identifier. In the protobuf
-//! messages, `act` is the requested action, `trouble` the last error, and `next` a hint for the operator.
+//! * The `repository` crate chooses the backup, the timeline and the WAL to replay (`RestorePlan`).
+//! * `plan_from_repository` converts that into a `PlannedRestore` for the rest of the agent. It has the recovery
+//!   settings, a description for the operator, and a serialized `RecoveryPlan`, by which WAL is later served to the
+//!   server.
+//! * `plan_in_place` adds this node's tablespace locations (`InPlacePlan`).
+//!
+//! An `incarnation` is the part of a repository that belongs to one cluster name and system identifier.
 
 use crate::Archive;
 use crate::restore::error::{RestoreError, SpaceError};
@@ -38,7 +42,8 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 const WAL_RESERVE_BYTES: u64 = 256 << 20;
 
 impl Archive {
-    /// Plans the restore with the first repository that can reach the target.
+    /// Plans the restore with the first repository that can reach the target. If `major` is set, the backup must be of
+    /// that PostgreSQL major version.
     pub(crate) async fn plan_in_place(
         &self,
         system_id: SystemId,
@@ -80,12 +85,13 @@ impl Archive {
 
     /// Maps a tablespace to its location on this node.
     fn map_tablespace(&self, tablespace: &Tablespace) -> TablespaceMapping {
+        // Normalize the path, for example by dropping a trailing slash, before the lookup.
         let location: PathBuf = tablespace.location.components().collect();
-        let here = self.config.tablespace_map.get(&location);
+        let local_location = self.config.tablespace_map.get(&location);
         TablespaceMapping {
             oid: tablespace.oid,
             from: tablespace.location.clone(),
-            to: here.cloned().unwrap_or(location),
+            to: local_location.cloned().unwrap_or(location),
             bytes: tablespace.bytes,
         }
     }
@@ -120,6 +126,7 @@ pub(crate) struct Requested {
 }
 
 impl Requested {
+    /// Returns the target in the form that the `repository` crate plans with, in which a time is in microseconds.
     fn point(&self) -> RecoveryTarget {
         match &self.target.point {
             RestorePoint::Immediate => RecoveryTarget::Immediate,
@@ -184,10 +191,10 @@ async fn plan_from_repository(
     let target = &requested.target;
     let all_backups = backups(repository, incarnation).await?;
     let archived = inventory(repository, incarnation).await?;
-    let point = requested.point();
+    let recovery_target = requested.point();
     // Choose the backup and the timeline. This may search the archived WAL for the target.
     let restore_request = RestoreRequest {
-        target: &point,
+        target: &recovery_target,
         backup: target.backup.as_deref(),
         timeline: target.timeline,
     };
@@ -228,7 +235,8 @@ async fn plan_from_repository(
     );
     // Store the choices of this plan in the target, so that planning it again needs no WAL search.
     let mut resolved_target = target.clone();
-    if matches!(point, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_)) {
+    if matches!(recovery_target, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_)) {
+        // Without `target_at`, the search did not find the transaction or restore point.
         if target.backup.is_none() && planned.target_at.is_none() {
             lines.push(
                 "MISSING   the target is not in the WAL archived since the oldest backup; recovery can \
@@ -243,13 +251,13 @@ async fn plan_from_repository(
             resolved_target.timeline = Some(planned.timeline);
         }
     }
-    // Record the timeline, because changing the target to or from another timeline history must restore the backup
-    // again.
+    // The target may be on a timeline that the cluster has since abandoned. Record that timeline, because a step to or
+    // from another timeline history must restore the backup again.
     if let Some(TimelineNote::Abandoned { timeline }) = planned.timeline_note {
         resolved_target.timeline = Some(timeline);
     }
     // The replicated state cannot hold microseconds, so convert such a target time to an LSN.
-    if let (RecoveryTarget::Time(us), 1..) = (&point, requested.microseconds) {
+    if let (RecoveryTarget::Time(us), 1..) = (&recovery_target, requested.microseconds) {
         // Recovery to a time stops before the first later commit, so that position is an equivalent target.
         // An exclusive target omits a commit at exactly that time, so it is one microsecond earlier.
         let last_included_us = us - i64::from(target.exclusive);
@@ -297,7 +305,8 @@ fn settings(target: &RestoreTarget, planned: &RestorePlan, archived: &Inventory)
         .collect()
 }
 
-/// Formats the plan for the operator: its backup, timeline and WAL range, then warnings and WAL gaps (`holes`).
+/// Formats the plan for the operator: its backup, timeline and WAL range, then warnings and WAL gaps (`holes`). `reach`
+/// is how far the archived WAL extends, and `reach_ms` is the corresponding time.
 fn describe(planned: &RestorePlan, entry: &BackupMetadata, archived: &Inventory) -> Vec<String> {
     let mut lines = vec![
         format!(
@@ -336,6 +345,7 @@ fn describe(planned: &RestorePlan, entry: &BackupMetadata, archived: &Inventory)
     lines
 }
 
+/// Parses the target of a request. An empty `backup` and a `timeline` of zero leave that choice to the planner.
 fn parse_target(wire: Option<RestoreClusterTarget>) -> Result<Requested, Status> {
     let wire = wire.ok_or_else(|| Status::invalid_argument("no recovery target specified"))?;
     let invalid = || {
@@ -427,6 +437,7 @@ fn status(consensus: &dyn Consensus) -> RestoreClusterReply {
         reply.backup.clone_from(&reached.backup);
         reply.last_commit_unix_ms = reached.last_commit().map(|at| at.0);
     }
+    // Choose the hint for the operator from the phase, and from whether the last error (`trouble`) is empty.
     reply.next = match (reply.phase.as_str(), reply.trouble.is_empty()) {
         ("inspecting", _) => {
             "Inspect the restored data on that node. Then run \"pgctl restore --commit\", \"pgctl restore \
@@ -442,7 +453,8 @@ fn status(consensus: &dyn Consensus) -> RestoreClusterReply {
     reply
 }
 
-/// Executes a restore request from `pgctl`. `preview` and `begin` must be sent to the node that will restore.
+/// Executes the restore action that `request.act` names. `preview` and `begin` must be sent to the node that will
+/// restore. `archive` is `None` if this node has no repository.
 pub(crate) async fn handle_request(
     archive: Option<&Arc<Archive>>,
     consensus: &Arc<dyn Consensus>,

@@ -3,7 +3,7 @@
 //! A discard is recorded durably on this node before the server is allowed to recycle the segment. It is then reported
 //! to the cluster, recorded in the repositories once they are reachable, and followed by a full backup.
 //!
-//! In the released file and event names, `given-up` means discarded, and `told` means reported.
+//! In the stored file and event names, `given-up` means discarded, and `told` means reported.
 
 use crate::Archive;
 use crate::error::{FileError, OpenError};

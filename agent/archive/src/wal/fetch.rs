@@ -4,6 +4,9 @@
 //! a short-lived cache. A standby's request is answered from the cache, or fails so that the standby tries streaming
 //! and asks again. Only a standby that is catching up, and a rewind, wait for a fetch.
 //!
+//! The entry points are `fetch_for_standby` and `fetch_for_rewind`. Both use `start_fetch`, which runs `fetch` in a
+//! background task and caches its result.
+//!
 //! Invariant: WAL past a fork, the point where the cluster left a timeline, is never served.
 
 use crate::ArchiveConfig;
@@ -25,7 +28,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// This constant and the next limit how much WAL is prefetched.
+/// The maximum size of the prefetched WAL. At least one segment is prefetched regardless.
 const MAX_PREFETCH_BYTES: u64 = 64 << 20;
 const MAX_PREFETCH_SEGMENTS: u64 = 4;
 /// How long a fetched file stays in the cache.
@@ -64,6 +67,7 @@ pub(crate) enum FetchError {
 
 /// The file's content, or `None` if it does not exist.
 type Outcome = Result<Option<Arc<Vec<u8>>>, Arc<FetchError>>;
+/// A fetch, running or finished, that several tasks can await.
 type PendingFetch = Shared<BoxFuture<'static, Outcome>>;
 
 /// Fetch statistics since the agent started.
@@ -96,6 +100,7 @@ struct FetchCache {
     files: BTreeMap<String, PendingFetch>,
     /// When each file was last searched for without success.
     missed: BTreeMap<String, Instant>,
+    /// Decides from the pattern of requests whether the standby should stream or wait for a fetch.
     policy: FetchPolicy,
     /// The segment requested last, and how many times the request was repeated.
     repeated: Option<(Segment, u32)>,
@@ -147,6 +152,7 @@ impl Fetcher {
         self.lock_cache().enter_epoch(view.epoch);
         let outcome = match name {
             WalName::Segment(segment) => self.segment_for_standby(segment, &view).await,
+            // Timeline 1 has no history file, and the standby must not follow a timeline beyond the cluster's.
             WalName::History(timeline) if timeline.0 <= 1 || timeline > view.timeline => Ok(None),
             WalName::History(timeline) => match local_wal::history(&self.config.data_dir, timeline) {
                 Some((_, content)) => Ok(Some(Arc::new(content))),
@@ -211,13 +217,14 @@ impl Fetcher {
     /// to streaming or to wait briefly for a fetch.
     async fn segment_for_standby(self: &Arc<Self>, segment: Segment, view: &ArchiveView) -> Outcome {
         let name = WalName::Segment(segment);
-        let (action, repeated) = {
+        let (action, repeat_count) = {
             let mut cache = self.lock_cache();
             let action = cache.policy.on_request(segment, view.epoch, Instant::now());
             (action, cache.count_repeats(segment))
         };
-        // At startup the server requests all WAL since its last checkpoint, although it is already in `pg_wal`.
-        if repeated < MAX_LOCAL_RETRIES && local_wal::is_complete(&self.config.data_dir, name) {
+        // At startup the server requests all WAL since its last checkpoint, although it is already in `pg_wal`. An
+        // error makes it read the local copy.
+        if repeat_count < MAX_LOCAL_RETRIES && local_wal::is_complete(&self.config.data_dir, name) {
             return Err(Arc::new(FetchError::StreamFirst));
         }
         if let Some(Ok(Some(content))) = self.cached(name) {
@@ -252,6 +259,7 @@ impl Fetcher {
         if let Some(Ok(Some(content))) = self.cached(name) {
             return Ok(Some(content));
         }
+        // Forget a recent miss, so that `start_fetch` searches again.
         self.lock_cache().missed.remove(&name.to_string());
         match self.start_fetch(name) {
             Some(pending) => self.wait(pending, REWIND_FETCH_TIMEOUT).await,
@@ -346,6 +354,7 @@ impl Fetcher {
         Some(pending)
     }
 
+    /// Updates the counters after a fetch. An error is logged only if it differs from the previous one.
     fn record_outcome(&self, name: WalName, outcome: &Outcome) {
         let mut counters = self.lock_counters();
         match outcome {
@@ -376,6 +385,7 @@ impl Fetcher {
         let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
         let view = (self.view)();
         if let WalName::Segment(segment) = name {
+            // The histories of the later timelines show whether the segment is past a fork (`Diverged`).
             let bytes = self.source.segment_bytes().ok_or(FetchError::NoIdentity)?;
             let end = Lsn(segment.start(bytes).0 + bytes);
             let histories = self.later_histories(segment, &view, &incarnation).await;
@@ -415,6 +425,7 @@ impl Fetcher {
         system_id: SystemId,
         mut last_error: Option<Error>,
     ) -> (Option<Vec<u8>>, Option<Error>) {
+        // Ask the repositories in order. Those whose copy is missing or damaged are repaired from the one that has it.
         let mut untried = repositories.iter();
         let mut requests = FuturesUnordered::new();
         let mut needing_repair: Vec<Repository> = Vec::new();
@@ -531,12 +542,12 @@ async fn read_verified_wal<'a>(
     name: WalName,
     system_id: SystemId,
 ) -> (&'a Repository, Result<Vec<u8>, Error>) {
-    let got = async {
+    let read_and_check = async {
         let fetched = repository.get_wal(incarnation, name).await?;
         WalFileContent::check(name, system_id, fetched.content.clone())?;
         Ok(fetched.content)
     };
-    (repository, got.await)
+    (repository, read_and_check.await)
 }
 
 impl FetchCache {

@@ -109,6 +109,7 @@ impl Pusher {
         self.archived.subscribe()
     }
 
+    /// Removes and returns the queued cluster events, each as its kind and its text.
     pub(crate) fn take_events(&self) -> Vec<(&'static str, String)> {
         std::mem::take(&mut self.lock_counters().events)
     }
@@ -151,7 +152,7 @@ impl Pusher {
             return Err(Arc::new(error));
         };
         let pending = self.take_or_spawn_push(name);
-        // Resolve a rejection only here. The file is known to be final only once the server has requested it.
+        // Handle a file that failed validation only here: it is known to be final only once the server requests it.
         let pending = async move {
             let outcome = pending.await;
             match outcome.as_ref().map_err(Arc::as_ref) {
@@ -188,6 +189,8 @@ impl Pusher {
         if self.lock_early_pushes().is_empty() {
             self.lock_spare_buffers().clear();
         }
+        // Record the outcome. After a failure, discard the segment if the backlog is over its limit, and otherwise keep
+        // the other repositories current and report the error.
         let now_ms = stamp().0;
         match outcome {
             Ok(stored) => {
@@ -237,7 +240,7 @@ impl Pusher {
         }
     }
 
-    /// Returns whether the waiting segments exceed `wal_queue_max_bytes`.
+    /// Returns whether the waiting segments exceed `wal_queue_max_bytes`. A limit of zero means that there is none.
     fn exceeds_queue_limit(&self, waiting_segments: usize) -> bool {
         let limit = (self.view)().queue_max_bytes;
         let bytes = self.source.segment_bytes().unwrap_or(0);
@@ -319,10 +322,10 @@ impl Pusher {
         let early_push = self.lock_early_pushes().remove(&name.to_string());
         match early_push {
             // An earlier failure is not reused; the push is retried.
-            Some(ahead)
-                if ahead.fingerprint == fingerprint && !matches!(ahead.pending.peek(), Some(Err(_))) =>
+            Some(early)
+                if early.fingerprint == fingerprint && !matches!(early.pending.peek(), Some(Err(_))) =>
             {
-                ahead.pending
+                early.pending
             }
             _ => self.spawn_push(name),
         }
@@ -390,6 +393,7 @@ impl Pusher {
         });
         let (damage, file) = reading.await.map_err(|_| PushError::Interrupted)??;
         let stored = self.put(name, &file, damage, system_id, excluded).await;
+        // Keep the buffer for reuse: at most one for the requested file, and one for each early push.
         if let Some(buffer) = file.into_buffer() {
             let mut spare_buffers = self.lock_spare_buffers();
             if spare_buffers.len() <= MAX_PUSH_AHEAD {
@@ -420,8 +424,10 @@ impl Pusher {
         }
         // Write to the usable repositories even if others are failing. The server retries until all have the file.
         let (usable, mut last_error) = self.repository_set.usable_without(&incarnation, excluded).await;
+        // The `wal` handle encrypts with this agent's WAL data key, if the repository is encrypted.
         let repositories: Vec<Repository> = usable.into_iter().map(|opened| opened.wal).collect();
         let view = (self.view)();
+        // The metadata that is stored with the file. An epoch is the numbered tenure of a primary.
         let mut source = WalSource {
             incarnation,
             node: self.config.node.clone(),
@@ -464,6 +470,7 @@ impl Pusher {
                     );
                     self.report_damage("wal-mended", text);
                 }
+                // The local file is damaged, and the repository keeps its intact copy.
                 Ok(PutOutcome::Superseded(damage)) => {
                     let (repository, node) = (repository.name(), &self.config.node);
                     let text = format!(
@@ -536,8 +543,8 @@ impl Pusher {
         )
     }
 
-    /// Waits briefly for the primary to archive the same segment. After one unsuccessful wait, later segments do not
-    /// wait until one is found archived again.
+    /// Waits briefly for the primary to archive the same segment, and returns whether every repository has it. After
+    /// one unsuccessful wait, later segments do not wait until one is found archived again.
     async fn archived_by_another(
         &self,
         repositories: &[Repository],

@@ -1,13 +1,13 @@
 //! Keeps a copy of a state directory, such as that of a cloned virtual machine, out of the cluster.
 //!
-//! A copy has the original's node ID, data directory ID and pledge (its stored commitment not to support an earlier
-//! primary). The copy could therefore vote twice, displace the original's lease renewals, or issue a fence receipt (a
-//! confirmation that PostgreSQL has stopped) while the original's server still runs. Locally, a copy is
-//! indistinguishable from a node that has moved, so the agent queries the other agents before it starts Raft. See
-//! "Clone check" in `docs/safety.md`.
+//! A copy has the original's node ID and its stored promises. It could therefore vote twice, displace the original's
+//! lease renewals, or confirm that the node's PostgreSQL server has stopped while the original's still runs. Locally, a
+//! copy is indistinguishable from a node that has moved, so the agent queries the other agents before it starts Raft.
+//! See "Clone check" in `docs/safety.md`.
 //!
-//! The agent describes itself in an `IdentityClaim` and compares that with the replies, which include each agent's
-//! *sightings*: what it has last seen of each member. `verify` does this at startup, and `watch` while the agent runs.
+//! The agent describes itself in an `IdentityClaim`, sends a `Hello` request to the other agents, and compares the
+//! claim with their replies. Each reply includes *sightings*: what that agent has last seen of each member. `verify`
+//! does this at startup, and `watch` while the agent runs.
 //!
 //! A refusal is permanent. Otherwise the copy would take over, with outdated state, at the original's next reboot.
 
@@ -104,8 +104,8 @@ pub(crate) async fn verify(
             Some(previous) => Some(previous.peer.clone()),
             None => state.members.get(&identity.node_id).map(|it| it.peer.clone()),
         });
-        // After an upgrade from an agent that recorded no location, a primary must renew its lease and cannot wait for
-        // members that are down.
+        // `Unrecorded` means that the previous agent version stored no location. The other members are not queried in
+        // that case, because an upgraded primary must renew its lease and cannot wait for members that are down.
         let members = match start_kind {
             Start::Unrecorded => BTreeSet::new(),
             _ => member_addresses(context, &identity, state),
@@ -172,7 +172,8 @@ pub(crate) async fn watch(context: &RpcContext, node: &Node, incarnation: u64) -
             continue;
         }
         let state = node.view.state();
-        // The log can grow while the other agents are queried, so its length proves nothing here.
+        // The log can grow while the other agents are queried, so its length proves nothing here. Passing `u64::MAX`
+        // as the last index disables that comparison.
         let claim = claim(context, &node.identity, &state, u64::MAX, incarnation);
         let replies = query_agents(
             context,
@@ -197,13 +198,15 @@ fn claim(
     IdentityClaim {
         cluster_id: identity.cluster_id.clone(),
         node_id: identity.node_id.0,
+        // This ID is unique to the running process, so the agent can recognize its own reply.
         start_id: context.config.start_id,
         incarnation,
         last_index,
         addresses: [context.config.member.peer.clone()].into(),
+        // The size of the cluster. While the replicated state is empty, use the configured member list.
         members: match state.members.len() {
             0 => context.members.len(),
-            known => known,
+            member_count => member_count,
         },
     }
 }

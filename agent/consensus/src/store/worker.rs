@@ -1,4 +1,7 @@
 //! The store's single writer. It executes jobs in order, and reports each as complete only once it is durable.
+//!
+//! `DiskJobs` queues the jobs, and `DiskWorker` executes them. Consecutive appends are combined into one write and one
+//! fsync. The first failure stops the store permanently, and is recorded in `DiskHealth`.
 
 use super::content::{self, LogContent};
 use super::directory::{AppendFile, Directory};
@@ -18,9 +21,10 @@ use tokio::sync::{mpsc, oneshot};
 /// Receives the outcome of a job.
 pub(super) type Completion = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// A queued operation for the writer.
+/// A queued operation for the writer. It is an opaque wrapper, so that code outside the store can pass a `Task` around.
 pub struct Job(pub(super) Task);
 
+/// The operation of a job. The callback `done` receives its outcome.
 pub(super) enum Task {
     /// Append these records.
     Write {
@@ -39,6 +43,7 @@ pub(super) enum Task {
 }
 
 impl Task {
+    /// Returns the task's completion callback, without calling it.
     fn done(self) -> Completion {
         match self {
             Task::Write { done, .. }
@@ -178,7 +183,7 @@ impl DiskWorker {
         directory: Box<dyn Directory>,
         file: Box<dyn AppendFile>,
         content: Arc<Mutex<LogContent>>,
-        snapshot: Option<LogId>,
+        snapshot_last_log_id: Option<LogId>,
         health: Arc<DiskHealth>,
     ) -> (DiskJobs, DiskWorker) {
         let (tx, jobs) = mpsc::unbounded_channel();
@@ -188,7 +193,7 @@ impl DiskWorker {
                 directory,
                 file,
                 content,
-                snapshot,
+                snapshot: snapshot_last_log_id,
                 health,
                 jobs,
             },
@@ -226,6 +231,7 @@ impl DiskWorker {
         {
             queue.push(job.0);
         }
+        // Collect the records and callbacks of consecutive writes. Flush them before any other task, to keep the order.
         let mut records = Vec::new();
         let mut waiting = Vec::new();
         for task in queue {
@@ -314,6 +320,7 @@ impl DiskWorker {
         self.file.sync()
     }
 
+    /// Replaces the log file with one that holds the current log in a single frame.
     fn compact(&mut self) -> io::Result<()> {
         let content = lock(&self.content).clone();
         let mut bytes = frame::header(content::MAGIC).to_vec();

@@ -115,6 +115,7 @@ pub fn run(hooks: &GuardHooks) -> Result<(), GuardError> {
     Ok(())
 }
 
+/// Takes the file lock that allows only one guard per state directory.
 fn lock(state_dir: &Path) -> Result<Flock<std::fs::File>, GuardError> {
     let path = state_dir.join("guard.lock");
     let io = |action| {
@@ -175,6 +176,7 @@ impl Guard<'_> {
             (Some(remaining), None) => remaining.min(MAX_ARMED_WAIT),
             (None, _) => IDLE_TIMEOUT,
         };
+        // `ready` has one flag for the listener, followed by one for each agent.
         let ready = wait_until_readable(&self.listener, &self.agents, wait);
         // Accept a new agent if the listener is ready. Then serve the readable agents, and keep those still connected.
         if ready.first() == Some(&true)
@@ -215,12 +217,16 @@ impl Guard<'_> {
                 // An agent of another version gets no reply, and then starts its own guard.
                 return ReadOutcome::Closed;
             };
+            // The agent asks this guard to exit.
             if frame == Frame::Retire {
                 return ReadOutcome::Retire;
             }
             // Before arming for a new epoch, locate the server's processes again.
             if let Frame::Arm { epoch, .. } = frame
-                && self.guard_state.armed().is_none_or(|(armed, _)| armed != epoch)
+                && self
+                    .guard_state
+                    .armed()
+                    .is_none_or(|(armed_epoch, _)| armed_epoch != epoch)
             {
                 (self.hooks.locate_server)();
             }
@@ -239,8 +245,8 @@ impl Guard<'_> {
                         }
                     }
                 }
-                // A deferral requires a working freezer. A `kill_at` in the past only cancels a deferral, and needs
-                // none.
+                // Defer the kill until `kill_at`, which requires a working freezer. A `kill_at` that either lease clock
+                // has reached only cancels a deferral, and needs no freezer.
                 Frame::Defer { epoch, kill_at }
                     if now.any_reached(kill_at) || self.hooks.freezer.is_available() =>
                 {
@@ -256,9 +262,11 @@ impl Guard<'_> {
                         self.hooks.freezer.thaw();
                     }
                 }
+                // A ping, a deferral without a freezer and any other frame change nothing, and only get a reply.
                 _ => {}
             }
             self.freeze_if_due();
+            // Confirm a deferral that is in effect. Answer everything else with the current status.
             let reply = match (frame, self.guard_state.armed()) {
                 (Frame::Defer { .. }, Some((epoch, _))) if self.guard_state.is_deferred(now) => {
                     Frame::Deferred {
@@ -276,9 +284,9 @@ impl Guard<'_> {
     /// Freezes the server if its lease has expired and the kill is deferred, and notifies the agents.
     fn freeze_if_due(&mut self) {
         if self.guard_state.must_freeze((self.hooks.now)()) {
-            let frozen = self.hooks.freezer.freeze();
-            self.guard_state.record_freeze(frozen.is_ok());
-            if let Some((epoch, _)) = self.guard_state.armed().filter(|_| frozen.is_ok()) {
+            let freeze_result = self.hooks.freezer.freeze();
+            self.guard_state.record_freeze(freeze_result.is_ok());
+            if let Some((epoch, _)) = self.guard_state.armed().filter(|_| freeze_result.is_ok()) {
                 for agent in &self.agents {
                     let _ = agent.send(
                         &Frame::Deferred {
@@ -289,7 +297,7 @@ impl Guard<'_> {
                     );
                 }
             }
-            let line = match frozen {
+            let line = match freeze_result {
                 Ok(()) => "lease expired: suspended the server".to_owned(),
                 Err(why) => format!("lease expired, and the server could not be suspended: {why}"),
             };
@@ -297,6 +305,8 @@ impl Guard<'_> {
         }
     }
 
+    /// Returns the guard's status: the epoch and deadline while it is armed, and otherwise the last epoch whose server
+    /// is known to have stopped (`fenced`).
     fn status_frame(&self) -> Frame {
         match self.guard_state.armed() {
             Some((epoch, until)) => Frame::Armed { epoch, until },

@@ -35,6 +35,7 @@ pub struct PacketFilter {
     netlink: Netlink,
     /// The buffer in which each request is built.
     messages: Messages,
+    /// The table's name and the server's port. Its methods encode the netlink messages that change the table.
     table_id: TableId,
     clock: Clock,
     /// `PROTECTED_FLAGS`, or 0 for an unprotected table.
@@ -70,6 +71,7 @@ impl PacketFilter {
     pub fn attach(table_id: TableId, clock: Clock) -> Result<PacketFilter, KernelLeaseError> {
         let mut filter = PacketFilter::new(table_id, clock)?;
         match filter.query_table()? {
+            // There is no table to replace.
             None => filter.create_table(false)?,
             Some(found) if found.has_current_layout => {
                 filter.take_over(found.flags)?;
@@ -77,6 +79,7 @@ impl PacketFilter {
                 filter.change(TableId::install_rules)?;
             }
             Some(_) => {
+                // The table has another layout. Replace it with an armed one.
                 filter.armed = true;
                 filter.create_table(true)?;
             }
@@ -148,6 +151,7 @@ impl PacketFilter {
     /// [`KernelLeaseError::TableChanged`], call [`PacketFilter::recreate`].
     pub fn open_until(&mut self, deadline: ClockReading) -> Result<(), KernelLeaseError> {
         for _ in 0..RENEWAL_ATTEMPTS {
+            // The countdown is the timeout for the kernel's timer. There is none if the deadline is too close.
             let Some(countdown) = Countdown::until(deadline, (self.clock)()) else {
                 return Err(KernelLeaseError::TooLate);
             };
@@ -175,6 +179,7 @@ impl PacketFilter {
     /// # Errors
     /// Returns the kernel's error. Connections are then reset.
     pub fn keep_connections(&mut self, until: ClockReading) -> Result<(), KernelLeaseError> {
+        // The time until the first of the two lease clocks reaches `until`.
         let milliseconds = u64::try_from((self.clock)().until_any(until).as_millis()).unwrap_or(0);
         self.change(|table_id, messages| table_id.keep_connections(messages, milliseconds))
     }
@@ -315,6 +320,7 @@ impl PacketFilter {
         Ok(())
     }
 
+    /// Returns the properties of the table, or `None` if it does not exist. The table's comment identifies its layout.
     fn query_table(&mut self) -> Result<Option<ExistingTable>, KernelLeaseError> {
         let mut found = None;
         self.table_id.query_table(&mut self.messages);

@@ -81,6 +81,9 @@ impl TimerSlot {
 
 /// Each method appends netlink messages to the batch `m`, and sends nothing itself. Within a rule, `e` builds its
 /// expressions. In `m.change(kind, flags, ...)`, `flags` are netlink flags, and 0 means none.
+///
+/// A `TableId` has the table's name, and the port and optional address of the server. The sets contain at most that one
+/// port, so each acts as a flag, and a set with timeouts acts as a timer.
 impl TableId {
     /// Creates the whole table, unarmed. `flags` are the table's nftables flags.
     pub(super) fn create(&self, m: &mut Messages, flags: u32) {
@@ -91,6 +94,7 @@ impl TableId {
     /// Replaces all rules, and adds missing sets and chains. The sets keep their elements, so the state of the lease is
     /// preserved.
     pub(super) fn install_rules(&self, m: &mut Messages) {
+        // Delete the existing rules first.
         reset_rules(m, &self.table);
         // Add the sets, and one chain per timer. The arguments of `add_set` are a number that identifies the set within
         // this batch, its name, its nftables flags, and whether it is a map to verdicts.
@@ -99,21 +103,21 @@ impl TableId {
         for (id, slot) in [(3, TimerSlot::A), (4, TimerSlot::B)] {
             self.add_set(m, id, slot.set_name(), libc::NFT_SET_TIMEOUT as u32, false);
             self.add_chain(m, slot.chain(), None);
-            for port in [Port::Destination, Port::Source] {
+            for direction in [Port::Destination, Port::Source] {
                 self.append_rule(m, slot.chain(), None, |e| {
-                    e.port_in(port, slot.set_name()).accept()
+                    e.port_in(direction, slot.set_name()).accept()
                 });
             }
         }
         // Add the chains that decide on packets to the server (`requests`) and from it (`replies`).
         let (requests, replies) = (Port::Destination, Port::Source);
-        for (chain, port) in [("requests", requests), ("replies", replies)] {
+        for (chain, direction) in [("requests", requests), ("replies", replies)] {
             self.add_chain(m, chain, None);
             self.append_rule(m, chain, Some("a standby serves without a lease"), |e| {
-                e.port_not_in(port, ARMED).accept();
+                e.port_not_in(direction, ARMED).accept();
             });
             self.append_rule(m, chain, Some("while the timer of the lease runs"), |e| {
-                e.verdict_by_port(port, LEASE);
+                e.verdict_by_port(direction, LEASE);
             });
             self.append_rule(m, chain, Some("the end of a connection may be told"), |e| {
                 e.is_reset().accept();
@@ -134,13 +138,13 @@ impl TableId {
             ("input", libc::NF_INET_LOCAL_IN, requests, "requests"),
             ("output", libc::NF_INET_LOCAL_OUT, replies, "replies"),
         ];
-        for (chain, hook, port, target) in hooks {
+        for (chain, hook, direction, target) in hooks {
             self.add_chain(m, chain, Some(hook));
             self.append_rule(m, chain, None, |e| {
                 if let Some(address) = self.address {
-                    e.server_address_is(port, address);
+                    e.server_address_is(direction, address);
                 }
-                e.port_is(port, self.port).jump(target);
+                e.port_is(direction, self.port).jump(target);
             });
         }
         self.add_suspension(m);
@@ -149,25 +153,28 @@ impl TableId {
     /// Adds the rules that drop packets instead of resetting their connections.
     fn add_suspension(&self, m: &mut Messages) {
         self.add_set(m, 5, SUSPENDED, libc::NFT_SET_TIMEOUT as u32, false);
-        for (chain, held_chain, port) in [
+        for (chain, held_chain, direction) in [
             ("requests", "held_requests", Port::Destination),
             ("replies", "held_replies", Port::Source),
         ] {
             self.add_chain(m, held_chain, None);
-            self.append_rule(m, held_chain, None, |e| e.port_not_in(port, ARMED).accept());
+            self.append_rule(m, held_chain, None, |e| e.port_not_in(direction, ARMED).accept());
             self.append_rule(m, held_chain, None, |e| {
-                e.verdict_by_port(port, LEASE);
+                e.verdict_by_port(direction, LEASE);
             });
             self.append_rule(m, held_chain, None, |e| e.is_reset().accept());
             self.append_rule(m, held_chain, None, |e| e.discard());
             // Without the append flag, this rule comes first, ahead of the rules that reset connections.
             self.add_rule(m, 0, chain, None, |e| {
-                e.port_in(port, SUSPENDED).continues_connection().jump(held_chain)
+                e.port_in(direction, SUSPENDED)
+                    .continues_connection()
+                    .jump(held_chain)
             });
         }
     }
 
-    /// Keeps an expired lease from resetting connections for the next `milliseconds`.
+    /// Keeps an expired lease from resetting connections for the next `milliseconds`. This replaces any earlier period,
+    /// so zero only ends that one.
     pub(super) fn keep_connections(&self, m: &mut Messages, milliseconds: u64) {
         m.change(message::DELSETELEM, 0, |m| {
             m.text(nf::NFTA_SET_ELEM_LIST_TABLE, &self.table);
@@ -254,13 +261,14 @@ impl TableId {
         });
     }
 
-    /// Adds a set of ports. With `verdicts`, it is a map from ports to verdicts.
+    /// Adds a set of ports. With `is_verdict_map`, it is a map from ports to verdicts.
     fn add_set(&self, m: &mut Messages, id: u32, name: &str, flags: u32, is_verdict_map: bool) {
         m.change(message::NEWSET, CREATE, |m| {
             m.text(nf::NFTA_SET_TABLE, &self.table);
             m.text(nf::NFTA_SET_NAME, name);
             m.number(nf::NFTA_SET_FLAGS, flags);
             m.number(nf::NFTA_SET_KEY_TYPE, nf::NFT_TYPE_INET_SERVICE);
+            // A port has two bytes.
             m.number(nf::NFTA_SET_KEY_LEN, 2);
             if is_verdict_map {
                 m.number(nf::NFTA_SET_DATA_TYPE, nf::NFT_DATA_VERDICT);
@@ -328,6 +336,7 @@ impl TableId {
         m.change(kind, flags, |m| self.element_body(m, set, more));
     }
 
+    /// Encodes the attributes that name the server's port as an element of `set`.
     fn element_body(&self, m: &mut Messages, set: &str, more: impl FnOnce(&mut Messages)) {
         m.text(nf::NFTA_SET_ELEM_LIST_TABLE, &self.table);
         m.text(nf::NFTA_SET_ELEM_LIST_SET, set);

@@ -104,6 +104,8 @@ fn at(ms: u64) -> ClockReading {
 struct Fixture {
     fake: FakeDevice,
     worker: WatchdogWorker,
+    /// What the worker sees of the lease. `renewed` is the send time of the last confirmed renewal, and `fenced_epoch`
+    /// is the latest epoch for which there is a fence receipt.
     lease: WatchdogLeaseView,
 }
 
@@ -134,6 +136,7 @@ impl Fixture {
         self.fake.with(|kernel| kernel.now_ms)
     }
 
+    /// Runs the worker once, at the device's current time.
     fn step(&mut self) {
         self.lease.now = at(self.now());
         self.worker.step(&self.lease);

@@ -66,6 +66,8 @@ impl WatchdogWorker {
     /// Arms the device, sends a keepalive or disarms it, as the current state of the lease requires.
     pub(super) fn step(&mut self, lease: &WatchdogLeaseView) {
         let keepalive_window = self.keepalive_window(lease);
+        // `renewed` is when the last confirmed renewal was sent, and `fenced_epoch` is the latest epoch whose server is
+        // known to have stopped.
         let observation = LeaseObservation {
             now: lease.now,
             renewed: lease.renewed.map(|sent| (lease.epoch, sent)),
@@ -114,8 +116,8 @@ impl WatchdogWorker {
         }
     }
 
-    /// Returns how long after a renewal keepalives may be sent. After a timing change, the shorter of the old and the
-    /// new window applies until a later renewal is confirmed.
+    /// Updates `limits` for the current timing, and returns how long after a renewal keepalives may be sent. After a
+    /// timing change, the shorter of the old and the new window applies until a later renewal is confirmed.
     fn keepalive_window(&mut self, lease: &WatchdogLeaseView) -> Option<Duration> {
         let timeout_s = self.timeout_s;
         let limits = self.limits.get_or_insert_with(|| KeepaliveLimits {
@@ -132,7 +134,8 @@ impl WatchdogWorker {
                 previous: Some((lease.now, previous)),
             };
         }
-        // Forget the old window once a renewal that was sent after the change is confirmed.
+        // Forget the old window once a renewal that was sent after the change is confirmed. A `ClockReading` has two
+        // clocks, and `all_reached` requires both to agree.
         let renewed_since =
             |changed_at: ClockReading| lease.renewed.is_some_and(|sent| sent.all_reached(changed_at));
         if limits
@@ -155,6 +158,7 @@ impl WatchdogWorker {
             return;
         }
         let name = self.device.name();
+        // Success returns early. Otherwise this yields the reason for the failure.
         let failed = match self.device.arm(self.timeout_s) {
             Err(error) => describe_device_error(&name, &error),
             Ok(effective_s) => {

@@ -2,6 +2,9 @@
 //!
 //! The copy is made in a staging directory. It resumes an interrupted copy or reuses an old data directory where
 //! possible, and otherwise runs `pg_basebackup`.
+//!
+//! `DataCopy` is a small handle to the local PostgreSQL `instance` and to the `CopyAttempts`, through which earlier
+//! failures affect the next attempt.
 
 use super::pg_basebackup::CHECKSUM_FAILURE;
 use crate::configuration::certificates::conninfo_pairs;
@@ -48,6 +51,7 @@ impl DataCopy<'_> {
         progress: impl Fn(u64, Option<u64>) + Send + Sync,
     ) -> Result<(), PgError> {
         let result = self.base_backup_inner(from, progress).await;
+        // Keep the error for later observations of the server, or clear it on success.
         self.instance.data_directory().record_result(result)
     }
 
@@ -56,6 +60,8 @@ impl DataCopy<'_> {
         from: &Upstream,
         progress: impl Fn(u64, Option<u64>) + Send + Sync,
     ) -> Result<(), PgError> {
+        // Lock out the server and other jobs. The first text is for error messages, and the second names the running
+        // job.
         let _claim = self
             .instance
             .data_directory()
@@ -81,7 +87,8 @@ impl DataCopy<'_> {
         let dir = copied?;
         self.attempts.recurring_failures.store(0, Ordering::Relaxed);
         control_file::check_copy(&dir)?;
-        // The source is a server outside this cluster, so pgctl does not manage its configuration files.
+        // `outside` means that the source does not belong to this cluster, so pgctl does not manage its configuration
+        // files.
         if from.outside {
             self.complete_configuration(&dir)?;
         }
@@ -89,7 +96,8 @@ impl DataCopy<'_> {
         self.instance.data_directory().install_data_dir(&dir)
     }
 
-    /// Transfers only the differences if this node has much of the data. Returns the directory of the copy.
+    /// Transfers only the differences if this node has much of the data. After `RESUME_TRIES` failures that are likely
+    /// to recur, it copies everything instead. Returns the directory of the copy.
     async fn copy_by_best_method(
         self,
         from: &Upstream,
@@ -106,6 +114,7 @@ impl DataCopy<'_> {
             self.resume_copy(from, &dir, previous, &progress).await?;
             return Ok(dir);
         }
+        // Reusing old data works like resuming a copy that is still empty.
         if previous.is_some() {
             let dir = self.instance.data_directory().create_staging_dir()?;
             match self.resume_copy(from, &dir, previous, &progress).await {
@@ -151,6 +160,7 @@ impl DataCopy<'_> {
             true => program.arg("--no-verify-checksums"),
             false => program,
         };
+        // The closure returns `true` for a progress line, which keeps that line out of the recorded output.
         let copied = self
             .instance
             .programs()
@@ -184,6 +194,7 @@ impl DataCopy<'_> {
     /// Empties the directories for the source's `tablespaces`, and returns the options of `pg_basebackup` for them.
     fn prepare_tablespace_mappings(self, tablespaces: &[String]) -> Result<Vec<String>, PgError> {
         let mut mapping_options = Vec::new();
+        // The `false` below means that no earlier copy is resumed.
         for location in tablespaces {
             let dir = self
                 .instance
@@ -223,13 +234,18 @@ impl RemoteServers<'_> {
             ("tcp_user_timeout", "15000"),
         ];
         pairs.extend(dbname.map(|dbname| ("dbname", dbname)));
-        let rest = conninfo_pairs(self.config, &self.instance.credentials(), from);
-        pairs.extend(rest.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+        let extra_pairs = conninfo_pairs(self.config, &self.instance.credentials(), from);
+        pairs.extend(
+            extra_pairs
+                .iter()
+                .map(|(name, value)| (name.as_str(), value.as_str())),
+        );
         Ok(write_conninfo(&pairs))
     }
 }
 
-/// Returns whether `error` is likely to recur on a retry, unlike an outage.
+/// Returns whether `error` is likely to recur on a retry, unlike an outage. That includes a connection that the server
+/// `answered` but refused.
 fn is_likely_to_recur(error: &PgError) -> bool {
     matches!(
         error,
