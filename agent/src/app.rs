@@ -65,6 +65,8 @@ use trust::OptionalTlsAcceptor;
 ///
 /// PostgreSQL keeps running afterward. The next agent adopts it; until then, the guard kills it if its lease expires.
 pub fn run(file: &NodeFile) -> anyhow::Result<()> {
+    // Besides signals, the agent of a major upgrade's new cluster stops when its parent, the old cluster's agent,
+    // exits.
     let stop_trigger = major_upgrade::stop_trigger(file);
     let config = &file.config;
     state_dir::create(&config.node.state_dir)?;
@@ -79,9 +81,11 @@ pub fn run(file: &NodeFile) -> anyhow::Result<()> {
         trust: trust(&config.security)?,
         ..Connector::default()
     };
-    // Bind the gRPC and HTTP ports.
+    // Bind the gRPC and HTTP ports. `take_over` allows for a previous agent that is still exiting and holds its port.
     let peer = take_over("peer.listen", config.peer.listen)?;
     let http = listen("http.listen", config.http.listen)?;
+    // Exempt the agent from the OOM killer and lock its memory, because it must always be able to kill a primary whose
+    // lease has expired.
     hardening::protect_process();
     hardening::release_large_allocations();
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -108,11 +112,14 @@ pub fn run(file: &NodeFile) -> anyhow::Result<()> {
 
 /// What is known before the asynchronous runtime starts, and is needed throughout the startup.
 struct Agent<'a> {
+    /// The node's configuration, with the path of its file.
     file: &'a NodeFile,
+    /// What stops the agent, in addition to signals.
     stop_trigger: StopTrigger,
     config: &'a NodeConfig,
     /// The number of this start of the agent.
     incarnation: u64,
+    /// Opens connections to other agents. Its `trust` has this node's TLS credentials.
     connector: Connector,
 }
 
@@ -120,6 +127,7 @@ impl Agent<'_> {
     /// Starts all components on the bound gRPC (`peer`) and HTTP ports, and runs until the agent must exit.
     async fn run(&self, peer: TcpListener, http: TcpListener) -> anyhow::Result<()> {
         let clock = Clock::start();
+        // `stop_targets` collects the components to stop on a host shutdown, each as soon as it exists.
         let stop_targets = StopTargets::default();
         let mut stop = shutdown::on_signal(stop_targets.clone(), self.stop_trigger, self.file)?;
         // Open the Raft state and start the lease. `server` is the local PostgreSQL server, if the node has one, and
@@ -148,6 +156,7 @@ impl Agent<'_> {
         let mut tasks = JoinSet::new();
         let router = services.router(&raft_startup, &request_state)?;
         self.serve_peers(router, peer, tls_acceptor, &stop, &mut tasks)?;
+        // Write the file from which `pgctl` learns the agents' addresses, and tell systemd that the agent has started.
         endpoints::publish(self.config);
         notify::ready(proto::STATUS_WAITING_FOR_CLUSTER);
         // Wait until this node is a member of a cluster. The ports already answer meanwhile. The agent refuses to start
@@ -300,6 +309,7 @@ impl Agent<'_> {
                 Err(error) => Err(error.into()),
             },
         };
+        // If the cluster requires a newer agent, report that instead of the result.
         match handle.too_old() {
             Some(too_old) => {
                 Err(anyhow::Error::new(too_old).context("this agent is too old for its cluster"))
@@ -425,13 +435,13 @@ impl Agent<'_> {
             connector: self.connector.clone(),
         };
         let (consensus, lease) = (Arc::clone(consensus), lease.clone());
-        let archive_view = move || {
+        let read_archive_view = move || {
             // Read the pledge (the earliest epoch that this node still supports) first, so that the cluster state is at
             // least as new.
             let pledge = lease.status().pledge;
             ArchiveView::from_state(&consensus.state(), consensus.node_id(), pledge)
         };
-        Archive::start(config, Arc::new(instance.clone()), archive_view)
+        Archive::start(config, Arc::new(instance.clone()), read_archive_view)
             .map(Some)
             .context("could not start the archive threads (check the thread limit)")
     }
@@ -498,7 +508,7 @@ impl Agent<'_> {
             let (node, mut stop) = (node.clone(), stop.clone());
             run_task(tasks, async move {
                 // A node that rejoins after losing its state directory replays the log from the start. It must not act
-                // on the states from before its new ID was assigned.
+                // on the states from before its new ID was assigned, so wait until the next free ID is above its own.
                 let mut states = node.consensus.watch();
                 let state = tokio::select! {
                     state = states.wait_for(|state| state.next_node > node.id().0) => state.ok().map(|s| s.clone()),
@@ -517,7 +527,7 @@ impl Agent<'_> {
     }
 }
 
-/// Leaves the cluster. After a failure, it first releases the lease.
+/// Hands over the Raft leadership and stops Raft. After a failure, it first releases the lease.
 async fn shut_down(
     node: &Arc<Node>,
     handle: &ConsensusHandle,

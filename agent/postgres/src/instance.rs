@@ -37,17 +37,24 @@ pub struct Instance {
 struct Inner {
     config: InstanceConfig,
     binaries: Binaries,
+    /// The OS user that runs the server.
     account: Account,
     credentials: Mutex<Credentials>,
+    /// The server's TLS certificate, if the cluster has a secret.
     certificates: Certificates,
     /// What is needed to find every process of this server in order to kill it.
     target: Arc<KillTarget>,
+    /// Tracks the running postmaster, if any.
     process: Arc<ServerProcess>,
     /// The agent's persistent SQL connections to the server.
     control: ControlSessions,
+    /// What the agent's SQL logins share: a limit on pending logins, and a fallback database.
     logins: LoginState,
+    /// The server configuration that was written last, and the one that is confirmed to be in effect.
     conf_state: ConfState,
+    /// Which job, such as a rewind, is using the data directory, and the error of the most recent one.
     data_dir_state: Arc<DataDirState>,
+    /// The cached timeline histories, and the highest local timeline when the data diverged.
     timelines: Timelines,
     /// Values that are cached between observations of the server.
     memory: ObservationCache,
@@ -55,10 +62,12 @@ struct Inner {
     rejected: RejectedSettings,
     /// The state of this standby's copies of the primary's logical replication slots.
     slot_copies: LogicalSlotCopies,
+    /// The outcomes of recent server starts, used to fall back on the last working settings.
     start_attempts: StartAttempts,
     /// The state of attempts to copy the data directory from another server.
     copy_attempts: CopyAttempts,
     external_slots: ExternalSlots,
+    /// What is remembered between observations to find out why a standby is not streaming.
     stream_monitor: StreamMonitor,
     /// The server that this one replaces, if this is the new server of a major upgrade.
     old_server: std::sync::OnceLock<crate::OldServer>,
@@ -122,6 +131,7 @@ impl Instance {
     /// Replaces the passwords. They take effect with the next operation that writes the files or the roles.
     pub fn set_credentials(&self, credentials: Credentials) {
         *lock(&self.inner.credentials) = credentials;
+        // The server's configuration no longer counts as confirmed, so the next reconfiguration reloads it.
         self.inner.conf_state.set_confirmed(None);
     }
 

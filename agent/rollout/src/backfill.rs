@@ -1,11 +1,13 @@
 //! Executes a *backfill*: the step of a rollout (a multi-step schema change) that updates a whole table in batches, in
 //! primary key order. `number` is that step's index in the rollout's plan.
 //!
-//! Each batch commits its last key to the ledger (the progress table `pgctl.rollout_steps`) together with its changes.
-//! A resumed backfill continues exactly after that key, so no row is updated twice or skipped. Rows with a key above
-//! the initial maximum (the *bound*) are new and are not updated.
+//! Each batch commits its last key (the `position`) to the ledger, the progress table `pgctl.rollout_steps`, together
+//! with its changes. A resumed backfill continues exactly after that key, so no row is updated twice or skipped. Rows
+//! with a key above the initial maximum (the `bound`) are new and are not updated. An `Entry` is the step's ledger row,
+//! which holds both keys as text array literals.
 //!
-//! `worker` is the session that runs the step, and `agent` is the agent's monitoring session.
+//! `job` has the rollout and its `epoch`, this node's current period as primary. `worker` is the session that runs the
+//! step, and `agent` is the agent's monitoring session.
 
 use super::job::{Job, StepFailure};
 use super::ledger::{self, Entry};
@@ -36,9 +38,11 @@ pub(super) struct BackfillSpec<'a> {
 
 /// A table's primary key columns (as quoted identifiers) and their types.
 struct PrimaryKey {
+    /// The table's OID.
     oid: u32,
     columns: Vec<String>,
     types: Vec<String>,
+    /// The planner's estimate of the table's row count.
     estimated_rows: u64,
 }
 
@@ -48,6 +52,7 @@ impl PrimaryKey {
         let oid: u32 = worker
             .query_number(&format!("SELECT {}::oid", regclass_sql(table_name)))
             .await?;
+        // A missing table yields NULL, which `query_number` returns as 0.
         if oid == 0 {
             return Err(StepFailure::Rejected(format!("table {table} does not exist")));
         }
@@ -158,10 +163,12 @@ pub(super) async fn execute(
         // Run the batch, and measure the longest time for which it blocks another session.
         let (outcome, stall) = lock_monitor::measure_stall(agent, worker.pid, batch).await;
         report.stall_ms = report.stall_ms.max(stall);
+        // Only a committed batch sets these and gets past the `match`.
         let (update_ms, ledger_update_ms);
         match outcome? {
             BatchOutcome::Locked => {
-                // Retry with half as many rows, after a random pause that grows over the first five tries.
+                // Retry with half as many rows, after a pause that grows over the first five tries. The random number
+                // adds jitter to the pause.
                 report.tries += 1;
                 batch_rows = (batch_rows / 2).max(MIN_BATCH_ROWS);
                 let pause = retry_delay_ms(report.tries.min(5), rand::random_range(0..1000));
@@ -220,14 +227,14 @@ async fn begin(
     key: &PrimaryKey,
     spec: BackfillSpec<'_>,
 ) -> Result<Entry, StepFailure> {
-    let bound = format!(
+    let bound_sql = format!(
         "SELECT {} || (pg_catalog.to_json(pg_catalog.now()) #>> '{{}}') FROM {} ORDER BY {} LIMIT 1",
         key.text_array_sql(),
         spec.table,
         key.descending_order_sql()
     );
     let sql = format!(
-        "BEGIN; {}; UPDATE pgctl.rollout_steps SET bound = ({bound}) WHERE {}; COMMIT",
+        "BEGIN; {}; UPDATE pgctl.rollout_steps SET bound = ({bound_sql}) WHERE {}; COMMIT",
         ledger::mark_started_sql(job, number),
         ledger::row_condition(job, number)
     );
@@ -261,7 +268,8 @@ async fn run_batch(
 ) -> Result<BatchOutcome, StepFailure> {
     // This yields the outcome and the statement that ends the transaction, which is empty if it has already ended.
     let attempt = async {
-        // The plan replaces `now()` with `pgctl.begun`, because `now()` would differ between batches.
+        // The plan replaces `now()` with the setting `pgctl.begun`, because `now()` would differ between batches. Set
+        // it to the backfill's start time, which follows the key columns in `bound`.
         let begin = format!(
             "BEGIN; SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}; \
              SELECT pg_catalog.set_config('pgctl.begun', coalesce(({}::text[])[{}], ''), true)",
@@ -344,11 +352,17 @@ async fn run_batch(
     }
 }
 
-/// Waits until the load is within the plan's limits.
-async fn wait_for_low_load(job: &Job, agent: &Db, table: u32, mut commit_ms: u64) -> Result<(), StepFailure> {
+/// Waits until the load is within the plan's limits. `table_oid` is the table being updated, and `commit_ms` is how
+/// long the previous batch waited for the synchronous standbys.
+async fn wait_for_low_load(
+    job: &Job,
+    agent: &Db,
+    table_oid: u32,
+    mut commit_ms: u64,
+) -> Result<(), StepFailure> {
     loop {
         job.ensure_running()?;
-        let pressure = load::measure(job, agent, table, commit_ms).await?;
+        let pressure = load::measure(job, agent, table_oid, commit_ms).await?;
         let Some(why) = throttle_reason(&pressure, &job.rollout.plan.limits) else {
             return Ok(());
         };
@@ -356,7 +370,8 @@ async fn wait_for_low_load(job: &Job, agent: &Db, table: u32, mut commit_ms: u64
             status.activity = "throttled";
             status.detail = why;
         });
-        // A slow commit causes a single pause. Waiting for a faster commit would never end.
+        // A slow commit causes a single pause of the same length, at most 5 s. Waiting for a faster commit would never
+        // end.
         tokio::time::sleep(THROTTLE_POLL_INTERVAL.max(Duration::from_millis(commit_ms.min(5_000)))).await;
         commit_ms = 0;
     }

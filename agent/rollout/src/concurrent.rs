@@ -88,6 +88,7 @@ pub(super) async fn execute(
                 match result {
                     // The progress of these classes cannot be detected, so they are done once the statement succeeds.
                     Ok(()) if matches!(step.class, StepClass::Outside | StepClass::Reindex { .. }) => break,
+                    // For the other classes, the next iteration confirms the result in the catalogs.
                     Ok(()) => {}
                     Err(Interruption::Canceled) => return Err(StepFailure::Canceled),
                     Err(Interruption::Error(error)) => match classify_sqlstate(error.code.as_deref()) {
@@ -98,6 +99,7 @@ pub(super) async fn execute(
                         // Without a lock timeout, this is a deadlock. Retry a few times.
                         SqlErrorClass::LockUnavailable if report.tries < MAX_DEADLOCK_ATTEMPTS => {}
                         SqlErrorClass::ConnectionLost => return Err(error.into()),
+                        // A permanent error, or too many deadlocks, fails the step.
                         _ => {
                             // Do not keep invalid indexes while the rollout waits for an operator.
                             drop_leftover_indexes(job, &worker, agent, step).await?;
@@ -123,6 +125,7 @@ enum RemainingWork {
     Nothing(String),
     /// Drop these leftover indexes of an interrupted attempt, then check again.
     Remove(Vec<String>),
+    /// Run this SQL.
     Run(String),
 }
 
@@ -158,6 +161,7 @@ async fn remaining_work(worker: &Db, step: &RolloutStep) -> Result<RemainingWork
         StepClass::Detach { parent, child } => match step_state::detach_pending(worker, parent, child).await?
         {
             None => RemainingWork::Nothing("the partition was already detached".to_owned()),
+            // The partition is attached, and its detach has not begun.
             Some(false) => RemainingWork::Run(sql),
             // An interrupted attempt has left the detach pending.
             Some(true) => {
@@ -168,7 +172,8 @@ async fn remaining_work(worker: &Db, step: &RolloutStep) -> Result<RemainingWork
     })
 }
 
-/// Returns the state of the index that the step builds.
+/// Returns the state of the index that the step builds. `Done` means that a valid index with the same definition
+/// exists. A step that builds no index gets `Absent`.
 async fn index_state(worker: &Db, class: &StepClass) -> Result<IndexState, StepFailure> {
     let StepClass::CreateIndex {
         table,
@@ -225,7 +230,9 @@ async fn partial_effect(worker: &Db, step: &RolloutStep) -> Result<Option<Partia
     Ok(match &step.class {
         StepClass::CreateIndex { .. } => match index_state(worker, &step.class).await {
             Ok(IndexState::Done) => Some(PartialEffect::Done),
+            // The catalogs could not be read, so the effect is unknown.
             Err(stop @ StepFailure::Indeterminate(_)) => return Err(stop),
+            // The index is absent, invalid or a different one, or the check was rejected.
             _ => None,
         },
         StepClass::DropIndex { index, .. } => classify(
@@ -236,6 +243,7 @@ async fn partial_effect(worker: &Db, step: &RolloutStep) -> Result<Option<Partia
         StepClass::Detach { parent, child } => {
             classify(step_state::detach_pending(worker, parent, child).await?)
         }
+        // The catalogs do not show how far a reindex or any other statement got.
         _ => None,
     })
 }
@@ -256,6 +264,7 @@ pub(super) async fn settle_aborted_step(
             status.activity = "cleaning-up";
             status.detail = format!("completing an operation that cannot be canceled: {sql}");
         });
+        // This returns the statement's result and how long it blocked other sessions. Only the result matters here.
         lock_monitor::measure_stall(agent, worker.pid, worker.run(&sql))
             .await
             .0?;
@@ -293,6 +302,7 @@ async fn drop_indexes(
             status.detail.clone_from(index);
         });
         let drop = format!("DROP INDEX CONCURRENTLY IF EXISTS {index}");
+        // `.0` is the statement's result. How long it blocked other sessions is ignored.
         lock_monitor::run_index_statement(agent, worker, index, &drop)
             .await
             .0?;

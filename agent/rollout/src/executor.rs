@@ -37,6 +37,7 @@ impl Executor for MoveExecutor<'_> {
     type Step = (Epoch, RolloutAction);
 
     fn next(&self, state: &ClusterState) -> Next<Self::Step> {
+        // There is nothing to do without a rollout, or on a witness, which has no PostgreSQL server.
         let (Some(rollout), Some(_)) = (&state.rollouts.current, &self.0.server) else {
             return Next::Idle;
         };
@@ -45,7 +46,8 @@ impl Executor for MoveExecutor<'_> {
             RolloutPhase::Done => rollout.verified == state.epoch,
             phase => phase.has_ended(),
         };
-        // No move may be possible yet although the rollout is not settled. The runner then asks again later.
+        // `writable_epoch` returns the epoch in which this node may write, if it is the primary. No move may be
+        // possible yet although the rollout is not settled. With `Next::Poll`, the runner then asks again later.
         match next_move(state, self.0.consensus.node_id(), (self.0.writable_epoch)()) {
             RolloutAction::Idle if settled => Next::Idle,
             RolloutAction::Idle => Next::Poll,
@@ -91,11 +93,13 @@ async fn execute_move(job: &Job, action: RolloutAction) -> Result<(), StepFailur
         RolloutAction::Verify => {
             job.update_status(|status| status.activity = "verifying");
             let completed_steps = ledger::completed(&job.agent_session().await?, job).await?;
-            // Verification can only lower the replicated progress, never raise it.
+            // Verification can only lower the replicated progress, never raise it. `next_index` is the number of steps
+            // that it counts as done. `false` means that no step was reverted on purpose.
             let completed_steps = completed_steps.min(job.rollout.next_index());
             record_verified_steps(job, completed_steps, false).await
         }
         RolloutAction::RecordIntent(step) => {
+            // Announce in the replicated state that this node is about to execute the step.
             let node = job.service.consensus.node_id();
             job.propose(RolloutCommand::RecordIntent {
                 id,
@@ -122,6 +126,7 @@ async fn execute_move(job: &Job, action: RolloutAction) -> Result<(), StepFailur
         }
         RolloutAction::Finish => {
             let agent_session = job.agent_session().await?;
+            // Record a fingerprint of the resulting schema with the completion.
             let fingerprint = fingerprint::compute(&agent_session).await?;
             job.propose(RolloutCommand::Finished {
                 id,
@@ -162,7 +167,7 @@ async fn execute_step(job: &Job, number: u32) -> Result<StepReport, StepFailure>
     }
     let step = job.step(number)?;
     // This step continues a statement that was split into several steps. If the ledger lacks the earlier ones, go back
-    // and repeat them.
+    // and repeat them. `true` records them as reverted.
     if step.parts_before > 0 {
         let completed_steps = ledger::completed(&agent_session, job).await?;
         if completed_steps < number {
@@ -195,8 +200,9 @@ async fn record_verified_steps(job: &Job, completed_steps: u32, reverted: bool) 
     job.propose(command).await
 }
 
-/// Handles a failed action. A step that the server rejected is recorded as failed, and the rollout then waits for an
-/// operator. The runner retries other failures.
+/// Handles a failed action. A step that the server rejected (`Rejected`), or that could not get its locks in time
+/// (`Blocked`), is recorded as failed, and the rollout then waits for an operator. `Canceled` means that an operator
+/// has paused or aborted it. The runner retries other failures, such as an unknown outcome (`Indeterminate`).
 async fn handle_failure(job: &Job, action: RolloutAction, failure: StepFailure) -> Result<Then, StepError> {
     // First revert what a rejected statement has done so far. That can move the failure to an earlier step.
     let (action, failure) = match (action, failure) {
@@ -237,6 +243,7 @@ async fn revert_rejected_statement(job: &Job, step: u32, reason: String) -> (Rol
     match cleanup::revert_statement(job, step).await {
         // There was nothing to revert.
         Ok(None) => (RolloutAction::Execute(step), StepFailure::Rejected(reason)),
+        // Move the replicated progress back, marked as reverted on purpose (`true`).
         Ok(Some(first_reverted_step)) => match record_verified_steps(job, first_reverted_step, true).await {
             Ok(()) => {
                 let reason = format!("{reason}; the statement was fully reverted");
@@ -260,7 +267,7 @@ async fn revert_rejected_statement(job: &Job, step: u32, reason: String) -> (Rol
     }
 }
 
-/// Returns whether a rejected step may have had a partial effect.
+/// Returns whether a rejected step may have had a partial effect. If that cannot be determined, the answer is true.
 async fn may_have_effect(job: &Job, step: u32) -> bool {
     match job.agent_session().await {
         Ok(agent_session) => ledger::may_have_effect(&agent_session, job, step)

@@ -149,7 +149,8 @@ async fn pending_detaches(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
 /// Finds disabled triggers, and columns and triggers whose names suggest a schema migration tool. Only an operator can
 /// decide whether they are still needed.
 async fn migration_leftovers(agent: &Db) -> Result<Vec<Leftover>, SqlError> {
-    // Objects that an unfinished expand-and-contract migration still needs are not leftovers.
+    // An expand-and-contract migration keeps the old and the new form of a table in use until it is contracted. The
+    // objects that an unfinished one needs, according to `pgctl.versions`, are not leftovers.
     let has_versions_table = "SELECT to_regclass('pgctl.versions') IS NOT NULL";
     let is_needed_sql = if agent.query_bool(has_versions_table).await? {
         "EXISTS (SELECT FROM pgctl.versions v CROSS JOIN LATERAL jsonb_array_elements(v.expansion->'tables') e \
@@ -247,6 +248,7 @@ async fn run_repair(worker: &Db, agent: &Db, object: &str, sql: &str) -> Result<
                 if classify_sqlstate(error.code.as_deref()) == SqlErrorClass::LockUnavailable
                     && attempt + 1 < MAX_LOCK_ATTEMPTS =>
             {
+                // 500 is the middle of the jitter range, so the delay is not randomized.
                 tokio::time::sleep(Duration::from_millis(retry_delay_ms(attempt, 500))).await;
             }
             Err(error) => return Err(error),

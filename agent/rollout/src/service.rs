@@ -4,8 +4,11 @@
 //! cluster state) then executes the steps. The other methods inspect this node's server: `trace` tries steps on an
 //! empty copy of the schema, and `janitor` finds leftovers of earlier changes.
 //!
-//! The method name `direct`, its field `order`, and error IDs such as `"rollout-under-way"` are released names.
-//! `refuse` builds an error from a code, such an ID, a message and a hint.
+//! Two types are named `Rollouts`. `super::Rollouts` is this node's executor, with access to Raft and the local server.
+//! The imported one is the replicated record of the current and past rollouts.
+//!
+//! `refuse` builds an error from a gRPC code, an error ID such as `"rollout-under-way"`, a message and a hint, which
+//! may be empty. Method names, field names and error IDs are part of the public API.
 
 use super::sql::Db;
 use super::{convert, janitor, schema, trace, versions};
@@ -91,6 +94,8 @@ impl RolloutService {
         let _ = tokio::time::timeout(LOCAL_APPLY_TIMEOUT, applied).await;
     }
 
+    /// Returns the current rollout, and the address of the agent that executes it (`executor`). Only that agent can add
+    /// the progress of the running step (`live`).
     fn status(&self) -> wire::Status {
         let state = self.rollouts.consensus.state();
         let rollout = state.rollouts.current.as_ref();
@@ -202,7 +207,8 @@ impl Wire for RolloutService {
                 return Err(refuse(Code::InvalidArgument, "bad-order", message, ""));
             }
         };
-        // The command has been applied once the rollout is no longer in a phase that the command would change.
+        // The command has been applied once the rollout is no longer in a phase that the command would change. The
+        // boolean in the patterns is whether the current rollout is still the same one.
         let is_applied = |rollouts: &Rollouts| {
             let now = rollouts
                 .current
@@ -232,6 +238,7 @@ impl Wire for RolloutService {
         }))
     }
 
+    /// Reports the state of expand-and-contract migrations, which keep an old and a new version of a table in use.
     async fn versions(
         &self,
         request: Request<wire::VersionsRequest>,
@@ -243,6 +250,7 @@ impl Wire for RolloutService {
         reply.map(Response::new).map_err(sql_error_status)
     }
 
+    /// Lists the leftovers of earlier schema changes, and repairs them if the request asks for that.
     async fn janitor(
         &self,
         request: Request<wire::JanitorRequest>,
@@ -270,6 +278,7 @@ impl Wire for RolloutService {
 }
 
 impl RolloutService {
+    /// Fails unless this node is the writable primary of the current epoch, and no rollout is in progress.
     fn ensure_repair_allowed(&self) -> Result<(), Status> {
         let state = self.rollouts.consensus.state();
         if (self.rollouts.writable_epoch)() != Some(state.epoch) {

@@ -41,6 +41,7 @@ pub(super) async fn trace_steps(
     let dump = server.dump(database).await?;
     let role = server.rollout_role().unwrap_or_default();
     let privileges = read_privileges(server, database, role).await?;
+    // Start an empty temporary server, and load the schema into it as the superuser.
     let temp_server = server.scratch().await?;
     let loader = temp_server
         .open(SqlRole::Agent, &["check_function_bodies=off"])
@@ -228,7 +229,7 @@ async fn trace_transaction(
     for sql in &step.sql {
         run_with_timeout(session, sql).await?;
     }
-    // `said` is the released name of the field for the server's notices.
+    // The field `said` holds the server's notices.
     traced.said = session
         .take_notices()
         .into_iter()

@@ -31,6 +31,7 @@ const MAX_COUNTED_ATTEMPT_TIME: Duration = Duration::from_secs(10);
 pub struct Runner<'a, E> {
     pub executor: &'a E,
     pub consensus: &'a dyn Consensus,
+    /// The progress measurements that running steps report, such as bytes copied.
     pub meters: &'a Meters,
 }
 
@@ -109,6 +110,7 @@ impl<E: Executor> Runner<'_, E> {
                     self.handle_failure(claim, error, &mut failures).await
                 }
             };
+            // A lost claim or an operator's request for a retry starts the failure count over.
             if self.wait_before_next_attempt(claim, delay).await {
                 failures = Failures::default();
             }
@@ -130,6 +132,8 @@ impl<E: Executor> Runner<'_, E> {
         error: StepError,
         failures: &mut Failures,
     ) -> Option<Duration> {
+        // The retry policy decides the error's class, which can escalate once the deadline has passed, whether the
+        // error is worth recording (`retry.record`), and the delay before the next attempt (`retry.after`).
         let retry = Retry::after(error.class, failures.duration, claim.deadline);
         let error = StepError {
             class: retry.class,
@@ -196,12 +200,14 @@ impl<E: Executor> Runner<'_, E> {
                 .find(&claim.key)
                 .is_some_and(|record| record.error.is_some());
             // An operator asks for a retry by clearing the recorded error.
+            // So look for an error that was there at the previous check and is gone now.
             let retry_requested = std::mem::replace(&mut had_error, has_error) && !has_error;
             retry_requested || self.is_lost(claim, state)
         });
         timeout(delay.unwrap_or(Duration::MAX), interrupted).await.is_ok()
     }
 
+    /// Returns whether the step function no longer returns `claim` for `state`.
     fn is_lost(&self, claim: &Claim<E::Step>, state: &ClusterState) -> bool {
         !matches!(self.executor.next(state), Next::Run(current) if current == *claim)
     }

@@ -31,6 +31,7 @@ pub(super) fn build(reader: &mut Reader) -> Option<(NodeConfig, Vec<String>)> {
     } else {
         None
     };
+    // This node's own entry in `cluster.members`.
     let own_member = cluster.as_ref().zip(node.as_ref()).and_then(|(cluster, node)| {
         cluster
             .members
@@ -64,6 +65,7 @@ pub(super) fn build(reader: &mut Reader) -> Option<(NodeConfig, Vec<String>)> {
         http_tls,
         patroni_compatible: reader.boolean("http.patroni_compatible"),
         security,
+        // No `[postgres]` section is valid, but an invalid section fails the whole configuration.
         postgres: match postgres {
             None => None,
             Some(postgres) => Some(postgres?),
@@ -140,6 +142,8 @@ fn cluster(reader: &mut Reader) -> Option<Cluster> {
     })
 }
 
+/// Reads how much lower the port numbers were in each cluster that this one has replaced in a major upgrade.
+/// Connections to those ports are also accepted.
 fn forward_port_offsets(reader: &mut Reader) -> Vec<u16> {
     const KEY: &str = "cluster.forward_port_offsets";
     let offset = |value| {
@@ -380,6 +384,7 @@ fn tablespace_map(reader: &mut Reader) -> BTreeMap<PathBuf, PathBuf> {
     }
     let mut target_dirs: Vec<&PathBuf> = map.values().collect();
     target_dirs.sort();
+    // After sorting, a directory is directly followed by any that is nested in it.
     if target_dirs.windows(2).any(|two| two[1].starts_with(two[0])) {
         reader.add_problem(
             "postgres.tablespace_map",
@@ -407,6 +412,7 @@ fn hba(reader: &mut Reader) -> Vec<String> {
         ]
         .contains(&kind);
         let field_count = text.split_whitespace().count();
+        // An entry must be one line, and either a comment or a known connection type with at least four fields.
         if text.contains(['\n', '\r'])
             || !(is_known_type || text.starts_with('#'))
             || (is_known_type && field_count < 4)
@@ -430,6 +436,7 @@ fn hba(reader: &mut Reader) -> Vec<String> {
 /// Reads and validates a database role name.
 fn role(reader: &mut Reader, key: &str) -> Option<String> {
     let role = reader.text(key);
+    // PostgreSQL limits identifiers to 63 bytes.
     let is_invalid = |role: &str| role.is_empty() || role.len() > 63 || role.chars().any(char::is_control);
     if role.as_deref().is_some_and(is_invalid) {
         reader.reject_value(key);
@@ -455,12 +462,15 @@ fn bootstrap(reader: &mut Reader) -> Settings {
             })) if range_key == setting.name => {
                 reader.add_problem(&key, format!("must be {range}"));
             }
+            // The value is accepted. Other validation errors are ignored here, because they can come from combining it
+            // with the defaults of the other settings.
             Ok(Ok(()) | Err(_)) => {
                 // This cannot fail: the same assignment succeeded above, and parsing does not depend on other values.
                 let _ = settings.assign(setting.name, &text);
             }
         }
     }
+    // The timing values must also satisfy rules together. Report each broken rule with its arithmetic.
     for failed_check in settings.timing.check().into_iter().filter(|check| !check.holds) {
         reader.add_problem(
             "bootstrap.timing",
@@ -493,6 +503,7 @@ fn log(reader: &mut Reader) -> Option<Log> {
     })
 }
 
+/// Reads and validates an absolute path. If it is `required`, a missing key is a problem too.
 pub(super) fn path(reader: &mut Reader, key: &str, required: bool) -> Option<PathBuf> {
     let text = if required {
         reader.required(key)

@@ -34,6 +34,8 @@ const DELAY_MAX: u64 = 60;
 pub(super) fn fencing(reader: &mut Reader) -> Fencing {
     let kernel_lease = policy(reader, "fencing.kernel_lease").unwrap_or(FencePolicy::Automatic);
     let watchdog = policy(reader, "fencing.watchdog").unwrap_or(FencePolicy::Off);
+    // The path is optional (`false`). Below, an invalid number yields a stand-in, so that the remaining keys are still
+    // checked.
     let watchdog_device = super::build::path(reader, "fencing.watchdog_device", false)
         .unwrap_or_else(|| PathBuf::from("/dev/watchdog"));
     let watchdog_timeout_s = match reader
@@ -97,6 +99,7 @@ fn device(entry: &Value) -> Result<FenceDevice, EntryError> {
         .collect();
     reject_unknown_fields(&fields, &FIELDS)?;
     let node = text(&fields, "node")?.ok_or(EntryError::MissingNode)?;
+    // The delay may be from 0 to `DELAY_MAX` seconds.
     let delay = seconds(&fields, "delay_s", 0, DELAY_MAX)?.unwrap_or(0);
     let options = string_table(&fields, "options")?;
     let method = match (text(&fields, "agent")?, fields.get("command"), fields.get("http")) {
@@ -133,6 +136,7 @@ fn device(entry: &Value) -> Result<FenceDevice, EntryError> {
             }
             FenceMethod::Http(Box::new(http_call(http)?))
         }
+        // None or several of `agent`, `command` and `http` are set.
         _ => return Err(EntryError::AmbiguousMethod),
     };
     Ok(FenceDevice {

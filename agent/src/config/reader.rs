@@ -109,6 +109,7 @@ impl Reader {
                     self.insert_value(format!("{prefix}{name}"), inner);
                 }
             }
+            // An empty section is valid if it has known keys.
             ValueKind::Table(_) if self.known.iter().any(|known| known.name.starts_with(&prefix)) => {}
             _ => self.reject_unknown_key(&key, &value),
         }

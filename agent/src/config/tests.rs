@@ -62,7 +62,7 @@ fn full_with(from: &str, to: &str) -> String {
     FULL.replacen(from, to, 1)
 }
 
-/// Asserts that the file `text` is rejected with a problem for `key` whose message contains `word`.
+/// Asserts that the file `text` is rejected with a problem for `key` whose message contains `expected_text`.
 #[track_caller]
 fn assert_rejected(text: &str, key: &str, expected_text: &str) {
     let problems = problems(read(text));

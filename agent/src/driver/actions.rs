@@ -1,14 +1,16 @@
 //! Executes the actions on the local PostgreSQL server that the pure decision function `decide::node` returns.
 //!
-//! `dispatch` runs short actions directly. Long ones, such as a copy or a rewind, are started as jobs or background
-//! tasks, so that the node loop keeps running.
+//! `dispatch` runs short actions directly, and only starts long ones, so that the node loop keeps running. Work that
+//! creates or replaces the data directory, such as a copy or a rewind, is started as a *job*. Other long work, such as
+//! a checkpoint or a Raft proposal, is started as a *background task*.
 //!
 //! Operations on the server exclude each other through `operation_lock`. That lock also holds the configuration known
 //! to be in effect. An operation that may change it clears it first, so that after a failure it counts as unknown.
 //!
-//! An action also records what it does to the data directory, with `set_data_state(lineage, broken)`. `lineage` is the
-//! epoch (the numbered period of one primary) whose timeline history the directory is known to follow, and `broken`
-//! says that a rewind or copy is unfinished.
+//! Actions leave facts for later decisions in the driver state's `memory`. `set_data_state(lineage, broken)` also
+//! stores two of them on disk. `lineage` is the epoch (the numbered period of one primary) whose timeline history the
+//! data directory is known to follow, and `broken` (`rewind_incomplete` in the memory) says that a rewind or copy is
+//! unfinished.
 
 pub(super) mod background;
 pub(super) mod proposals;
@@ -70,13 +72,15 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
             spawn_job(node, "rewind", rewind(node.clone(), from, epoch));
             Ok(())
         }
+        // Stop the server and rename its data directory, so that a new copy can be made from `source`.
         NodeAction::SetDataAside { why, source } => set_data_aside(node, server, &why, &source).await,
         NodeAction::Start { conf } => start(node, server, conf).await,
         NodeAction::Configure { conf, lineage } => configure(node, server, conf, lineage).await,
         NodeAction::StopDiverged { epoch, source } => stop_diverged(node, server, epoch, &source).await,
         NodeAction::Promote { grant, conf } => promote(node, server, grant, conf).await,
         NodeAction::Fence { epoch, why } => {
-            // A clean start or stop also ends an epoch, with the server already shut down.
+            // A clean start or stop also ends an epoch, with the server already shut down. That is logged at the level
+            // INFO, and any other fence as a warning.
             let running = server.instance.postmaster().borrow().is_some();
             warn_if!(running || node.gate_open(epoch), %epoch, why, "fencing the server");
             node.lease.stop_renewing(epoch);
@@ -85,7 +89,9 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
             let _ = tokio::time::timeout(FENCE_TIMEOUT, server.fencer.kill_server(epoch)).await;
             Ok(())
         }
+        // Stop a server that must not run on this node.
         NodeAction::Stop => stop(server).await,
+        // This only stops the standby. A later decision starts it, like any server that is down.
         NodeAction::Restart => {
             tracing::info!("restarting the server at an operator's request");
             node.run_hooks(HookEvent::BeforeRestart).await;
@@ -96,6 +102,7 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
             }
             stopped
         }
+        // Shut the primary down cleanly, and issue the receipt which confirms that it has stopped.
         NodeAction::Shutdown { epoch } => stop_primary(node, server, epoch).await,
         NodeAction::OpenClientGate { epoch } => {
             spawn_background(
@@ -105,6 +112,7 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
             );
             Ok(())
         }
+        // A checkpoint before a switchover shortens the primary's shutdown.
         NodeAction::Checkpoint { request } => {
             spawn_background(
                 node,
@@ -121,6 +129,9 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
             );
             Ok(())
         }
+        // The next three actions belong to a restore in place. It sets the data directory aside and recovers a backup
+        // to `target`, or with `resumes` continues an earlier recovery. Then either the old data is put back, or the
+        // restored data is kept.
         NodeAction::RestoreInPlace {
             id,
             round,
@@ -204,6 +215,7 @@ async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), Per
             }
             // Match the stored flag again, so that the update below sees a change and clears it on disk too.
             node.lock_state().memory.rewind_incomplete = true;
+            // Data that was really rewound also needs more WAL to become consistent, which `mark_rewound` records.
             if report.rewound {
                 node.mark_rewound(epoch).await?;
             } else {
@@ -215,7 +227,9 @@ async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), Per
         Err(error) => {
             let mut driver_state = node.lock_state();
             driver_state.memory.rewind_incomplete = server.instance.rewinder().half_rewound();
-            // The role for a source cluster may lack the privileges for a rewind, but can always take a base backup.
+            // After too many recorded failures, the node is reinitialized from a base backup. Count only those that
+            // this would cure: a problem with the data, or missing privileges on an upstream in another cluster
+            // (`outside`), where the role can always take a base backup.
             if error.is_caused_by_data() || (from.outside && error.is_denied()) {
                 driver_state.record_rewind_failure(epoch);
             }

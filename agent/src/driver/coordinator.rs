@@ -2,14 +2,15 @@
 //! updates the coordinator's memory from the nodes' reports. The leader then calls the pure function `decide`, and
 //! executes the actions that it returns.
 //!
-//! Most actions belong to a failover, which ends an epoch, the numbered period in which one node holds the lease and
-//! may be primary (see "The lease" in `docs/safety.md`):
+//! Most actions belong to a failover, which ends an epoch, the numbered period in which one node (the `holder`) holds
+//! the lease and may be primary (see "The lease" in `docs/safety.md`):
 //!
 //! * With each lease renewal, a voter promises to support no new primary for a fixed time. The coordinator first asks
-//!   how long each voter is still bound by that promise (`AskBound`). A fence receipt, which confirms that the old
-//!   primary has stopped, ends the promise early.
+//!   how long each voter is still bound by that promise (`AskBound`). In names, `bound` is this remaining time. A fence
+//!   receipt, which confirms that the old primary has stopped, ends the promise early.
 //! * It then asks the members to release the old epoch (`AskRelease`). Each first records a pledge on disk that it will
-//!   never support that epoch again.
+//!   never support that epoch again, and replies with a `Release` that has its WAL position. A `ReleaseRound` collects
+//!   these replies in `released`, and lists the members that have yet to answer in `pending`.
 
 use super::node::Node;
 use super::peers::{PeerError, Peers, call_with_timeout, envelope};
@@ -57,11 +58,13 @@ pub struct Coordinator {
 /// State that the coordinator keeps between decisions.
 #[derive(Default)]
 pub(super) struct CoordinatorState {
+    /// What `decide` needs to know about the past, such as since when a condition has held.
     pub(super) memory: CoordinatorMemory,
     /// The epoch that `memory` refers to.
     epoch: Epoch,
     /// The running switchover and its phase when last seen, to detect a change.
     switchover: Option<(RequestId, SwitchoverPhase)>,
+    /// The checks that the last decision evaluated.
     reasons: Vec<Reason>,
     /// The ID of the rule that made the last decision.
     rule: String,
@@ -135,6 +138,7 @@ impl Coordinator {
         } else {
             LEADER_INTERVAL
         };
+        // The promise is evaluated without a fence receipt (`None`). Zero means that it has expired.
         let promise_remaining = self.node.lease.bound_for(state.epoch.next(), None);
         if promise_remaining.is_zero() {
             LEADER_INTERVAL
@@ -181,8 +185,9 @@ impl Coordinator {
         }
         let view = self.node.reports.view();
         inner.memory.record_reports(state, &view);
+        // Note when this node last had contact with a majority of the voters.
         inner.memory.track_contact(self.node.id(), state, &view, now);
-        // Keep the current lease holder's fence receipt, even if later reports lack it.
+        // Keep the current lease holder's fence receipt (`fenced` in its report), even if later reports lack it.
         let receipt = view
             .reports
             .values()
@@ -252,7 +257,7 @@ impl Coordinator {
             match action {
                 ClusterAction::Propose(command) => {
                     let json = serde_json::to_value(&command).unwrap_or_default();
-                    // `do` is the released name of the JSON field that holds the kind of command.
+                    // In a command's stored format, the JSON field `do` holds its kind.
                     let command_name = json.get("do").and_then(serde_json::Value::as_str);
                     if let Err(error) = self.consensus().propose(command, PROPOSAL_TIMEOUT).await {
                         // The state changed after the decision, or the agent is stopping.
@@ -339,8 +344,11 @@ impl Coordinator {
         }
     }
 
-    /// Asks every member to release the old epoch. Replies are recorded asynchronously. A repeated request for the same
-    /// `epoch` continues the round, and keeps the releases received so far.
+    /// Asks every member to release the old epoch, by pledging to the new `epoch`. With `wait_for`, a standby first
+    /// waits briefly to receive the WAL up to that LSN.
+    ///
+    /// Replies are recorded asynchronously. A repeated request for the same `epoch` continues the round, and keeps the
+    /// releases received so far.
     fn request_releases(
         self: &Arc<Self>,
         state: &ClusterState,
@@ -399,6 +407,7 @@ impl Coordinator {
             envelope: Some(envelope(state, self.node.id(), node)),
             epoch: epoch.0,
             receipt: encode_receipt(receipt),
+            // On the wire, 0 means that there is no LSN to wait for.
             wait_for_lsn: wait_for.map_or(0, |lsn| lsn.0),
         };
         let reply = call_with_timeout(RELEASE_TIMEOUT, client.release(request)).await?;
@@ -408,12 +417,14 @@ impl Coordinator {
                     timeline: TimelineId(position.timeline),
                     lsn: Lsn(position.lsn),
                 });
+                // `data` identifies the data directory from which the position was read.
                 Ok(ReleaseOutcome::Pledged(Release {
                     data: pledged.data.map(DataId),
                     newest_timeline: pledged.newest_timeline.map(TimelineId),
                     ..Release::at(position)
                 }))
             }
+            // The member has not pledged, because its promise lasts for this many more nanoseconds.
             Some(release_reply::Answer::BoundNs(bound)) => {
                 Ok(ReleaseOutcome::Bound(Duration::from_nanos(bound)))
             }

@@ -94,6 +94,7 @@ impl DriverServer {
         }
     }
 
+    /// Has the agent of `node` validate `settings`. Returns the settings that its PostgreSQL rejects.
     async fn validate_on_peer(
         &self,
         node: NodeId,
@@ -187,6 +188,7 @@ impl LocalServerControl for DriverServer {
         })
     }
 
+    /// Fails if this standby cannot be reinitialized now. It starts nothing.
     fn check_reinit(&self, delete_old_data: bool) -> BoxFuture<'_, Result<(), PortError>> {
         Box::pin(async move {
             let server = self.node.server.as_ref().ok_or(RequestError::Witness)?;
@@ -195,6 +197,7 @@ impl LocalServerControl for DriverServer {
             if state.holder.is_none() && !state.is_standby_cluster() {
                 return Err(RequestError::NoPrimary.into());
             }
+            // Check that there is enough space for the new copy. A check that times out does not fail the request.
             let check = check_volumes(&server.instance, delete_old_data);
             if let Ok(Err(error)) = tokio::time::timeout(SPACE_CHECK_TIMEOUT, check).await {
                 return Err(RequestError::Postgres(error).into());
@@ -204,6 +207,8 @@ impl LocalServerControl for DriverServer {
         })
     }
 
+    /// Requests a reinitialization without recording it in the replicated state. This is used while some agents are too
+    /// old for such records.
     fn reinit_unrecorded(&self, epoch: Epoch, delete_old_data: bool) {
         tracing::info!("reinitializing the standby at an operator's request");
         let mut driver_state = self.node.lock_state();

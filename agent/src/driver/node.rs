@@ -203,7 +203,8 @@ impl Node {
     /// Runs the hooks for `event`. Waits only for those with `wait = true`.
     pub(super) async fn run_hooks(&self, event: HookEvent) {
         let state = self.consensus.state();
-        // Promotion and demotion hooks route clients to this node, so skip them while the cluster rejects clients.
+        // Promotion and demotion hooks route clients to this node, so skip them while the cluster rejects clients,
+        // which is when `clients.refused` holds a reason.
         let concerns_clients = !matches!(event, HookEvent::BeforeRestart | HookEvent::Restart);
         if let Some(hooks) = self
             .hooks
@@ -214,8 +215,9 @@ impl Node {
         }
     }
 
-    /// Returns whether this node has pledged that its server receives no WAL until the next grant. A standby cluster
-    /// grants no epoch, so its nodes are exempt.
+    /// Returns whether this node has pledged that its server receives no WAL until the next grant. That is the case
+    /// while its `pledge`, the earliest epoch that it still supports, has not begun. A standby cluster grants no epoch,
+    /// so its nodes are exempt.
     pub(super) fn must_stay_disconnected(&self) -> bool {
         let state = self.consensus.state();
         self.lease.status().pledge > state.epoch && !state.is_standby_cluster()
@@ -268,7 +270,7 @@ impl Node {
         self.lock_state().explanation.reasons().to_vec()
     }
 
-    /// Returns the other nodes' reports that are no older than `age`.
+    /// Returns the other nodes' reports that are no older than `max_age`.
     pub(super) fn peers(&self, now: MonoTime, max_age: Duration) -> Vec<Shared<NodeReport>> {
         let view = self.reports.view();
         let fresh = view
@@ -295,7 +297,8 @@ impl Node {
         .await
     }
 
-    /// Records that a rewind or restore finished in `epoch`, and that the data needs more WAL to become consistent.
+    /// Records that a rewind or restore finished in `epoch`. The flag `rewound` means that the data needs more WAL to
+    /// become consistent.
     pub(super) async fn mark_rewound(&self, epoch: Epoch) -> std::io::Result<()> {
         self.update_data_state(|_| DataState {
             lineage: Some(epoch),

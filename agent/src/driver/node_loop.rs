@@ -70,14 +70,15 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         // Mark the current values as seen, so that only later changes wake the loop.
         lease.borrow_and_update();
         postmaster.borrow_and_update();
+        // If this node was chosen as primary, tell the instance which WAL position it had then (`granted_at`).
         server.instance.standby().set_granted(
             cluster_state
                 .granted_at
                 .filter(|_| cluster_state.holder == Some(node.id())),
         );
-        // `doing` describes the actions that are still running from an earlier decision, if any.
-        let doing = action_task.describe(&node);
-        let pg = observe_server(&node, server, now, doing.is_some()).await;
+        // This describes the actions that are still running from an earlier decision, if any.
+        let running_actions = action_task.describe(&node);
+        let pg = observe_server(&node, server, now, running_actions.is_some()).await;
         // A new epoch means a change of primary, unless it is the first one that this agent sees.
         if cluster_state.epoch != last_epoch {
             prefer_streaming_until =
@@ -85,6 +86,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
             last_epoch = cluster_state.epoch;
             node.lock_state().reset_epoch_memory();
         }
+        // Just after a change of primary, keep a standby from waiting for the archive instead of streaming.
         let not_streaming = match &pg.server {
             Server::Standby(standby) => !standby
                 .receiver
@@ -95,7 +97,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         if not_streaming && prefer_streaming_until.is_some_and(|until| now < until) {
             server.instance.standby().interrupt_restore_command();
         }
-        if doing.is_none() && matches!(pg.server, Server::Standby(_) | Server::Primary(_)) {
+        if running_actions.is_none() && matches!(pg.server, Server::Standby(_) | Server::Primary(_)) {
             node.lock_state().memory.stopped_by_agent = false;
         }
         update_memory(&node, &cluster_state, &pg);
@@ -105,6 +107,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
             let node = node.clone();
             tokio::spawn(async move { node.run_hooks(HookEvent::Demotion).await });
         }
+        // Terminate queries that block the WAL replay for which a change of primary is waiting.
         super::replay_conflicts::resolve(&node, &cluster_state, &pg);
         let is_standby = matches!(pg.server, Server::Standby(_));
         // An earlier agent may have left the packet filter (kernel lease) blocking clients. A standby that should be
@@ -114,7 +117,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         let other_node_is_holder = cluster_state.holder.is_some_and(|holder| holder != node.id());
         let must_be_readable =
             has_restored_data || other_node_is_holder || cluster_state.is_standby_cluster();
-        if doing.is_none() && matches!(pg.server, Server::Standby(_)) && must_be_readable {
+        if running_actions.is_none() && matches!(pg.server, Server::Standby(_)) && must_be_readable {
             node.lease.disarm_kernel_lease(cluster_state.epoch);
         }
         let mut sleep = decide_and_start(
@@ -123,13 +126,14 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
             &cluster_state,
             applied_index,
             pg,
-            doing.as_deref(),
+            running_actions.as_deref(),
             &mut action_task,
         );
+        // On a primary, complete the timeline history files in the operator's archive.
         super::promote::archive_history(&node, server, &cluster_state);
         // Periodic upkeep: maintain the slots, and restore the agent's lines in configuration files that were replaced.
         // A standby also opens the session for its first commit, in case it is promoted.
-        if doing.is_none() && node.clock.now() >= next_slot_check {
+        if running_actions.is_none() && node.clock.now() >= next_slot_check {
             next_slot_check = node.clock.now().plus(SLOT_INTERVAL);
             maintain_slots(&node, server, &cluster_state);
             spawn_background(
@@ -186,6 +190,7 @@ async fn observe_server(
         true => server.instance.observer().observe_with_long_timeout().await,
         false => server.instance.observer().observe().await,
     };
+    // Add the health probes' results and, during bootstrap, the end of WAL that a scan of the files has found.
     pg.probes = server.probe_results.borrow().clone();
     pg.wal_scan = super::bootstrap::wal_scan(node, server, &state, &pg);
     let driver_state = node.lock_state();
@@ -237,7 +242,7 @@ fn decide_and_start(
     node: &Arc<Node>,
     server: &ManagedServer,
     state: &ClusterState,
-    index: u64,
+    applied_index: u64,
     pg: PgObservation,
     doing: Option<&str>,
     action_task: &mut ActionTask,
@@ -266,7 +271,7 @@ fn decide_and_start(
             Some(doing) => decide_while_busy(&view, doing),
             None => {
                 let decision = decide(&view);
-                record_progress(node, &view, &decision.actions, index);
+                record_progress(node, &view, &decision.actions, applied_index);
                 decision
             }
         }
@@ -305,8 +310,8 @@ fn decide_and_start(
     if !decision.actions.is_empty() {
         tracing::debug!(rule = decision.rule, actions = ?decision.actions, "deciding");
     }
-    // These released rule IDs mean that the decision waits for something that raises no event. "The mark" is the WAL
-    // position that standbys must confirm to complete a change of the synchronous standbys.
+    // With these rules, the decision waits for something that raises no event. "The mark" is the WAL position that
+    // standbys must confirm to complete a change of the synchronous standbys.
     let must_poll = matches!(
         decision.rule.as_str(),
         "server-starting" | "wait-for-the-mark" | "no-lease-yet" | "server-not-free"
@@ -350,6 +355,7 @@ fn record_progress(node: &Node, view: &NodeView<'_>, actions: &[NodeAction], ind
         Server::NoData | Server::Down | Server::Busy { .. } | Server::Unusable { .. } => true,
     };
     let mut driver_state = node.lock_state();
+    // The status report also shows which password rotation and which version of the settings this node has applied.
     driver_state.applied.progress.rotation = view.state.procedures.rotation_record().map(|record| record.id);
     driver_state.applied.progress.settings_version = has_settings.then_some(settings.version);
     if driver_state.applied.advance_to(index) {
@@ -391,6 +397,7 @@ fn update_memory(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
     let lease = node.lease.status();
     let reports = node.reports.view();
     let mut driver_state = node.lock_state();
+    // Forget a marked WAL position that was recorded for another set of synchronous standbys.
     driver_state.retain_sync_mark_for(state.sync_rule());
     driver_state.memory.removed = node.consensus.membership() == Membership::Removed;
     driver_state.memory.recovery_stall.track(pg, now);
@@ -405,6 +412,7 @@ fn update_memory(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
         driver_state = node.lock_state();
     }
     match &pg.server {
+        // `lease.left()` is the lease's remaining time. A `suspended` lease has expired, but can still resume.
         Server::Primary(primary) if is_holder => {
             driver_state
                 .memory
@@ -472,6 +480,7 @@ fn maintain_slots(node: &Arc<Node>, server: &ManagedServer, state: &ClusterState
     let primary = state.holder.filter(|holder| *holder != node.id());
     let primary = primary.and_then(|holder| Some((holder, state.replication_address(holder)?)));
     if let Some((holder, (host, port))) = primary {
+        // The primary is not `outside` this cluster. It is `certified` if it presents its agent's TLS certificate.
         let primary = Upstream {
             host: host.to_owned(),
             port,
@@ -501,6 +510,7 @@ async fn issue_receipts(node: Arc<Node>) {
         fenced.mark_changed();
     }
     while fenced.changed().await.is_ok() {
+        // After a clean shutdown, `clean_end` has the end of WAL (`at`) and the data directory's ID (`data`).
         let FenceOutcome { epoch, clean_end, .. } = *fenced.borrow_and_update();
         node.lease.record_fenced(epoch);
         node.set_write_gate(None);

@@ -81,6 +81,8 @@ pub(super) async fn promote(
     match promoting.await {
         Ok((position, configured)) => {
             tracing::info!(epoch = %grant.epoch(), %position, "promoted");
+            // A logical consumer may have received WAL that this server never had, and would skip the commits before
+            // its position. So leave that range of WAL unused.
             if let Err(error) = server.instance.logical_slots().leave_wal_gap(position.lsn).await {
                 tracing::warn!(%error, "logical consumers may skip the first commits of this primary");
             }
@@ -120,11 +122,14 @@ async fn reconcile_slots(node: &Arc<Node>, server: &ManagedServer, state: &Clust
     let reports = node.reports.view();
     // The previous primary's slot names, and the age of the report that lists them.
     let last_report = || {
+        // The last entry of the history is the current epoch, so take the one before it.
         let previous = state.history.iter().nth_back(1)?;
         let rule = state.sync.iter().find(|rule| rule.epoch == previous.epoch)?;
         let (at, report) = reports.reports.get(&previous.holder)?;
         let pg = report.pg.as_ref()?;
-        // Only the data directory that served clients knows which slots they dropped.
+        // Only the data directory that served clients knows which slots they dropped. So the previous primary must have
+        // accepted writes (`opened_at`), and the report must come from the data directory (`pg.data` is its ID) that
+        // the synchronous rule of that epoch names.
         let served = previous.opened_at.is_some() && rule.data.get(&previous.holder) == Some(&pg.data?);
         served.then_some((pg.slot_names.as_ref()?, node.clock.now().since(*at)))
     };
@@ -194,7 +199,8 @@ async fn set_passwords_if_slow(server: &ManagedServer) -> Infallible {
     std::future::pending().await
 }
 
-/// Makes the first commit of `epoch` and, once it is acknowledged, starts accepting writes ("opens the write gate").
+/// Makes the first commit of `epoch` and, once the synchronous standbys have acknowledged it, starts accepting writes
+/// ("opens the write gate"). It then records that in the Raft log, sets the roles' passwords, and runs a checkpoint.
 pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), TaskError> {
     let server = server_of(&node)?;
     let state = node.consensus.state();

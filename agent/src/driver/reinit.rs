@@ -72,7 +72,8 @@ pub(super) async fn set_data_aside(
     }
     if let Err(error) = server.instance.remote_servers().check_source(source).await {
         if source.outside {
-            // The next attempt goes to the next server of the source cluster.
+            // The source is in another cluster. Recording the failure sends the next attempt to that cluster's next
+            // server.
             node.lock_state().record_job_failure(node.clock.now());
         }
         return Err(error.into());
@@ -80,6 +81,7 @@ pub(super) async fn set_data_aside(
     // Claim the operator's request, if any: record its start in the Raft log, or take it from memory.
     let request = match replicated_request {
         Some(reinit) => {
+            // `old` is the ID of the data directory that is being replaced.
             let begin = ProcedureCommand::BeginReinit {
                 node: node.id(),
                 request: reinit.request.clone(),
@@ -186,7 +188,7 @@ async fn stop_and_move_data(
         // The failed rewinds are no reason to delay the copy.
         driver_state.memory.job_failed_at = None;
         if let Some(copy_source) = driver_state.copy.take_unproven_source() {
-            // The copy from this source could not follow the primary.
+            // The data was copied from this source and has not streamed steadily since, so that copy counts as failed.
             driver_state.memory.failed_copy_sources.insert(copy_source);
         }
     }
@@ -226,9 +228,10 @@ async fn check_safe_to_delete(
     source: &Upstream,
 ) -> Result<(), PerformError> {
     let state = node.consensus.state();
-    // The data may be deleted only if it has no WAL that the current primary lacks. `lineage` is the epoch whose
-    // primary the data is known to follow.
-    let never_promoted = node
+    // The data may be deleted only if it has no WAL that the current primary lacks. There are two signs of such WAL.
+    // `pg.diverged` marks data written by a primary that the cluster had not chosen. `memory.diverged` is the epoch
+    // from whose primary the data has diverged, and `lineage` the epoch whose primary it is known to follow.
+    let is_not_marked_diverged = node
         .observed
         .borrow()
         .as_ref()
@@ -238,7 +241,8 @@ async fn check_safe_to_delete(
         driver_state.memory.lineage == Some(state.epoch) && driver_state.memory.diverged != Some(state.epoch)
     };
     // A rewind saves the diverged WAL before it changes any file.
-    let expendable = (follows_current_primary && never_promoted) || server.instance.rewinder().half_rewound();
+    let expendable =
+        (follows_current_primary && is_not_marked_diverged) || server.instance.rewinder().half_rewound();
     if !expendable {
         return Err(ReinitError::Diverged.into());
     }

@@ -67,6 +67,7 @@ pub(crate) fn resume_wal_supply(node: &Node, restores: &dyn Restores) {
             .filter(|marker| marker.data.ready)
             .map(RestoreMarker::recovery_request)
     };
+    // The plan exists only if the backup was restored completely (`ready`).
     if plan.is_some()
         && let Err(error) = restores.set_recovery_plan(plan)
     {
@@ -127,6 +128,7 @@ async fn try_restore(
     let server = server_of(node)?;
     let restores = node.restores.get().ok_or(PerformError::NoRepository)?;
     let system_id = node.consensus.state().system_id.ok_or(PerformError::NoSystemId)?;
+    // A version number such as 150018 has the major version before its last four digits.
     let major = server.instance.version_num() / 10_000;
     server.instance.data_directory().check_movable()?;
     let mut applied_conf = server.operation_lock.lock().await;
@@ -160,12 +162,14 @@ async fn try_restore(
             .has_data()
             .then(|| server.instance.data_directory().pre_restore_path()),
     };
+    // Note the old directory's condition, for `revert_restore`. Data that was `rewound` needs WAL to become consistent.
     let data_state = node.lock_state().data_state();
     let current_condition = AsideCondition {
         broken: data_state.broken,
         needs_wal: data_state.rewound,
     };
-    // `order` is the stored name of the recovery plan.
+    // `order` holds the recovery plan, and `settings` the recovery target. `ready` is set once the backup has been
+    // restored completely.
     let mut marker = RestoreMarker {
         data: RestoredData {
             id: id.clone(),

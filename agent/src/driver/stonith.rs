@@ -61,6 +61,7 @@ impl Coordinator {
             let deadline = Duration::from_millis(settings.stonith_deadline_ms);
             let pause = Duration::from_millis(settings.stonith_pause_ms);
             for attempt in 1..=tries {
+                // Pause before a retry, and give up if the node has reported again.
                 if attempt > 1 {
                     tokio::time::sleep(pause).await;
                     if coordinator
@@ -95,6 +96,7 @@ impl Coordinator {
         let started = wall_now();
         let outcome = self.node.stonith.power_off(name, deadline).await;
         let failure = match outcome {
+            // The device has confirmed the power-off. The attempt can still fail to commit that.
             Ok(is_proven_off) => {
                 tracing::warn!(%epoch, name, device = is_proven_off.device, "the old primary's machine is powered off");
                 commit_proof(

@@ -82,7 +82,7 @@ pub(super) async fn prepare(node: Arc<Node>, request: RequestId) -> Result<(), T
     };
     let outcome = match rehearsed {
         Some(Ok(())) => preparer.pause_clients().await,
-        Some(refused) => refused,
+        Some(failure) => failure,
         None => Ok(()),
     };
     // If the preparation has failed, end the switchover and record the reason.
@@ -106,7 +106,8 @@ pub(super) async fn prepare(node: Arc<Node>, request: RequestId) -> Result<(), T
 }
 
 impl Preparer<'_> {
-    /// Publishes the progress in this node's status report. `obstacle` says what the switchover is waiting for.
+    /// Publishes the progress in this node's status report. `checkpointing` is true only during the first checkpoint.
+    /// `obstacle` says what the switchover is waiting for.
     fn report(&self, checkpointing: bool, obstacle: &str) {
         let preparation = Preparation {
             request: self.switchover.request.clone(),
@@ -185,6 +186,7 @@ impl Preparer<'_> {
         };
         // The target must stream from this server, and have replayed up to `flush_lsn`.
         let name = state.name_of(to);
+        // A WAL sender serves the target if its application name parses as one of that node's.
         let senders = primary.standbys.iter().filter(|sender| {
             state
                 .parse_application_name(to, &sender.application_name)
@@ -203,10 +205,10 @@ impl Preparer<'_> {
             }
             _ => "check its disk, long queries and recovery_min_apply_delay",
         };
-        let left = Size(primary.position.lsn.bytes_since(replayed));
+        let unreplayed_size = Size(primary.position.lsn.bytes_since(replayed));
         if replayed < flush_lsn {
             return Some(format!(
-                "node \"{name}\" has {left} of WAL left to replay; {hint}"
+                "node \"{name}\" has {unreplayed_size} of WAL left to replay; {hint}"
             ));
         }
         // After the switchover, this node replaces the target as a standby. So the new primary's first commit needs as

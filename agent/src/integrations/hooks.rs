@@ -153,15 +153,15 @@ impl Hooks {
     }
 
     /// Queues the hooks for `moment`. Returns immediately unless one of them has `wait = true`.
-    pub async fn notify(&self, moment: HookEvent, epoch: Epoch) {
-        let matches_event = |hook: &&Hook| hook.on.contains(&moment);
+    pub async fn notify(&self, event: HookEvent, epoch: Epoch) {
+        let matches_event = |hook: &&Hook| hook.on.contains(&event);
         let (has_hooks, waits) = {
             let hooks = || self.hooks.iter().filter(matches_event);
             (hooks().count() > 0, hooks().any(|hook| hook.wait))
         };
         // Promotions and demotions are queued even without hooks for them, because they update the `promoted` file.
         // Either one also makes a demotion that an earlier agent missed obsolete.
-        if matches!(moment, HookEvent::Promotion | HookEvent::Demotion) {
+        if matches!(event, HookEvent::Promotion | HookEvent::Demotion) {
             self.was_promoted.store(false, Ordering::SeqCst);
         } else if !has_hooks {
             return;
@@ -169,7 +169,7 @@ impl Hooks {
         self.newest.fetch_max(epoch.0, Ordering::SeqCst);
         let (done, finished) = oneshot::channel();
         let queued = QueuedEvent {
-            moment,
+            moment: event,
             epoch,
             _done: done,
         };

@@ -138,7 +138,7 @@ async fn run_backup(
     let mut server = ReplicationConnection::connect(options.target.clone()).await?;
     server.query(&options.command()).await?;
     let mut merger = Merger::default();
-    let mut is_manifest = false;
+    let mut receiving_manifest = false;
     let mut complete = false;
     loop {
         let kind = match server.next().await {
@@ -162,8 +162,8 @@ async fn run_backup(
             // CopyData. Its first byte announces a new archive (`n`) or the manifest (`m`), or marks content (`d`).
             b'd' => match server.body.split_first() {
                 Some((b'n', names)) => merger.begin(parse_archive_name(names)?)?,
-                Some((b'm', _)) => is_manifest = true,
-                Some((b'd', chunk)) if is_manifest => merger.feed_manifest(chunk),
+                Some((b'm', _)) => receiving_manifest = true,
+                Some((b'd', chunk)) if receiving_manifest => merger.feed_manifest(chunk),
                 Some((b'd', chunk)) => merger.feed(chunk)?,
                 // A progress report.
                 Some((b'p', _)) => {}

@@ -5,6 +5,10 @@
 //! `render` writes the operator's settings into `pgctl.conf`, followed by the managed settings, whose values the agent
 //! decides (`owned_settings`). The include directive is kept as the last line of `postgresql.conf`, so that the managed
 //! settings take precedence. `overridden` reports which of the operator's values they replace.
+//!
+//! The operator sets parameters in pgctl's configuration (`operator_settings`). For a few `RESPECTED_PARAMETERS`, such
+//! as `max_connections`, the agent also considers values in the server's own files. `settings` merges both sources.
+//! Parameters and `pg_hba.conf` entries that PostgreSQL has rejected (`self.rejected`) are not written.
 
 use crate::configuration::ManagedSetting;
 use crate::configuration::certificates::remove_snakeoil;
@@ -24,7 +28,8 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
 pub(crate) const INCLUDE_FILE: &str = "pgctl.conf";
-/// The included file that contains only one setting, which shows whether clients are accepted.
+/// The included file that contains only `CLIENTS_PARAMETER`, which shows whether clients are accepted. The parameter
+/// has no effect, but a session that sees its new value proves that the server has loaded the matching `pg_hba.conf`.
 pub(crate) const CLIENTS_FILE: &str = "pgctl.clients.conf";
 const INCLUDE_LINE: &str =
     "include 'pgctl.conf' # must stay the last line: the agent's settings have the last word";
@@ -40,13 +45,13 @@ impl ConfigFiles<'_> {
             return Vec::new();
         };
         let auto_conf = settings_in(&self.config.data_dir.join("postgresql.auto.conf"));
-        // `user_settings` includes values from the server's own files. `operator_settings` has only those from pgctl's
-        // configuration.
-        let user_settings = self.settings(&conf);
-        let operator_settings = self.instance.user_settings().operator_settings(&conf).parameters;
+        // `from_all_sources` includes values from the server's own files, which `from_pgctl` does not.
+        let from_all_sources = self.settings(&conf);
+        let from_pgctl = self.instance.user_settings().operator_settings(&conf).parameters;
         let mut overridden_settings = Vec::new();
-        // If the agent does not manage archiving, the operator's `restore_command` applies whenever the server has an
-        // upstream.
+        // Two kinds of managed settings are not reported. Those that `yields_on_primary` matches keep the operator's
+        // value on a primary, where subscriptions use them. The other is `restore_command`:
+        // if the agent does not manage archiving, the operator's command applies whenever the server has an upstream.
         let is_delegated = |name: &str| name == "restore_command" && self.config.wal_commands.is_none();
         for managed in self
             .owned_settings(&conf)
@@ -55,9 +60,9 @@ impl ConfigFiles<'_> {
         {
             // If the agent only raises a value to a minimum, report that only for a value from pgctl's configuration,
             // not for one from the server's existing files.
-            let configured_value = user_settings
+            let configured_value = from_all_sources
                 .get(managed.name)
-                .filter(|_| operator_settings.contains_key(managed.name) || !managed.is_minimum());
+                .filter(|_| from_pgctl.contains_key(managed.name) || !managed.is_minimum());
             let user_values = [auto_conf.get(managed.name), configured_value];
             for user_value in user_values
                 .into_iter()
@@ -78,6 +83,8 @@ impl ConfigFiles<'_> {
     /// Describes the operator's settings that have no effect, because the agent overrides them or PostgreSQL rejects
     /// them.
     fn ineffective_settings(self) -> Vec<String> {
+        // The list has three parts: overridden settings, rejected settings, and settings that are withheld because the
+        // server failed to start with them.
         let overridden = self.overridden().into_iter().map(|setting| {
             format!(
                 "{} = {}: the value in effect is {}, because {}",
@@ -108,9 +115,11 @@ impl ConfigFiles<'_> {
     /// rewritten at each start. [`flush_configuration`](ConfigFiles::flush_configuration) does that.
     pub(crate) fn write_configuration_unsynced(self, conf: &ServerConf) -> Result<bool, PgError> {
         let data_dir = &self.config.data_dir;
+        // Replace any configuration file that the server's OS user cannot read with a copy that it owns.
         crate::configuration::hba_repair::restore_ownership(data_dir);
-        let password = self.passfile_content(conf);
-        durable_file::replace_unsynced(&passfile(self.config), &password, FILE_MODE)?;
+        let passfile_text = self.passfile_content(conf);
+        durable_file::replace_unsynced(&passfile(self.config), &passfile_text, FILE_MODE)?;
+        // If the configuration is kept outside the data directory, as on Debian, copy it in.
         self.import_external_configuration()?;
         // During a major upgrade, copy the old server's configuration. The cutover compares both configurations later,
         // so a failure here need not keep the server from running.
@@ -151,21 +160,21 @@ impl ConfigFiles<'_> {
         durable_file::sync_parent(&include)
     }
 
-    /// Caches, for status reports, which of the operator's settings have no effect, and which limits (such as
-    /// `max_connections`) the operator wants lower than the control file records.
+    /// Updates what status reports show: the operator's settings that have no effect, the limits in the control file
+    /// (such as `max_connections`), and the names of the limits that the operator wants lower than that.
     pub(crate) fn refresh_ineffective_settings(self) {
-        let control = self.instance.data_directory().control_data().ok().flatten();
+        let control_data = self.instance.data_directory().control_data().ok().flatten();
         self.instance
             .memory()
-            .set_limits(control.map(|control| control.limits));
+            .set_limits(control_data.map(|control_data| control_data.limits));
         let user_settings = self
             .instance
             .conf_state()
             .last_conf()
             .map(|conf| self.settings(&conf))
             .unwrap_or_default();
-        let lowered_names = control.map(|control| {
-            lowered_limits(&user_settings, &control)
+        let lowered_names = control_data.map(|control_data| {
+            lowered_limits(&user_settings, &control_data)
                 .map(|(name, _)| name.to_owned())
                 .collect()
         });
@@ -184,6 +193,7 @@ impl ConfigFiles<'_> {
             RESPECTED_PARAMETERS.contains(&line.name.as_str()) && !agent_files.contains(&line.file)
         });
         let mut settings: BTreeMap<String, String> = user_lines.map(|line| (line.name, line.value)).collect();
+        // Ignore TLS settings that refer to Debian's default "snakeoil" certificate, which the operator did not choose.
         remove_snakeoil(&mut settings);
         let configured = self
             .instance
@@ -253,7 +263,7 @@ impl ConfigFiles<'_> {
                 .certificate_files()
                 .certificate_settings(&user_settings),
         );
-        // Add the feedback setting if the data directory has a logical slot, unless it is already managed.
+        // Turn on `hot_standby_feedback` if the data directory has a logical slot, unless it is already managed.
         let slot_feedback = logical_slot_feedback();
         if any_logical(&self.config.data_dir) && owned.iter().all(|owned| owned.name != slot_feedback.name) {
             owned.push(slot_feedback);
@@ -288,6 +298,8 @@ impl ConfigFiles<'_> {
             let setting = std::iter::once(("restore_command", &command));
             append_section(&mut text, "timeline history comes from the upstream", setting);
         }
+        // A standby that still has WAL to archive must not recycle segments, or its WAL receiver could overwrite a file
+        // that is being archived.
         if conf.upstream.is_some()
             && crate::wal::wal_backlog::has_unprotected_backlog(self.config.data_dir.as_path())
         {
@@ -434,7 +446,7 @@ pub(crate) struct SettingLine {
 /// Returns the settings in `main` and its includes, in the order in which the server reads them. The last line for a
 /// name wins. Like PostgreSQL, this follows includes ten levels deep.
 pub(crate) fn setting_lines(main: &Path) -> Vec<SettingLine> {
-    fn follow(file: &Path, depth: usize, lines: &mut Vec<SettingLine>) {
+    fn follow(file: &Path, levels_left: usize, lines: &mut Vec<SettingLine>) {
         let content = os_account::read(file).unwrap_or_default();
         let dir = file.parent().unwrap_or(Path::new("/"));
         for (at, line) in content.split(|byte| *byte == b'\n').enumerate() {
@@ -442,10 +454,12 @@ pub(crate) fn setting_lines(main: &Path) -> Vec<SettingLine> {
                 continue;
             };
             match name.as_str() {
-                "include" | "include_if_exists" if depth > 0 => follow(&dir.join(value), depth - 1, lines),
-                "include_dir" if depth > 0 => {
+                "include" | "include_if_exists" if levels_left > 0 => {
+                    follow(&dir.join(value), levels_left - 1, lines)
+                }
+                "include_dir" if levels_left > 0 => {
                     for path in included_files(&dir.join(value)) {
-                        follow(&path, depth - 1, lines);
+                        follow(&path, levels_left - 1, lines);
                     }
                 }
                 "include" | "include_if_exists" | "include_dir" => {}

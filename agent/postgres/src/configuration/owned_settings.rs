@@ -164,14 +164,14 @@ pub fn managed_settings(
         text("on"),
         "the agent queries the standby's WAL position",
     );
-    let commit = if user_value("synchronous_commit").as_deref() == Some("remote_apply") {
+    let synchronous_commit = if user_value("synchronous_commit").as_deref() == Some("remote_apply") {
         "remote_apply"
     } else {
         "on"
     };
     manage(
         "synchronous_commit",
-        text(commit),
+        text(synchronous_commit),
         "a commit acknowledged at a lower level can be lost in a failover",
     );
     manage(
@@ -193,12 +193,12 @@ pub fn managed_settings(
     }
 
     // Minimum numbers of connections and slots. `max_wal_senders` also stays at least at the control file's value.
-    let senders = control
+    let min_wal_senders = control
         .map_or(0, |control| control.limits.max_wal_senders)
         .max(MIN_WAL_SENDERS);
     manage(
         "max_wal_senders",
-        at_least(user_value("max_wal_senders"), senders),
+        at_least(user_value("max_wal_senders"), min_wal_senders),
         REASON_CAPACITY,
     );
     manage(
@@ -237,6 +237,7 @@ pub fn managed_settings(
         format!("{wal_keep_mib}MB"),
         "pg_rewind needs the WAL back to the last common checkpoint",
     );
+    // The slot budget is the most WAL that a replication slot may retain. Round it up to whole MiB.
     let slot_budget_mib = conf.slot_budget_bytes.div_ceil(1 << 20);
     manage(
         "max_slot_wal_keep_size",
@@ -244,6 +245,8 @@ pub fn managed_settings(
         "a slot must not fill the disk; set slot_budget_bytes instead",
     );
     // Timeouts and recovery behavior.
+    // `MEMBER_TIMEOUT` is `pgctl.member_timeout`, the time after which a silent replication connection between two
+    // nodes is closed. The three cases are a valid value, an invalid value and no value.
     let timeout_s = match user_value(MEMBER_TIMEOUT).map(|value| member_timeout::parse_seconds(&value)) {
         Some(Some(seconds)) => seconds,
         Some(None) => {
@@ -306,7 +309,7 @@ pub fn managed_settings(
         );
     }
 
-    // Archiving. `wal_commands` is set if the agent archives WAL itself.
+    // Archiving. `wal_commands` is set if the agent archives WAL itself. Its `push` command archives one file.
     if let Some(commands) = &config.wal_commands {
         manage(
             "archive_mode",
@@ -328,6 +331,9 @@ pub fn managed_settings(
             // A server without an upstream must read only its local WAL. A standby is in that state during a failover:
             // its WAL position is being compared with those of the other nodes, it has committed to no longer follow
             // the old primary, or it is about to be promoted. The archive must neither advance it nor delay it.
+            //
+            // A server that is being restored from a backup (`conf.recovery`) uses the `recover` command, which waits
+            // for the file. A standby with an upstream uses `follow`, which returns immediately.
             manage(
                 "restore_command",
                 match (&conf.recovery, &conf.upstream) {
@@ -386,7 +392,8 @@ pub fn passfile(config: &InstanceConfig) -> PathBuf {
     config.data_dir.join("pgctl.pass")
 }
 
-/// `primary_conninfo`; empty without an upstream.
+/// Returns the value of `primary_conninfo`, which is empty without an upstream. The WAL receiver tries the upstream
+/// first, and then each of `other_upstreams`. Both ends drop the connection after `timeout_s` seconds of silence.
 fn primary_conninfo(
     config: &InstanceConfig,
     conf: &ServerConf,
@@ -418,6 +425,7 @@ fn primary_conninfo(
         ("tcp_user_timeout", &timeout_ms),
         ("options", &options),
     ];
+    // `outside` means that the upstream belongs to another cluster.
     if major >= SLOT_SYNC_VERSION && !upstream.outside {
         // Physical replication needs no database, but slot synchronization does.
         pairs.push(("dbname", SLOT_SYNC_DATABASE));
@@ -490,7 +498,7 @@ fn size_in_mib(value: &str) -> Option<u64> {
         .split_once('.')
         .unwrap_or((&value[..number_len], ""));
     let integer: u64 = integer.parse().ok()?;
-    // Three decimal places are enough.
+    // Three decimal places are enough. Pad the fraction with zeros, so that ".5" becomes 500.
     let thousandths: u64 = format!("{fraction:0<3}").get(..3)?.parse().ok()?;
     Some((integer.checked_mul(kib_per_unit)? + thousandths * kib_per_unit / 1_000) >> 10)
 }

@@ -87,6 +87,7 @@ impl UserSettings<'_> {
                 break;
             }
             any_disabled = true;
+            // The cause is found, so the next start must not blame the operator's other settings and withhold them.
             self.forget_failed_attempt();
             self.instance.config_files().write_configuration(conf)?;
         }
@@ -97,6 +98,7 @@ impl UserSettings<'_> {
     fn find_config_problems(self) -> Result<Vec<ConfigProblem>, PgError> {
         let data_dir = &self.config.data_dir;
         let main = data_dir.join("postgresql.conf");
+        // Run it as the server's OS user. The empty closure adds no further setup to the command.
         let mut command = self
             .instance
             .account()
@@ -144,9 +146,9 @@ impl UserSettings<'_> {
                     "PostgreSQL rejected a setting in postgres.parameters"
                 );
                 let rejection = (value.clone(), why);
-                let before = self.rejected.lock().parameters.insert(name.clone(), rejection);
+                let previous_rejection = self.rejected.lock().parameters.insert(name.clone(), rejection);
                 // Report progress only if this value had not been rejected already.
-                Ok(before.is_none_or(|(before, _)| before != *value))
+                Ok(previous_rejection.is_none_or(|(previous_rejection, _)| previous_rejection != *value))
             }
             (_, None) => {
                 tracing::error!(why = problem.message, "PostgreSQL rejected its configuration");

@@ -1,9 +1,12 @@
 //! Changes the configuration of a running server, and confirms that the change is in effect.
 //!
 //! A reload is asynchronous: each server process applies it in its own time. Failover safety depends on knowing when a
-//! new *synchronous set* (the standbys in `synchronous_standby_names`) applies, and when clients are rejected. The
-//! *control session*, the agent's persistent SQL connection to the server, is used to check this. See also "Reload
-//! confirmation" in `docs/safety.md`.
+//! new *synchronous set* (the standbys in `synchronous_standby_names`) applies, and when clients are rejected.
+//!
+//! `reconfigure` writes the files, signals the postmaster, and polls through the *control session*, the agent's
+//! persistent SQL connection to the server, until the new values show. The configuration is then recorded as
+//! *confirmed* for that postmaster's PID, so that a repeated call needs no reload. See also "Reload confirmation" in
+//! `docs/safety.md`.
 
 use crate::configuration::ManagedSetting;
 use crate::configuration::conf_state::ConfirmedConf;
@@ -33,7 +36,8 @@ const POSTMASTER_TIMEOUT: Duration = Duration::from_secs(30);
 const RELOAD_FIRST: &str = "SELECT pg_backend_pid() UNION ALL \
     SELECT pid FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup' AND pg_is_in_recovery()";
 
-/// The settings that may change while the server runs.
+/// The settings that may change while the server runs. `CLIENTS_PARAMETER` is a placeholder with no effect: a session
+/// that sees its new value proves that the `pg_hba.conf` entries written with it are loaded.
 const DYNAMIC_PARAMETERS: [&str; 7] = [
     CLIENTS_PARAMETER,
     "primary_conninfo",
@@ -63,7 +67,7 @@ impl Reloader<'_> {
                 .run_blocking(move |instance| instance.config_files().write_configuration(&conf))
                 .await;
         };
-        let admitted = self.admit_waiting_clients(conf, &postmaster).await?;
+        let fast_path_applied = self.admit_waiting_clients(conf, &postmaster).await?;
         let begun = Instant::now();
         let wanted = conf.clone();
         let changed = self
@@ -81,7 +85,7 @@ impl Reloader<'_> {
                 .as_ref()
                 .is_some_and(|confirmed| confirmed.conf == *conf)
         {
-            return Ok(admitted);
+            return Ok(fast_path_applied);
         }
         tracing::debug!(after = ?begun.elapsed(), "wrote the new server configuration");
         // Flush the files to disk while the server reloads.
@@ -95,9 +99,9 @@ impl Reloader<'_> {
         flushed.map(|()| changed)
     }
 
-    /// A fast path for accepting clients again, if that is the only change in `conf`. It runs before the other files
-    /// are compared, and returns whether it applied. Rejecting clients has no such fast path, because it depends on the
-    /// entries in `pg_hba.conf`.
+    /// A fast path for accepting clients again, if that is the only change in `conf`. It writes only the two small
+    /// files that decide whether clients are accepted, before the other files are compared, and returns whether it
+    /// applied. Rejecting clients has no such fast path, because it depends on the entries in `pg_hba.conf`.
     async fn admit_waiting_clients(
         self,
         conf: &ServerConf,
@@ -121,6 +125,7 @@ impl Reloader<'_> {
         self.instance
             .run_blocking(move |instance| instance.config_files().write_admission_files(&wanted))
             .await?;
+        // Files have just been written, so `files_changed` is true.
         self.reload_and_confirm(conf, postmaster, true, confirmed).await?;
         Ok(true)
     }
@@ -158,6 +163,7 @@ impl Reloader<'_> {
                 .signal_children(&priority_pids, Signal::SIGHUP);
         }
         self.wait_until_in_effect(conf).await?;
+        // Invalidate the cached list of settings that need a restart.
         self.instance.memory().settings_changed();
         if files_changed {
             self.disable_invalid_hba_entries(conf).await?;
@@ -165,6 +171,7 @@ impl Reloader<'_> {
         if conf.refuse_clients {
             self.instance.clients().terminate_clients().await?;
         }
+        // If the synchronous set has changed, the WAL senders must have applied it too, because they release commits.
         if may_acknowledge_commits && previous_standby_names.as_ref() != Some(&conf.synchronous_standby_names)
         {
             confirm_wal_senders(self.instance).await?;
@@ -215,6 +222,7 @@ impl Reloader<'_> {
         // rejects. Each signals another reload if it changes something.
         let (mut reverted_alter_system, mut config_checked, mut disabled_rejected) = (false, false, false);
         loop {
+            // `why` describes what is not yet in effect, for the error after the timeout.
             let why = match self.find_differences(&wanted).await {
                 // An earlier iteration signaled another reload, so wait until the postmaster has handled it.
                 Ok(differing) if differing.is_empty() && (reverted_alter_system || disabled_rejected) => {
@@ -377,14 +385,14 @@ impl Reloader<'_> {
         let (instance, conf) = (self.instance.clone(), conf.clone());
         let task = tokio::task::spawn_blocking(move || {
             for row in rejected {
-                if let [file, Some(line), why] = row.as_slice()
+                if let [file, Some(line), error_text] = row.as_slice()
                     && let Ok(line) = line.parse()
                 {
                     let file = file.as_deref().map(Path::new);
                     instance.user_settings().disable_hba_entry(
                         file,
                         line,
-                        why.as_deref().unwrap_or_default(),
+                        error_text.as_deref().unwrap_or_default(),
                     )?;
                 }
             }
@@ -418,8 +426,9 @@ impl std::fmt::Display for Difference {
 /// has passed that point. Any other sender is terminated, and its standby reconnects.
 async fn confirm_wal_senders(instance: &Instance) -> Result<(), PgError> {
     let action = "apply the synchronous set to the WAL senders";
-    // Skip logical replication consumers and base backups that `synchronous_standby_names` does not list. They cannot
-    // release a commit, and may confirm WAL slowly.
+    // Select the senders that `synchronous_standby_names` lists, and those that use one of the agent's physical slots
+    // (`SLOT_PREFIX`). The others, such as logical replication consumers and base backups, cannot release a commit, and
+    // may confirm WAL slowly.
     let senders_sql = format!(
         "SELECT pid FROM pg_stat_get_wal_senders() sender WHERE state IN ('streaming', 'catchup') AND NOT pg_is_in_recovery() \
          AND (sync_priority > 0 OR EXISTS (SELECT FROM pg_get_replication_slots() \

@@ -74,6 +74,8 @@ impl OperatorSettings {
 #[derive(Default)]
 pub(crate) struct StartAttempts(Mutex<AttemptState>);
 
+/// A start records its settings in `tried`. If it succeeds they become `good`, and if it fails they may become
+/// `withheld`.
 #[derive(Default)]
 struct AttemptState {
     /// The last working settings. The outer `None` means that the file has not been read yet.
@@ -138,7 +140,8 @@ impl UserSettings<'_> {
         self.start_attempts.lock().tried = None;
     }
 
-    /// Chooses the settings for the next start, based on the outcome of the last one.
+    /// Chooses the settings for the next start, based on the outcome of the last one. The choice is recorded in
+    /// `start_attempts`, from which `operator_settings` then returns it.
     pub(crate) fn choose_settings(self, conf: &ServerConf) {
         let wanted = self.wanted_settings(conf);
         let path = self.config.state_dir.join(LAST_GOOD_FILE);
@@ -149,12 +152,12 @@ impl UserSettings<'_> {
             serde_json::from_slice(&text).ok()
         });
         // A server that the agent stopped is no evidence that its settings are bad.
-        let failed = state
+        let failed_settings = state
             .tried
             .take()
             .filter(|_| self.instance.process().last_unexpected_exit().is_some());
         // If the wanted settings just failed and differ from the last working ones, withhold them.
-        match (failed, good) {
+        match (failed_settings, good) {
             (Some(tried), Some(good)) if tried == wanted && *good != wanted => {
                 let why = exit_reason(&self.instance.server_logs().log_of_last_start());
                 tracing::error!(
@@ -221,9 +224,11 @@ impl UserSettings<'_> {
 fn exit_reason(log: &str) -> String {
     let severe = |line: &&str| ["FATAL:", "PANIC:"].iter().any(|word| line.contains(word));
     let log = redact::server_log(log);
+    // `usize::MAX` sets no limit on the number of lines. Prefer the first severe line, and otherwise take the last.
     let lines = relevant_lines(&log, usize::MAX);
     let found = lines.iter().copied().find(severe).or(lines.last().copied());
     let text = found.unwrap_or("the server logged nothing");
+    // Drop the prefix up to the severity, such as `FATAL:`.
     let text = text.split_once(":  ").map_or(text, |(_, text)| text);
     text.trim().to_owned()
 }

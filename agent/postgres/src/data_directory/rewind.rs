@@ -87,7 +87,7 @@ impl Rewinder<'_> {
         let fork = fork_point(&local_history, &source.history).ok_or_else(|| PgError::Unrelated {
             path: self.config.data_dir.clone(),
         })?;
-        // Without WAL after the fork, the histories have not diverged.
+        // Without WAL after the fork, the histories have not diverged. Otherwise that WAL is saved, and then rewound.
         if wal_end <= fork.lsn {
             return Ok(RewindReport {
                 rewound: false,
@@ -138,7 +138,7 @@ impl Rewinder<'_> {
             program = program.arg("--restore-target-wal");
         }
         // Watch the output for the point from which files are changed. The closure returns whether a line is a progress
-        // report.
+        // report, which has the form "DONE/TOTAL kB (PERCENT%) copied".
         let mut began_changing_files = false;
         let result = self
             .instance
@@ -166,6 +166,7 @@ impl Rewinder<'_> {
         self.instance.data_directory().restore_node_files(data_dir)?;
         durable_file::replace(&data_dir.join(STANDBY_SIGNAL), "", 0o600)?;
         durable_file::remove_private(&marker)?;
+        // Clear what the agent has cached about the old contents, such as timeline histories.
         self.instance.data_directory().data_dir_replaced();
         self.instance.data_directory().discard_saved_node_files()
     }
@@ -224,6 +225,7 @@ impl Rewinder<'_> {
             }
             Ok(())
         };
+        // `while_writing` awaits `recovery`, but fails once the server has made no progress for the given time.
         let recovered = self
             .instance
             .lifecycle()
@@ -233,8 +235,8 @@ impl Rewinder<'_> {
                 Box::pin(recovery),
             )
             .await;
-        // A server that has exited needs no stop. Otherwise stop it even if recovery stalled, allowing a minute for the
-        // request and another for the exit.
+        // A server that has exited needs no stop. Otherwise stop it even if recovery stalled, allowing a minute
+        // (`SQL_TIMEOUT * 12`) for the request and another for the exit.
         if matches!(recovered, Err(PgError::StartFailed { .. })) {
             return recovered;
         }
@@ -274,6 +276,7 @@ impl Rewinder<'_> {
         let wal_dir = wal_files::pg_wal_dir(&self.config.data_dir);
         // Copy from the start of the segment that contains the fork, and only on this server's own timelines.
         let fork_segment_start = fork.lsn.0 - fork.lsn.0 % segment_size;
+        // `end_of` returns `None` for a timeline that is not in the history.
         let is_own_timeline_since_fork =
             |timeline: TimelineId| timeline >= fork.timeline && local_history.end_of(timeline).is_some();
         for entry in std::fs::read_dir(&wal_dir)
@@ -288,6 +291,7 @@ impl Rewinder<'_> {
                 is_own_timeline_since_fork(timeline) && start.0 >= fork_segment_start && start < wal_end
             });
             let is_history_file = name.to_str().is_some_and(|name| name.ends_with(".history"));
+            // `Handle::open` skips a file that has vanished or is a symbolic link.
             if (is_diverged_segment || is_history_file)
                 && let Some(file) = Handle::open(&wal_dir, Path::new(&name))?
             {

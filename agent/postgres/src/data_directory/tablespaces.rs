@@ -4,10 +4,11 @@
 //! as `PG_15_202209061`. There are two procedures:
 //!
 //! * Setting aside keeps old data instead of deleting it. The data directory and its version directories are renamed
-//!   with the same suffix, which can be reverted.
-//! * A new copy stages each tablespace in a subdirectory of its location, `pgctl-new-...`, to which the unfinished data
-//!   directory (`staging_dir`) links. When the copy is complete, each version directory is moved up into the location,
-//!   and the link is updated.
+//!   with the same suffix, and `aside` is the data directory's new path. To abort a restore, the restored version
+//!   directories are removed and the old ones are moved back.
+//! * A new copy stages each tablespace in a subdirectory of its location, `staged_dir`, whose name is `staging_name`
+//!   (`pgctl-new-...`). The unfinished data directory, `staging_dir`, links to it. When the copy is complete, each
+//!   version directory is moved up into the location, and the link is updated.
 //!
 //! Invariant: only directories that a data directory of this instance links to are renamed or removed.
 
@@ -169,7 +170,8 @@ fn remove_unfinished(staging_dir: &Path, staging_name: &str, major: u32) -> Resu
             _ => tablespace.location.clone(),
         };
         let staged_dir = location_dir.join(staging_name);
-        // The version directory was installed, but its data directory was not.
+        // If the marker exists and the version directory has left `staged_dir`, the one in the location belongs to this
+        // copy: it was installed, but its data directory was not.
         if staged_dir.join(INSTALLING_MARKER).exists()
             && version_dir(&staged_dir, major)?.is_none()
             && let Some(dir) = version_dir(&location_dir, major)?
@@ -186,6 +188,7 @@ fn remove_unfinished(staging_dir: &Path, staging_name: &str, major: u32) -> Resu
 fn install_staged(staging_dir: &Path, staging_name: &str, major: u32) -> Result<Vec<PathBuf>, PgError> {
     let mut leftover_dirs = Vec::new();
     for tablespace in list_tablespaces(staging_dir)? {
+        // Skip a link that does not point to a staging subdirectory, such as one that was already updated.
         let location_dir = match (tablespace.location.file_name(), tablespace.location.parent()) {
             (Some(name), Some(location_dir)) if name == staging_name => location_dir,
             _ => continue,
@@ -233,6 +236,7 @@ impl Tablespaces<'_> {
     ///
     /// Fails if the location already contains a server's data, or the directory cannot be created.
     pub(crate) fn stage_tablespace(self, location: &Path, resume: bool) -> Result<PathBuf, PgError> {
+        // Normalize the path, for example by dropping a trailing slash.
         let location: PathBuf = location.components().collect();
         let location_dir = self.config.tablespace_map.get(&location).unwrap_or(&location);
         if let Some(dir) = version_dir(location_dir, self.binaries.major())? {
@@ -252,7 +256,8 @@ impl Tablespaces<'_> {
             false => os_account::managed::provide_dir(location_dir),
         };
         // A mapped location comes from this node's configuration. An unmapped one comes from the source, and is not
-        // trusted.
+        // trusted: `at_untrusted_location` drops to the rights of the server's OS user in sensitive places, such as
+        // system directories.
         let provided = if self.config.tablespace_map.contains_key(&location) {
             ensure_location_exists()
         } else {
@@ -288,7 +293,7 @@ impl Tablespaces<'_> {
         staging_dir: &Path,
         tablespaces: &[(u32, String)],
     ) -> Result<(), PgError> {
-        // Stage each tablespace, keeping the files of an earlier attempt.
+        // Stage each tablespace with `resume` set, to keep the files of an earlier attempt.
         let mut new_links = Vec::new();
         for (oid, location) in tablespaces {
             let link = staging_dir.join(LINKS_DIR).join(oid.to_string());
@@ -296,8 +301,8 @@ impl Tablespaces<'_> {
         }
         for tablespace in list_tablespaces(staging_dir)? {
             // Remove every old link, and each staging directory whose tablespace is no longer wanted.
-            let is_staged_here = tablespace.location.ends_with(self.staging_name());
-            if is_staged_here
+            let is_staged_by_this_node = tablespace.location.ends_with(self.staging_name());
+            if is_staged_by_this_node
                 && !new_links
                     .iter()
                     .any(|(_, staged_dir)| *staged_dir == tablespace.location)
@@ -355,7 +360,8 @@ impl Tablespaces<'_> {
         (!suffix.is_empty()).then(|| suffix.to_owned())
     }
 
-    /// Removes the restored data directory's version directories.
+    /// Removes the restored data directory's version directories. Those of `aside`, the data directory that the restore
+    /// replaced, are kept.
     pub(crate) fn remove_restored_tablespaces(self, aside: Option<&Path>) -> Result<(), PgError> {
         let suffix = aside.and_then(|aside| self.suffix_of(aside));
         let aside = aside.zip(suffix.as_deref());

@@ -62,7 +62,7 @@ const MAX_REPORT_LINES: usize = 5;
 /// standbys.
 const OLD_SERVER_OPTIONS: &str = "-c archive_mode=off -c synchronous_standby_names=''";
 
-/// The target of a conversion: the new version's binaries and directories.
+/// The target of a conversion: the new version's binaries and directories. The new server has an agent of its own.
 #[derive(Debug, Clone)]
 pub struct Successor {
     pub major: u32,
@@ -72,7 +72,8 @@ pub struct Successor {
     pub data_dir: PathBuf,
     /// The state directory of the new server's agent.
     pub state_dir: PathBuf,
-    /// How `pg_upgrade` transfers the data files.
+    /// How `pg_upgrade` transfers the data files. With `--link` or `--swap`, the new version uses the old version's
+    /// files, which this module calls *shared*.
     pub transfer: TransferMode,
 }
 
@@ -154,10 +155,11 @@ impl PgUpgrade<'_> {
         }
         // The closure selects progress lines to omit from the output. None of the programs in this file has any.
         self.instance.programs().run(initdb, |_| false).await?;
-        let (instance, empty) = (self.instance.clone(), successor.empty_dir());
+        // Move `pg_wal` to the node's separate WAL location, if it has one, and record that `initdb` has finished.
+        let (instance, empty_dir) = (self.instance.clone(), successor.empty_dir());
         let task = tokio::task::spawn_blocking(move || {
             instance.wal_files().relocate_wal(&dir)?;
-            rename(&dir, &empty)
+            rename(&dir, &empty_dir)
         });
         task.await.map_err(|error| PgError::Process {
             action: "set up the WAL directory of the new data directory".to_owned(),
@@ -166,8 +168,9 @@ impl PgUpgrade<'_> {
     }
 
     /// Returns the `initdb` options that match this server's encoding, locale, checksums and segment size, as
-    /// `pg_upgrade` requires.
+    /// `pg_upgrade` requires. `major` is the new version.
     pub async fn matching_initdb_options(self, major: u32) -> Result<Vec<String>, PgError> {
+        // The empty list means that the session needs no additional settings.
         let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
         // The name of the locale column differs between versions.
         let sql = "SELECT pg_encoding_to_char(encoding), datcollate, datctype, to_jsonb(d) ->> 'datlocprovider', \
@@ -193,7 +196,7 @@ impl PgUpgrade<'_> {
         .collect();
         if major >= LOCALE_PROVIDER_VERSION {
             // `datlocprovider` is a single letter. The libc provider has no locale option of its own.
-            let (provider, option) = match provider.as_deref() {
+            let (provider, locale_option) = match provider.as_deref() {
                 Some("i") => ("icu", "icu-locale"),
                 Some("b") => ("builtin", "builtin-locale"),
                 _ => ("libc", ""),
@@ -201,8 +204,8 @@ impl PgUpgrade<'_> {
             options.push(format!("--locale-provider={provider}"));
             options.extend(
                 locale
-                    .filter(|_| !option.is_empty())
-                    .map(|locale| format!("--{option}={locale}")),
+                    .filter(|_| !locale_option.is_empty())
+                    .map(|locale| format!("--{locale_option}={locale}")),
             );
         }
         let control = self.instance.data_directory().existing_control()?;
@@ -293,9 +296,10 @@ impl PgUpgrade<'_> {
     /// control file is renamed permanently.
     pub fn install_successor(self, successor: &Successor) -> Result<(), PgError> {
         let data_dir = &self.config.data_dir;
-        let control = data_dir.join(RENAMED_CONTROL_FILE);
-        if control.exists() {
-            rename(&control, &data_dir.join(SHARED_CONTROL_FILE))?;
+        // `pg_upgrade` renames the control file only if the two versions share files.
+        let renamed_control = data_dir.join(RENAMED_CONTROL_FILE);
+        if renamed_control.exists() {
+            rename(&renamed_control, &data_dir.join(SHARED_CONTROL_FILE))?;
         }
         rename(&successor.converted_dir(), &successor.data_dir)
     }
@@ -319,7 +323,8 @@ impl PgUpgrade<'_> {
             // Kill whatever still runs in these directories, then repair the old data directory, and only then remove
             // them.
             for dir in &dirs {
-                // Identify the processes by this directory, not by the new agent's record of its server.
+                // `dir` is passed as both the data directory and the state directory, so that the processes are
+                // identified by this directory, not by the new agent's record of its server.
                 let killer = TreeKiller::for_server("pg_upgrade", &instance.config().node_name, dir, dir);
                 killer.kill(SQL_TIMEOUT).map_err(|failed| PgError::Unusable {
                     path: dir.clone(),
@@ -391,13 +396,14 @@ impl PgUpgrade<'_> {
             }
             // `pg_upgrade` had only renamed the control file.
             true => rename(&renamed_control, &control)?,
+            // The control file was not renamed, so there is nothing to restore.
             false => {}
         }
         durable_file::remove(&swap_marker)
     }
 
     /// Updates the extensions and analyzes the databases, which `pg_upgrade` leaves to be done on the running new
-    /// server.
+    /// server. `port` is that server's port.
     pub async fn finish_successor(self, successor: &Successor, port: u16) -> Result<(), PgError> {
         let with_connection = |program: Program| {
             program
@@ -430,7 +436,7 @@ impl PgUpgrade<'_> {
     async fn run_pg_upgrade(
         self,
         successor: &Successor,
-        old: &Path,
+        old_dir: &Path,
         new_dir: &Path,
         extra_arguments: &[&str],
     ) -> Result<(), PgError> {
@@ -455,7 +461,7 @@ impl PgUpgrade<'_> {
             .arg("--new-bindir")
             .arg(&successor.bin_dir)
             .arg("--old-datadir")
-            .arg(old)
+            .arg(old_dir)
             .arg("--new-datadir")
             .arg(new_dir)
             .arg(format!("--old-options={OLD_SERVER_OPTIONS}"))
@@ -511,6 +517,7 @@ fn report_details(dir: &Path) -> String {
     let Some(newest) = entries(dir.join("pg_upgrade_output.d")).max() else {
         return String::new();
     };
+    // Quote the relevant lines of two kinds of files. `read_log` reads each from byte 0.
     let mut details = String::new();
     // A failure to restore the schema is explained only in the log of that database.
     for log in entries(newest.join("log")) {

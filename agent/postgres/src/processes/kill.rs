@@ -28,6 +28,9 @@ const RESCAN_DELAY: Duration = Duration::from_millis(5);
 /// the thread that stops a primary when its lease (its time-limited permission to accept writes) expires.
 #[derive(Clone, Debug)]
 pub struct TreeKiller {
+    /// Finds the server's processes: its control groups (`groups`), its known postmasters, and all processes by a scan
+    /// of the process table (`processes`). The server is *identified* if there is a record of which servers were
+    /// started or adopted. Only then does an empty scan prove that none is running.
     pub(super) target: Arc<KillTarget>,
 }
 
@@ -125,10 +128,13 @@ impl TreeKiller {
     /// [`KillFailed`] lists the processes that were still alive after `deadline`.
     pub fn kill(&self, deadline: Duration) -> Result<KillReport, KillFailed> {
         let begun = Instant::now();
+        // Note that the agent is killing the postmaster, so that its exit can be told from a crash.
         self.target.record_kill();
         let mut killed = self.kill_without_scan();
         let mut signaled_after = begun.elapsed();
+        // Holds a guard that restores the thread's scheduling priority when this function returns.
         let mut normal_priority = None;
+        // Scan, signal and wait, until a scan finds no process or the deadline has passed.
         loop {
             let scan = self.target.processes();
             if scan.as_ref().is_ok_and(Vec::is_empty) {

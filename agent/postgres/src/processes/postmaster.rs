@@ -33,6 +33,7 @@ const MIN_UPTIME: Duration = Duration::from_secs(30);
 
 /// Tracks the running postmaster, if any.
 pub struct ServerProcess {
+    /// What the agent needs to find and kill this server's processes: its postmaster and its control groups.
     target: Arc<KillTarget>,
     /// Publishes the postmaster's process ID, or `None` while no server runs.
     sender: watch::Sender<Option<i32>>,
@@ -183,7 +184,8 @@ impl ServerProcess {
                 .last_unexpected_exit
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner) = Some(description);
-            // The exit counts as a crash only if it came soon after this agent started the server, and was not a fence.
+            // The exit counts as a crash only if it came soon after this agent started the server, and the agent did
+            // not kill it.
             let ran_long_enough = postmaster
                 .started
                 .is_none_or(|started| started.elapsed() > MIN_UPTIME);
@@ -211,7 +213,10 @@ impl Lifecycle<'_> {
         if let Some(pid) = self.instance.process().pid() {
             return Some(pid);
         }
+        // Processes are matched to the data directory by its current identity (device and inode), not by its path.
         let dir_id = self.instance.target().refresh_dir_id()?;
+        // A server that was started with an external configuration reads nothing that the agent writes, so it cannot be
+        // managed.
         if self.instance.config_files().foreign_server_reason().is_some() {
             return None;
         }
@@ -219,6 +224,7 @@ impl Lifecycle<'_> {
             .and_then(|file| Process::read(file.pid))
             .filter(|process| is_postmaster(process, dir_id));
         let process = from_pid_file.or_else(|| find_postmaster(dir_id))?;
+        // The start time is `None`, because this agent did not start the server.
         let monitoring = self.instance.process().monitor(process.pid, None, || {
             process.still_alive() && process.serves(dir_id)
         });
@@ -238,7 +244,8 @@ impl Lifecycle<'_> {
         }
     }
 
-    /// Records the server's identity durably, so that later agents can find and kill its processes.
+    /// Records the server's identity durably, so that later agents can find and kill its processes. `is_only_server`
+    /// means that all earlier servers are known to have stopped. Fails if this takes longer than `within`.
     pub(crate) async fn record_identity(
         self,
         pid: i32,
@@ -260,6 +267,7 @@ impl Lifecycle<'_> {
     /// Records an adopted server's identity, and retries in the background on failure. A full disk is no reason to kill
     /// that server.
     async fn record_identity_with_retries(self, pid: i32) {
+        // `is_only_server` is false, because adopting a server does not prove that earlier ones have stopped.
         let Err(error) = self.record_identity(pid, false, RECORD_TIMEOUT).await else {
             return;
         };
@@ -285,6 +293,7 @@ impl Lifecycle<'_> {
     /// process group reaches it.
     #[allow(unsafe_code)]
     pub(crate) fn spawn_server(self, conf: &ServerConf) -> Result<i32, PgError> {
+        // Create a new startup log. Note how long each log is now, so that `log_of_last_start` can skip older lines.
         let log = self.instance.server_logs().startup_log()?;
         self.instance
             .memory()
@@ -326,6 +335,7 @@ impl Lifecycle<'_> {
             "config_file={}",
             data_dir.join("postgresql.conf").display()
         ));
+        // A restored server gets its recovery target on the command line, so that it does not apply to the next start.
         for (name, value) in conf.recovery.iter().flat_map(|recovery| &recovery.settings) {
             command.arg("-c").arg(format!("{name}={value}"));
         }
@@ -358,14 +368,15 @@ impl Lifecycle<'_> {
     /// the recorded ID is a server. Call this only when no process uses the data directory.
     pub(crate) fn remove_stale_locks(self) -> Result<(), PgError> {
         let data_dir = &self.config.data_dir;
-        let socket = self
+        let socket_lock = self
             .config
             .socket_dir
             .join(format!(".s.PGSQL.{}.lock", self.config.port));
-        for path in [data_dir.join("postmaster.pid"), socket] {
+        for path in [data_dir.join("postmaster.pid"), socket_lock] {
             let Some(file) = pid_file(&path) else { continue };
             // Keep the file if its process is dead. It does not block the start, and identifies the old shared memory
             // segment.
+            // Remove it only if another process has reused the ID and the file names this data directory.
             let pid_is_in_use = Process::read(file.pid).is_some();
             if pid_is_in_use && file.data_dir.as_deref().and_then(DirId::of) == DirId::of(data_dir) {
                 tracing::info!(path = %path.display(), pid = file.pid, "removed a stale lock file");
@@ -429,6 +440,7 @@ impl ServerLogs<'_> {
         }
         let mut options = OpenOptions::new();
         options.create_new(true).append(true).mode(0o640);
+        // The 0 means no additional `open(2)` flags.
         os_account::managed::open(&path, &options, 0).map_err(PgError::file("create", &path))
     }
 
@@ -469,6 +481,7 @@ impl ServerLogs<'_> {
     pub(crate) fn log_tail(self) -> (String, PathBuf) {
         let newest = self.logs().into_iter().find(|(_, length)| *length > 0);
         let path = newest.map_or_else(|| self.log_path(), |(path, _)| path);
+        // Read from byte 0, and keep only the last `TAIL_BYTES`.
         let bytes = os_account::read_log(&path, 0).unwrap_or_default().into_bytes();
         let tail = String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(TAIL_BYTES)..]).into_owned();
         (

@@ -55,14 +55,14 @@ impl DirId {
 pub fn process_start_time(pid: i32) -> Option<agent_core::time::WallTime> {
     /// Linux reports times in hundredths of a second, whatever the kernel's own tick is.
     const MS_PER_TICK: u64 = 10;
-    let since_boot = Process::read(pid)?.started * MS_PER_TICK;
+    let ms_since_boot = Process::read(pid)?.started * MS_PER_TICK;
     let stat = std::fs::read_to_string("/proc/stat").ok()?;
-    let boot: u64 = stat
+    let boot_seconds: u64 = stat
         .lines()
         .find_map(|line| line.strip_prefix("btime "))?
         .parse()
         .ok()?;
-    Some(agent_core::time::WallTime(boot * 1000 + since_boot))
+    Some(agent_core::time::WallTime(boot_seconds * 1000 + ms_since_boot))
 }
 
 /// Returns the IDs of all processes, including zombies.
@@ -225,12 +225,12 @@ impl Process {
     }
 
     /// Returns whether the title begins with one of these process types.
-    pub fn is_one_of(&self, roles: &[&str]) -> bool {
+    pub fn is_one_of(&self, process_types: &[&str]) -> bool {
         let title = self.title();
         let Some(rest) = title.strip_prefix("postgres: ") else {
             return false;
         };
-        let matches_role = |text: &str| roles.iter().any(|role| text.starts_with(role));
+        let matches_role = |text: &str| process_types.iter().any(|role| text.starts_with(role));
         // The cluster name may precede the process type.
         matches_role(rest) || rest.split_once(": ").is_some_and(|(_, rest)| matches_role(rest))
     }
@@ -315,10 +315,13 @@ mod tests {
         };
         assert!(born_at(Some(5)).matches(&born_at(Some(5))));
         assert!(!born_at(Some(5)).matches(&born_at(Some(6))));
-        let released: DirId = serde_json::from_str(r#"{"device":1,"inode":2}"#)
+        let without_birth_time: DirId = serde_json::from_str(r#"{"device":1,"inode":2}"#)
             .expect("the format of release 0.3.0 is readable");
-        assert!(released.matches(&born_at(Some(6))));
-        assert!(!released.matches(&DirId { inode: 3, ..released }));
+        assert!(without_birth_time.matches(&born_at(Some(6))));
+        assert!(!without_birth_time.matches(&DirId {
+            inode: 3,
+            ..without_birth_time
+        }));
     }
 
     const LINE: &str = "4242 (a) b (c) S 17 4242 4242 0 -1 4194560 1 0 0 0 1 2 0 0 20 0 1 0 98765 1 1 1";

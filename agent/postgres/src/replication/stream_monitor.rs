@@ -54,6 +54,7 @@ struct MonitorState {
     receiver_is_streaming: bool,
     /// The segment that the startup process is replaying, and since when.
     replays: Option<(Position, Instant)>,
+    /// Whether a background diagnosis is running. At most one runs at a time.
     is_diagnosing: bool,
     /// The result of the last diagnosis, and when it finished.
     findings: Option<(Instant, Findings)>,
@@ -69,6 +70,7 @@ struct UpstreamConfig {
 /// The parts of a status query that concern streaming.
 pub(crate) struct StandbyStatus {
     upstream_config: Option<UpstreamConfig>,
+    /// Whether the WAL receiver's status is `streaming`.
     streams: bool,
     /// The wait event of the startup process.
     replay_wait_event: Option<String>,
@@ -141,6 +143,7 @@ impl StandbyStatus {
 /// Describes the parameters that are lower than on the primary. From PostgreSQL 14 on, a standby pauses replay when it
 /// encounters such a value; an older one exits.
 fn limits_below_primary(row: &StatusRow, control: Option<&ControlData>) -> Vec<String> {
+    // Compare only while replay is paused. `row.limits` has this standby's values, and the control file the primary's.
     let (Some(true), Some(limits), Some(control)) = (row.paused, &row.limits, control) else {
         return Vec::new();
     };
@@ -178,7 +181,10 @@ fn limits_below_primary(row: &StatusRow, control: Option<&ControlData>) -> Vec<S
 }
 
 impl StreamDiagnosis<'_> {
-    /// Returns what is known about why this server is not streaming. `None` if it is streaming, or has no upstream.
+    /// Updates the timers, starts a background diagnosis if one is due, and returns what is known about why this server
+    /// is not streaming. Returns `None` if it is streaming, or has no upstream.
+    ///
+    /// `server` is the state that the current poll observed. `standby_status` is `None` without a status query.
     pub(crate) async fn not_streaming(
         self,
         server: &Server,
@@ -192,6 +198,7 @@ impl StreamDiagnosis<'_> {
                 self.inspect_startup_process(postmaster).await;
                 None
             }
+            // Only a standby, or a server that is starting and may be one, is expected to stream.
             _ => return None,
         };
         let mut state = self.monitor.lock();
@@ -214,6 +221,7 @@ impl StreamDiagnosis<'_> {
         let is_stalled = state
             .not_streaming_for(is_streaming)
             .is_some_and(|is_stalled| is_stalled >= DIAGNOSE_AFTER);
+        // As above, an unknown WAL position means that the server is still starting.
         let is_starting = state
             .starting_for(needs_wal_from.is_none())
             .is_some_and(|is_starting| is_starting >= DIAGNOSE_AFTER);
@@ -248,7 +256,8 @@ impl StreamDiagnosis<'_> {
                     .await
             });
         }
-        // Report the findings of the last diagnosis that has finished.
+        // Report the findings of the last diagnosis that has finished: the upstream's response to the probe (`answer`),
+        // the state of this standby's slot there (`slot`), and whether the local binaries were replaced (`outdated`).
         let findings = state
             .findings
             .as_ref()
@@ -369,6 +378,7 @@ fn cause(findings: &Findings) -> Option<String> {
             format!("the upstream could not start streaming: {why}")
         }
         UpstreamAnswer::Diverged { at } => format!("the upstream's timeline history diverged at {at}"),
+        // The probe found no fault with the upstream, or had nothing to compare. Look at the slot and the binaries.
         UpstreamAnswer::Streams | UpstreamAnswer::Other => match findings.slot {
             Some(UpstreamSlotState::Missing) => "the replication slot does not exist".to_owned(),
             Some(UpstreamSlotState::Lost) => "the replication slot was invalidated".to_owned(),
@@ -385,13 +395,13 @@ mod tests {
     #[test]
     fn retrying_older_timelines_does_not_lower_the_timeline() {
         // Returns the timeline and LSN for a title, given the timeline of the last checkpoint and 16 MiB segments.
-        let on = |title: &str, timeline| {
+        let segment_in = |title: &str, timeline| {
             replayed_segment(title, TimelineId(timeline), 1 << 24).map(|at| (at.timeline.0, at.lsn.0))
         };
         let tried = "postgres: n2: startup waiting for 000000010000000000000002";
-        assert_eq!(on(tried, 2), Some((2, 2 << 24)));
+        assert_eq!(segment_in(tried, 2), Some((2, 2 << 24)));
         let reads = "postgres: n2: startup recovering 000000030000000000000004";
-        assert_eq!(on(reads, 2), Some((3, 4 << 24)));
-        assert_eq!(on("postgres: n2: startup ", 2), None);
+        assert_eq!(segment_in(reads, 2), Some((3, 4 << 24)));
+        assert_eq!(segment_in("postgres: n2: startup ", 2), None);
     }
 }

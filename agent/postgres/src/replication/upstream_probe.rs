@@ -34,7 +34,9 @@ pub(crate) struct DiagnosisRequest {
 pub(crate) struct Findings {
     /// The upstream's response to the WAL receiver's requests.
     pub answer: Option<UpstreamAnswer>,
+    /// The state of this standby's replication slot on the upstream.
     pub slot: Option<UpstreamSlotState>,
+    /// Set if the installed binaries have another version than the running server.
     pub outdated: Option<OutdatedBinaries>,
 }
 
@@ -119,12 +121,14 @@ impl StreamDiagnosis<'_> {
         // The standby has diverged unless its position is part of that history.
         match history.end_of(standby_position.timeline) {
             Some(end) if standby_position.lsn <= end => {}
+            // The upstream left that timeline earlier, or never had it, which is reported as LSN 0.
             switch_point => {
                 let at = switch_point.unwrap_or_default();
                 return Ok(UpstreamAnswer::Diverged { at });
             }
         }
-        // A walreceiver asks for whole segments.
+        // A WAL receiver asks for whole segments, so round down to the segment's start. The last argument of
+        // `try_streaming` says whether the upstream has any WAL to send from there.
         let start = Lsn(standby_position.lsn.0 - standby_position.lsn.0 % control.segment_size);
         let streamed = upstream
             .try_streaming(start, timeline_at(&history, standby_position.lsn), start < end)
@@ -132,6 +136,7 @@ impl StreamDiagnosis<'_> {
         match streamed {
             Ok(()) => Ok(UpstreamAnswer::Streams),
             Err(WalSenderError::Rejected { sqlstate, .. }) if sqlstate == UNDEFINED_FILE => {
+                // The upstream has removed the segment. `elsewhere` reports whether the archive still has it.
                 let files = segment_names_for(&history, start, control.segment_size);
                 Ok(UpstreamAnswer::WalRemoved {
                     file: files.first().cloned().unwrap_or_default(),
@@ -144,6 +149,7 @@ impl StreamDiagnosis<'_> {
 
     /// Returns whether the server could restore one of `files` from the archive, or `None` if that is unknown.
     async fn is_in_archive(self, files: &[String]) -> Option<bool> {
+        // `wal_commands` is set if the agent archives WAL itself.
         let commands = match &self.config.wal_commands {
             Some(commands) if self.instance.major() >= RESTORE_COMMAND_RELOAD_VERSION => commands,
             // On this version, a standby has no `restore_command` while it follows an upstream.
@@ -179,6 +185,7 @@ impl StreamDiagnosis<'_> {
                 Some(0) => return Some(true),
                 // `pgctl-wal` exits with 1 if the file is known to be missing.
                 Some(1) => {}
+                // Any other status, a timeout or a failure to run the command leaves the answer unknown.
                 _ => available = None,
             }
         }

@@ -55,7 +55,8 @@ impl Lifecycle<'_> {
             .await
     }
 
-    /// Stops the server. In a switchover, `consumers` has the process IDs of the logical WAL senders to disconnect.
+    /// Stops the server. In a switchover, `consumers` has the process IDs of the logical WAL senders to disconnect. It
+    /// is `None` for any other stop.
     async fn stop_with(
         self,
         mode: StopMode,
@@ -87,12 +88,15 @@ impl Lifecycle<'_> {
             Err(PgError::Process { source, .. }) if source.raw_os_error() == Some(libc::ESRCH) => {}
             other => other?,
         }
-        // Wait for the shutdown. Both writing pages and a falling number of client backends count as progress.
+        // Wait until the postmaster exits or the shutdown is recorded. Both writes by the named processes and a falling
+        // number of client backends count as progress.
         let mut progress = WriteProgress::of(&["checkpointer", "startup"]);
+        // The lowest count of client backends so far. `usize::MAX` means that they have not been counted yet.
         let mut fewest_clients = usize::MAX;
         while self.instance.process().pid() == Some(postmaster.pid)
             && !(can_return_early && shutdown_is_recorded()?)
         {
+            // Disconnect the logical replication consumers once, when their grace period is over.
             if let Some(pids) = consumers.take_if(|_| begun.elapsed() >= CONSUMER_GRACE) {
                 self.instance.process().signal_children(&pids, Signal::SIGTERM);
             }
@@ -134,8 +138,8 @@ impl Lifecycle<'_> {
         self.stop_result()
     }
 
-    /// Terminates the WAL senders of external receivers. Members keep theirs, because they need the shutdown
-    /// checkpoint.
+    /// Terminates the WAL senders of external receivers, which are those that do not log in as the cluster's
+    /// replication user. The cluster's standbys keep theirs, because they need the shutdown checkpoint.
     fn disconnect_external_senders(self) {
         let member_title = format!("walsender {} ", self.instance.credentials().replication_user);
         for child in self.instance.process().children() {
@@ -165,11 +169,11 @@ impl Lifecycle<'_> {
     /// Fails after `stall` without progress, and names the remaining processes.
     pub async fn wait_exit(self, stall: Duration) -> Result<(), PgError> {
         let mut progress = WriteProgress::of(&["checkpointer", "startup", "archiver"]);
-        let mut postmaster = self.instance.postmaster();
+        let mut postmaster_pid_watch = self.instance.postmaster();
         loop {
             if let Some(running) = self.instance.process().current() {
                 // The postmaster is still running.
-                let waited = tokio::time::timeout(SLOW_POLL, postmaster.changed()).await;
+                let waited = tokio::time::timeout(SLOW_POLL, postmaster_pid_watch.changed()).await;
                 if waited.is_err() && running.is_stopping() {
                     self.disconnect_silent_clients();
                 }

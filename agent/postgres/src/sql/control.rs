@@ -1,5 +1,8 @@
 //! The *control sessions*: SQL sessions that the agent keeps open, so that monitoring and failover need no new login.
 //!
+//! A query normally runs on the main session. If that stays silent, the query is also sent on a fallback session in
+//! another database, and the first answer wins. A new primary's first commit has its own pair of sessions.
+//!
 //! A caller's timeout never closes such a session. The login or statement continues and the next caller waits for it,
 //! so abandoned backends do not accumulate on a slow server.
 
@@ -33,6 +36,7 @@ pub(crate) type Rows = Vec<Vec<Option<String>>>;
 
 /// An open session and the postmaster that it belongs to.
 pub(crate) struct Connected {
+    /// The postmaster's process ID.
     pub postmaster: i32,
     pub session: Session,
     /// The status query, once it has been prepared.
@@ -47,8 +51,9 @@ pub(crate) struct PersistentSession {
     database: Option<&'static str>,
     /// Disconnects after each operation, even if the caller has timed out.
     single_use: bool,
+    /// The open session, if any. Holding this lock gives one operation exclusive use of it.
     connected: Arc<tokio::sync::Mutex<Option<Connected>>>,
-    /// The postmaster to which the session is open; 0 during a login.
+    /// The process ID of the postmaster to which the session is open, or 0 until a login has succeeded.
     open_to: Arc<AtomicI32>,
 }
 

@@ -2,7 +2,7 @@
 //! and the state of the postmaster process.
 //!
 //! The probes only report what they see. The agent's health monitor decides what a lack of response means. The commit
-//! probe writes a timestamp to the sequence `pgctl.pulse_unix_us`, in whose released name "pulse" means this probe.
+//! probe writes a timestamp to the sequence `pgctl.pulse_unix_us`. "Pulse" is this probe's name in the database.
 
 use crate::sql::heartbeat::{self, NOW_MICROS_SQL};
 use crate::sql::session::{Session, is_too_many_connections};
@@ -109,6 +109,7 @@ impl CommitProbe {
             self.session = None;
         }
         match result {
+            // The server is a standby, so nothing was committed.
             Ok(false) => ProbeOutcome::NotApplicable,
             Ok(true) => ProbeOutcome::Answered,
             Err(error) => instance.health_probes().classify_probe(pid, Err(error)),
@@ -127,6 +128,7 @@ impl CommitProbe {
             .is_none_or(|(postmaster, at)| postmaster != pid || at.elapsed() >= SETUP_INTERVAL)
         {
             // Set up the agent's sequences on each new postmaster, and again after every `SETUP_INTERVAL`.
+            // `replace_tables` puts a view in place of the tables that pgctl 0.1 and 0.2 created.
             self.checked = Some((pid, Instant::now()));
             let setup = async {
                 heartbeat::create_sequences(session).await?;
@@ -206,7 +208,8 @@ impl HealthProbes<'_> {
             Ok(()) | Err(PgError::Sql { .. }) => ProbeOutcome::Answered,
             Err(PgError::NotReady { .. }) => ProbeOutcome::NotApplicable,
             Err(error) if is_too_many_connections(&error) => ProbeOutcome::Answered,
-            // A server that has not served its first session may still be starting.
+            // The connection failed without any reply. A server that has not served its first session may still be
+            // starting.
             Err(PgError::Connect { answered: false, .. }) if !self.instance.observer().has_served(pid) => {
                 ProbeOutcome::NotApplicable
             }

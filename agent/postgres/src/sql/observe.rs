@@ -44,6 +44,7 @@ pub(crate) struct ObservationCache {
     connected: AtomicI32,
     /// The settings that wait for a restart.
     pending: PendingRestart,
+    /// The cached version of the `postgres` binary on disk, which may differ from that of the running server.
     pub(crate) installed: InstalledVersion,
     /// The last control file that was read. It is reported while the disk does not respond, as is `data_identity`.
     control: Mutex<Option<ControlData>>,
@@ -75,11 +76,14 @@ struct DiskObservation {
     condition: Option<DataDirCondition>,
     /// How the last server exited, if that was unexpected.
     unexpected_exit: Option<String>,
+    /// The ID that pgctl stores in the data directory, and whether the data is marked as diverged, which means that it
+    /// must be rewound or replaced.
     data_identity: DataIdentity,
     /// Whether the directory is a backup that no server has recovered yet.
     unrecovered: bool,
     /// Whether a tool other than pgctl set the directory up as a standby.
     external_standby: bool,
+    /// The names of the replication slots on disk. `None` if they could not be listed.
     slot_names: Option<Vec<String>>,
 }
 
@@ -130,7 +134,8 @@ impl Observer<'_> {
         written.is_some_and(|written| control.is_some_and(|control| control.limits != written))
     }
 
-    /// Observes the server, in at most about a second.
+    /// Observes the server, in at most about a second. As a side effect, this starts monitoring a server that it finds
+    /// running, and gives a running server's data directory an ID if it has none.
     pub async fn observe(self) -> PgObservation {
         self.observe_within(SERVER_TIMEOUT).await
     }
@@ -171,8 +176,8 @@ impl Observer<'_> {
             ),
             _ => None,
         };
-        // Determine the server's state: from a running job, else from the status query, else (if no server is running)
-        // from the data directory.
+        // Determine the server's state: from a job such as a rewind, else from the status query or its failure, else
+        // (if no server is running) from the data directory.
         let server = match (self.instance.data_directory().job(), server) {
             (Some(job), _) => Server::Busy { job: job.to_owned() },
             (None, Some(Ok(status))) => self.interpret(status).await,
@@ -186,6 +191,8 @@ impl Observer<'_> {
                 },
             },
         };
+        // Add what depends on the role: why a standby is not streaming, which of the primary's logical slots it lacks,
+        // and which limits the operator has lowered on a primary.
         let not_streaming = self
             .instance
             .stream_diagnosis()
@@ -231,6 +238,7 @@ impl Observer<'_> {
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
                 .clone(),
+            // The caller fills in the results of the health probes, and `wal_scan` below.
             probes: Default::default(),
             data: data_identity.id,
             diverged: data_identity.diverged,
@@ -239,6 +247,7 @@ impl Observer<'_> {
             slot_names,
             not_streaming,
             missing_slots,
+            // The cluster-wide settings for which this node's `node.toml` has another value.
             overridden_settings: self.instance.user_settings().overridden_by_node_file(),
             external_slots: self.instance.slots().external_slots(),
             lowered,
@@ -369,6 +378,7 @@ impl Observer<'_> {
         }
         if query_pending_restart {
             let mut pending = status.pending_restart.clone().unwrap_or_default();
+            // Binaries of another version on disk also wait for a restart.
             pending.extend(self.pending_binary_version(status.version));
             self.memory.pending.store(begun, pending);
         }
@@ -442,6 +452,8 @@ impl Observer<'_> {
                 let data_dir = &instance.config().data_dir;
                 let external_standby = crate::server::adopt::is_external_standby(data_dir);
                 let slot_names = crate::replication::logical_slots::slot_names(data_dir);
+                // A running server's data directory gets an ID if it has none. The remaining fields describe a stopped
+                // one.
                 if running {
                     let data_identity = data_id::ensure(data_dir).unwrap_or_else(|error| {
                         tracing::warn!(%error, "could not write the identity marker of the data directory; the node does \

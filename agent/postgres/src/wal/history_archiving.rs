@@ -81,17 +81,20 @@ impl HistoryFileState {
         match self.failures_when_queued {
             // The archiver has removed the `.ready` file, so it succeeded.
             Some(_) if !ready => ArchiveStep::Archived,
+            // The archiver has failed since the file was queued, and on this very file.
             Some(failed) if failed != archiver.failed && archiver.last_failed == Some(timeline) => {
                 self.failures_when_queued = None;
                 self.rejections += u32::from(archiver_works);
                 self.last_rejection = Some((now, archiver.archived));
                 ArchiveStep::Withdraw
             }
+            // The file is not queued. Give up after too many rejections, or else queue it if it is worth a try.
             None if archiver_works && self.rejections >= MAX_REJECTIONS => ArchiveStep::AssumeArchived,
             None if archiver_works || self.last_rejection.is_some_and(|(at, _)| now >= at + RETRY_IDLE) => {
                 self.failures_when_queued = Some(archiver.failed);
                 ArchiveStep::Queue
             }
+            // The file is queued and has no result yet, or its retry is not due.
             _ => ArchiveStep::Wait,
         }
     }
@@ -180,12 +183,13 @@ impl WalArchiver<'_> {
         for timeline in (2..current.0).map(TimelineId) {
             // An earlier run may have left a file in the queue that another primary has archived since.
             let was_queued = self.withdraw(timeline)?;
+            // This is false if nothing is recorded, because `None` sorts first.
             if Some(timeline) <= recorded {
                 continue;
             }
             let exists = wal_files::history_path(data_dir, timeline).exists();
             // A node that was cloned lacks the older files, so a missing file counts as a skipped ID only if the
-            // timeline is also not an ancestor of the current one.
+            // timeline is also not an ancestor of the current one (`end_of` returns `None`).
             let is_skipped_id = !exists && timeline > first && history.end_of(timeline).is_none();
             if is_skipped_id || is_placeholder(data_dir, timeline) {
                 placeholders.push(timeline);

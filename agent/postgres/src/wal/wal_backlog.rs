@@ -24,7 +24,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_FAILURES: usize = 3;
 const REWIND_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Kills a command's process group when dropped, so that an abandoned command does not keep reading `pg_wal`.
+/// Kills a command's process group when dropped, so that an abandoned command does not keep reading `pg_wal`. It holds
+/// the group's ID, or `None` once the command has exited.
 struct KillOnDrop(Option<u32>);
 
 impl Drop for KillOnDrop {
@@ -63,6 +64,7 @@ impl Backlog {
         };
         // Skip WAL after the fork, where the primary's history leaves `timeline`. Without a primary, the next fork is
         // unknown. It cannot precede WAL that the running members have, so segments that free space are still safe.
+        // `end_of` is `None` for a timeline outside the history, which excludes all of its segments.
         responsible
             && self
                 .history
@@ -97,15 +99,15 @@ pub(crate) fn file_names(directory: &Path) -> Result<Vec<String>, PgError> {
 }
 
 /// The segments whose status file ends in `suffix`, oldest first.
-pub(crate) fn segments(data_dir: &Path, suffix: &str, size: u64) -> Result<Vec<Segment>, PgError> {
+pub(crate) fn segments(data_dir: &Path, suffix: &str, segment_size: u64) -> Result<Vec<Segment>, PgError> {
     let names = file_names(&wal_files::pg_wal_dir(data_dir).join("archive_status"))?;
     let found = names.iter().filter_map(|name| {
         let name = name.strip_suffix(suffix)?;
-        let (timeline, start) = wal_files::parse_segment_name(name, size)?;
+        let (timeline, start) = wal_files::parse_segment_name(name, segment_size)?;
         Some(Segment {
             name: name.to_owned(),
             timeline,
-            end: Lsn(start.0.checked_add(size)?),
+            end: Lsn(start.0.checked_add(segment_size)?),
         })
     });
     Ok(found.collect())
@@ -171,6 +173,7 @@ impl WalArchiver<'_> {
         let mode_is_always = match setting("archive_mode").to_ascii_lowercase().as_str() {
             "always" => true,
             "on" | "true" | "yes" | "1" => false,
+            // Archiving is off.
             _ => return Ok(()),
         };
         let command = setting("archive_command");

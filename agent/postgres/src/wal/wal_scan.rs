@@ -12,6 +12,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+/// Header sizes, in bytes. The first page of a segment has the longer `SEGMENT_HEADER`.
 const PAGE_HEADER: u64 = 24;
 const SEGMENT_HEADER: u64 = 40;
 const RECORD_HEADER: usize = 24;
@@ -87,6 +88,7 @@ fn histories(data_dir: &Path, control: &ControlData) -> Result<Vec<TimelineHisto
         let timeline = id.and_then(|id| u32::from_str_radix(id, 16).ok()).map(TimelineId);
         if let Some(timeline) = timeline.filter(|timeline| *timeline > checkpoint_timeline) {
             let history = wal_files::history(data_dir, timeline)?;
+            // Keep the history if it leaves the checkpoint's timeline only after the checkpoint.
             if history.end_of(checkpoint_timeline) > Some(control.file.checkpoint) {
                 histories.push(history);
             }
@@ -126,7 +128,7 @@ impl Reader<'_> {
     /// Follows the records from the checkpoint on. Returns `None` if not even the first one is valid.
     fn read_to_end(&mut self) -> Result<Option<WalEnd>, PgError> {
         let mut at = self.control.file.checkpoint.0;
-        // The start, end and checksum of the last valid record.
+        // The start, end and checksum of the last valid record. Each later record must link back to that start.
         let mut last = None;
         loop {
             match self.record(at)? {

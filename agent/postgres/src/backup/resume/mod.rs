@@ -80,6 +80,7 @@ impl DataCopy<'_> {
                 return Ok(None);
             }
             let mut directories = vec![dir.join("base")];
+            // Add each tablespace's staging directory. `true` resumes it, which keeps the files that it already has.
             for location in &tablespaces {
                 directories.push(
                     instance
@@ -98,6 +99,7 @@ impl DataCopy<'_> {
     /// small to be worth reusing.
     pub(super) async fn reusable_data(self) -> Option<OldData> {
         let measured = self.instance.run_blocking(|instance| {
+            // `root` is the renamed data directory. Its tablespace directories were renamed with the same `suffix`.
             let Some((root, suffix)) = instance.data_directory().newest_aside() else {
                 return Ok(None);
             };
@@ -135,7 +137,8 @@ impl DataCopy<'_> {
             verifies_before: (start.has_checksums && !self.copy_found_damage()).then_some(start.redo),
             fetched: AtomicU64::new(0),
         };
-        // Mirror the top-level directory (the empty path), and empty the local `pg_wal`.
+        // `mirror` removes from a local directory whatever is not in the given list, and creates the listed
+        // subdirectories. Do that for the top-level directory (the empty path), and empty the local `pg_wal`.
         transfer
             .local
             .mirror(String::new(), transfer.list("").await?)
@@ -168,7 +171,9 @@ impl DataCopy<'_> {
 
 /// One attempt to bring the local copy up to date with the source.
 struct Transfer {
+    /// The SQL session on the server that is being copied.
     source: Source,
+    /// The directory that is being written, and the old data directory, if any, from which chunks may be taken.
     local: LocalCopy,
     /// Pages with an LSN before this one must have a valid checksum. `None` disables verification.
     verifies_before: Option<Lsn>,
@@ -246,10 +251,10 @@ impl Transfer {
             let Some(mut chunk) = self.source.read(path, offset, digest.clone()).await? else {
                 return Ok(None);
             };
-            let fetched = chunk.content.as_ref();
+            let fetched_content = chunk.content.as_ref();
             self.fetched
-                .fetch_add(fetched.map_or(0, |_| chunk.length), Ordering::Relaxed);
-            let content = fetched.or(local.as_ref().map(|local| &local.content));
+                .fetch_add(fetched_content.map_or(0, |_| chunk.length), Ordering::Relaxed);
+            let content = fetched_content.or(local.as_ref().map(|local| &local.content));
             if let Some(damaged) = content.and_then(|content| self.damaged_block(path, offset, content)) {
                 damaged_block_number = damaged;
                 continue;
@@ -282,8 +287,9 @@ impl Transfer {
 
     /// Makes the local files equal to the source's. Returns false if one of them has vanished.
     async fn sync_files(&self, files: &[Entry], progress: impl Fn(u64)) -> Result<bool, PgError> {
-        // By the listed size, the last requested chunk is always partial or empty. Reading it therefore finds the real
-        // end of a file that was replaced meanwhile.
+        // Request every chunk as (file index, offset, whether it is the last). A file whose listed size is a multiple
+        // of `CHUNK` gets an extra, empty chunk. The last request thus always reaches past the listed size, and finds
+        // the real end of a file that was replaced meanwhile.
         let chunks = (0..files.len()).flat_map(|index| {
             let last = files[index].size / CHUNK;
             (0..=last).map(move |number| (index, number * CHUNK, number == last))
@@ -294,13 +300,14 @@ impl Transfer {
         };
         let mut answers = stream::iter(chunks).map(compare).buffered(IN_FLIGHT);
         // `ended_file` is the index of the file whose end has been found, so that its remaining chunks are skipped.
-        let (mut ended_file, mut all_exist, mut done) = (None, true, 0);
+        let (mut ended_file, mut all_exist, mut bytes_done) = (None, true, 0);
         while let Some(answer) = answers.next().await {
             let (index, offset, is_last, chunk) = answer?;
             if ended_file == Some(index) {
                 continue;
             }
             let path = files[index].path.clone();
+            // Without a chunk, the file has vanished from the source, so it is removed here too.
             let Some(Chunk { length, content }) = chunk else {
                 (ended_file, all_exist) = (Some(index), false);
                 self.local.remove(path).await?;
@@ -310,19 +317,21 @@ impl Transfer {
             let file_length = (is_last || length < CHUNK).then_some(offset + length);
             ended_file = file_length.map(|_| index);
             self.local.update(path, offset, content, file_length).await?;
-            done += length;
-            progress(done);
+            bytes_done += length;
+            progress(bytes_done);
         }
         Ok(all_exist)
     }
 
-    /// Copies each WAL segment as soon as it is complete. `next` is the first one that is missing.
-    async fn follow_wal(&self, start: &Checkpoint, next: &mut Lsn) -> Result<Infallible, PgError> {
+    /// Copies each WAL segment as soon as it is complete, and returns only on an error. `next_segment` is advanced to
+    /// the start of the first segment that is still missing.
+    async fn follow_wal(&self, start: &Checkpoint, next_segment: &mut Lsn) -> Result<Infallible, PgError> {
         loop {
             let position = self.source.position().await?;
-            while next.0 + start.segment_size <= position.lsn.0 {
-                self.copy_segment(start, *next, true).await?;
-                next.0 += start.segment_size;
+            while next_segment.0 + start.segment_size <= position.lsn.0 {
+                // The source is past the end of this segment, so it is complete (`true`).
+                self.copy_segment(start, *next_segment, true).await?;
+                next_segment.0 += start.segment_size;
             }
             tokio::time::sleep(WAL_POLL).await;
         }
@@ -349,15 +358,17 @@ impl Transfer {
         Ok(())
     }
 
-    /// Adds the control file, the remaining WAL and the backup label.
-    async fn complete(&self, start: &Checkpoint, mut next: Lsn, dir: &Path) -> Result<(), PgError> {
+    /// Adds the control file, the backup label and the remaining WAL, from the segment that begins at `next_segment`.
+    async fn complete(&self, start: &Checkpoint, mut next_segment: Lsn, dir: &Path) -> Result<(), PgError> {
+        // `end` is the WAL position at which the copy becomes consistent. `control` is patched to say so.
         let (control, end) = self.source.control_file().await?;
         // This fails if full-page writes were turned off meanwhile.
         self.source.checkpoint().await?;
-        while next < end.lsn {
-            let following = Lsn(next.0 + start.segment_size);
-            self.copy_segment(start, next, following <= end.lsn).await?;
-            next = following;
+        while next_segment < end.lsn {
+            let following = Lsn(next_segment.0 + start.segment_size);
+            self.copy_segment(start, next_segment, following <= end.lsn)
+                .await?;
+            next_segment = following;
         }
         // Every timeline except the first has a history file.
         if end.timeline > TimelineId(1) {

@@ -47,8 +47,11 @@ pub(super) struct Chunk {
     pub content: Option<Vec<u8>>,
 }
 
+/// The checkpoint from which the copy's recovery starts, with the server properties that the copy needs.
 pub(super) struct Checkpoint {
+    /// The position of the checkpoint record.
     pub location: Lsn,
+    /// The position at which replay starts.
     pub redo: Lsn,
     pub timeline: TimelineId,
     pub segment_size: u64,
@@ -79,7 +82,8 @@ impl Source {
         let settings = "SET statement_timeout = 0; SET search_path = pg_catalog";
         session.execute(ACTION, settings, SQL_TIMEOUT).await?;
         // The parameters are the path, offset, length and local digest. The query returns the chunk's length, and its
-        // content unless that matches the digest. OFFSET makes the server read the chunk only once.
+        // content unless that matches the digest. `OFFSET 0` keeps the subquery from being inlined, so that the chunk
+        // is read only once. The argument `true` makes a missing file yield NULL instead of an error.
         let sql = "SELECT length(chunk), \
                    CASE WHEN $4::bytea IS NULL THEN chunk WHEN sha256(chunk) <> $4::bytea THEN chunk END \
                    FROM (SELECT pg_read_binary_file($1::text, $2::int8, $3::int8, true) AS chunk OFFSET 0) AS file";
@@ -87,6 +91,7 @@ impl Source {
         Ok(Source { session, read })
     }
 
+    /// Returns the first row of the result, or an empty row if there is none.
     async fn row(&self, sql: &str) -> Result<Row, PgError> {
         let rows = self.session.rows(ACTION, sql, SQL_TIMEOUT).await?;
         Ok(rows.into_iter().next().unwrap_or_default())
@@ -105,7 +110,8 @@ impl Source {
         }
     }
 
-    /// The latest checkpoint or restartpoint.
+    /// Returns the latest checkpoint or restartpoint. Fails if `full_page_writes` is off, because the copy relies on
+    /// full-page writes to repair pages that change while they are read.
     pub async fn checkpoint(&self) -> Result<Checkpoint, PgError> {
         let sql = "SELECT checkpoint_lsn, redo_lsn, timeline_id, bytes_per_wal_segment, \
                    (full_page_writes AND current_setting('full_page_writes')::bool)::text, \
@@ -150,6 +156,7 @@ impl Source {
         for _ in 0..CONTROL_FILE_TRIES {
             let chunk = self.read("global/pg_control", 0, None).await?;
             let end = self.position().await?;
+            // `consistent_at` sets the file's minimum recovery point to `end`. It returns `None` for an invalid file.
             let patched = chunk.and_then(|chunk| control_file::consistent_at(chunk.content?, end));
             if let Some(patched) = patched {
                 return Ok((patched, end));
@@ -160,6 +167,8 @@ impl Source {
 
     /// The OID and the location of each tablespace outside the data directory.
     pub async fn tablespaces(&self) -> Result<Vec<(u32, String)>, PgError> {
+        // The two flags of `pg_ls_dir` are `missing_ok` and `include_dot_dirs`. `OFFSET 0` makes the server filter the
+        // names before it casts them to OIDs.
         let sql = "SELECT name, location FROM (SELECT name FROM pg_ls_dir('pg_tblspc', false, false) AS name \
                    WHERE name ~ '^[0-9]+$' OFFSET 0) AS links, pg_tablespace_location(name::oid) AS location \
                    WHERE location LIKE '/%' ORDER BY 1";
@@ -171,6 +180,7 @@ impl Source {
 
     /// Lists a directory. An empty `directory` means the data directory.
     pub async fn list(&self, directory: &str) -> Result<Vec<Entry>, PgError> {
+        // The SQL condition `true` matches every entry.
         self.list_where(directory, "true").await
     }
 
@@ -187,6 +197,7 @@ impl Source {
             "" => String::new(),
             directory => format!("{directory}/"),
         };
+        // Each `true` is `missing_ok`, so a vanished file has a NULL size. `false` omits `.` and `..`.
         let sql = format!(
             "SELECT name, size, isdir::text FROM pg_ls_dir({}, true, false) AS name, pg_stat_file({} || name, true) \
              WHERE {condition} AND size IS NOT NULL",

@@ -76,6 +76,7 @@ struct CopyState {
 
 /// A slot copy that was written to `pg_replslot`.
 struct SlotCopy {
+    /// When the copy was installed.
     at: Instant,
     /// The ID of the data directory that received the copy. A data directory loses its slots when it is rewound or
     /// reinitialized.
@@ -87,20 +88,20 @@ struct SlotCopy {
 impl SlotCopy {
     /// Describes a copy installed at `at`. If the `previous` copy was installed in the same data directory within twice
     /// the longest retry delay, it counts as lost, which lengthens the next delay.
-    fn after(previous: Option<&SlotCopy>, data: Option<DataId>, at: Instant) -> SlotCopy {
+    fn after(previous: Option<&SlotCopy>, data_dir_id: Option<DataId>, at: Instant) -> SlotCopy {
         let longest_delay = RETRY_DELAYS[RETRY_DELAYS.len() - 1];
         let lost_copy =
-            previous.filter(|previous| previous.data == data && at - previous.at < 2 * longest_delay);
+            previous.filter(|previous| previous.data == data_dir_id && at - previous.at < 2 * longest_delay);
         SlotCopy {
             at,
-            data,
+            data: data_dir_id,
             failures: lost_copy.map_or(0, |previous| previous.failures + 1),
         }
     }
 
     /// Whether the slot may be copied again: the data directory was replaced, or the retry delay has passed.
-    fn may_repeat(&self, data: Option<DataId>, now: Instant) -> bool {
-        self.data != data || now - self.at >= RETRY_DELAYS[self.failures.min(RETRY_DELAYS.len() - 1)]
+    fn may_repeat(&self, data_dir_id: Option<DataId>, now: Instant) -> bool {
+        self.data != data_dir_id || now - self.at >= RETRY_DELAYS[self.failures.min(RETRY_DELAYS.len() - 1)]
     }
 }
 
@@ -119,8 +120,8 @@ impl LogicalSlotCopies {
         };
     }
 
-    /// Reports which slots the standby lacks, whether a restart would install any, and whether the server with the
-    /// process ID `postmaster` has yet to be compared with the primary.
+    /// Reports which slots the standby lacks (`names`), whether a restart would install any (`at_start`), and whether
+    /// the server with the process ID `postmaster` has yet to be compared with the primary (`unchecked`).
     pub(crate) fn missing(&self, postmaster: Option<i32>) -> MissingSlots {
         let state = self.lock();
         MissingSlots {
@@ -181,7 +182,8 @@ impl LogicalSlots<'_> {
                 .installed
                 .retain(|name, _| primary_slots.iter().any(|slot| slot.name == *name));
             // A local copy also shows that the primary had the slot. It may have dropped it while this node was down,
-            // and a leftover copy would hold back vacuum forever.
+            // and a leftover copy would hold back vacuum forever. On older versions, every logical slot of a standby is
+            // a copy.
             let data_dir = &self.config.data_dir;
             let copies = local_slots.iter().filter(|slot| {
                 self.instance.major() < STANDBY_DECODING_VERSION || state_file::is_copy(data_dir, &slot.name)
@@ -190,6 +192,8 @@ impl LogicalSlots<'_> {
                 .seen_on_primary
                 .1
                 .extend(copies.map(|slot| slot.name.clone()));
+            // The plan lists the local copies to drop (`remove`), the primary's slots that need a copy (`missing`), and
+            // the copies to move forward (`advance`).
             let sync_plan = plan(
                 &local_slots,
                 &primary_slots,
@@ -255,6 +259,7 @@ impl LogicalSlots<'_> {
                 .get(name)
                 .is_some_and(|installed| installed.at.elapsed() <= age)
         };
+        // Only copies are dropped. Slots whose names start with `SLOT_PREFIX` are the agent's own physical slots.
         let stale_name_literals: Vec<String> = slot_names(data_dir)
             .iter()
             .flatten()
@@ -294,7 +299,9 @@ impl LogicalSlots<'_> {
         Ok(rows.into_iter().filter_map(parse_slot).collect())
     }
 
-    /// Stages the missing slots that have existed for long enough.
+    /// Stages the `missing` slots that have existed for long enough and are not waiting for a retry delay.
+    /// `syncs_natively` means that `sync_replication_slots` is on, and `free_slots` is how many more slots the standby
+    /// can hold.
     async fn stage(
         self,
         primary_session: &Session,
@@ -353,6 +360,7 @@ impl LogicalSlots<'_> {
                 );
                 continue;
             }
+            // Fetch up to 64 KiB of the state file from its start. `false` makes a missing file an error.
             let path = sql_literal(&format!("pg_replslot/{}/state", slot.name));
             let sql = format!("SELECT encode(pg_read_binary_file({path}, 0, 65536, false), 'hex')");
             let text = primary_session
