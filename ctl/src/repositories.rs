@@ -98,6 +98,8 @@ impl RepositoryArgs {
             node, mut postgres, ..
         } = self.parse()?;
         if let Some(state_dir) = node.and_then(|node| node.state_dir) {
+            // After a major upgrade, the node's current directories are recorded in its state directory, not in the
+            // file.
             postgres.follow_upgrades(&state_dir);
         }
         Ok(postgres)
@@ -141,6 +143,8 @@ impl RepositoryArgs {
                 return Err(Failure::usage(message));
             }
         }
+        // Under root, new files take their permissions from the repository, so that the server's user can still use
+        // them.
         for repository in &mut repositories {
             repository.inherit_permissions = nix::unistd::Uid::effective().is_root();
         }
@@ -177,6 +181,8 @@ impl RepositoryArgs {
         Ok(opened)
     }
 
+    /// Opens the repository and selects one incarnation of `cluster`: the one given with `--incarnation`, or else the
+    /// one with this node's system identifier, or else the only one.
     async fn open_one(
         &self,
         config: RepositoryConfig,

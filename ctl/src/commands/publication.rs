@@ -1,8 +1,5 @@
 //! `pgctl publication`: creates and shows logical replication publications. It connects to the server directly and
 //! needs no agent.
-//!
-//! The JSON output keeps its released names: `readers` are the consumers' replication slots, `reads_now` means that a
-//! consumer is connected, and `behind_bytes` is its lag.
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes};
@@ -61,7 +58,8 @@ struct Create {
 #[derive(Serialize)]
 struct PublicationsOutput {
     publications: Vec<Publication>,
-    /// The logical replication slots, one per consumer.
+    /// The logical replication slots, one per consumer. The field names in this output are part of the public JSON
+    /// format.
     readers: Vec<LogicalSlot>,
 }
 
@@ -89,12 +87,14 @@ const WITHOUT_IDENTITY: &str = "SELECT c.oid::regclass::text FROM pg_class c JOI
     WHERE c.relkind IN ('r', 'p') AND c.relpersistence = 'p' AND n.nspname !~ '^(pg_|information_schema$)' \
     AND (c.relreplident = 'n' OR c.relreplident = 'd' \
          AND NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisprimary))";
+/// Selects each publication's name, tables and operations.
 const PUBLICATIONS: &str = "SELECT p.pubname, CASE WHEN p.puballtables THEN 'all' ELSE \
     coalesce((SELECT string_agg(format('%I.%I', t.schemaname, t.tablename), ', ' ORDER BY 1) \
               FROM pg_publication_tables t WHERE t.pubname = p.pubname), 'none') END, \
     concat_ws(', ', CASE WHEN pubinsert THEN 'insert' END, CASE WHEN pubupdate THEN 'update' END, \
               CASE WHEN pubdelete THEN 'delete' END, CASE WHEN pubtruncate THEN 'truncate' END) \
     FROM pg_publication p ORDER BY 1";
+/// Selects the fields of `LogicalSlot`, in order. On a standby, the lag is measured from the replay position.
 const LOGICAL_SLOTS: &str = "SELECT slot_name, active, pg_wal_lsn_diff(CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
     ELSE pg_current_wal_lsn() END, confirmed_flush_lsn)::bigint, wal_status FROM pg_replication_slots \
     WHERE slot_type = 'logical' AND database = current_database() ORDER BY 1";
@@ -108,6 +108,7 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
 
 impl Create {
     async fn run(&self) -> Result<(), Failure> {
+        // `connect(None)` uses the database that the connection string names.
         let client = Server::parse(&self.string)?.connect(None).await?;
         let level = rows(&client, "SHOW wal_level").await?;
         if level.concat().first().and_then(|level| level.as_deref()) != Some("logical") {
@@ -121,6 +122,7 @@ impl Create {
         }
         if !self.inserts_only {
             let filter = self.table_filter(&client).await?;
+            // Each row has one nullable column, the table name.
             let missing_identity = rows(&client, &format!("{WITHOUT_IDENTITY} {filter}")).await?;
             let missing_identity: Vec<String> = missing_identity.into_iter().flatten().flatten().collect();
             if !missing_identity.is_empty() {
@@ -145,7 +147,7 @@ impl Create {
     /// Returns the SQL condition that restricts a query to the tables to be published.
     async fn table_filter(&self, client: &Client) -> Result<String, Failure> {
         if !self.tables.is_empty() {
-            // Table names are resolved with the user's path, as in CREATE PUBLICATION.
+            // Resolve the table names to OIDs with the user's `search_path`, as CREATE PUBLICATION does.
             let casts: Vec<String> = self
                 .tables
                 .iter()
@@ -184,8 +186,8 @@ impl Create {
     }
 }
 
-async fn show(format: Format, string: &str) -> Result<(), Failure> {
-    let client = Server::parse(string)?.connect(None).await?;
+async fn show(format: Format, connection_string: &str) -> Result<(), Failure> {
+    let client = Server::parse(connection_string)?.connect(None).await?;
     let text = |value: &Option<String>| value.clone().unwrap_or_default();
     let publications = rows(&client, PUBLICATIONS).await?;
     let publications = publications.iter().map(|row| Publication {

@@ -1,8 +1,7 @@
 //! `pgctl restart`: restarts servers one at a time. By default, the primary restarts last, after a switchover.
 //!
 //! The command asks an agent for a plan, has the user confirm it, submits it and follows its progress. The agents
-//! perform the restart. In a plan, `lowered` lists the parameters that must be lowered on the primary before the
-//! standbys, and `unconfirmed` lists the nodes that have not reported on the current settings.
+//! perform the restart.
 
 use super::{CommandContext, procedure, select_data_nodes};
 use crate::failure::Failure;
@@ -65,6 +64,8 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     }
     let due = parse_future_time("--at", args.at.as_deref())?;
     let plan = plan(&ctx.session, args).await?;
+    // A node is unconfirmed if it has not reported on the current settings, so it is unknown whether it needs a
+    // restart. The planned nodes are restarted anyway, but the command then fails.
     let (changed, unconfirmed_nodes) = (!plan.nodes.is_empty(), &plan.unconfirmed);
     if changed {
         restart(ctx, args, &plan, due).await?;
@@ -102,8 +103,10 @@ fn reject_overridden_settings(plan: &RestartPlan) -> Result<(), Failure> {
     }
 }
 
+/// Asks an agent which nodes to restart, and in which order.
 async fn plan(session: &Session, args: &Args) -> Result<RestartPlan, Failure> {
     let started = Instant::now();
+    // Wait for an agent that is still starting up.
     let cluster = loop {
         match loaded_cluster(session).await {
             Err(Failure::Refused { id, .. })
@@ -114,6 +117,7 @@ async fn plan(session: &Session, args: &Args) -> Result<RestartPlan, Failure> {
             answer => break answer?,
         }
     };
+    // This call only validates the node names.
     select_data_nodes(&cluster, &args.nodes)?;
     let request = PlanRestartRequest {
         nodes: args.nodes.clone(),
@@ -121,6 +125,8 @@ async fn plan(session: &Session, args: &Args) -> Result<RestartPlan, Failure> {
         in_place: args.in_place,
     };
     let rpc = async |mut client: procedure::Client| client.plan_restart(request.clone()).await;
+    // The feature level tells which features every agent supports. Procedures, the long operations that the agents
+    // execute, require `PROCEDURE_LEVEL`. Below it, a failed call may mean that the agents are too old.
     let supports_procedures = cluster
         .feature_level
         .as_ref()
@@ -134,6 +140,8 @@ async fn plan(session: &Session, args: &Args) -> Result<RestartPlan, Failure> {
 
 /// Plans the restart locally, because agents of version 0.2.0 do not implement `PlanRestart`.
 fn plan_for_older_agents(cluster: &Cluster, args: &Args) -> Result<RestartPlan, Failure> {
+    // `holder` marks the primary. `lowered` lists parameters, such as `max_connections`, whose lower value must take
+    // effect on the primary before the standbys. An empty list of names selects all data nodes.
     let candidate = |member: &Member| RestartCandidate {
         node: member.name.clone(),
         is_primary: member.holder,
@@ -168,12 +176,15 @@ async fn loaded_cluster(session: &Session) -> Result<Cluster, Failure> {
     Ok(cluster)
 }
 
+/// Confirms and submits the plan. If `due` (Unix milliseconds) is set, the restart is only scheduled. Otherwise, this
+/// waits for it to finish.
 async fn restart(
     ctx: &CommandContext,
     args: &Args,
     plan: &RestartPlan,
     due: Option<i64>,
 ) -> Result<(), Failure> {
+    // `plan.primary` is empty unless the primary restarts. If it does, warn that unlogged tables will be emptied.
     if !plan.primary.is_empty() {
         output::warn_unlogged("the restart");
     }
@@ -181,6 +192,7 @@ async fn restart(
     let request = RestartServersRequest {
         request: Session::request_id(),
         nodes: plan.nodes.clone(),
+        // Zero means that the restart starts now.
         due_unix_ms: due.map_or(0, i64::unsigned_abs),
         in_place: plan.in_place,
         cancel: false,
@@ -224,6 +236,8 @@ async fn cancel(ctx: &CommandContext) -> Result<(), Failure> {
 
 fn confirmation_prompt(plan: &RestartPlan, due: Option<i64>) -> String {
     let when = due.map(|due| format!(" at {}", utc(due.unsigned_abs())));
+    // An empty name means that the primary does not restart. `in_place` means that it restarts without a switchover.
+    // `lowered` lists the parameters that force this, because they must be lowered on the primary first.
     let impact = match (plan.primary.as_str(), plan.in_place) {
         ("", _) => String::new(),
         (primary, true) if plan.lowered.is_empty() => {
@@ -251,21 +265,25 @@ async fn follow(ctx: &CommandContext, request_id: &str, mut remaining: Vec<Strin
         let Ok(cluster) = session.cluster().await else {
             continue;
         };
+        // `last_restart` is the outcome of the latest finished restart, and `restart` is the one in progress.
         let ended = cluster.last_restart.filter(|last| last.request == request_id);
         let active = cluster.restart.filter(|active| active.request == request_id);
         if active.is_none() && ended.is_none() {
             // The responding agent has not applied the request yet.
             continue;
         }
-        let waiting = active.map(|active| active.left).unwrap_or_default();
-        let succeeded = ended.as_ref().is_none_or(|ended| ended.succeeded);
-        let restarted = remaining.extract_if(.., |name| succeeded && !waiting.contains(name));
+        // `left` lists the nodes that have not restarted yet. A node that is no longer in it has restarted, unless the
+        // restart has failed.
+        let not_yet_restarted = active.map(|active| active.left).unwrap_or_default();
+        let has_not_failed = ended.as_ref().is_none_or(|ended| ended.succeeded);
+        let restarted = remaining.extract_if(.., |name| has_not_failed && !not_yet_restarted.contains(name));
         for name in restarted {
             output::step(ctx.format, format!("{name}: restarted"))?;
             last_progress = Instant::now();
         }
         match ended {
             Some(ended) if ended.succeeded => {
+                // Give every agent time to report the result, so that the user's next command sees it.
                 session.wait_until_visible().await;
                 return Ok(());
             }
@@ -289,8 +307,8 @@ async fn follow(ctx: &CommandContext, request_id: &str, mut remaining: Vec<Strin
     }
 }
 
-/// Summarizes a pending or running restart. In the protobuf message, `left` lists the nodes that remain, and `turn`
-/// names the one that is restarting now.
+/// Summarizes a scheduled or running restart. In the protobuf message, `left` lists the nodes that remain, `turn` names
+/// the one that is restarting now (empty if none is), and `due_unix_ms` is 0 unless the restart was scheduled.
 pub fn describe_restart(restart: &RestartOrder) -> String {
     let left = restart.left.join(", ");
     match (restart.turn.as_str(), restart.due_unix_ms) {

@@ -2,7 +2,10 @@
 //!
 //! This file implements `--into` and `--preview`: it plans the restore (backup, timeline and WAL), restores the files
 //! and configures recovery. The user then starts the server. `in_place` handles the running cluster, and `table`
-//! handles `--scratch`. An incarnation is the archive of one cluster name and system identifier in a repository.
+//! handles `--scratch`.
+//!
+//! A repository can hold the archives of several clusters. `incarnation_key` selects the one to restore from, which
+//! belongs to one cluster name and system identifier.
 
 mod account;
 mod in_place;
@@ -197,6 +200,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         return table::run(globals.output, args, scratch_dir).await;
     }
     let format = globals.output;
+    // `which` holds the options that select the repository and the cluster. `mappings` says where each tablespace goes.
     let opened = args.which.open().await?;
     let planned = plan_restore(args, &opened).await?;
     let mappings = tablespaces::map_locations(args, &planned)?;
@@ -205,6 +209,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         (into, _) => return preview(format, planned, into.as_deref(), mappings),
     };
     tablespaces::check(args, into, &planned, &mappings)?;
+    // `postgres` is the local `[postgres]` configuration. `account` is the operating system user that will own the
+    // files when root runs the restore.
     let postgres = args.which.postgres()?;
     let account = Account::resolve(args.os_user.as_deref(), postgres.os_user.as_deref())?;
     let restored = restore(args, into, &opened, &planned, &mappings, account.as_ref()).await?;
@@ -212,7 +218,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let sudo = account
         .map(|account| format!("sudo -u {} ", account.name()))
         .unwrap_or_default();
-    // Debian does not put pg_ctl on the PATH.
+    // Debian does not put `pg_ctl` on the PATH, so look up the directory for the backup's major version. That is
+    // `server_version_num` divided by 10,000: 170004 is version 17.
     let bin_dir = postgres
         .bin_dir(planned.entry.server_version / 10_000)
         .unwrap_or_default();
@@ -262,12 +269,14 @@ fn shell_word(path: &Path) -> String {
     }
 }
 
-/// A restore plan, with the backup (`entry`) and the archived WAL that it uses.
+/// A restore plan, with the backup and the archived WAL that it uses.
 struct PreparedPlan {
     plan: RestorePlan,
+    /// The backup to restore.
     entry: BackupMetadata,
+    /// The listing of the archived WAL from which the plan was made.
     wal_inventory: Inventory,
-    /// The minimum size of the data directory in bytes, and of each tablespace.
+    /// The minimum sizes in bytes: `.0` is that of the data directory, and `.1` has that of each tablespace.
     sizes: (u64, Vec<Tablespace>),
     /// The estimated cost of the restore.
     forecast: RestoreEstimate,
@@ -344,7 +353,7 @@ async fn plan_from_inventory(
             "Check `pgctl backup list` and `pgctl wal holes`.",
         )
     })?;
-    // Without --backup, a transaction ID or restore point must be found in the WAL (`target_at`).
+    // Without --backup, a transaction ID or restore point must be found in the WAL. `target_at` is where it was found.
     let needs_search =
         args.backup.is_none() && matches!(target, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_));
     if needs_search && plan.target_at.is_none() {
@@ -410,7 +419,7 @@ async fn restore(
         ..
     } = planned;
     if let Some(account) = account {
-        // A tablespace that is not remapped takes its path from the backup, which `provide_dir` does not trust.
+        // The flag marks a path as untrusted. That of a tablespace that is not remapped comes from the backup.
         for mapping in mappings {
             account.provide_dir(&mapping.to, mapping.to == mapping.from)?;
         }
@@ -536,7 +545,7 @@ fn preview(
     lines.try_for_each(output::line)
 }
 
-/// Formats the plan for the user, including any gaps in the WAL archive (`holes`).
+/// Formats the plan for the user. `holes` are gaps in the WAL archive, and `reach` is the last segment before any gap.
 fn describe(planned: &PreparedPlan) -> Vec<String> {
     let PreparedPlan {
         plan,
@@ -583,7 +592,7 @@ fn create_destination(into: &Path) -> Result<PathBuf, Failure> {
     into.canonicalize().map_err(failed)
 }
 
-/// Replaces the status line on a terminal, to show progress during slow phases.
+/// Replaces the status line on a terminal, to show progress during slow phases. An empty `text` clears the line.
 fn show_status_line(text: &str) {
     if std::io::IsTerminal::is_terminal(&std::io::stderr()) {
         eprint!("\r\x1b[K{text}");

@@ -1,7 +1,8 @@
 //! `pgctl init` and `pgctl join`: configure and start a node with one command.
 //!
 //! Both commands complete their checks before they write any permanent file, and are safe to run again after a failure
-//! at any point.
+//! at any point. Until the checks have passed, the cluster secret is held in a `NewFile`, which deletes its file when
+//! it is dropped unless `finish` has been called.
 
 mod encryption;
 mod machine;
@@ -149,13 +150,15 @@ pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
         None => {
             let secret = trust::Secret::generate().map_err(|error| Failure::local(error.to_string()))?;
             let secret = new_secret_file(config, &secret.to_line())?;
+            // Each `None` here and in the next call means that there is no existing cluster to join.
             let file = NodeFile::new(config, node, cluster_name, machine::address(node, None)?, None)?;
             network::check_ports(&file, None).await?;
-            // A new database has no system identifier yet.
-            let incarnation = file.system_id().map_or("new".to_owned(), |id| id.to_string());
+            // A repository stores a cluster's archive under its name and system identifier, together called an
+            // incarnation. A new database has no system identifier yet, so "new" stands in for it.
+            let system_id = file.system_id().map_or("new".to_owned(), |id| id.to_string());
             encryption::check(
                 &file.repositories()?,
-                &IncarnationKey::from_parts(cluster_name, &incarnation),
+                &IncarnationKey::from_parts(cluster_name, &system_id),
             )
             .await?;
             file.install()?;
@@ -223,7 +226,7 @@ pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
 /// Runs `pgctl join`: fetches the cluster secret, writes the configuration, registers the node and starts the agent.
 pub async fn join(globals: Globals, args: &JoinArgs) -> Result<(), Failure> {
     let Options { node, config, .. } = &args.options;
-    // Parse the argument as an agent's address.
+    // Parse the argument as an agent's address. `parse` takes and returns a list, which here has one element.
     let member = crate::context::parse([args.member.as_str()])?.concat();
     let existing = NodeFile::existing(config, node, None)?;
     let secret_file = existing
@@ -256,9 +259,9 @@ pub async fn join(globals: Globals, args: &JoinArgs) -> Result<(), Failure> {
     if is_new {
         network::check_ports(&file, Some((&session, &cluster))).await?;
     }
-    // A repository stores a cluster's archive under its name and system identifier, together called an incarnation.
-    let incarnation = Some(cluster.system_id.as_str()).filter(|id| !id.is_empty());
-    let incarnation_key = IncarnationKey::from_parts(&cluster.name, incarnation.unwrap_or("new"));
+    // Check the encryption of the cluster's archive. As in `init`, "new" stands in for a missing system identifier.
+    let system_id = Some(cluster.system_id.as_str()).filter(|id| !id.is_empty());
+    let incarnation_key = IncarnationKey::from_parts(&cluster.name, system_id.unwrap_or("new"));
     encryption::check(&file.repositories()?, &incarnation_key).await?;
     // Write `node.toml` with the cluster's current members, so that the agent joins them.
     file.list_members(&cluster)?;
@@ -308,6 +311,7 @@ pub async fn join(globals: Globals, args: &JoinArgs) -> Result<(), Failure> {
 
 /// Creates a session with one agent that authenticates with the credential in `secret_file`.
 fn open_session(globals: &Globals, agent: &str, secret_file: &Path) -> Result<Session, Failure> {
+    // `None`: no cluster name is needed to find the file. `false`: do not connect in plaintext.
     let trust = crate::credentials::trust(Some(secret_file), None, false)?;
     Ok(Session::new(vec![agent.to_owned()], globals.timeout, trust))
 }
@@ -345,6 +349,7 @@ async fn fetch_secret(
     config: &Path,
 ) -> Result<String, Failure> {
     let path = config.with_file_name(format!("invitation-{}", std::process::id()));
+    // A session reads its credential from a file. This one is never finished, so it is deleted on return.
     let _invitation = private_file(&path, &token::credential(token)?, 0o600)?;
     let rpc = async |mut client: Client| client.join(JoinRequest {}).await;
     Ok(open_session(globals, member, &path)?
@@ -377,7 +382,8 @@ async fn wait_until_ready(
             eprintln!("{name}: {state}");
             state.clone_into(&mut last_state);
         }
-        // These states without an error count as progress, and restart the timeout.
+        // A node in these states is copying the database or catching up. Unless it reports an error, that counts as
+        // progress and restarts the timeout.
         if detail.is_empty() && ["busy", "catching-up"].contains(&state) {
             last_progress_at = Instant::now();
         }

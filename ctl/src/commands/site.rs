@@ -1,9 +1,9 @@
 //! `pgctl site`: turns a cluster into a standby cluster, which is read-only and replicates from a cluster at another
 //! site, or promotes it.
 //!
-//! Both use the `DirectSite` RPC: a request with a connection string in `follow` makes this cluster a standby, and one
-//! without promotes it. Other released field names: `even_if_it_serves` means "force", `holder` is the primary,
-//! `follows` is the source cluster, and `lead` is the node that streams from it.
+//! Both commands ask for confirmation, send a `DirectSite` request, and wait until the agents have made the change. A
+//! request with a connection string in `follow` makes this cluster a standby, and one without promotes it. In the
+//! cluster's status, `site` is set only for a standby cluster, and `holder` is the name of the primary.
 
 use super::{CommandContext, procedure};
 use crate::failure::Failure;
@@ -21,7 +21,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long to retry the verification that the other cluster has every commit. It requires the former primary to be
 /// running again.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The IDs of errors that a restart in progress can cause.
+/// The IDs of refusals that a restart in progress can cause, and after which the request is therefore repeated.
 const TRANSIENT: [&str; 4] = [
     "other-site-serves",
     "site-lacks-wal",
@@ -103,7 +103,8 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     }
 }
 
-/// Describes the state of a standby cluster.
+/// Describes the state of a standby cluster. `follows` holds the addresses of the source cluster. `lead` is the node
+/// chosen to stream from it (empty if there is none), and `streams` tells whether it currently does.
 pub fn describe_site(site: &Site) -> String {
     let age = site
         .replay_age_ms
@@ -119,6 +120,7 @@ pub fn describe_site(site: &Site) -> String {
     match site.phase.as_str() {
         "stopping" => format!("is shutting down its primary to follow {}", site.follows),
         "taking-over" => format!("is taking over from {}", site.follows),
+        // The remaining phase is "following".
         _ => format!("follows {}: {lead}", site.follows),
     }
 }
@@ -152,6 +154,7 @@ async fn follow(ctx: &CommandContext, args: &Follow) -> Result<(), Failure> {
         request: Session::request_id(),
         follow: conninfo,
         slot: args.slot.clone(),
+        // This skips the checks of the other cluster.
         even_if_it_serves: args.force,
         verify_handover: false,
     };
@@ -160,8 +163,8 @@ async fn follow(ctx: &CommandContext, args: &Follow) -> Result<(), Failure> {
         site.is_some_and(|site| site.phase == "following")
     })
     .await?;
-    // Verify that the other cluster has every commit, unless this cluster never had a primary. Repeating the command
-    // repeats the verification.
+    // Verify that the other cluster has every commit, unless this cluster never had a primary (`history` lists its
+    // primaries). A request with `verify_handover` changes nothing. Repeating the command repeats the verification.
     if !args.force && !before.history.is_empty() {
         let verify = DirectSiteRequest {
             verify_handover: true,
@@ -224,6 +227,7 @@ async fn send_with_retries(
 ) -> Result<(), Failure> {
     let rpc = async |mut client: Client| client.direct_site(request.clone()).await;
     let started = Instant::now();
+    // `wait` is a timeout that is extended when `observe` sees a server that is stopping, starting or replaying WAL.
     let mut wait = RecoveryWait::new(timeout);
     while let Err(failure) = ctx.session.call(Intent::Write, rpc).await {
         let transient = matches!(&failure, Failure::Refused { id, .. } if TRANSIENT.contains(&id.as_str()));
@@ -262,6 +266,7 @@ async fn run_procedure(
         if let Ok(cluster) = ctx.session.cluster().await
             && is_done(&cluster)
         {
+            // Give every agent time to report the result, so that the user's next command sees it.
             ctx.session.wait_until_visible().await;
             return Ok(cluster);
         }

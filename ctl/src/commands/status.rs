@@ -125,6 +125,7 @@ pub(super) fn lines(cluster: &Cluster) -> Vec<String> {
     if let Some(level) = cluster.feature_level.as_ref().and_then(describe_feature_level) {
         add_line("feature level", level);
     }
+    // `history` lists the changes of primary. Each has the time at which the lease was granted and its new holder.
     if let Some(last) = cluster.history.last() {
         add_line(
             "last change",
@@ -137,6 +138,7 @@ pub(super) fn lines(cluster: &Cluster) -> Vec<String> {
             ),
         );
     }
+    // Show the operations and restrictions that are in effect.
     if let Some(pause) = &cluster.pause {
         add_line(
             "paused",
@@ -151,6 +153,8 @@ pub(super) fn lines(cluster: &Cluster) -> Vec<String> {
             ),
         );
     }
+    // `clients_refused` is the reason why clients are refused, and `restore` describes an in-place restore. Each is
+    // empty if it does not apply.
     if !cluster.clients_refused.is_empty() {
         add_line("clients", format!("refused: {}", cluster.clients_refused));
     }
@@ -183,7 +187,8 @@ pub(super) fn lines(cluster: &Cluster) -> Vec<String> {
             format!("to {}, since {}", request.to, utc(request.since_unix_ms)),
         );
     }
-    // An agent too old to report `open_port` has no authentication either.
+    // Warn about agents that accept requests without authentication (`open_port`). An agent too old to report this has
+    // no authentication either. Members without `report_age_ms` have sent no report, so nothing is known about them.
     let reporting = cluster
         .members
         .iter()

@@ -106,8 +106,9 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
 
 impl Create {
     async fn run(&self) -> Result<(), Failure> {
-        let client = Server::parse(&self.string)?.connect(None).await?;
+        let subscriber = Server::parse(&self.string)?.connect(None).await?;
         let publisher = Server::parse(&self.from)?.connect(None).await?;
+        // Check that the publications exist on the publisher.
         let names: Vec<String> = self
             .publications
             .iter()
@@ -130,6 +131,7 @@ impl Create {
                     .to_owned(),
             });
         }
+        // Check that each published table exists on the subscriber. `to_regclass` returns NULL for a missing one.
         let published = format!(
             "SELECT DISTINCT format('%I.%I', schemaname, tablename) FROM pg_publication_tables WHERE pubname IN ({names})"
         );
@@ -140,7 +142,7 @@ impl Create {
             .flatten()
             .flatten()
         {
-            let found = rows(&client, &format!("SELECT to_regclass({})", literal(&table))).await?;
+            let found = rows(&subscriber, &format!("SELECT to_regclass({})", literal(&table))).await?;
             if found.concat().first().is_none_or(Option::is_none) {
                 missing.push(table);
             }
@@ -158,6 +160,7 @@ impl Create {
                 ),
             });
         }
+        // Create the subscription. `name` quotes an SQL identifier.
         let publications: Vec<String> = self
             .publications
             .iter()
@@ -171,7 +174,7 @@ impl Create {
             !self.no_copy
         );
         // This statement cannot run in a transaction block.
-        rows_with_user_path(&client, &sql).await?;
+        rows_with_user_path(&subscriber, &sql).await?;
         output::line(format!(
             "subscription \"{}\" created; \"pgctl subscription show\" shows its progress",
             self.name
@@ -183,7 +186,8 @@ async fn show(format: Format, connection_string: &str) -> Result<(), Failure> {
     let client = Server::parse(connection_string)?.connect(None).await?;
     // The view does not exist before PostgreSQL 15.
     let statistics = rows(&client, STATISTICS).await.unwrap_or_default();
-    // Sums the statistics columns of a subscription whose names pass the filter. Yields `None` if there is none.
+    // Adds up a subscription's counters in the columns whose names the given filter accepts. Yields `None` if this
+    // version of PostgreSQL has no such column.
     let sum_counters = |subscription_name: &str, counts: &dyn Fn(&str) -> bool| {
         let row = statistics
             .iter()
@@ -199,6 +203,7 @@ async fn show(format: Format, connection_string: &str) -> Result<(), Failure> {
     };
     let mut subscriptions = Vec::new();
     for row in rows(&client, STATES).await? {
+        // The column numbers are listed at `STATES`. PostgreSQL prints a true value as "t".
         let text = |column: usize| row[column].clone().unwrap_or_default();
         let number = |column: usize| text(column).parse().unwrap_or_default();
         subscriptions.push(Subscription {
@@ -265,13 +270,13 @@ async fn publisher_lag(conninfo: &str, slot: &str) -> Option<u64> {
 
 /// Sets each sequence on the subscriber to the publisher's value plus `ahead` increments.
 async fn sequences(subscription: &str, connection_string: &str, ahead: u32) -> Result<(), Failure> {
-    let client = Server::parse(connection_string)?.connect(None).await?;
+    let subscriber = Server::parse(connection_string)?.connect(None).await?;
     let conninfo = format!(
         "SELECT subconninfo FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
          WHERE d.datname = current_database() AND s.subname = {}",
         literal(subscription)
     );
-    let conninfo = rows(&client, &conninfo)
+    let conninfo = rows(&subscriber, &conninfo)
         .await?
         .concat()
         .into_iter()
@@ -288,13 +293,14 @@ async fn sequences(subscription: &str, connection_string: &str, ahead: u32) -> R
         let (Some(sequence), Some(value)) = (&row[0], &row[1]) else {
             continue;
         };
-        updated_count += usize::from(advance(&client, sequence, value, ahead).await?);
+        updated_count += usize::from(advance(&subscriber, sequence, value, ahead).await?);
     }
     output::line(format!("{updated_count} sequences were set"))
 }
 
-/// Advances a sequence in its direction, but never moves it back, so that values used on the subscriber are not reused.
-/// Returns false if the subscriber has no such sequence.
+/// Sets a sequence on the subscriber to the publisher's `value` plus `ahead` increments. It never moves the sequence
+/// against its direction, so that values used on the subscriber are not reused. Returns false if the subscriber has no
+/// such sequence.
 async fn advance(client: &Client, sequence: &str, value: &str, ahead: u32) -> Result<bool, Failure> {
     let sequence_literal = literal(sequence);
     let sql = format!(

@@ -35,9 +35,10 @@ pub struct Args {
     once: bool,
 }
 
-/// The samples from earlier refreshes: each node's WAL position, and when it was observed.
+/// The samples from earlier refreshes, by node name. They yield the WAL rates and the lag charts.
 #[derive(Default)]
 struct Samples {
+    /// When each node was last sampled, and its WAL position in bytes at that time.
     last_seen: BTreeMap<String, (Instant, u64)>,
     /// Each standby's latest replay lags.
     lags: BTreeMap<String, VecDeque<Option<u64>>>,
@@ -51,6 +52,7 @@ impl Samples {
     fn lag_chart(&mut self, member: &Member) -> Option<String> {
         const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
         let lags = self.lags.entry(member.name.clone()).or_default();
+        // A "silent" member has stopped reporting, so its last lag is outdated and counts as unknown.
         lags.push_back(member.replay_lag_bytes.filter(|_| member.state != "silent"));
         lags.drain(..lags.len().saturating_sub(LAG_SAMPLES));
         let peak = lags.iter().flatten().max().copied()?;
@@ -64,7 +66,8 @@ impl Samples {
         ))
     }
 
-    /// Returns the WAL rate in bytes per second since the previous sample, or `None` for the first sample.
+    /// Records the member's WAL position, and returns its growth in bytes per second since the previous sample. Returns
+    /// `None` for the first sample.
     fn rate(&mut self, member: &Member, now: Instant) -> Option<u64> {
         let end = parse_lsn(member.lsn.as_deref()?)?;
         let (previous_time, previous_end) = self.last_seen.insert(member.name.clone(), (now, end))?;
@@ -106,6 +109,7 @@ async fn show(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
                 None
             }
             Ok(cluster) => {
+                // Fetch all events that the cluster keeps (0 excludes none), and show only the last `--events`.
                 let recent_events = events(ctx, 0).await.unwrap_or_default();
                 let skipped = recent_events.len().saturating_sub(args.events);
                 let mut page = page(
@@ -142,7 +146,8 @@ async fn show(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     }
 }
 
-/// Renders one screen, and records this refresh's samples in `positions`.
+/// Renders one screen: the summary, the replication tree, the member table, the lag charts and the events. It also
+/// records this refresh's samples in `samples`.
 fn page<'a>(
     cluster: &Cluster,
     events: impl Iterator<Item = &'a Event>,
@@ -200,7 +205,8 @@ fn page<'a>(
     lines.join("\n")
 }
 
-/// Describes the lease and the operations in progress.
+/// Describes the operations in progress and the lease, which is the time-limited permission to be primary. The member
+/// marked `holder` has it.
 fn activity_lines(cluster: &Cluster) -> Vec<String> {
     let primary = cluster.members.iter().find(|member| member.holder);
     let lease = primary.and_then(|member| member.lease_left_ms);
@@ -225,6 +231,7 @@ fn activity_lines(cluster: &Cluster) -> Vec<String> {
     if !cluster.restore.is_empty() {
         lines.push(format!("restore of the cluster: {}", cluster.restore));
     }
+    // A member is "busy" while its agent runs a job such as `initdb`. `trouble` is its last error, if any.
     let busy_members = cluster.members.iter().filter(|member| member.state == "busy");
     lines.extend(busy_members.map(|member| format!("{} is busy: {}", member.name, member.trouble)));
     lines

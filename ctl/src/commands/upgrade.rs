@@ -4,8 +4,15 @@
 //! rollback switches them back. Most subcommands only send an action in the `order` field of the `Direct` RPC, and
 //! `execute_request` then polls the upgrade's phase until it shows success or failure.
 //!
-//! In phase `following`, the old cluster serves clients and the new one replicates from it. In `switched`, the new
-//! cluster serves them. An "in-place" upgrade uses `pg_upgrade` during the cutover instead of logical replication.
+//! There are two methods:
+//!
+//! * With logical replication, the default, the upgrade waits in phase `following`: the old cluster serves clients and
+//!   the new one replicates from it.
+//! * An "in-place" upgrade (`--pg-upgrade`) runs `pg_upgrade` during the cutover instead. Before the cutover, its phase
+//!   is `building` or `ready`.
+//!
+//! With both, the cutover leads to phase `switched`, in which the new cluster serves clients, and `finish` leads to
+//! `finished`.
 
 mod replacement;
 mod reports;
@@ -242,8 +249,9 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             output::warn_unlogged("the rollback");
             // Without `--accept-data-loss`, the agent rejects the request, so no prompt is needed.
             confirm(question, args.answer.yes || !args.accept_data_loss)?;
-            // This rollback cannot be reverted, so no phase means failure. An agent that still shows `switched` is only
-            // lagging.
+            // Both lists of phases are empty: success means that the upgrade no longer exists, and there is no phase
+            // that indicates failure, because this rollback cannot be reverted. An agent that still shows `switched` is
+            // only lagging.
             let request = DirectRequest {
                 accept_data_loss: args.accept_data_loss,
                 ..request("rollback")
@@ -251,6 +259,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             execute_request(&session, request, &[], &[]).await?;
             output::line("the old version is serving clients again, and the new cluster is removed")
         }
+        // With logical replication, a rollback succeeds in phase `following`, and has failed if it stays `switched`.
         Command::Rollback(args) => {
             confirm("Switch all clients back to the old cluster?", args.answer.yes)?;
             let state = execute_request(
@@ -285,6 +294,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             let state =
                 execute_request(&session, answer.request("finish"), &["finished"], &["switched"]).await?;
             if state.replace {
+                // The upgrade was started with `--replace`, so wait for the new cluster to move to the original ports.
                 replacement::wait(&session, &old).await;
             }
             if globals.output == Format::Json {
@@ -402,7 +412,7 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
         batch: true,
         ..CompareRequest::default()
     };
-    let (mut results, mut differing) = (Vec::new(), 0);
+    let (mut results, mut differing_tables) = (Vec::new(), 0);
     loop {
         let rpc = async |mut client: Client| client.compare(request.clone()).await;
         let reply = call_upgrade(&session, Intent::Read, rpc).await?;
@@ -412,16 +422,18 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
         // A reply describes one table in its own fields and further ones in `more`. Each table is compared in 256
         // parts.
         let more = reply.more.into_iter().map(|it| (it.table, it.rows, it.differing));
-        for (table, rows, parts) in std::iter::once((reply.table, reply.rows, reply.differing)).chain(more) {
-            differing += usize::from(parts > 0);
-            let verdict = match parts {
+        for (table, rows, differing_parts) in
+            std::iter::once((reply.table, reply.rows, reply.differing)).chain(more)
+        {
+            differing_tables += usize::from(differing_parts > 0);
+            let verdict = match differing_parts {
                 0 => "equal".to_owned(),
-                parts => format!("DIFFERS in {parts} of 256 parts"),
+                differing_parts => format!("DIFFERS in {differing_parts} of 256 parts"),
             };
             if globals.output == Format::Table {
                 output::line(format!("{}: {table}, {rows} rows: {verdict}", reply.database))?;
             }
-            results.push(serde_json::json!({ "database": reply.database, "table": table, "rows": rows, "differing": parts }));
+            results.push(serde_json::json!({ "database": reply.database, "table": table, "rows": rows, "differing": differing_parts }));
             request.after_table = table;
         }
         request.after_database = reply.database;
@@ -429,11 +441,11 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
     if globals.output == Format::Json {
         output::json(&results)?;
     }
-    match differing {
+    match differing_tables {
         0 => Ok(()),
         _ => Err(Failure::Refused {
             id: "sides-differ".to_owned(),
-            message: format!("{differing} of {} tables differ", results.len()),
+            message: format!("{differing_tables} of {} tables differ", results.len()),
             hint:
                 "Check whether a client wrote to the subscribing cluster. Run `pgctl upgrade abort` and start again."
                     .to_owned(),
@@ -477,6 +489,7 @@ async fn execute_request(
                     ..finishing
                 });
             }
+            // Otherwise, the upgrade's absence means success only if the caller expects no phase.
             if !success_phases.is_empty() {
                 return Err(unconfirmed_result("the agent reports no upgrade in progress"));
             }
@@ -504,6 +517,8 @@ async fn execute_request(
         }
         // The request has succeeded.
         if success_phases.contains(&upgrade.phase.as_str()) {
+            // Wait until every agent reports the result, except after a finish with `--replace`, when the agents are
+            // moving to the new cluster.
             if !(upgrade.replace && upgrade.phase == "finished") {
                 session.wait_until_visible().await;
             }

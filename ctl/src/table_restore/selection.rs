@@ -12,10 +12,11 @@ const CREATED_IF_ABSENT: [&str; 5] = ["SCHEMA", "TYPE", "DOMAIN", "FUNCTION", "S
 /// Kinds of entries that link a table to another relation or a publication. A table is usable without them.
 const LINKS: [&str; 3] = ["FK CONSTRAINT", "PUBLICATION TABLE", "TABLE ATTACH"];
 
+/// The entries of an archive that are to be restored.
 #[derive(Clone)]
 pub struct Selection<'a> {
     pub toc: &'a Toc,
-    /// The entries that belong to each entry, such as a table's data, indexes and constraints, by the owner's ID.
+    /// Maps the ID of every entry in the archive, selected or not, to its direct parts.
     parts: BTreeMap<u32, Vec<&'a Entry>>,
     /// The IDs of the selected entries.
     ids: BTreeSet<u32>,
@@ -34,8 +35,8 @@ impl<'a> Selection<'a> {
                 .ids
                 .extend(selection.with_parts(root).map(|entry| entry.id));
         }
-        // Select an `INDEX ATTACH` entry only if all of its tables are selected. If the parent index is not restored,
-        // ATTACH PARTITION attaches the partition's index.
+        // An `INDEX ATTACH` entry attaches a partition's index to its parent's index. Select it only if both tables are
+        // selected. If the parent index is not restored, ATTACH PARTITION attaches the partition's index.
         for entry in toc.entries.iter().filter(|entry| entry.kind == "INDEX ATTACH") {
             let mut linked = toc.dependencies(entry).filter(|it| it.is_table()).peekable();
             if linked.peek().is_some() && linked.all(|table| selection.contains(table)) {
@@ -85,8 +86,8 @@ impl<'a> Selection<'a> {
         self.collect_prerequisites(|_| true)
     }
 
-    /// Returns the prerequisites, except indexes and constraints. A prerequisite's own dependencies are included too if
-    /// it can be created and `is_followed` accepts it.
+    /// Returns the prerequisites, except indexes and constraints. The search continues into a prerequisite's own
+    /// dependencies only if it is of a kind in `CREATED_IF_ABSENT` and `is_followed` returns true for it.
     fn collect_prerequisites(&self, is_followed: impl Fn(&Entry) -> bool) -> Vec<&'a Entry> {
         let mut needed = BTreeMap::new();
         let mut pending: Vec<&Entry> = self.entries().collect();
@@ -139,8 +140,8 @@ impl<'a> Selection<'a> {
     /// Warnings about objects that depend on the selection and are not restored with it.
     pub fn not_restored(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        // Depending on an `affected` entry causes a warning. A `covered` entry needs none, because it is selected or
-        // part of an object that already has a warning.
+        // An entry gets a warning if it depends on one in `affected`, which starts as the selection. Entries in
+        // `covered` are skipped, because they are selected or are part of an object that already has a warning.
         let mut affected = self.ids.clone();
         let mut covered = self.ids.clone();
         // An archive lists each object after its dependencies.
@@ -158,11 +159,14 @@ impl<'a> Selection<'a> {
                     cause.describe()
                 ));
                 covered.extend(self.with_parts(entry).map(|part| part.id));
+                // Warn about this object's dependents too, such as a view on a view, but not about those of another
+                // table.
                 if !entry.is_table() {
                     affected.insert(entry.id);
                 }
             }
         }
+        // Large objects are stored outside the tables that refer to them.
         let with_oids = self.tables().into_iter().filter(|table| has_oid_column(table));
         warnings.extend(with_oids.map(|table| {
             format!(
@@ -203,6 +207,7 @@ impl<'a> Selection<'a> {
     }
 }
 
+/// Returns whether the restore creates this kind of prerequisite if the target database lacks it.
 fn can_be_created(entry: &Entry) -> bool {
     CREATED_IF_ABSENT.contains(&entry.kind.as_str())
 }
@@ -258,11 +263,14 @@ fn parts(toc: &Toc) -> BTreeMap<u32, Vec<&Entry>> {
                 let owner = candidates.max_by_key(|table| entry.dependencies.contains(&table.id));
                 owner.into_iter().collect()
             }
+            // These belong to the first relation on which they depend.
             "INDEX" | "STATISTICS" | "SEQUENCE" | "PUBLICATION TABLE" => dependencies
                 .find(|other| other.is_relation())
                 .into_iter()
                 .collect(),
+            // These belong to the object that they describe, which is their first dependency.
             "COMMENT" | "ACL" | "SECURITY LABEL" | "STATISTICS DATA" => dependencies.take(1).collect(),
+            // Other kinds, such as schemas, types, functions and views, are not part of another entry.
             _ => Vec::new(),
         };
         for owner in owners {

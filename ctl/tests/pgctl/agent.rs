@@ -1,7 +1,7 @@
 //! Mock agents that respond from a script, and helpers that run `pgctl` against them.
 //!
-//! The protobuf messages keep some unusual released names: `holder` is the primary, a `Gate` is a check of `pgctl
-//! explain` (`open` means passed, `found` is the detail and `next` the hint), and `request` is a request ID.
+//! A test fills in a `Script`, starts an agent with `scripted`, runs `pgctl` against its address and checks the output.
+//! In the protobuf messages (`wire`), the field `request` is a request ID, and `holder` denotes the primary.
 
 use proto::control::control_server::{Control, ControlServer};
 use proto::control::{
@@ -29,7 +29,9 @@ pub struct Script {
     pub cluster: Cluster,
     /// If set, the error that every write request returns.
     pub refusal: Option<Status>,
+    /// The response to a failover preview: how much data the failover could lose.
     pub risk: FailoverRisk,
+    /// The response to `pgctl fence test`.
     pub fence_test: wire::FenceTest,
     /// The messages for each stream, in the order in which streams are opened. A stream without an outcome simulates a
     /// broken connection.
@@ -88,6 +90,8 @@ impl Control for Agent {
         Err(Status::unimplemented("not scripted"))
     }
     async fn explain(&self, _: Request<wire::ExplainRequest>) -> Result<Response<Explanation>, Status> {
+        // A `Gate` is one check of `pgctl explain`. `open` means that it passed, `found` is the detail, and `next` the
+        // hint.
         let gate = wire::Gate {
             id: "old-holder-is-fenced".to_owned(),
             open: false,
@@ -253,6 +257,7 @@ impl Control for Agent {
         self.write(&request.into_inner().request)
     }
 
+    /// Handles the request to reinitialize a node.
     async fn copy_anew(&self, request: Request<wire::CopyAnewRequest>) -> Result<Response<Change>, Status> {
         self.write(&request.into_inner().request)
     }
@@ -315,6 +320,7 @@ impl Control for Agent {
 pub struct RunningAgent {
     pub agent: Agent,
     pub address: SocketAddr,
+    /// Dropping this sender shuts the server down.
     _stop: oneshot::Sender<()>,
 }
 
@@ -353,6 +359,7 @@ pub fn start(agent: Agent) -> RunningAgent {
     }
 }
 
+/// Starts a mock agent that responds according to `script`.
 pub fn scripted(script: Script) -> RunningAgent {
     start(Agent {
         script: Arc::new(Mutex::new(script)),
@@ -417,7 +424,8 @@ fn fence_layer(state: &str, detail: &str) -> wire::FenceLayer {
     }
 }
 
-/// Returns a healthy cluster with the primary `n1` and the synchronous standby `n2`.
+/// Returns a healthy cluster with the primary `n1` (ID 1) and the synchronous standby `n2`. The standby lags by 2 kB,
+/// and lacks the kernel lease, a packet filter that cuts off its server if the agent fails.
 pub fn cluster() -> Cluster {
     let member = |id: u64, name: &str| wire::Member {
         id,
@@ -469,6 +477,7 @@ pub fn cluster() -> Cluster {
             holder: "n1".to_owned(),
             cause: "failover".to_owned(),
             why: "n3 was silent".to_owned(),
+            // `n1` became the primary at 2024-03-01 00:00:00 UTC, and accepted writes 350 ms later.
             granted_at_unix_ms: 1_709_251_200_000,
             opened_at_unix_ms: Some(1_709_251_200_350),
             ..wire::EpochRecord::default()

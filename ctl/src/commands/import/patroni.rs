@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 /// The default port on which the agents connect to each other. Further nodes on the same machine use the following
 /// ports.
 const PEER_PORT: usize = 7432;
+/// The PostgreSQL parameter that becomes `postgres.socket_dir` instead of being imported as a parameter.
 const SOCKETS: &str = "unix_socket_directories";
 
 /// The reason why the configuration cannot be converted.
@@ -68,8 +69,11 @@ impl Imported {
             .map(|(_, value)| value);
         // Drop and report each parameter that the agent would override. `overrides_setting` returns the reason.
         parameters.retain(|(name, value)| {
-            let why = overrides_setting(name, value);
-            why.map(|why| self.add_not_imported(format!("postgresql.parameters.{name}: {why}")))
+            let override_reason = overrides_setting(name, value);
+            override_reason
+                .map(|override_reason| {
+                    self.add_not_imported(format!("postgresql.parameters.{name}: {override_reason}"))
+                })
                 .is_none()
         });
         (parameters, sockets)
@@ -121,7 +125,8 @@ fn with_port(address: &str, default_port: &str) -> String {
     format!("{host}:{}", port.unwrap_or(default_port))
 }
 
-/// Replaces the characters that pgctl does not allow in a name with `-`, and truncates the result.
+/// Replaces each character that is not an ASCII letter, a digit or one of `extra_chars` with `-`, and truncates the
+/// result to `max_length` characters.
 fn sanitize_name(given: &str, extra_chars: &[char], max_length: usize) -> String {
     let keep = |c: char| {
         if c.is_ascii_alphanumeric() || extra_chars.contains(&c) {
@@ -321,6 +326,8 @@ fn settings_script(parameters: &[(String, String)], settings: &mut Value) -> Opt
         .map(|(name, value)| format!("{} = {}", quoted(name), quoted(value)))
         .collect();
     let hba_entries: Vec<String> = hba.iter().map(|line| quoted(line)).collect();
+    // The script's `--check` branch runs the agent's check twice: on the node's file alone, and then with these
+    // variables. Without `--check`, the script runs `pgctl config set`.
     (!set_arguments.is_empty()).then(|| {
         format!(
             "#!/bin/sh\n# Cluster-wide settings from Patroni. Run this script once the agents manage the cluster.\n\
@@ -341,6 +348,7 @@ fn node_file(
     shared: &SharedSettings,
     imported: &mut Imported,
 ) -> Result<String, ImportError> {
+    // Nodes that share a machine need separate state directories, so only the first one gets the default.
     let state_dir = match node.index_on_host {
         0 => "/var/lib/pgctl".to_owned(),
         _ => format!("/var/lib/pgctl-{}", node.name),
@@ -357,6 +365,7 @@ fn node_file(
         ),
     ];
     lines.extend(tags(&mut node.document, imported));
+    // A host in brackets is an IPv6 address, so the agent must listen on IPv6.
     let wildcard_address = if node.host.starts_with('[') {
         "[::]"
     } else {
@@ -400,6 +409,7 @@ fn node_file(
         );
     }
     take(&mut node.document, "watchdog");
+    // Translate Python's log levels. Any other level, such as `info`, leaves the agent's default in place.
     let level = match take_text(&mut node.document, "log.level")
         .map(|level| level.to_ascii_lowercase())
         .as_deref()
@@ -413,11 +423,12 @@ fn node_file(
     Ok(lines.join("\n") + "\n" + &shared.bootstrap)
 }
 
-/// Converts Patroni's tags to lines of the `[node]` section. Boolean tags that are false are omitted.
+/// Converts Patroni's tags to lines of the `[node]` section. `nofailover` becomes a key of its own, and the other
+/// imported tags go into the `tags` table. Patroni's predefined boolean tags are omitted if they are false.
 fn tags(document: &mut Value, imported: &mut Imported) -> Vec<String> {
     let (mut lines, mut table_entries) = (Vec::new(), Vec::new());
     for (name, value) in take_table(document, "tags") {
-        // An arm that continues drops the tag or handles it itself. The other arms yield its value in the `tags` table.
+        // Compute the tag's value for the `tags` table. An arm with `continue` keeps the tag out of that table.
         let value = match name.as_str() {
             "nofailover" | "nosync" | "noloadbalance" | "clonefrom" | "nostream" if !is_true(&value) => {
                 continue;
@@ -432,10 +443,12 @@ fn tags(document: &mut Value, imported: &mut Imported) -> Vec<String> {
                 ));
                 continue;
             }
+            // A negative priority becomes 0, which means that the node is never promoted automatically.
             "failover_priority" if value.starts_with('-') => "0".to_owned(),
             "replicatefrom" if value.is_empty() => continue,
             "replicatefrom" => node_name(&value),
             "nosync" | "noloadbalance" => "true".to_owned(),
+            // Any other tag keeps its value, except that `on` is spelled `true`.
             _ if value == "on" => "true".to_owned(),
             _ => value,
         };
@@ -451,6 +464,7 @@ fn address_lines(node: &mut Node, section: &str, default_port: &str, imported: &
     let given = take_text(&mut node.document, &format!("{section}.listen")).unwrap_or_else(|| "*".to_owned());
     let (hosts, port) = split_address(&given);
     let port = port.unwrap_or(default_port);
+    // A wildcard, a host name or a list does not parse as an IP address, and becomes 0.0.0.0 (all IPv4 addresses).
     let ip = hosts.trim_matches(['[', ']']).parse().unwrap_or_else(|_| {
         if !["", "*"].contains(&hosts) {
             imported.add_changed(format!(
@@ -520,6 +534,7 @@ fn postgres(
         }
         None => "# Adopt the server that Patroni left running, without a restart.\nadopt_running = true".to_owned(),
     });
+    // The superuser is written only if it is not the default.
     let superuser = take_text(&mut node.document, "postgresql.authentication.superuser.username");
     lines.extend(
         superuser

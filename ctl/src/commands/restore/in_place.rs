@@ -2,10 +2,9 @@
 //! `--status`.
 //!
 //! The agents do the work. They stop the cluster (phase `stopping`), recover one node to the target (`restoring`) and
-//! open it for reads (`inspecting`). The user then tries another target, commits or aborts.
-//!
-//! Some protobuf fields have unusual released names: `act` is the action, `holder` the primary, `trouble` an error,
-//! `last` the outcome of the previous restore and `next` a hint.
+//! open it for reads (`inspecting`). The user then tries another target (`--step`), makes that node the primary
+//! (`--commit`, phase `committing`) or returns to the original data (`--abort`). The phase is empty if no restore is in
+//! progress.
 
 use super::{Args, target};
 use crate::commands::select_agent;
@@ -52,6 +51,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     if args.abort {
         confirm("Abort the restore and return to the original data?", args.yes)?;
         let reply = send_to_any(&session, &cluster, new_request("abort")).await?;
+        // `last` is the outcome of the restore that has just been aborted.
         eprintln!("{}", reply.last);
         return wait_until_writable(globals, &session).await;
     }
@@ -128,6 +128,7 @@ async fn begin(globals: &Globals, args: &Args, session: &Session, cluster: &Clus
     follow(globals, session, cluster).await
 }
 
+/// Returns the primary, whose name is in `cluster.holder`.
 fn primary(cluster: &Cluster) -> Result<&Member, Failure> {
     let found = cluster
         .members
@@ -148,11 +149,12 @@ fn new_request(action: &str) -> RestoreClusterRequest {
 fn target_to_proto(args: &Args) -> Result<RestoreClusterTarget, Failure> {
     let (kind, value) = match target(args)? {
         RecoveryTarget::Immediate => ("immediate", String::new()),
-        // Agents of release 0.3.0 and earlier accept only whole milliseconds.
-        RecoveryTarget::Time(us) if us % 1_000 == 0 => ("time", (us / 1_000).to_string()),
-        RecoveryTarget::Time(us) => (
+        // The time is in microseconds, but is sent in milliseconds. It gets a fraction only if necessary, because agents
+        // of release 0.3.0 and earlier accept only whole milliseconds.
+        RecoveryTarget::Time(micros) if micros % 1_000 == 0 => ("time", (micros / 1_000).to_string()),
+        RecoveryTarget::Time(micros) => (
             "time",
-            format!("{}.{:03}", us.div_euclid(1_000), us.rem_euclid(1_000)),
+            format!("{}.{:03}", micros.div_euclid(1_000), micros.rem_euclid(1_000)),
         ),
         RecoveryTarget::Lsn(lsn) => ("lsn", lsn.to_string()),
         RecoveryTarget::Xid(xid) => ("xid", xid.to_string()),
@@ -168,6 +170,7 @@ fn target_to_proto(args: &Args) -> Result<RestoreClusterTarget, Failure> {
         kind: kind.to_owned(),
         value,
         exclusive: args.exclusive,
+        // An empty backup and timeline 0 leave the choice to the agent.
         backup: args.backup.clone().unwrap_or_default(),
         timeline: args.timeline.unwrap_or(0),
         ..Default::default()
@@ -248,6 +251,7 @@ async fn follow(globals: &Globals, session: &Session, cluster: &Cluster) -> Resu
         match latest_status(session, cluster).await {
             Ok(status) => {
                 last_response = Instant::now();
+                // `trouble` is the current error, if any.
                 let line = format!("{} {}", status.phase, status.trouble);
                 if line != last_printed {
                     eprintln!("{}", line.trim_end());
@@ -266,6 +270,7 @@ async fn follow(globals: &Globals, session: &Session, cluster: &Cluster) -> Resu
 
 /// Waits until the cluster accepts writes again.
 async fn wait_until_writable(globals: &Globals, session: &Session) -> Result<(), Failure> {
+    // `wait` is a timeout that is extended while `observe` sees that a member is recovering.
     let mut wait = RecoveryWait::new(WRITABLE_TIMEOUT);
     loop {
         if let Ok(cluster) = session.cluster().await {
@@ -293,6 +298,7 @@ async fn wait_until_writable(globals: &Globals, session: &Session) -> Result<(),
     }
 }
 
+/// Describes the last transaction that the restored node has replayed.
 fn last_commit(reply: &RestoreClusterReply) -> String {
     reply.last_commit_unix_ms.map_or_else(
         || "no transaction was replayed since the backup".to_owned(),
@@ -300,6 +306,8 @@ fn last_commit(reply: &RestoreClusterReply) -> String {
     )
 }
 
+/// Prints the status. In the reply, `trouble` is the current error, `last` is the outcome of the previous restore, and
+/// `next` tells the user what to do next. Text fields that do not apply are empty.
 fn show(format: Format, reply: &RestoreClusterReply) -> Result<(), Failure> {
     if format == Format::Json {
         return output::json(reply);

@@ -1,8 +1,11 @@
 //! Extracts tables or a database from a temporary point-in-time restore (`pgctl restore --scratch`).
 //!
 //! The backup is restored into a temporary server. `pg_dump` then extracts the data, which is either loaded into a live
-//! database (`--dbname`) or written to a file (`--dump`). Here an `Archive` is a custom-format dump, and an `Entry` is
-//! an item of its table of contents (`toc`).
+//! database (`--dbname`) or written to a file (`--dump`).
+//!
+//! A whole database needs only one `pg_dump`. For tables, the database's definitions are dumped first, to find the
+//! tables and their related objects (the `Selection`). Here an `Archive` is a custom-format dump, and an `Entry` is an
+//! item of its table of contents (`toc`), such as a table or an index.
 
 use super::Args;
 use super::temp_server::RestoredServer;
@@ -156,7 +159,8 @@ impl<'a> Source<'a> {
     }
 
     /// Selects the relations in `schema_dump` that match `patterns`, with their related objects. Each pattern is
-    /// resolved by running `pg_dump` with it.
+    /// resolved by running `pg_dump` with it, and looking up the result in `schema_dump` by `Entry::key` (kind, schema
+    /// and name).
     fn select<'b>(&self, schema_dump: &'b Archive, patterns: &[String]) -> Result<Selection<'b>, Failure> {
         let mut matched_relations = Vec::new();
         for pattern in patterns {
@@ -171,6 +175,7 @@ impl<'a> Source<'a> {
                     .iter()
                     .filter(|entry| keys.contains(&entry.key())),
             );
+            // `pg_dump` accepted the pattern, but none of its matches is in the dump of the database's definitions.
             if matched_relations.len() == count_before {
                 return Err(Failure::Refused {
                     id: "no-such-table".to_owned(),
@@ -184,15 +189,17 @@ impl<'a> Source<'a> {
         Ok(Selection::of(&schema_dump.toc, matched_relations))
     }
 
-    /// Loads the tables that match `patterns` into the database with the connection string `target`. `clean` is
-    /// `--clean`.
+    /// Loads the tables that match `patterns` into the database with the connection string `target`. With `clean`,
+    /// existing objects are dropped first.
     fn load_tables(&self, patterns: &[String], target: &str, clean: bool) -> Result<Report, Failure> {
         let schema_dump = self.dump_definitions("definitions.dump", &[])?;
+        // `default_role` makes the client log in as the superuser if root could not log in otherwise.
         let target = Psql {
             program: self.psql.program.clone(),
             connection: target.to_owned(),
             default_role: self.temp_server.postgres.default_role(&self.psql.program, target),
         };
+        // The definitions come from `schema_dump`, and the rows from the temporary server.
         let rows = Rows::Server {
             psql: &self.psql,
             pg_dump: &|relations| self.pg_dump(relations),
@@ -235,32 +242,34 @@ impl<'a> Source<'a> {
             .entries
             .iter()
             .filter(|entry| entry.kind == "TABLE DATA");
-        let dumped = written.copy_data(&data.collect::<Vec<_>>(), &mut std::io::sink())?;
-        let dumped: BTreeMap<_, _> = dumped
+        // Copying the data into a sink only serves to count the rows of each table.
+        let dumped_row_counts = written.copy_data(&data.collect::<Vec<_>>(), &mut std::io::sink())?;
+        let dumped_row_counts: BTreeMap<_, _> = dumped_row_counts
             .iter()
             .map(|(data, rows)| ((&data.schema, &data.name), rows))
             .collect();
-        let counts = self.psql.count(&schema_dump.toc, &selection.tables())?;
-        for (table, rows) in &counts {
+        let server_row_counts = self.psql.count(&schema_dump.toc, &selection.tables())?;
+        for (table, rows) in &server_row_counts {
             if table.is_unlogged() {
                 report.warn(format!(
                     "{} is empty: backups omit the rows of unlogged tables",
                     table.describe()
                 ));
             }
-            if dumped.get(&(&table.schema, &table.name)) != Some(&rows) {
+            if dumped_row_counts.get(&(&table.schema, &table.name)) != Some(&rows) {
                 let table = table.describe();
                 return Err(Failure::local(format!(
                     "the dump does not contain the {rows} rows of {table}"
                 )));
             }
         }
-        report.set_counts(&counts);
+        report.set_counts(&server_row_counts);
         Ok(report)
     }
 }
 
-/// The `pg_dump` option that matches exactly this relation.
+/// Returns the `pg_dump` option that matches exactly this relation: `--table="SCHEMA"."NAME"`, with any quotes in the
+/// names doubled. The names are bytes, because they are in the encoding of the database.
 fn table_option(relation: &Entry) -> OsString {
     let quoted = |name: &[u8]| {
         let pieces: Vec<&[u8]> = name.split(|byte| *byte == b'"').collect();
@@ -345,6 +354,7 @@ fn load(temp_server: &RestoredServer, mut dump: Command, target: &str, args: &Ar
         .ok_or_else(|| Failure::local("could not open a pipe from pg_dump"))?;
     let mut load = pg_tools::command(&temp_server.program("pg_restore"));
     load.args(["--exit-on-error", "--single-transaction", "--no-password"]);
+    // Log in as the superuser if root could not log in otherwise.
     load.envs(
         temp_server
             .postgres

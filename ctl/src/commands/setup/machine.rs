@@ -84,6 +84,7 @@ pub(super) fn server(
     cluster_name: &str,
     cluster: Option<&Cluster>,
 ) -> Result<Server, Failure> {
+    // Under root, the server runs as `postgres`. Otherwise it runs as the current user.
     let account = match Uid::effective() {
         uid if uid.is_root() => User::from_name("postgres"),
         uid => User::from_uid(uid),
@@ -96,6 +97,7 @@ pub(super) fn server(
         )
     })?;
     if Uid::effective().is_root() {
+        // From now on, the `os_account` functions access files with this account's permissions instead of root's.
         os_account::register(&account).map_err(|error| Failure::local(error.to_string()))?;
     }
     let data_dir = absolute(
@@ -105,6 +107,7 @@ pub(super) fn server(
             .unwrap_or(&account.dir.join(cluster_name)),
     )?;
     let data_version = existing_version(&data_dir, cluster)?;
+    // Find the cluster's major version: `version_num` 170004 is version 17. A member that reports none yields 0.
     let cluster_version = cluster.and_then(|cluster| {
         cluster
             .members
@@ -112,6 +115,7 @@ pub(super) fn server(
             .map(|member| member.version_num / 10_000)
             .max()
     });
+    // `data_version` is set if there is an existing database to adopt. Check that nothing prevents its adoption.
     let is_running = data_version.is_some() && is_running(&data_dir);
     if is_running && !data_dir.join("postgresql.conf").exists() {
         let message = format!(
@@ -124,6 +128,7 @@ pub(super) fn server(
         ));
     }
     if data_version.is_some() {
+        // No other systemd unit may start the adopted server, or it could become a second primary.
         service::check_no_other_unit()?;
     }
     let adopted_port = data_version.map(|major| configured_port(&data_dir, major));
@@ -150,6 +155,7 @@ fn existing_version(data_dir: &Path, cluster: Option<&Cluster>) -> Result<Option
             "Nothing was changed. Move it away, or choose another one with --data-dir.",
         )
     };
+    // The boolean tells whether the directory is empty. The `Err` in the last arm means that it does not exist.
     match std::fs::read_dir(data_dir).map(|mut entries| entries.next().is_none()) {
         Ok(false) => {}
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -186,6 +192,7 @@ fn configured_port(data_dir: &Path, major: u32) -> u16 {
         .lines()
         .nth(3)
         .and_then(|it| it.trim().parse().ok());
+    // Debian keeps the configuration outside the data directory. Later files and lines take precedence.
     let debian =
         Path::new(&format!("/etc/postgresql/{major}")).join(data_dir.file_name().unwrap_or_default());
     let files = [

@@ -16,7 +16,8 @@ use toml::{Table, Value, toml};
 const SAMPLE: &str = include_str!("../../../../deploy/node.toml");
 /// The `pg_hba.conf` address that matches every subnet of this machine.
 const OWN_SUBNETS: &str = "samenet";
-/// The value of `--allow` that adds no client network.
+/// The value of `--allow` that adds no client network. It becomes `NO_HBA_ENTRY`, a comment that keeps `postgres.hba`
+/// from being empty, because the agent would then accept passwords from any address.
 const NO_NETWORK: &str = "none";
 /// The keys of an S3 repository's configuration, and the environment variables that supply them.
 pub(super) const S3_VARIABLES: [(&str, &str); 4] = [
@@ -102,6 +103,7 @@ impl NodeFile {
             ),
             (
                 "--witness",
+                // A flag has no value, so an empty string stands for "set".
                 options.witness.then(String::new),
                 file.is_witness().then(String::new),
             ),
@@ -159,7 +161,8 @@ impl NodeFile {
                 file.key_file(),
             ),
         ];
-        // Reject the first option that was given and differs. A witness has no use for some of them.
+        // Reject the first option that was given and differs.
+        // A witness has no repository and no clients.
         let is_ignored = |option: &str| {
             file.is_witness() && ["--repository", encryption::OPTION, "--allow"].contains(&option)
         };
@@ -186,7 +189,7 @@ impl NodeFile {
         ip: IpAddr,
         cluster: Option<&Cluster>,
     ) -> Result<NodeFile, Failure> {
-        let address = |port: Option<u16>, default_network| {
+        let listen_address = |port: Option<u16>, default_network| {
             SocketAddr::new(ip, port.unwrap_or(default_network)).to_string()
         };
         let name = options.name.clone().unwrap_or_else(machine::name);
@@ -206,7 +209,11 @@ impl NodeFile {
                 "Restore that node's node.toml, or move the directory away.",
             ));
         }
-        let (peer, http) = (address(options.peer_port, 7432), address(options.http_port, 8008));
+        // `peer` is where the agents connect to each other, and `http` serves health checks and metrics.
+        let (peer, http) = (
+            listen_address(options.peer_port, 7432),
+            listen_address(options.http_port, 8008),
+        );
         // In `toml!`, the name on the right of each `=` is a Rust variable.
         let (state, secret, own_name, own_peer) = (
             path_string(&state_dir),
@@ -236,6 +243,7 @@ impl NodeFile {
             } else {
                 "/tmp"
             };
+            // `adopted_port` is set if the data directory already holds a database, which the node adopts.
             let port = options.port.or(server.adopted_port).unwrap_or(5432);
             let wildcard_address = if ip.is_ipv4() { "0.0.0.0" } else { "[::]" };
             let (listen, advertise) = (
@@ -349,7 +357,8 @@ impl NodeFile {
             .collect()
     }
 
-    /// Whether the agent would create a new cluster if it lost its state.
+    /// Whether the agent would create a new cluster if it lost its state. This reads the file on disk, which differs
+    /// from `table` if `install` had to leave it unchanged.
     pub(super) fn could_bootstrap_alone(&self) -> Result<bool, Failure> {
         let written = local_node::read(&self.path)?;
         let key = |key: &str| written.get("cluster")?.get(key);
@@ -410,7 +419,8 @@ impl NodeFile {
         section.system_id()
     }
 
-    /// Fails if the node is set up for another cluster, or if a member has only one of its name and its peer address.
+    /// Fails if the node is set up for another cluster, or if it conflicts with a member: one with the same name at
+    /// another peer address, or with another name at the same address.
     pub(super) fn check_belongs_to(&self, cluster: &Cluster) -> Result<(), Failure> {
         let (name, peer, configured_cluster) =
             (self.name()?, self.peer()?, self.required("cluster", "name")?);
@@ -455,7 +465,8 @@ impl NodeFile {
         }
     }
 
-    /// Writes the current members into `cluster.members`, through which the agent finds the cluster.
+    /// Replaces `cluster.members` with the current members, through which the agent finds the cluster, and sets
+    /// `cluster.join_only`. The change is only in memory until `install` is called.
     pub(super) fn list_members(&mut self, cluster: &Cluster) -> Result<(), Failure> {
         let this_node = (self.name()?, self.peer()?, self.is_witness());
         let others = cluster.members.iter().filter(|member| member.name != this_node.0);
@@ -474,7 +485,8 @@ impl NodeFile {
         Ok(())
     }
 
-    /// Sets `cluster.join_only`, so that the node never creates a second cluster if it loses its state.
+    /// Sets `cluster.join_only` and writes the file, so that the node never creates a second cluster if it loses its
+    /// state.
     pub(super) fn forbid_bootstrap(&mut self) -> Result<(), Failure> {
         self.set("join_only", true.into());
         self.install()

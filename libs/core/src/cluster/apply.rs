@@ -7,7 +7,7 @@
 //! gate*. `OpenClientGate` later records that the new primary accepts writes.
 //!
 //! `level` is the feature level, the protocol version that all agents understand. Event and error IDs, such as
-//! `gate-opened`, are released names.
+//! `gate-opened`, are part of the public API.
 
 use super::id_allocation::next_node_id;
 use super::outcome::{Applied, Outcome, conflict};
@@ -33,15 +33,19 @@ impl ClusterState {
         {
             return outcome.clone();
         }
-        // A grant clears the pending manual failover, whose target determines how its record ends.
+        // Remember the target of a pending manual failover, because a grant clears it. `track_procedures` needs it to
+        // record whether that failover succeeded.
         let failover_target = self.manual_failover.as_ref().map(|pending| pending.to);
         let outcome = self.execute(command);
+        // The command changed the state. A new revision invalidates any decision that the promotion gate made on the
+        // old state. `track_procedures` updates the records of long operations, such as switchovers.
         if !matches!(outcome, Err(_) | Ok(Applied::Unchanged)) {
             if command.affects_promotion_gate() {
                 self.bump_revision();
             }
             self.track_procedures(command, failover_target);
         }
+        // Keep the results of the latest requests, to answer retries.
         if let Some(id) = request {
             self.requests.push_back((id, outcome.clone()));
             while self.requests.len() > MAX_REQUESTS {
@@ -72,6 +76,7 @@ impl ClusterState {
                 awaits_data,
                 follows,
             } => {
+                // Only the first `Bootstrap` takes effect.
                 if !self.cluster_id.is_empty() {
                     return Ok(Applied::Unchanged);
                 }
@@ -90,6 +95,8 @@ impl ClusterState {
                 self.awaits_data = *awaits_data;
                 self.clients.refused =
                     refuses_clients.then(|| "client connections have not been enabled yet".to_owned());
+                // With a source cluster in `follows`, this starts as a standby cluster. `Bootstrap` has no time, so
+                // `since` is 0.
                 self.following = follows.clone().map(|site| StandbyClusterState {
                     site,
                     phase: SitePhase::Following,
@@ -268,14 +275,19 @@ impl ClusterState {
 
     /// Applies a grant: starts the next epoch, installs its synchronous rule and records it in the history.
     fn change_epoch(&mut self, change: &EpochChange) -> Outcome {
+        // This fails unless the promotion gate allows the grant. The decision has the timeline reserved for the new
+        // epoch, the checks that passed (`proof`) and the durations of the steps before the grant (`steps`).
         let decision = self.gate_decision_for(change)?;
+        // `self.sync` lists the synchronous rules, oldest first. Each says which standbys must confirm a commit. Count
+        // those under which commits may have been acknowledged, because a later failover must still satisfy them.
         let rules_to_keep = promotion_gate::rules_with_possible_commits(self, change).len();
         let epoch = self.epoch.next();
         // A pledge repair follows a failover that never completed, but left a node committed (pledged) to the next
         // epoch. It keeps the same primary running, so the timeline and the promotion record stay.
         let keeps_primary = change.cause == Cause::PledgeRepair;
         let timeline = decision.timeline;
-        // `released` has the WAL positions that the nodes reported when they gave up the old epoch.
+        // Find the new primary's WAL position. `released` has the positions that the nodes reported when they gave up
+        // the old epoch.
         let position = change
             .released
             .get(&change.to)
@@ -299,12 +311,15 @@ impl ClusterState {
         self.holder = Some(change.to);
         if !keeps_primary {
             self.timeline = timeline;
+            // Unlike the record's field of that name, this is a WAL position. `promotion` stays `None` until the new
+            // primary accepts writes.
             self.granted_at = position;
             self.promotion = None;
         }
-        // An accepted data loss covers only the commits that the new lease holder lacks. Its WAL position proves which
-        // commits it has, and a node behind that position must not count as having them, so the old synchronous rules
-        // stay. Feature level 0 has no such proof and drops the rules.
+        // Decide which of the old synchronous rules stay. A restore drops them all. An accepted data loss does not: it
+        // covers only the commits that the new lease holder lacks. Its WAL position proves which commits it has, and a
+        // node behind that position must not count as having them. Feature level 0 has no such proof, so there an
+        // accepted loss drops the rules too.
         let loss_accepted = change.may_lose_bytes.is_some() && change.cause == Cause::ManualFailover;
         if (loss_accepted && self.level == 0) || change.cause == Cause::Restore {
             // The operator has accepted the loss of commits that only the old synchronous standbys had.
@@ -442,6 +457,7 @@ impl ClusterState {
             ..settings.clone()
         };
         let before = std::mem::replace(&mut self.settings, changed);
+        // Restart the job schedules that have changed. From feature level 2 on, also add the settings to their history.
         self.reschedule(&before, at);
         let event_text = match self.level {
             0 | 1 => format!("version {}", self.settings.version),

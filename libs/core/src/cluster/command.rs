@@ -1,13 +1,17 @@
 //! The commands that are written to the Raft log, and the evidence that justifies a new primary.
 //!
-//! Time is divided into numbered *epochs*. In each, only one node, the *lease holder*, may be primary. To change the
-//! primary, the *coordinator* (the part of the Raft leader that makes cluster-wide decisions) collects *pledges*, which
-//! are durable commitments of nodes never to support an earlier epoch again. It then proposes a *grant* of the next
-//! epoch (`ChangeEpoch`), which must pass the checks of the *promotion gate*. The new primary's commits wait for `k`
-//! standbys out of a set, as its *synchronous rule* specifies. See `docs/safety.md`, sections 2 to 4.
+//! Time is divided into numbered epochs. In each, only one node, the lease holder, may be primary. The primary changes
+//! in three steps (`docs/safety.md`, sections 2 to 4):
 //!
-//! Some commands and fields require a *feature level*, the protocol version that all agents understand. The `serde`
-//! renames keep the names under which released versions store the commands.
+//! * The coordinator, the part of the Raft leader that makes cluster-wide decisions, asks the nodes to pledge to the
+//!   next epoch: to promise durably never to support an earlier one again. Each node confirms this with a `Release`.
+//! * The coordinator runs the safety checks of the promotion gate on that evidence, and proposes `ChangeEpoch`, which
+//!   grants the epoch to the new primary.
+//! * `OpenClientGate` records that the new primary accepts writes. Its commits wait for `k` standbys out of a set, as
+//!   its synchronous rule (`SyncRule`) specifies.
+//!
+//! Some commands and fields require a feature level, the protocol version that all agents understand. The `serde`
+//! renames preserve the stored format of the log.
 
 use super::{JobCommand, Member, Secrets, Settings, StonithProof, SyncRule};
 use crate::ids::{DataId, Epoch, NodeId, RequestId};
@@ -87,7 +91,8 @@ pub enum Command {
         lsn: Lsn,
         at: WallTime,
     },
-    /// Starts a change of the synchronous rule from `after` to `rule`. From now on, a failover must satisfy both.
+    /// Starts a change of the synchronous rule. `after` is the old rule, and `rule` is the new one that comes after it.
+    /// From now on, a failover must satisfy both.
     SyncBegin {
         rule: SyncRule,
         after: SyncRule,
@@ -198,7 +203,7 @@ pub enum Command {
         request: Option<RequestId>,
         proof: Box<StonithProof>,
     },
-    /// Changes a rollout. `request` is set for an operator's command.
+    /// Changes a rollout, which applies a schema change in steps. `request` is set for an operator's command.
     Rollout {
         request: Option<RequestId>,
         #[serde(rename = "act")]
@@ -288,7 +293,8 @@ pub enum Command {
         action: super::SiteCommand,
         at: WallTime,
     },
-    /// An agent is about to pause PgBouncer databases, or has resumed them (`None`). Requires feature level 3.
+    /// Records that the agent of `node` is about to pause PgBouncer databases, or has resumed them (`pause` is `None`).
+    /// Requires feature level 3.
     RecordPoolerPause {
         node: NodeId,
         pause: Option<super::PoolerPause>,
@@ -305,7 +311,8 @@ pub enum Command {
         request: RequestId,
         at: WallTime,
     },
-    /// Changes a procedure of any kind. `request` is set for an operator's command. Requires feature level 3.
+    /// Changes a procedure, the record of a long operation such as a switchover or restart. `request` is set for an
+    /// operator's command. Requires feature level 3.
     Procedure {
         request: Option<RequestId>,
         #[serde(rename = "act")]
@@ -348,8 +355,9 @@ pub struct Release {
     /// The node's end of durable WAL, read after its WAL receiver exited; `None` for a witness, or if the server is not
     /// running.
     pub position: Option<Position>,
-    /// Use the position only as proof that the node was never promoted in its epoch. The other pledged nodes have every
-    /// acknowledged commit, and this node must not become the lease holder.
+    /// If set, the position serves only as proof that the node was never promoted in its epoch, and not as evidence of
+    /// which commits it has. The other pledged nodes have every acknowledged commit, and this node must not become the
+    /// lease holder.
     #[serde(default)]
     pub left_out: bool,
     /// The data directory from which the position was read.
@@ -390,7 +398,7 @@ pub struct EpochChange {
     pub cause: Cause,
     /// The coordinator's reason for the grant, for display.
     pub why: String,
-    /// The nodes that have pledged to the new epoch.
+    /// The nodes that have pledged to the new epoch, each with its confirmation and WAL position.
     pub released: BTreeMap<NodeId, Release>,
     /// The old lease holder's confirmation that its server has stopped, if any.
     pub receipt: Option<FenceReceipt>,

@@ -33,8 +33,8 @@ use std::collections::BTreeSet;
 
 /// Evaluates every check for the grant. The grant is accepted if all of them pass.
 ///
-/// Each check has a released ID, in which `holder` means the lease holder. `change.released` maps the pledged nodes to
-/// their positions.
+/// Each check yields a `Reason`: whether it passed, and a message. Its ID is part of the public API. Throughout this
+/// file, `change.released` maps each pledged node to its release, which has its WAL position.
 #[must_use]
 pub fn check(state: &ClusterState, change: &EpochChange) -> Vec<Reason> {
     let mut checks = vec![
@@ -70,6 +70,7 @@ fn no_upgrade_in_progress(state: &ClusterState, change: &EpochChange) -> Option<
             "Another node must become primary. This node is then reinitialized.",
         ));
     }
+    // Unless an upgrade has stopped this cluster, the check does not apply and is omitted.
     let phase = state.stopped_by_upgrade()?;
     Some(Reason::blocked(
         ID,
@@ -83,7 +84,8 @@ fn no_upgrade_in_progress(state: &ClusterState, change: &EpochChange) -> Option<
 fn not_a_standby_cluster(state: &ClusterState, change: &EpochChange) -> Option<Reason> {
     const ID: &str = "no-other-site-is-followed";
     let following = state.following.as_ref()?;
-    // In a standby cluster, `creator` is the standby leader. Only that node may be promoted.
+    // `following` is set only in a standby cluster. There, `creator` is the standby leader, the node that streams from
+    // the source cluster. Only that node may be promoted.
     let takes_over = following.phase == SitePhase::TakingOver && state.creator == Some(change.to);
     Some(match takes_over {
         true => Reason::passed(ID, "an operator requested promotion of this standby cluster"),
@@ -95,13 +97,15 @@ fn not_a_standby_cluster(state: &ClusterState, change: &EpochChange) -> Option<R
     })
 }
 
+/// Returns whether every check passed, which a `Reason` records in `open`.
 #[must_use]
 pub fn all_passed(reasons: &[Reason]) -> bool {
     reasons.iter().all(|reason| reason.open)
 }
 
-/// Returns whether the current lease holder also gets the next epoch, as it does for the causes `PledgeRepair` and
-/// `Renewal`. No other node can have written in between, so neither fencing nor a comparison of positions is needed.
+/// Returns whether the current lease holder also gets the next epoch: because its server failed and no other node can
+/// take over, or it has returned (`Renewal`), or because a voter had already pledged to that epoch (`PledgeRepair`). No
+/// other node can have written in between, so neither fencing nor a comparison of positions is needed.
 fn keeps_same_holder(state: &ClusterState, change: &EpochChange) -> bool {
     state.holder == Some(change.to) && matches!(change.cause, Cause::PledgeRepair | Cause::Renewal)
 }
@@ -178,7 +182,8 @@ fn epoch_is_newest(state: &ClusterState, change: &EpochChange) -> Reason {
     }
 }
 
-/// Blocks automatic promotions while the cluster is paused.
+/// Blocks automatic promotions while the cluster is paused. A `PledgeRepair` is allowed like a manual change, and keeps
+/// the same primary running.
 fn automation_is_on(state: &ClusterState, change: &EpochChange) -> Reason {
     const ID: &str = "automation-is-on";
     let is_manual = matches!(
@@ -236,6 +241,7 @@ fn target_can_hold(state: &ClusterState, change: &EpochChange) -> Reason {
                 "Run \"pgctl member maintenance NODE off\".",
             )
         }
+        // A tag such as `nofailover` excludes a node only from automatic promotion.
         Some(_) => match state.no_failover_reason(change.to) {
             Some(why) if !is_manual && !is_bootstrap && !keeps_same_holder(state, change) => Reason::blocked(
                 ID,
@@ -310,6 +316,7 @@ fn old_holder_is_off(state: &ClusterState, change: &EpochChange) -> Reason {
     if change.to == holder && keeps_same_holder(state, change) {
         return Reason::passed(ID, format!("node \"{name}\" remains the primary"));
     }
+    // A power-off is unnecessary if the old primary's own agent has shown that its server is stopped or in recovery.
     if let Some(evidence) = self_fencing_proof(state, change.receipt.as_ref(), &change.released) {
         return Reason::passed(ID, evidence);
     }
@@ -384,12 +391,12 @@ fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> 
     // A quorum describes the nodes that may have acknowledged a commit in one epoch. It is covered if a later grant
     // proves that its commits are present, or if the pledged nodes must include a node that has each commit.
     let is_covered = |quorum: &Quorum| {
-        let proved = match state.level {
+        let is_proved_by_later_grant = match state.level {
             0 => covered_by_later_holder(rules, quorum, &pledged_nodes),
             _ => best_position
                 .is_some_and(|best_position| state.has_all_commits_of(quorum.epoch, best_position)),
         };
-        proved || quorum.covered_by(&intact_nodes_for(quorum))
+        is_proved_by_later_grant || quorum.covered_by(&intact_nodes_for(quorum))
     };
     match Quorum::possible(rules)
         .into_iter()
@@ -402,6 +409,7 @@ fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> 
                 node_names(state, pledged_nodes.into_keys())
             ),
         ),
+        // Some commits may be missing. `uncovered` builds the failed check, with a message about this quorum.
         Some(quorum) => uncovered(state, &quorum, &intact_nodes_for(&quorum), ID),
     }
 }
@@ -430,7 +438,7 @@ fn accepted_loss(state: &ClusterState, change: &EpochChange) -> Option<String> {
 ///
 /// An epoch's commits are on the timeline reserved for it. If its lease holder has pledged to the next epoch with a
 /// position on an earlier timeline, it was never promoted and never will be, so that epoch's rules are dropped.
-/// Otherwise, a node that cannot keep a lease would be the only one eligible for the next grant.
+/// If they stayed, a node that cannot keep a lease would be the only one eligible for the next grant.
 #[must_use]
 pub fn rules_with_possible_commits<'a>(state: &'a ClusterState, change: &EpochChange) -> &'a [SyncRule] {
     // `state.promotion` is set once a write of the current epoch has been acknowledged.
@@ -457,13 +465,13 @@ fn holder_position(state: &ClusterState, change: &EpochChange) -> Option<Positio
     release.position.filter(|_| state.was_granted_with(release.data))
 }
 
-/// At feature level 0, the lease holder of a later epoch covers the commits of earlier epochs: its grant passed this
-/// gate, and no commit was acknowledged under an earlier rule since. From level 1, any node that has reached that
-/// grant's position covers them instead.
-fn covered_by_later_holder(rules: &[SyncRule], quorum: &Quorum, released: &Pledged) -> bool {
+/// Returns whether the lease holder of an epoch after the quorum's has pledged. At feature level 0, that node covers
+/// the commits of earlier epochs: its grant passed this gate, and no commit was acknowledged under an earlier rule
+/// since. From level 1, any node that has reached that grant's position covers them instead.
+fn covered_by_later_holder(rules: &[SyncRule], quorum: &Quorum, pledged_nodes: &Pledged) -> bool {
     rules
         .iter()
-        .any(|later| later.epoch > quorum.epoch && released.contains_key(&later.primary))
+        .any(|later| later.epoch > quorum.epoch && pledged_nodes.contains_key(&later.primary))
 }
 
 /// Returns the most advanced position among the pledged nodes, and the nodes at that position.

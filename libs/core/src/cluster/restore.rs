@@ -1,7 +1,11 @@
 //! The replicated state of an in-place restore (point-in-time recovery of the running cluster).
 //!
-//! A node becomes the primary through a *grant*: a log entry that starts a new *epoch*. While a restore is in progress,
-//! the only grant allowed is the one that completes it ([`super::Cause::Restore`]).
+//! The cluster stops, one node recovers a backup to the target, and an operator inspects the result. The operator then
+//! tries another target, aborts, or commits, which makes that node the primary. `RestorePhase` lists these phases.
+//!
+//! A node becomes the primary through a *grant*: a log entry that starts a new *epoch*, a numbered period in which only
+//! that node (`holder`) may be primary. While a restore is in progress, the only grant allowed is the one that
+//! completes it (`Cause::Restore`).
 
 use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, EpochChange, MemberKind};
@@ -262,6 +266,7 @@ impl ClusterState {
         let Some(id) = request else {
             return Err(conflict("no-request", "a restore requires a request ID"));
         };
+        // Before bootstrap, the cluster has neither a primary nor a system identifier.
         if self.holder.is_none() || self.system_id.is_none() {
             return Err(conflict(
                 "no-database",
@@ -486,7 +491,9 @@ impl ClusterState {
             self.request_job(super::JobKind::Backup, why, change.at);
             return;
         }
-        // A grant on the old history means that the operator accepted the loss of the restored data.
+        // This is an ordinary grant. `released` has the WAL positions that the nodes reported for it. If the new primary's
+        // position is on the history from before the last restore, the operator has accepted the loss of the restored
+        // data, so positions on the old history count again.
         let pledged_position = change
             .released
             .get(&change.to)

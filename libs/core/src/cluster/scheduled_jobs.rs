@@ -1,10 +1,13 @@
 //! The replicated state of scheduled jobs, such as backups. Each job runs on one node at a time.
 //!
+//! A job becomes due at the times of its schedule, or when a run is requested. A request uses its own time as the due
+//! time. Each due time can have several attempts, and is *handled* once it is completed or skipped.
+//!
 //! A *claim* assigns a run to a node, as a compare-and-set on the replicated state. Before the node publishes its
 //! result, it must *seal* the claim: commit a command that succeeds only if the claim is still its own. A node whose
 //! run was reassigned meanwhile therefore discards its work.
 //!
-//! In stored names and in event and error IDs, which are released, `duty` means job and `order` means request.
+//! The stored format and the public event and error IDs say `duty` for a job and `order` for a request.
 
 use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind, Settings};
@@ -314,6 +317,8 @@ impl ClusterState {
             ));
         }
         let request = self.jobs.requested.get(&job.kind);
+        // The run serves a pending request if its due time is that request's time. It may then start even if the due
+        // time counts as handled.
         let is_requested = request.is_some_and(|request| request.at == job.due);
         if !is_requested && self.jobs.is_handled(job.kind, job.due, job.claimed_at) {
             return Err(conflict(

@@ -81,7 +81,8 @@ pub struct Settings {
     pub timing: Timing,
     /// The replication mode.
     pub sync_mode: SyncMode,
-    /// How many standbys must have a commit (`k`), 1 to 16, or [`AUTO`].
+    /// How many standbys must have a commit (`k`), 1 to 16. The value `AUTO` (0) derives it from the number of data
+    /// nodes.
     pub sync_standbys: u32,
     /// In `async` mode, the most WAL that an automatic failover may lose.
     pub max_lag_bytes: u64,
@@ -107,7 +108,8 @@ pub struct Settings {
     /// The size of the ballast file on each volume, at most a hundredth of the volume; 0 disables it. The file reserves
     /// space that the agent frees when the volume is full.
     pub disk_ballast_bytes: u64,
-    /// Whether the other nodes power off the machine of a lease holder whose lease has expired.
+    /// Whether the other nodes power off the machine of a lease holder whose lease has expired. This is known as
+    /// STONITH.
     pub stonith: StonithMode,
     /// The time limit for one power-off attempt, until the device reports that the machine is off.
     pub stonith_deadline_ms: u64,
@@ -380,12 +382,13 @@ impl Settings {
             1_440,
             "1 to 1440",
         )?;
-        let window = self.backup_window_minutes - 1;
+        // The jitter must be shorter than the window, which was just checked to be at least 1.
+        let max_jitter = self.backup_window_minutes - 1;
         within(
             "backup_jitter_minutes",
             self.backup_jitter_minutes,
             0,
-            window,
+            max_jitter,
             "less than backup_window_minutes",
         )?;
         within(

@@ -435,6 +435,7 @@ pub const SETTING_KEYS: &[SettingKey] = &[
     ),
 ];
 
+/// Stores a schedule. This always succeeds, because `assign` has already checked the text with `normalize`.
 fn set_schedule(schedule: &mut String, normalized: &str) -> bool {
     normalized.clone_into(schedule);
     true

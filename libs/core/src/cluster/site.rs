@@ -79,6 +79,7 @@ impl SitePhase {
 /// supplies the data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StandbyClusterState {
+    /// The source cluster.
     pub site: SourceSite,
     pub phase: SitePhase,
     pub since: WallTime,
@@ -184,9 +185,11 @@ impl ClusterState {
             "writes have stopped; this cluster is now a standby cluster of {}",
             following.site
         );
-        // The former primary becomes the standby leader, because it has all WAL written here.
+        // The former primary (`holder`) becomes the standby leader (`creator`), because it has all WAL written here.
         self.creator = self.holder.take();
-        // Mark the grants so far as outdated, and clear the state and the operations that require a primary.
+        // Mark the grants up to this epoch as outdated. Then clear what requires a primary: the record of its promotion,
+        // its WAL position at the grant, the synchronous replication rules, and any restart, switchover or schema
+        // change (rollout).
         self.granted_before = epoch;
         self.promotion = None;
         self.granted_at = None;

@@ -29,11 +29,12 @@ pub struct ClusterState {
     pub members: BTreeMap<NodeId, Member>,
     /// The ID of the next new member.
     pub next_node: u64,
-    /// The voter sets whose majorities support a lease.
+    /// The voter sets whose majorities support a lease, the time-limited permission to be primary.
     pub voters: LeaseVoters,
     pub settings: Settings,
     pub secrets: Secrets,
-    /// The node chosen to bootstrap the cluster. In a standby cluster, the standby leader.
+    /// The node chosen to bootstrap the cluster. In a standby cluster, this is instead the standby leader: the node
+    /// that streams from the source cluster.
     pub creator: Option<NodeId>,
     /// The current epoch.
     pub epoch: Epoch,
@@ -41,15 +42,17 @@ pub struct ClusterState {
     pub holder: Option<NodeId>,
     /// The timeline reserved for the current epoch.
     pub timeline: TimelineId,
-    /// The lease holder's position at the grant. Its new timeline forks at or after this position.
+    /// The lease holder's WAL position at the grant (not a time). Its new timeline forks at or after this position.
     pub granted_at: Option<crate::pg::Position>,
-    /// Set once the synchronous set has acknowledged a write of the current epoch.
+    /// Set once the lease holder accepts writes, which is when the synchronous set has acknowledged a write of the
+    /// current epoch.
     pub promotion: Option<Promotion>,
     /// The synchronous rules, oldest first. The last one is in effect. An earlier one stays until the commits
     /// acknowledged under it also satisfy a later rule.
     pub sync: Vec<SyncRule>,
     /// The latest epochs, oldest first.
     pub history: VecDeque<EpochRecord>,
+    /// Set while automatic promotions and restarts are paused.
     pub pause: Option<Pause>,
     /// Nodes that are excluded from every automatic decision.
     pub maintenance: BTreeSet<NodeId>,
@@ -140,7 +143,7 @@ pub struct ClusterState {
     /// The PgBouncer databases that each agent may have paused. Requires feature level 3.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub pooler_pauses: BTreeMap<NodeId, super::PoolerPause>,
-    /// Procedure records. Requires feature level 3.
+    /// The records of long operations, such as switchovers and restarts. Requires feature level 3.
     #[serde(default, skip_serializing_if = "super::Procedures::is_empty")]
     pub procedures: super::Procedures,
     /// The old cluster, if a major upgrade has created this one. Requires feature level 3.
@@ -241,8 +244,8 @@ pub struct EpochRecord {
 }
 
 impl EpochRecord {
-    /// Marks `why` if the previous primary shut down cleanly. Released records and the gRPC history have no field for
-    /// that fact, so this text is part of their format and must not be reworded.
+    /// The text that `why` contains if the previous primary shut down cleanly. Stored records and the gRPC history have
+    /// no field for that fact, so this text is part of their format and must not be reworded.
     pub const CLEAN_SHUTDOWN_MARKER: &str = "was shut down cleanly";
 }
 
@@ -343,9 +346,9 @@ impl ClusterState {
             .map(|(id, member)| (*id, member))
     }
 
-    /// Returns the `application_name` with which `node` follows the lease holder of `epoch`. If the current rule
-    /// identifies data directories, the name includes `data`, so that no other data directory can acknowledge commits
-    /// in its place.
+    /// Returns the `application_name` with which the standby `node` connects to the lease holder of `epoch`, such as
+    /// `n2_e5`. If the current rule identifies data directories, the name ends with `data`, the ID of the node's data
+    /// directory, so that no other data directory can acknowledge commits in its place.
     #[must_use]
     pub fn application_name(&self, node: NodeId, epoch: Epoch, data: Option<DataId>) -> String {
         let name = self.application_name_prefix(node, epoch);
@@ -360,13 +363,15 @@ impl ClusterState {
         format!("{}_e{epoch}", self.name_of(node))
     }
 
-    /// Returns whether the current rule identifies data directories.
+    /// Returns whether the current synchronous rule names each standby's data directory by its ID, and not only its
+    /// node.
     #[must_use]
     pub fn uses_data_ids(&self) -> bool {
         self.sync_rule().is_some_and(SyncRule::has_data_ids)
     }
 
-    /// Returns the data directory that `application_name` identifies, if it is a name of `node` in the current epoch.
+    /// Reverses `application_name`: returns the node and the ID of its data directory, or `None` if the text is not a
+    /// name of `node` in the current epoch.
     #[must_use]
     pub fn parse_application_name(&self, node: NodeId, application_name: &str) -> Option<Replica> {
         let rest = application_name.strip_prefix(&self.application_name_prefix(node, self.epoch))?;
@@ -379,8 +384,8 @@ impl ClusterState {
         Some(Replica { node, data })
     }
 
-    /// Returns the members of the current rule that are streaming. If the rule identifies data directories, only those
-    /// count.
+    /// Returns the members of the current rule that are streaming, according to the primary's connections in
+    /// `standbys`. If the rule identifies data directories, a member counts only if it streams into the listed one.
     #[must_use]
     pub fn members_streaming(&self, standbys: &[StandbyConnection]) -> BTreeSet<NodeId> {
         let Some(rule) = self.sync_rule() else {

@@ -122,8 +122,9 @@ pub fn check_switchover_target<'a>(
 
 /// Returns the primary's logical slots that `node` has no copy of.
 ///
-/// A standby that has just started has not queried the primary yet. Until it has, every slot in the primary's data
-/// directory counts unless it is known to be physical.
+/// A standby normally reports these itself, in `missing_slots`. One that has just started has not queried the primary
+/// yet, and marks that list as `unchecked`. Until then, the slots in both data directories (`slot_names`) are compared,
+/// and each of the primary's counts unless it is known to be physical.
 fn missing_slots<'a>(state: &ClusterState, view: &'a ClusterView, node: NodeId) -> Vec<&'a str> {
     let observation_of = |node| view.reports.get(&node)?.1.pg.as_ref();
     let Some(standby) = observation_of(node) else {
@@ -192,7 +193,8 @@ pub fn choose_target(
         .data_members()
         .filter(|(node, _)| state.holder != Some(*node))
     {
-        // `rule.k` is the number of standbys that must confirm a commit.
+        // `rule.k` is the number of standbys that must confirm a commit. Another node is accepted in their place if the
+        // setting `sync_site` has left only nodes in the synchronous set that cannot be promoted.
         let is_synchronous = rule.is_some_and(|rule| rule.k > 0 && rule.members.contains(&node))
             || state.replaces_synchronous_target(node);
         if let Some(why) = state.no_failover_reason(node) {

@@ -30,6 +30,10 @@ pub const UPGRADE_LEVEL: u64 = 2;
 const TEXT_MAX: usize = 2_000;
 
 /// The phase of a major upgrade.
+///
+/// With logical replication, the usual order is `Building`, `Copying`, `Following`, `CuttingOver`, `Switched`,
+/// `Finishing` and `Finished`. `Ready`, `Stopping` and `Converting` occur only when `pg_upgrade` converts this
+/// cluster's files, which is called an in-place upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum UpgradePhase {
@@ -106,7 +110,8 @@ pub struct Upgrade {
     pub port_offset: u16,
     /// The password of the role with which the two clusters connect to each other.
     pub password: Secret,
-    /// Set if `pg_upgrade` converts the data while clients wait; `None` for logical replication.
+    /// Set for an in-place upgrade, in which `pg_upgrade` converts the data while clients wait; `None` for logical
+    /// replication.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transfer: Option<TransferMode>,
     /// Whether the initial copy is a file copy that `pg_upgrade` converts, instead of a row copy.
@@ -132,14 +137,16 @@ pub struct Upgrade {
     pub new_cluster_sequence: u64,
     /// The current activity, the reason for a stall, or the reason why the last request failed.
     pub note: Option<String>,
-    /// The write downtime of the last cutover or rollback.
+    /// The write downtime of the last cutover or rollback. It is unrelated to `paused`.
     pub pause_ms: Option<u64>,
     /// The options given at the start. This field and the following ones are set from feature level 3 on.
     #[serde(default, skip_serializing_if = "UpgradeOptions::is_empty")]
     pub options: UpgradeOptions,
-    /// The names of the differences that the operator has accepted. See [`Upgrade::accepts`].
+    /// The names of the differences between the two clusters that the operator accepts for the next cutover, rollback
+    /// or finish. A trailing `*` matches any suffix.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub accepted: BTreeSet<String>,
+    /// The lag and any error of the replication between the clusters, and whether a rollback is still possible.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<UpgradeHealth>,
     /// Whether the old cluster's ports are forwarded to the new cluster while that one accepts clients.
@@ -183,8 +190,8 @@ pub enum UpgradeCommand {
         #[serde(rename = "order")]
         action: UpgradeRequest,
     },
-    /// From the executor: enters a phase. `sequence` is this cluster's admission sequence number at the start of the
-    /// step, so that a delayed command of an earlier attempt is rejected.
+    /// From the executor: enters a phase. `sequence` is the value of `ClusterState::clients.sequence` at the start of
+    /// the step. Every phase change increments that counter, so a delayed command of an earlier attempt is rejected.
     Reach {
         id: RequestId,
         epoch: Epoch,
@@ -233,7 +240,8 @@ impl std::fmt::Debug for UpgradeCommand {
 }
 
 impl Upgrade {
-    /// Returns whether the new cluster must accept or reject clients.
+    /// Returns whether the new cluster must accept or reject clients. In the result, `refused` is the reason for
+    /// rejecting them, or `None` if they are accepted.
     #[must_use]
     pub fn new_cluster_admission(&self) -> ClientAdmission {
         let serves = matches!(
@@ -446,6 +454,7 @@ impl ClusterState {
         match request {
             UpgradeRequest::Pause => upgrade.paused = true,
             UpgradeRequest::Resume => upgrade.paused = false,
+            // A cutover, rollback, abort or finish is left for the executor, and ends any pause.
             _ => {
                 upgrade.paused = false;
                 upgrade.pending_request = Some(request);
@@ -455,8 +464,9 @@ impl ClusterState {
         Ok(Applied::Done)
     }
 
-    /// Returns whether an abort is pending that the result of an already running step must not clear. Agents of lower
-    /// levels do clear it, and every node must reach the same state.
+    /// Returns whether an abort is pending that the result of an already running step must not clear. This is always
+    /// false below `UPGRADE_OPTIONS_LEVEL`, because older agents do clear the abort, and every node must reach the same
+    /// state.
     fn has_pending_abort(&self) -> bool {
         self.level >= super::UPGRADE_OPTIONS_LEVEL
             && self
@@ -489,6 +499,7 @@ impl ClusterState {
         let keeps_abort = self.has_pending_abort();
         let upgrade = self.upgrade_mut(id)?;
         let new_cluster_was_serving = upgrade.new_cluster_admission().refused.is_none();
+        // Enter the phase. If that changes whether the new cluster accepts clients, the decision gets a new number.
         let previous_phase = std::mem::replace(&mut upgrade.phase, phase);
         if new_cluster_was_serving != upgrade.new_cluster_admission().refused.is_none() {
             upgrade.new_cluster_sequence += 1;
@@ -524,7 +535,8 @@ impl ClusterState {
             .note
             .as_ref()
             .map_or_else(String::new, |why| format!(": {why}"));
-        // Decide whether this cluster rejects clients in the new phase, and with which message.
+        // Decide whether this cluster rejects clients in the new phase, and with which message. `None` accepts them, and
+        // the phases that are not listed keep the current decision.
         let refused = match phase {
             UpgradePhase::CuttingOver => {
                 Some(format!("cutover to the PostgreSQL {to} cluster is in progress"))
@@ -535,6 +547,7 @@ impl ClusterState {
             _ => current_refusal,
         };
         if phase == UpgradePhase::Aborting {
+            // Nodes remove the files of the upgrades in this list.
             self.aborted_upgrades.push(id.clone());
         }
         // Increment the sequence number with every phase, even if admission is unchanged, so that a delayed command of

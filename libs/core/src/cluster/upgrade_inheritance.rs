@@ -210,6 +210,7 @@ impl ClusterState {
 
     /// Applies the old cluster's latest state, `from`, to the new cluster, unless it is outdated or unchanged.
     pub(super) fn inherit(&mut self, from: &Predecessor, at: WallTime) -> Outcome {
+        // `level` is the feature level, the protocol version that all agents of the cluster support.
         if self.level < UPGRADE_OPTIONS_LEVEL {
             let message = "some agents of the new cluster have not reported their version yet";
             return Err(conflict("not-understood-by-all", message));
@@ -254,6 +255,8 @@ impl ClusterState {
             )?;
         }
         *self = merged;
+        // The merge may have changed inputs of the safety checks for a promotion, so their earlier results are
+        // outdated.
         self.bump_revision();
         Ok(Applied::Done)
     }
@@ -313,6 +316,9 @@ impl ClusterState {
 
 impl CredentialRegistry {
     /// Keeps the later event for each name, so that no revocation is lost in either direction.
+    ///
+    /// A registry has three maps by name: `granted` has the latest issued credential, `revoked` the time up to which
+    /// credentials are revoked, and `joined` the issue time of the latest invitation that a node has used to join.
     fn merge(&mut self, other: &CredentialRegistry) {
         // Merge the times of the revocations, and of the invitations with which nodes joined.
         for (local, theirs) in [
@@ -324,6 +330,7 @@ impl CredentialRegistry {
                 *latest = (*latest).max(*at);
             }
         }
+        // Keep the more recently issued credential.
         for (name, granted) in &other.granted {
             if self.granted.get(name).is_none_or(|local| local.at < granted.at) {
                 self.granted.insert(name.clone(), granted.clone());

@@ -1,8 +1,9 @@
 //! The JSON bodies of the HTTP health endpoints. Fields use Patroni's names where Patroni has an equivalent; the others
 //! are mostly under the `pgctl` key.
 //!
-//! Some released field names are unusual: `holder` is the primary, `epoch` is the number of its term, `gate_open` is
-//! whether it accepts writes, `trouble` is the last error, and `found` is the detail of a failed check.
+//! The field names are part of the public API, and some are unusual: `holder` is the primary, `epoch` is the number of
+//! its term, `gate_open` is whether it accepts writes, `trouble` is the last error, and `found` is the detail of a
+//! failed check.
 
 use super::checks::RequestContext;
 use super::{HealthSnapshot, RequestTime, patroni_bodies};
@@ -71,6 +72,8 @@ pub(super) fn node(snapshot: &HealthSnapshot, now: RequestTime, failed_check: Op
     Value::Object(body)
 }
 
+/// Returns the fields under the `pgctl` key. `probe_age_ms` is the age of the last observation of the server, and
+/// `loop_age_ms` is the time since the agent's main loop last ran.
 fn pgctl_section(context: &RequestContext<'_>) -> Value {
     let snapshot = context.snapshot;
     let state = &snapshot.state;
@@ -173,7 +176,7 @@ pub(super) fn cluster(snapshot: &HealthSnapshot, now: RequestTime) -> Value {
     body
 }
 
-/// Returns the time of the scheduled restart, if there is one and `node` has yet to be restarted.
+/// Returns the time of the scheduled restart, if there is one and `node` is among the nodes that are `left` to restart.
 fn scheduled_restart(snapshot: &HealthSnapshot, node: NodeId) -> Option<Value> {
     let restart = snapshot
         .state
@@ -194,6 +197,7 @@ pub(super) fn safety(snapshot: &HealthSnapshot, now: RequestTime) -> Value {
             .fresh(node, now.mono, max_age)
             .map(|report| &**report)
     });
+    // Each loss is a hypothetical failure, with whether the cluster would survive it.
     let losses = safety.losses.iter();
     let losses = losses
         .map(|loss| json!({ "lost": loss.lost, "survived": loss.survived, "consequence": loss.consequence }));
@@ -314,7 +318,8 @@ fn member_row(context: &RequestContext<'_>, node: NodeId, member: &Member) -> Va
     Value::Object(row)
 }
 
-/// Lists the epochs, oldest first.
+/// Lists the epochs, oldest first. `granted_at` is when the node was chosen as the primary, and `opened_at` is when it
+/// began to accept writes.
 pub(super) fn history(snapshot: &HealthSnapshot) -> Value {
     let rows = snapshot.state.history.iter().map(|record| {
         json!({

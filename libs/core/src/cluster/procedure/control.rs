@@ -45,7 +45,7 @@ pub enum ProcedureCommand {
     },
     /// An operator requests the reinitialization of a standby.
     RequestReinit { node: NodeId, delete_old_data: bool },
-    /// The node confirms the reinitialization before it touches the data directory `old`.
+    /// The node confirms the reinitialization before it touches its data directory. `old` is that directory's ID.
     BeginReinit {
         node: NodeId,
         request: RequestId,
@@ -58,6 +58,7 @@ pub enum ProcedureCommand {
     },
 }
 
+/// Builds the rejection for an action (`verb`) that the procedure does not allow.
 fn cannot(verb: &str, record: &ProcedureRecord, why: &str) -> Rejected {
     conflict(
         &format!("cannot-{verb}"),
@@ -86,6 +87,7 @@ impl ClusterState {
         match command {
             ProcedureCommand::Control { id, control } => self.control_procedure(*id, *control, at),
             ProcedureCommand::Report { key, error } => {
+                // Limit the size of the error, and ignore a report that repeats the stored one.
                 let error = error.as_ref().map(StepError::bounded);
                 let record = self.procedures.find_mut(key);
                 let Some(record) = record.filter(|record| record.error != error) else {
@@ -173,7 +175,7 @@ impl ClusterState {
         match control {
             ProcedureControl::Pause => self.pause_procedure(&record, at),
             ProcedureControl::Resume => self.resume_procedure(&record, at),
-            // An awaited epoch means that the new primary has been chosen already.
+            // `awaited_epoch` is set once the procedure has chosen the new primary and only waits for its promotion.
             ProcedureControl::Cancel if record.awaited_epoch.is_some() => {
                 Err(cannot("cancel", &record, "the new primary is being promoted"))
             }
@@ -183,7 +185,8 @@ impl ClusterState {
 
     fn pause_procedure(&mut self, record: &ProcedureRecord, at: WallTime) -> Outcome {
         let id = RequestId(record.key.request.clone());
-        // The first three arms pause the procedure. The others give the reason why it cannot be paused.
+        // Rollouts and upgrades have pause commands of their own. Any other kind is paused through its record, if its
+        // current step allows that (`can_pause`). Otherwise, the remaining arms give the reason for the refusal.
         let why = match record.key.kind {
             ProcedureKind::Rollout => return self.change_rollout(None, &RolloutCommand::Pause { id }, at),
             ProcedureKind::Upgrade => return self.request_upgrade_action(UpgradeRequest::Pause, at),
@@ -207,7 +210,7 @@ impl ClusterState {
             .current
             .as_ref()
             .map(|rollout_phase| rollout_phase.phase);
-        let outcome = match record.key.kind {
+        let resume_result = match record.key.kind {
             ProcedureKind::Rollout
                 if matches!(rollout_phase, Some(RolloutPhase::Paused | RolloutPhase::Failed)) =>
             {
@@ -218,9 +221,11 @@ impl ClusterState {
                 self.request_upgrade_action(UpgradeRequest::Resume, at)?
             }
             kind @ ProcedureKind::Reinit if record.paused => {
+                // A conflicting procedure may have started during the pause.
                 self.check_no_conflict(kind)?;
                 self.set_paused(record, false, at)
             }
+            // In all other cases, only the record's `paused` flag needs to be cleared, if it is set.
             _ => self.set_paused(record, false, at),
         };
         // The agent that runs the procedure retries a failed step as soon as its error is cleared.
@@ -231,7 +236,7 @@ impl ClusterState {
         Ok(if cleared_error.is_some() {
             Applied::Done
         } else {
-            outcome
+            resume_result
         })
     }
 
@@ -270,6 +275,7 @@ impl ClusterState {
                 }
                 _ => self.cancel_switchover(at),
             },
+            // `self.pause` is set while the whole cluster's automatic failover is paused.
             ProcedureKind::ManualFailover | ProcedureKind::SiteFollow if self.pause.is_some() => {
                 refused("the primary may have stopped already, and a paused cluster would not replace it")
             }
@@ -306,6 +312,7 @@ impl ClusterState {
             ProcedureKind::SiteFollow => {
                 // Canceling is safe: no server replicates from the source cluster until the primary's stop is
                 // confirmed, and that confirmation ends the procedure.
+                // Without `following`, this is no longer a standby cluster.
                 self.following = None;
                 self.record_event(at, "site-follow-canceled", why);
                 Ok(Applied::Done)

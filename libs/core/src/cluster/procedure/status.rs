@@ -10,8 +10,8 @@ use crate::cluster::{ClusterState, RestorePhase, RolloutPhase, SitePhase, Switch
 use crate::ids::{NodeId, RequestId};
 use crate::time::WallTime;
 
-/// Separates the node names in the subject of a rolling restart's record. This is a stored format: released agents keep
-/// the original number of nodes nowhere else.
+/// Separates the node names in the subject of a rolling restart's record. This is a stored format, because the original
+/// number of nodes is recorded nowhere else.
 const RESTART_SUBJECT_SEPARATOR: &str = ", ";
 
 /// The current status of a procedure.
@@ -54,7 +54,9 @@ impl ProcedureStatus {
 }
 
 impl ClusterState {
-    /// Describes the procedure of `record`.
+    /// Describes the procedure of `record`, the entry that the cluster keeps for it during and after its run. The
+    /// record supplies the outcome, the pause and the last error. The rest comes from the procedure's own state while
+    /// it is active.
     #[must_use]
     pub fn procedure_status(&self, record: &ProcedureRecord) -> ProcedureStatus {
         let recorded = ProcedureStatus::new(record.key.clone(), record.subject.clone(), &record.step);
@@ -70,21 +72,23 @@ impl ClusterState {
             .into_iter()
             .find(|status| status.key == record.key);
         let mut status = active.unwrap_or(recorded);
-        let blocked = record
+        // Errors of class `Retry` are retried automatically. Any other error needs an operator.
+        let needs_operator = record
             .error
             .as_ref()
             .is_some_and(|error| error.class != ErrorClass::Retry);
         if record.paused {
             status.state = ProcedureState::Paused;
-        } else if blocked && status.state == ProcedureState::Running {
+        } else if needs_operator && status.state == ProcedureState::Running {
             status.state = ProcedureState::NeedsOperator;
         }
         status
     }
 
-    /// Returns the procedures that have a step left, not counting the promotion with which some of them end.
+    /// Returns the procedures that have a step left. One that only waits for the promotion of the new primary that it
+    /// has chosen is not included.
     pub(super) fn active_procedures(&self) -> Vec<ProcedureStatus> {
-        let single = [
+        let one_per_kind = [
             self.scheduled_switchover_status(),
             self.switchover_status(),
             self.failover_status(),
@@ -95,7 +99,7 @@ impl ClusterState {
             self.site_status(),
             self.rotation_status(),
         ];
-        single
+        one_per_kind
             .into_iter()
             .flatten()
             .chain(self.reinit_statuses())
@@ -150,6 +154,7 @@ impl ClusterState {
         let key = ProcedureKey::new(ProcedureKind::Restart, &restart.request);
         // `left` holds the nodes that remain to be restarted, and `turn` the one that is restarting now.
         let remaining: Vec<String> = restart.left.iter().map(|node| self.name_of(*node)).collect();
+        // The record's subject lists the nodes that remained when it was created, so it yields the total number.
         let record = self.procedures.find(&key);
         let subject = record.map_or_else(
             || remaining.join(RESTART_SUBJECT_SEPARATOR),
@@ -159,6 +164,7 @@ impl ClusterState {
             .split(RESTART_SUBJECT_SEPARATOR)
             .count()
             .max(remaining.len());
+        // A restart with a start time (`due`) counts as scheduled until its first node begins.
         let scheduled = restart.due.is_some() && restart.turn.is_none() && remaining.len() == total;
         let (step, state) = match restart.turn {
             Some(node) => (
@@ -223,6 +229,8 @@ impl ClusterState {
             .upgrade
             .as_ref()
             .filter(|upgrade| upgrade.phase != UpgradePhase::Finished)?;
+        // In these phases, the upgrade waits for an operator, unless one has already requested the next action. In
+        // every other phase, the agents are at work.
         let operator_hint = match (upgrade.phase, upgrade.pending_request) {
             (UpgradePhase::Following | UpgradePhase::Ready, None) => Some("run \"pgctl upgrade cutover\""),
             (UpgradePhase::Switched, None) => {
@@ -250,6 +258,7 @@ impl ClusterState {
         })
     }
 
+    /// Describes the change to a standby cluster (`SiteFollow`), or the promotion of one (`SitePromote`).
     fn site_status(&self) -> Option<ProcedureStatus> {
         let following = self.following.as_ref()?;
         let kind = match following.phase {
@@ -265,6 +274,7 @@ impl ClusterState {
         ))
     }
 
+    /// Describes the change of the agents' database passwords.
     fn rotation_status(&self) -> Option<ProcedureStatus> {
         let key = ProcedureKey::new(
             ProcedureKind::PasswordRotation,
@@ -277,6 +287,7 @@ impl ClusterState {
         ))
     }
 
+    /// Describes the reinitializations, each of which replaces a standby's data directory.
     fn reinit_statuses(&self) -> impl Iterator<Item = ProcedureStatus> {
         self.procedures.reinits.iter().map(|(node, reinit)| {
             let requested = reinit.phase == ReinitPhase::Requested;

@@ -1,9 +1,11 @@
 //! Keeps the records of procedures (long operations, such as a switchover or backup) in step with the replicated state,
 //! after every command.
 //!
-//! A procedure that has become active gets a record, and the record of one that is no longer active gets an outcome. A
-//! procedure that chooses a new primary (`holder`) for the next epoch, a numbered period with at most one primary, ends
-//! only when that server has been promoted.
+//! A procedure that has become active gets a record, and the record of one that is no longer active gets an outcome.
+//!
+//! A procedure that changes the primary has one more stage. It ends its own steps by starting a new epoch, a numbered
+//! period in which only the chosen node (`holder`) may be primary. Its record then stores that epoch in
+//! `awaited_epoch`, and gets an outcome only when that server has been promoted or another node has been chosen.
 
 use super::{
     PROCEDURE_LEVEL, ProcedureCommand, ProcedureKind, ProcedureOutcome, ProcedureRecord, ProcedureState,
@@ -60,8 +62,9 @@ impl ProcedureRecord {
 }
 
 impl ClusterState {
-    /// Returns the records, oldest first. Below [`PROCEDURE_LEVEL`], these are only the procedures in progress, with
-    /// zero for IDs and unknown times.
+    /// Returns the records, oldest first. Records are stored only once all agents support them, which the feature level
+    /// `PROCEDURE_LEVEL` signifies. Below it, this returns only the procedures in progress, with zero for IDs and
+    /// unknown times.
     #[must_use]
     pub fn procedure_records(&self) -> Cow<'_, [ProcedureRecord]> {
         if self.level >= PROCEDURE_LEVEL {
@@ -84,6 +87,7 @@ impl ClusterState {
         let Some(at) = command.time().filter(|_| self.level >= PROCEDURE_LEVEL) else {
             return;
         };
+        // New passwords start a password rotation, which is active as long as `rotation` is set.
         if let Command::ChangeSecrets { request, .. } = command {
             self.procedures.rotation = Some(request.clone());
         }
@@ -140,6 +144,7 @@ impl ClusterState {
         if let Some(record) = records.rfind(matches_status) {
             record.outcome = None;
             record.subject = truncate_text(&status.subject);
+            // A pause ends when the procedure reaches a step that cannot be paused.
             record.paused &= status.can_pause;
             record.enter_step(&status.step, at);
         } else {
@@ -202,7 +207,8 @@ impl ClusterState {
                 None => None,
             };
         }
-        // An operator's request that ends a procedure early has canceled or replaced it.
+        // Only an operator's command has a request ID. If such a command ends a procedure early, it has canceled or
+        // replaced it. Any other early end is a failure.
         let canceled_or_failed = match command.request() {
             Some(_) => ProcedureState::Canceled,
             None => ProcedureState::Failed,

@@ -1,12 +1,16 @@
 //! Chooses the next primary, and the standbys that its commits will wait for (its synchronous rule).
 //!
-//! Before a new primary is chosen, nodes pledge: they durably abandon the old primary (`state.holder`) and report their
-//! final WAL position. Each such report is a `Release`, and `ReleaseRound::released` collects them.
+//! Before a new primary is chosen, nodes pledge: they durably abandon the old primary (the lease holder,
+//! `state.holder`) and report their final WAL position. Each such report is a `Release`, and `ReleaseRound::released`
+//! collects them.
 //!
 //! `best_grant` picks one of those nodes and returns a grant (`EpochChange`), the log entry that makes it the primary
 //! of the next epoch. The grant is accepted only if it passes the safety checks in `promotion_gate`. The most advanced
 //! node always wins, so the way to avoid an undesirable node is to mark its position as `left_out` and see whether the
 //! checks still pass. See `docs/safety.md`, sections 3 and 4.
+//!
+//! The input is a `CoordinatorView`: the replicated `state`, each node's latest status report (`reports`), the
+//! wall-clock time (`wall`), and what the Raft leader remembers from earlier decisions (`memory`).
 
 use super::{CoordinatorView, ReleaseRound};
 use crate::cluster::{Cause, EpochChange, Release, SyncMode, SyncRule, UNKNOWN_LOSS, promotion_gate};
@@ -34,8 +38,8 @@ pub(super) fn initial_sync_rule(
     let mut followers: BTreeSet<NodeId> = released
         .iter()
         .filter(|(node, _)| **node != to)
-        // A node that must not be promoted can still be a synchronous standby. A lease holder that has just failed
-        // cannot.
+        // A node that is `left_out` must not be promoted, but can still be a synchronous standby. A lease holder that has
+        // just failed cannot. `effective_position` is `None` for a node that is left out.
         .filter(|(node, release)| match view.state.holder == Some(**node) {
             true => release.effective_position().is_some(),
             false => release.position.is_some(),
@@ -45,6 +49,7 @@ pub(super) fn initial_sync_rule(
         .filter(|node| !view.state.maintenance.contains(node) && !view.state.fenced.contains_key(node))
         .filter(|node| view.state.confirms_after_promotion(*node))
         .collect();
+    // If enough remain, keep only the followers that `sync_site` asks for, and then those that can be promoted.
     view.state.prefer_standbys(to, &mut followers);
     let all_possible_standbys = || {
         view.state
@@ -113,10 +118,11 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
             .released
             .keys()
             .any(|node| view.state.holder != Some(*node) && is_healthy(view, *node));
-    let failed = |node: NodeId| may_exclude_holder && !keeps_full_holder && view.state.holder == Some(node);
+    let is_failed_holder =
+        |node: NodeId| may_exclude_holder && !keeps_full_holder && view.state.holder == Some(node);
     let ineligible = |node: NodeId| !is_eligible(view, node);
     let unhealthy = |node: NodeId| !is_healthy(view, node);
-    let usable = |node: NodeId| !failed(node) && !ineligible(node) && !unhealthy(node);
+    let usable = |node: NodeId| !is_failed_holder(node) && !ineligible(node) && !unhealthy(node);
     let with_position = round
         .released
         .iter()
@@ -138,38 +144,38 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
     let same_priority = priorities.min().unwrap_or_default() == highest_priority;
     // In async mode, the node with the highest priority may lack commits that another has, so `best_candidate` uses
     // priority only to break ties.
-    let by_priority = !same_priority && view.state.settings.sync_mode != SyncMode::Async;
+    let avoid_low_priority = !same_priority && view.state.settings.sync_mode != SyncMode::Async;
     // Avoid a node that lacks slots. Logical replication consumers can continue only where their slots have copies.
     let loses_slots = |node: NodeId| lacks_slots(view, node);
     // In async mode this only breaks ties, because it would trade commits for slots.
-    let some_lose_slots = view.state.settings.sync_mode != SyncMode::Async
+    let avoid_slot_loss = view.state.settings.sync_mode != SyncMode::Async
         && round.released.keys().any(|node| loses_slots(*node));
     // Avoid a node that still has much WAL to replay.
     let slow_to_replay =
         |node: NodeId| replay_backlog(view, node).is_some_and(|bytes| bytes > MAX_REPLAY_BACKLOG);
     // In async mode, passing a standby over would trade commits for time.
-    let some_slow = view.state.settings.sync_mode != SyncMode::Async
+    let avoid_slow_replay = view.state.settings.sync_mode != SyncMode::Async
         && round.released.keys().any(|node| slow_to_replay(*node));
     // Each entry is a pair: whether to try it, and a predicate for the nodes to leave out. Earlier entries are more
     // selective. The first whose grant passes the promotion gate wins.
     let exclusions: [(bool, &dyn Fn(NodeId) -> bool); 9] = [
-        (some_slow, &|node| {
+        (avoid_slow_replay, &|node| {
             !preferred(node)
                 || loses_slots(node)
                 || slow_to_replay(node)
                 || view.state.priority(node) < highest_priority
         }),
-        (by_priority && some_lose_slots, &|node| {
+        (avoid_low_priority && avoid_slot_loss, &|node| {
             !preferred(node) || loses_slots(node) || view.state.priority(node) < highest_priority
         }),
-        (some_lose_slots, &|node| !preferred(node) || loses_slots(node)),
-        (by_priority, &|node| {
+        (avoid_slot_loss, &|node| !preferred(node) || loses_slots(node)),
+        (avoid_low_priority, &|node| {
             !preferred(node) || view.state.priority(node) < highest_priority
         }),
         (some_are_filling, &|node| !preferred(node)),
         (true, &|node| !usable(node)),
-        (true, &|node| failed(node) || ineligible(node)),
-        (true, &failed),
+        (true, &|node| is_failed_holder(node) || ineligible(node)),
+        (true, &is_failed_holder),
         (true, &ineligible),
     ];
     for (_, is_excluded) in exclusions.into_iter().filter(|(applies, _)| *applies) {
@@ -192,6 +198,7 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
 /// Returns whether a node's WAL position may be compared with the others. WAL that a manually promoted server wrote
 /// never may. After an in-place restore, neither may the old data, unless an operator accepts losing the restored data.
 fn position_is_valid(view: &CoordinatorView<'_>, node: NodeId, release: &Release) -> bool {
+    // During a major upgrade, the new version's server may have written to this node's files.
     if view.state.files_consumed_by_upgrade(node) {
         return false;
     }
@@ -200,6 +207,8 @@ fn position_is_valid(view: &CoordinatorView<'_>, node: NodeId, release: &Release
         .manual_failover
         .as_ref()
         .is_some_and(|pending| pending.epoch == view.state.epoch && pending.accept_data_loss);
+    // A timeline that no grant reserved comes from a manual promotion. `position_counts` rejects positions from before
+    // an in-place restore.
     release.position.is_none_or(|position| {
         view.state.was_granted(position.timeline)
             && (loss_accepted || view.state.restores.position_counts(node, position))
@@ -210,18 +219,19 @@ fn position_is_valid(view: &CoordinatorView<'_>, node: NodeId, release: &Release
 /// only it is known to have every logical slot.
 pub(super) fn primary_after_aborted_restore(view: &CoordinatorView<'_>) -> Option<NodeId> {
     let aborted = view.state.restores.past.last().filter(|past| !past.committed)?;
-    let since_the_grant = view.state.history.back()?.granted_at < aborted.at;
+    // The abort matters only if no primary has been chosen since.
+    let aborted_after_last_grant = view.state.history.back()?.granted_at < aborted.at;
     let recent = view.wall.0.abs_diff(aborted.at.0) < RETURN_TIMEOUT_MS;
     let holder = view
         .state
         .holder
-        .filter(|_| since_the_grant && recent && view.state.manual_failover.is_none())?;
+        .filter(|_| aborted_after_last_grant && recent && view.state.manual_failover.is_none())?;
     (view.fresh_report(holder).is_some() && is_eligible(view, holder) && is_healthy(view, holder))
         .then_some(holder)
 }
 
 /// Returns the old primary's confirmation that its server has stopped, unless its agent is known to have restarted
-/// since. The receipt says nothing about a restarted agent.
+/// since. The receipt says nothing about a restarted agent. `incarnation` counts an agent's starts.
 pub(super) fn current_receipt(view: &CoordinatorView<'_>) -> Option<FenceReceipt> {
     view.memory.receipt.filter(|receipt| {
         let latest_report = view.reports.reports.get(&receipt.node);
@@ -266,7 +276,8 @@ pub(super) fn lacks_slots(view: &CoordinatorView<'_>, node: NodeId) -> bool {
         .state
         .holder
         .and_then(|holder| view.reports.reports.get(&holder));
-    // The slots on the old primary, according to its last report.
+    // The slots on the old primary, according to its last report. They count only if that report is about the data
+    // directory with which it became the primary.
     let primary_slots = holder
         .and_then(|(_, report)| report.pg.as_ref())
         .filter(|pg| view.state.was_granted_with(pg.data))
@@ -317,6 +328,7 @@ fn is_disk_filling(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     view.fresh_report(node).is_some_and(is_filling_up)
 }
 
+/// Returns whether the node's WAL volume is full.
 fn is_full(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     let reserve = view.state.settings.disk_reserve_bytes;
     let pg = view.fresh_report(node).and_then(|report| report.pg.as_ref());
@@ -427,11 +439,14 @@ fn bytes_behind(view: &CoordinatorView<'_>, round: &ReleaseRound, to: NodeId) ->
     let position = |release: &Release| release.position;
     let candidate_position = round.released.get(&to).and_then(position)?;
     let holder = round.released.get(&view.state.holder?);
+    // The primary's pledge counts only if it is from the data directory with which it was granted its epoch.
     let pledged_end = holder
         .filter(|release| view.state.was_granted_with(release.data))
         .and_then(position);
     let end = pledged_end.or_else(|| view.memory.primary_wal.known_end())?;
-    // These positions can exceed `end` only if it is from an epoch that had not started to write.
+    // Raise `end` to the highest other known position: the pledges, the highest reported end of WAL, and the primary's
+    // position when it was chosen (`granted_at`). These can exceed `end` only if it is from an epoch that had not
+    // started to write.
     let others = round.released.values().filter_map(position);
     let reported_ends = view
         .memory

@@ -47,13 +47,16 @@ pub(super) struct EndedEpoch<'a> {
     pub holder: NodeId,
     /// The release round for the next epoch, if it has begun.
     pub round: Option<&'a ReleaseRound>,
+    /// The epoch that follows the ended one.
     next: Epoch,
+    /// The lease holder's confirmation that its server has stopped; `None` if its lease simply expired.
     receipt: Option<FenceReceipt>,
 }
 
 impl EndedEpoch<'_> {
-    /// Asks every member for a pledge.
+    /// Asks every member for a pledge. `rule` is the label of the decision, a stable ID that says why it was made.
     pub fn request_pledges(&self, rule: &str) -> Decision<ClusterAction> {
+        // After a clean shutdown, the receipt has the old primary's end of WAL. Standbys briefly wait to receive it.
         let wait_for = self
             .receipt
             .and_then(|receipt| receipt.clean_end)
@@ -134,7 +137,7 @@ pub(super) fn replace_primary(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>
 }
 
 /// Proposes the best grant that the pledges of `round` allow, or waits for more pledges. `request_pledges` repeats the
-/// request under the given rule name, the released label of the decision.
+/// request. Its argument is the label of that decision.
 ///
 /// `round.started` is the time of the first request and `round.asked` that of the latest. `round.released` holds the
 /// pledges so far, and `round.pending` the nodes that have not replied.
@@ -285,6 +288,7 @@ fn is_from_earlier_incarnation(view: &CoordinatorView<'_>, receipt: &FenceReceip
 }
 
 /// Returns whether `holder` has recently reported that it has time left on the current epoch's lease and is not fenced.
+/// In a report, `holder` is the state of the node's own lease, and `left` is its remaining time.
 pub(super) fn holder_is_healthy(view: &CoordinatorView<'_>, holder: NodeId) -> bool {
     view.reports
         .fresh(holder, view.now, LEASE_REPORT_MAX_AGE)
@@ -315,6 +319,7 @@ fn majority_is_unbound(view: &CoordinatorView<'_>) -> bool {
 /// that a majority is not.
 fn poll_voters_if_silent(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> {
     let next = view.state.epoch.next();
+    // `bound_for` is how much longer a voter's promise lasts, so zero means that it is no longer bound.
     let local_bound = view.fresh_report(view.me).map(|report| report.voter.bound_for);
     let unbound_by_report: BTreeSet<NodeId> = view
         .state
@@ -359,22 +364,22 @@ fn delay_failover(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Option<
         );
         return Some(Decision::wait("paused", reason));
     }
-    // Do not delay if an operator asked for the change, if the primary is known to have stopped, or if its promotion
-    // never completed.
+    // Do not delay if an operator asked for the change, if the primary is known to have stopped, or if it never accepted
+    // writes (`promotion` is `None`).
     if is_manual || ended.receipt.is_some() || view.state.promotion.is_none() {
         return None;
     }
-    let since = view.memory.epoch_since?;
+    let epoch_start = view.memory.epoch_since?;
     let pause = failover_delay(view.memory.short_epochs, view.state.settings.failover_pause_ms);
-    if view.now.since(since) >= pause {
+    if view.now.since(epoch_start) >= pause {
         return None;
     }
-    let until = since.plus(pause);
+    let until = epoch_start.plus(pause);
     let reason = Reason::blocked(
         "no-flapping",
         format!(
             "the last change of primary was {} s ago",
-            view.now.since(since).as_secs()
+            view.now.since(epoch_start).as_secs()
         ),
         format!(
             "Automatic failover resumes {} s after that change. To fail over now, run \"pgctl failover \
@@ -390,12 +395,12 @@ fn delay_failover(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Option<
 /// immediately, but an unstable network cannot keep moving the primary.
 fn failover_delay(short_epochs: u32, longest_ms: u64) -> Duration {
     // The delay is 2 s after one short epoch. The limit on the shift prevents an overflow.
-    let doubled = if short_epochs == 0 {
+    let delay_ms = if short_epochs == 0 {
         0
     } else {
         1_000_u64 << short_epochs.min(16)
     };
-    Duration::from_millis(doubled.min(longest_ms))
+    Duration::from_millis(delay_ms.min(longest_ms))
 }
 
 /// Handles a voter that has pledged to the next epoch although the lease holder is healthy. That voter can no longer
@@ -406,6 +411,7 @@ pub(super) fn repair_orphaned_pledge(
     holder: NodeId,
 ) -> Option<Decision<ClusterAction>> {
     let epoch = view.state.epoch;
+    // A report's `pledge` is the highest epoch to which the node has pledged.
     let has_orphaned_pledge = view
         .reports
         .reports
@@ -413,6 +419,7 @@ pub(super) fn repair_orphaned_pledge(
         .any(|(_, report)| report.pledge > epoch);
     let is_healthy = holder_is_healthy(view, holder);
     let since = view.memory.orphaned_pledge_since?;
+    // Act only once this state has lasted for one lease renewal interval.
     if !has_orphaned_pledge || !is_healthy || view.now.since(since) < view.state.settings.timing.renew() {
         return None;
     }
@@ -424,8 +431,8 @@ pub(super) fn repair_orphaned_pledge(
     regrant_to_holder(view, holder, "mend-stray-pledge", why, Clone::clone)
 }
 
-/// Grants the next epoch to the current lease holder without interrupting it. `change` derives the new synchronous rule
-/// from the current one.
+/// Grants the next epoch to the current lease holder without interrupting it. `rule` is the label of the decision. The
+/// closure derives the new synchronous rule (which standbys commits wait for) from the current one.
 pub(super) fn regrant_to_holder(
     view: &CoordinatorView<'_>,
     holder: NodeId,

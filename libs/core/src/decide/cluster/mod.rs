@@ -44,9 +44,13 @@ use std::time::Duration;
 pub struct CoordinatorView<'a> {
     /// The coordinator's own node.
     pub me: NodeId,
+    /// The replicated state.
     pub state: std::borrow::Cow<'a, ClusterState>,
+    /// Each node's latest status report, with the time of its arrival.
     pub reports: ClusterView,
+    /// The monotonic time, for timeouts.
     pub now: MonoTime,
+    /// The wall-clock time, for schedules and for the times in commands.
     pub wall: WallTime,
     pub memory: CoordinatorMemory,
 }
@@ -149,7 +153,7 @@ pub const PRIMARY_HEALTHY_RULE: &str = "holder-is-well";
 /// handles the one that changes or stops the primary, and `run_others` the rest.
 #[must_use]
 pub fn decide(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
-    // The cluster is not bootstrapped yet. The string is the released name of the rule that decided.
+    // The cluster is not bootstrapped yet. The string labels the decision, and is part of the public API.
     if view.state.cluster_id.is_empty() {
         return Decision::idle("not-founded");
     }
@@ -201,7 +205,8 @@ impl CoordinatorView<'_> {
         self.state.name_of(node)
     }
 
-    /// Returns whether `node` has been silent for `NODE_LOST_AFTER`, counted from no earlier than `epoch_since`.
+    /// Returns whether `node` has been silent for `NODE_LOST_AFTER`. The silence counts from its last report, or from
+    /// when this coordinator first saw the current epoch if that is later.
     fn is_lost(&self, node: NodeId) -> bool {
         let last_report = self.reports.reports.get(&node).map(|(at, _)| *at);
         let silent_since = last_report.max(self.memory.epoch_since);
@@ -234,10 +239,12 @@ impl CoordinatorView<'_> {
         ClusterAction::Propose(Command::ChangeEpoch(Box::new(change)))
     }
 
-    /// Returns the names and durations, in milliseconds, of the steps that have led to a grant, as far as this
-    /// coordinator has seen them start. The first step lasts until the release round: it is the shutdown in a
-    /// switchover, or else the wait for the lease to expire, unless a receipt ended that. The second is the round
-    /// itself.
+    /// Returns the names and durations, in milliseconds, of the steps that have led to a grant. A step is omitted if
+    /// this coordinator did not see it start. There are at most two:
+    ///
+    /// * The time before the release round. In a switchover, this is the shutdown. Otherwise, it is the wait from the
+    ///   last renewal until the lease expired, which is omitted if a receipt ended it.
+    /// * The release round itself.
     fn step_durations(&self) -> Vec<(String, u64)> {
         let Some(round) = &self.memory.round else {
             return Vec::new();

@@ -1,8 +1,8 @@
 //! Decides when a scheduled job, such as a backup, is due and assigns it to a node. A job runs on one node at a time,
 //! is reassigned if that node is lost, and completes at most once per due time.
 //!
-//! In the released rule IDs, `duty` means job. `holder` is the primary, and an `incarnation` is the number of an
-//! agent's start.
+//! Strings such as `duty-lost` label decisions. They are part of the public API, in which `duty` means job. `holder` is
+//! the primary.
 
 use super::{ClusterAction, CoordinatorView};
 use crate::cluster::{
@@ -84,7 +84,8 @@ fn end_if_lost(view: &CoordinatorView<'_>, running: &JobRun) -> Option<Decision<
     Some(propose_job_command("duty-lost", JobCommand::End { record }))
 }
 
-/// Returns whether the node that claimed `job` reports that it is running it.
+/// Returns whether the node that claimed `job` reports that it is running it. `incarnation` counts an agent's starts,
+/// and a restarted agent does not continue the job.
 #[must_use]
 pub fn is_reported(job: &JobRun, report: Option<&NodeReport>) -> bool {
     report.is_some_and(|report| {
@@ -96,6 +97,8 @@ pub fn is_reported(job: &JobRun, report: Option<&NodeReport>) -> bool {
     })
 }
 
+/// Assigns the job to a node if it was requested or its schedule is due, and the delay after any failed attempt has
+/// passed.
 fn start_if_due(view: &CoordinatorView<'_>, kind: JobKind) -> Option<Decision<ClusterAction>> {
     let due = match view.state.jobs.requested.get(&kind) {
         Some(request) => request.at,
@@ -106,9 +109,11 @@ fn start_if_due(view: &CoordinatorView<'_>, kind: JobKind) -> Option<Decision<Cl
     };
     let late_ms = view.wall.0.saturating_sub(due.0);
     let attempts = view.state.jobs.attempts(kind, due);
-    let last = view.state.jobs.attempts_for(kind, due).last();
-    let pause = RETRY_MS.saturating_mul(u64::from(attempts)).min(MAX_RETRY_MS);
-    if last.is_some_and(|last| view.wall.0 < last.ended.0.saturating_add(pause)) {
+    let last_attempt = view.state.jobs.attempts_for(kind, due).last();
+    let retry_delay_ms = RETRY_MS.saturating_mul(u64::from(attempts)).min(MAX_RETRY_MS);
+    if last_attempt
+        .is_some_and(|last_attempt| view.wall.0 < last_attempt.ended.0.saturating_add(retry_delay_ms))
+    {
         return None;
     }
     match choose_node(view, kind, due, late_ms) {
@@ -150,10 +155,13 @@ enum ScheduleStatus {
     Skipped(Box<Decision<ClusterAction>>),
 }
 
+/// Examines the job's latest scheduled time. Returns `None` if there is none, if it was completed or skipped already,
+/// or if its start delay (jitter) has not passed yet.
 fn schedule_status(view: &CoordinatorView<'_>, kind: JobKind) -> Option<ScheduleStatus> {
     let settings = &view.state.settings;
     // Schedules are validated before they are stored.
     let schedule = Schedule::parse(kind.schedule(settings)).ok().flatten()?;
+    // Scheduled times from before the schedule took effect are ignored.
     let since = view.state.jobs.since.get(&kind).copied().unwrap_or_default();
     let due = WallTime(schedule.last_due(view.wall.0, since.0)?);
     if view.state.jobs.is_handled(kind, due, view.wall) {
@@ -275,11 +283,12 @@ fn choose_node<'a>(
         .attempts_for(kind, due)
         .map(|record| record.node.as_str())
         .collect();
+    // Commits wait for `k` of the rule's members. If it has no more than that, every commit waits for each of them.
     let is_required_standby = |node| {
         let rule = view.state.sync_rule();
         rule.is_some_and(|rule| rule.members.contains(&node) && rule.members.len() <= rule.k as usize)
     };
-    let last = view.state.jobs.last_done.get(&kind);
+    let last_success = view.state.jobs.last_done.get(&kind);
     let mut rejections = Vec::new();
     let mut eligible = Vec::new();
     for (id, member) in view.state.data_members() {
@@ -288,6 +297,7 @@ fn choose_node<'a>(
             None => eligible.extend(view.fresh_report(id)),
         }
     }
+    // An unknown lag ranks last.
     let lag = |report: &NodeReport| {
         let position = report.pg.as_ref().and_then(|pg| pg.position());
         primary_lsn
@@ -304,7 +314,7 @@ fn choose_node<'a>(
             // Avoid a standby that every commit must wait for.
             is_required_standby(report.node),
             // Prefer the node of the last successful run.
-            last.is_none_or(|last| last.node != name),
+            last_success.is_none_or(|last_success| last_success.node != name),
             lag(report),
             report.node,
         )
@@ -366,8 +376,12 @@ fn choose_repository_node<'a>(
     best.map(|(report, _)| report).ok_or(NoJobNode::NoRepository)
 }
 
-/// Returns why a node cannot run a job as a standby, or `None` if it can. `end` is the primary's end of WAL.
-fn ineligibility_reason(view: &CoordinatorView<'_>, node: NodeId, end: Option<Lsn>) -> Option<Ineligibility> {
+/// Returns why a node cannot run a job as a standby, or `None` if it can. Without `primary_lsn`, lag is not checked.
+fn ineligibility_reason(
+    view: &CoordinatorView<'_>,
+    node: NodeId,
+    primary_lsn: Option<Lsn>,
+) -> Option<Ineligibility> {
     let state = &view.state;
     if state.holder == Some(node) {
         return Some(Ineligibility::Primary);
@@ -401,15 +415,18 @@ fn ineligibility_reason(view: &CoordinatorView<'_>, node: NodeId, end: Option<Ls
     {
         return Some(Ineligibility::NotStreaming);
     }
-    let lag = end.map_or(0, |end| end.bytes_since(standby.replay));
+    let lag = primary_lsn.map_or(0, |primary_lsn| primary_lsn.bytes_since(standby.replay));
     let limit = state.settings.backup_lag_bytes;
     (lag > limit).then_some(Ineligibility::Lagging { lag, limit })
 }
 
+/// Returns whether the node has a repository configured, and lacks no encryption key.
 fn has_repository(report: &NodeReport) -> bool {
     report.archive.as_ref().is_some_and(|archive| !archive.lacks_key)
 }
 
+/// Returns whether the node's disks accept writes and have enough free space, and its server responds. This is the same
+/// test as for becoming the primary.
 fn is_healthy(report: &NodeReport, settings: &Settings) -> bool {
     report
         .pg

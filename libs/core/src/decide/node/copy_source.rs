@@ -54,14 +54,16 @@ enum NoStandby {
 
 /// Decides for a node that has no data directory.
 pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
+    // After a failed copy, back off until the time `at`.
     if let Err(at) = view.may_copy() {
         return Decision::idle("copy-failed").recheck_at(at, "try to copy again");
     }
     let epoch = view.state.epoch;
+    // Every source requires a running primary. `upstream` returns the parameters for connecting to a node.
     let Some(primary) = view.upstream(holder).filter(|_| holder_serves(view)) else {
         return wait_for_source(view, holder);
     };
-    // Unless a backup is restored, this yields the reason why none can be.
+    // First choice: restore a backup. If that is impossible, keep the reason for the message of the other choices.
     let backup = match from_repository(view) {
         Ok(Some(backup)) => {
             let detail = format!(
@@ -77,6 +79,7 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
         Ok(None) => return Decision::idle(FIND_BACKUP_RULE),
         Err(why) => why,
     };
+    // Second choice: copy a standby. The primary is the last resort.
     match from_standby(view, holder) {
         Ok(standby) => {
             let name = view.state.name_of(standby);
@@ -132,6 +135,7 @@ fn from_repository<'a>(view: &'a NodeView<'_>) -> Result<Option<&'a RestorableBa
             _ => None,
         })
         .ok_or(NoBackup::PrimaryPositionUnknown)?;
+    // The backup must be on the primary's timeline, or have ended on an ancestor before the history left that.
     let in_history = backup.timeline == primary.position.timeline
         || primary
             .history
@@ -142,6 +146,7 @@ fn from_repository<'a>(view: &'a NodeView<'_>) -> Result<Option<&'a RestorableBa
             id: backup.id.clone(),
         });
     }
+    // Restoring is not worthwhile if the WAL to replay is larger than the backup.
     let replay = primary.position.lsn.bytes_since(backup.start);
     if replay > backup.bytes.max(MIN_REPLAY_BUDGET) {
         return Err(NoBackup::TooMuchReplay {
@@ -181,6 +186,7 @@ pub(super) fn streaming_position(view: &NodeView<'_>, report: &NodeReport) -> Op
     let name = view
         .state
         .application_name(report.node, view.state.epoch, pg.data);
+    // The standby's `application_name` includes the epoch, so it shows that the standby is configured for this one.
     let follows = standby
         .upstream
         .as_ref()
@@ -198,8 +204,8 @@ pub(super) fn streaming_position(view: &NodeView<'_>, report: &NodeReport) -> Op
 
 /// Returns whether the lease holder's server is writable on the epoch's timeline, and so can be copied.
 ///
-/// The copy normally waits for the epoch's first commit, unless that commit itself waits for a standby. In `strict`
-/// mode, no standby exists before the first copy.
+/// The copy normally waits for the epoch's first commit, which sets `state.promotion`. It cannot wait if that commit
+/// itself needs a standby (`rule.k > 0`): in `strict` mode, no standby exists before the first copy.
 pub(super) fn holder_serves(view: &NodeView<'_>) -> bool {
     let first_commit_needs_standby = view.state.sync_rule().is_some_and(|rule| rule.k > 0);
     let promoted = view

@@ -66,7 +66,9 @@ pub struct NodeView<'a> {
     pub now: MonoTime,
     /// The epoch that this node has pledged to.
     pub pledge: Epoch,
+    /// The state of this node's lease, the time-limited permission to be primary.
     pub lease: LeaseView,
+    /// The latest observation of this node's server and data directory.
     pub pg: PgObservation,
     /// The content of the server's include file; `None` until this agent has written it.
     pub conf: Option<Conf>,
@@ -140,6 +142,7 @@ pub struct NodeMemory {
     pub standby_liveness: StandbyLiveness,
     /// Since when this standby has not been streaming although it has an upstream.
     pub not_streaming_since: Option<MonoTime>,
+    /// Detects that the server's recovery makes no progress.
     pub recovery_stall: RecoveryStallDetector,
     /// The switchover whose preparatory checkpoint has completed.
     pub checkpoint_for: Option<RequestId>,
@@ -203,7 +206,8 @@ pub struct Conf {
 }
 
 impl Conf {
-    /// Returns the configuration of `node` with no upstream and an unsatisfiable synchronous rule.
+    /// Returns the configuration of `node` with no upstream and an unsatisfiable synchronous rule, so that the server
+    /// acknowledges no commit even if someone promotes it manually.
     #[must_use]
     pub fn without_upstream(state: &ClusterState, node: NodeId) -> Conf {
         Conf {
@@ -213,6 +217,7 @@ impl Conf {
             synchronous_slots: Vec::new(),
             slot_budget_bytes: state.settings.slot_budget_bytes,
             refuse_clients: state.clients.refused.is_some(),
+            // `following` is set in a standby cluster, which replicates from a cluster at another site.
             standby_cluster: state
                 .following
                 .as_ref()
@@ -297,7 +302,8 @@ impl NodeAction {
     }
 }
 
-/// The permission to promote this node's server. It is constructed only after the epoch's lease was found valid.
+/// The permission to promote this node's server, derived from the grant in the Raft log. It is constructed only after
+/// the epoch's lease was found valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Grant {
     epoch: Epoch,
@@ -346,7 +352,8 @@ pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
                  pledged epoch is granted.",
             );
             let decision = Decision::wait("wait-for-the-newest-epoch", reason);
-            // `RecordAgentStart` needs feature level (protocol version) 2 on all agents.
+            // Catch up by writing a marker to the log: once this agent has applied `RecordAgentStart`, it has seen all
+            // earlier grants. That command needs feature level (protocol version) 2 on all agents.
             match view.state.level {
                 0 | 1 => decision,
                 _ => decision.then(NodeAction::Propose(Command::RecordAgentStart {
@@ -410,7 +417,8 @@ fn decide_by_role(view: &NodeView<'_>) -> Decision<NodeAction> {
     if let Some(decision) = restoring::decide(view) {
         return decision;
     }
-    // A site is a standby cluster. A cluster-wide pause restricts its decisions only while it is following its source.
+    // `site` decides in a standby cluster. `paused::restrict` limits a decision during a cluster-wide pause. In a standby
+    // cluster, that applies only while the cluster is following its source.
     if let Some(decision) = site::decide(view) {
         let phase = view.state.following.as_ref().map(|it| it.phase);
         return match phase {
@@ -430,10 +438,10 @@ fn decide_by_role(view: &NodeView<'_>) -> Decision<NodeAction> {
 }
 
 /// Refuses to use a data directory that belongs to another database cluster.
-fn foreign_data(ours: SystemId, found: SystemId) -> Decision<NodeAction> {
+fn foreign_data(cluster_system_id: SystemId, found: SystemId) -> Decision<NodeAction> {
     let reason = Reason::blocked(
         "data-is-of-this-cluster",
-        format!("the data directory has system identifier {found}, but the cluster has {ours}"),
+        format!("the data directory has system identifier {found}, but the cluster has {cluster_system_id}"),
         "Nothing was changed. Set \"data_dir\" to an empty directory, or move the existing data away.",
     );
     Decision::wait("foreign-data", reason)
@@ -486,8 +494,8 @@ impl NodeView<'_> {
             })
     }
 
-    /// Returns the connection parameters for the server of `holder`, which may also be a standby to cascade from, with
-    /// this node's `application_name` in the current epoch.
+    /// Returns the parameters for connecting to the server of a node, which is the lease holder or a standby to cascade
+    /// from. They include this node's `application_name` in the current epoch.
     fn upstream(&self, holder: NodeId) -> Option<Upstream> {
         let (host, port) = self.state.replication_address(holder)?;
         let mut reports = self.peers.iter().chain(&self.holder);
@@ -507,6 +515,7 @@ impl NodeView<'_> {
             certified: reported_certified.unwrap_or_else(current_setting),
             host: host.to_owned(),
             port,
+            // The upstream is a member of this cluster, not a server of a source cluster.
             outside: false,
             application_name: self
                 .state
@@ -533,8 +542,8 @@ impl NodeView<'_> {
         }
     }
 
-    /// Checks whether a failed job or a crash-looping server may be retried now. The error is the earliest time for the
-    /// retry.
+    /// Checks whether a failed long job (such as a copy or rewind) or a crash-looping server may be retried now. The
+    /// error is the earliest time for the retry.
     fn may_retry(&self) -> Result<(), MonoTime> {
         match self.memory.job_failed_at {
             Some(at) if self.now < at.plus(JOB_RETRY_DELAY) => Err(at.plus(JOB_RETRY_DELAY)),

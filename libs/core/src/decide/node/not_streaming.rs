@@ -8,8 +8,8 @@
 //! waits and reports the cause with a hint.
 //!
 //! `Reason::blocked` takes the ID of the failed check, a description and the hint. An ID states the condition that does
-//! not hold, and is a released name: `wal-is-to-be-had` means that WAL is available, `replay-goes-on` that replay
-//! progresses, and `server-runs-its-programs` that the binaries are current.
+//! not hold, and is part of the public API: `wal-is-to-be-had` means that WAL is available, `replay-goes-on` that
+//! replay progresses, and `server-runs-its-programs` that the binaries are current.
 
 use super::NodeView;
 use crate::ids::NodeId;
@@ -101,6 +101,7 @@ fn replay_blocker(found: &StreamingDiagnosis) -> Option<Reason> {
             "WAL replay is blocked by a query on this standby",
             "Wait for the query to finish or for \"max_standby_streaming_delay\" to expire.",
         ),
+        // Other wait events do not indicate that replay is blocked.
         _ => return None,
     };
     let found = format!("{cause}; streaming starts only after local WAL is replayed");
@@ -175,6 +176,8 @@ fn remedy_for_answer(answer: &UpstreamAnswer, name: &str) -> Option<Remedy> {
     Some(remedy)
 }
 
+/// Explains why the upstream called `name` rejected the test connection. Any SQLSTATE other than a connection limit or
+/// a server that is not ready is taken as an authentication or `pg_hba.conf` problem.
 fn rejection_reason(sqlstate: &str, why: &str, name: &str) -> Reason {
     match sqlstate {
         // too_many_connections, and configuration_limit_exceeded
@@ -201,6 +204,7 @@ fn rejection_reason(sqlstate: &str, why: &str, name: &str) -> Reason {
 
 /// Finds the cause when the upstream is able to stream. The problem must then be this standby or its replication slot.
 fn standby_or_slot_remedy(view: &NodeView<'_>, diagnosis: &StreamingDiagnosis, name: &str) -> Remedy {
+    // `outdated` is set if the installed binaries differ from the version that the server runs.
     if let Some(outdated) = diagnosis.outdated {
         let version = |number: u32| format!("{}.{}", number / 10_000, number % 10_000);
         return Remedy::Restart(Reason::blocked(

@@ -6,7 +6,7 @@
 //! only in a new epoch. A *grant* is the log entry that starts an epoch. The *client gate* opens when the synchronous
 //! standbys have confirmed the epoch's first write. See `docs/safety.md`, section 2.
 //!
-//! Strings such as `ordered-to-yield` and `data-is-whole` are released IDs of decisions and checks.
+//! Strings such as `ordered-to-yield` and `data-is-whole` label decisions and checks, and are part of the public API.
 
 use super::{Conf, Decision, Grant, NodeAction, NodeView, sync, unhealthy};
 use crate::cluster::SwitchoverPhase;
@@ -50,7 +50,8 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
                 why: "PostgreSQL exited unexpectedly".to_owned(),
             },
         ),
-        // The server cannot run, and no other node could take over while this one keeps the lease.
+        // The data is damaged or the last attempt to start failed (`job_failed_at`). No other node could take over
+        // while this one keeps the lease.
         Server::Down if !fenced && (is_damaged(view) || view.memory.job_failed_at.is_some()) => {
             Decision::execute(
                 "holder-cannot-start",
@@ -134,6 +135,7 @@ fn is_damaged(view: &NodeView<'_>) -> bool {
 /// proof, so the restarted machine must not resume the epoch.
 pub(super) fn fence_if_powered_off(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let epoch = view.state.epoch;
+    // Without a record that this epoch's lease holder was powered off, there is nothing to do.
     view.state.holder_power_off_proof()?;
     Some(Decision::execute(
         "turned-off-in-this-epoch",
@@ -209,6 +211,7 @@ fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
             },
         );
     }
+    // The data directory must be the one with which this node was granted the epoch, and must not have diverged.
     if view.pg.diverged.is_some() || !view.state.was_granted_with(view.pg.data) {
         // The data directory that is gone may already have accepted writes in this epoch.
         return Decision::execute(
@@ -229,6 +232,7 @@ fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
         });
         return Decision::wait("no-lease-yet", reason);
     }
+    // `granted_at` is the WAL position that this node had when it was chosen.
     if view
         .state
         .granted_at
@@ -256,6 +260,7 @@ fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
     {
         let standby_conf = NodeAction::Configure {
             conf: standby_conf,
+            // This change records nothing about the data's timeline history.
             lineage: None,
         };
         return Decision::execute("prepare-promotion", standby_conf);
@@ -340,12 +345,13 @@ fn maintain_primary(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Node
     }
     let conf = writable_conf(view);
     // Before PostgreSQL 17, `ALTER SYSTEM` can override the agent's synchronous set.
-    let is_applied = primary.synchronous_standby_names == conf.synchronous_standby_names;
-    if view.conf.as_ref() != Some(&conf) || !is_applied {
+    let sync_names_in_effect = primary.synchronous_standby_names == conf.synchronous_standby_names;
+    if view.conf.as_ref() != Some(&conf) || !sync_names_in_effect {
         return Decision::execute("configure-primary", NodeAction::Configure { conf, lineage: None });
     }
-    // Open the client gate if that has not happened in this epoch.
+    // `sync_decision` maintains the set of synchronous standbys. Each case below adds its own action to it.
     let sync_decision = sync::decide(view, primary);
+    // Open the client gate if that has not happened in this epoch.
     if view.memory.client_gate_epoch != Some(epoch) {
         let mut decision = Decision::execute("open-the-gate", NodeAction::OpenClientGate { epoch });
         // The first write may wait for a standby that is gone, so changes of the synchronous set must continue
@@ -392,6 +398,7 @@ fn await_lease_for_running_primary(view: &NodeView<'_>) -> Decision<NodeAction> 
     } else {
         timing.renew()
     };
+    // `adopting_since` is when this agent began to wait for the lease. It is `None` on the first decision.
     match view.memory.adopting_since {
         Some(since) if view.now.since(since) > timeout => Decision::execute(
             "adoption-failed",

@@ -147,7 +147,7 @@ fn restore(view: &NodeView<'_>, running: &InPlaceRestore) -> Decision<NodeAction
         (Server::Starting | Server::Standby(_) | Server::Unresponsive { .. }, None) => {
             Decision::execute("stop-to-restore", NodeAction::Stop)
         }
-        // The server was promoted manually, so discard its writes and restore again.
+        // The server was promoted manually, so discard its writes and restore again, without continuing its replay.
         (Server::Primary(_), _) => begin_restore(running, false),
         (Server::Down | Server::NoData, _) => match view.may_retry() {
             Err(at) => Decision::idle("restore-failed").recheck_at(at, "try to restore again"),
@@ -271,6 +271,7 @@ fn finish_committed_restore(view: &NodeView<'_>, restored: &RestoredData) -> Opt
         Server::Starting | Server::Standby(_) | Server::Unresponsive { .. } if !is_holder => {
             Some(Decision::execute("restart-without-target", NodeAction::Stop))
         }
+        // Otherwise, the ordinary rules apply. On the lease holder, they start and promote the server.
         _ => None,
     }
 }

@@ -1,9 +1,11 @@
 //! Node decisions in a standby cluster: a read-only cluster that replicates from a source cluster. One node, the
 //! standby leader, streams from the source, the other nodes stream from it, and no node is promoted.
 //!
-//! `state.creator` is the standby leader, and `state.holder` is this cluster's own primary until it has stopped. In the
-//! released IDs of decisions and checks, `other-site` means the source cluster, `line` means timeline history and
-//! `came-off` means succeeded.
+//! `state.following` is set in a standby cluster, and its `site` describes the source cluster. `state.creator` is the
+//! standby leader, and `state.holder` is this cluster's own primary until it has stopped.
+//!
+//! The labels of decisions and checks are part of the public API. In them, `other-site` means the source cluster,
+//! `line` means timeline history and `came-off` means succeeded.
 
 use super::not_streaming::{self, Remedy};
 use super::{Conf, Decision, NodeAction, NodeView, restoring};
@@ -28,6 +30,7 @@ const REMEDY_DELAY: Duration = Duration::from_secs(60);
 /// Returns this node's decision in a standby cluster; `None` if the ordinary rules apply.
 pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let following = view.state.following.as_ref()?;
+    // The cluster is still becoming a standby cluster. Only its primary has something to do, which is to stop.
     if following.phase == SitePhase::Stopping {
         let stopped = |detail: &str| {
             let hint = "The servers restart as standbys after a majority of the voters confirms the stop.";
@@ -73,12 +76,15 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     Some(decide_for_server(view, leader, &source_upstream, conf))
 }
 
+/// Chooses the action from the server's state. `conf` is the configuration that it should have, and `source_upstream`
+/// is a server of the source cluster, against which any node may be rewound.
 fn decide_for_server(
     view: &NodeView<'_>,
     leader: NodeId,
     source_upstream: &Upstream,
     conf: Conf,
 ) -> Decision<NodeAction> {
+    // An operator has requested a reinitialization, and it can begin.
     if view.can_reinitialize() {
         return set_data_aside(source_upstream, super::REINIT_REQUESTED.to_owned());
     }
@@ -148,6 +154,7 @@ fn choose_source_server(view: &NodeView<'_>, site: &SourceSite) -> Upstream {
         host,
         port,
         application_name: view.state.name.clone(),
+        // The server is outside this cluster, so it has no certificate from this cluster's CA.
         certified: false,
         outside: true,
     }
@@ -270,6 +277,7 @@ fn decide_for_running_standby(
         true => format!("{}:{}", source_upstream.host, source_upstream.port),
         false => view.state.name_of(leader),
     };
+    // `answer` is the result of the agent's test connection to the upstream.
     let answer = view
         .pg
         .not_streaming
@@ -295,7 +303,8 @@ fn decide_for_running_standby(
             false => Decision::wait("not-streaming", reason),
         };
     }
-    // For any other cause, apply the remedy once the problem has persisted.
+    // For any other cause, apply the remedy once the problem has persisted. `None` skips the comparison with the
+    // upstream's version, and `reason.found` is the description of the problem.
     match not_streaming::remedy_for_upstream(view, &upstream_name, None) {
         Some(Remedy::Restart(reason)) if waited > REMEDY_DELAY => {
             Decision::execute("restart-to-stream", NodeAction::Stop).with_reason(reason)

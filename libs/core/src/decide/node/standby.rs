@@ -12,8 +12,8 @@
 //! During a failover the node is `pledged`: it has durably abandoned the old primary and reported its WAL position. It
 //! must then stay disconnected, with its data unchanged, until the next primary is chosen.
 //!
-//! Each decision and check has an ID, which is frozen. In these IDs, `complete` means fetching the WAL that recovery
-//! lacks, `line` means timeline history, and `came-off` means succeeded.
+//! Each decision and check has an ID, which is part of the public API. In these IDs, `complete` means fetching the WAL
+//! that recovery lacks, `line` means timeline history, and `came-off` means succeeded.
 
 mod startup;
 
@@ -34,6 +34,7 @@ const REPLAY_STALL_THRESHOLD: Duration = Duration::from_secs(10);
 
 pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
+    // `view.pledge` is the epoch that this node has committed to. A later one than the current means a failover.
     let pledged = view.pledge > epoch;
     if !pledged && view.can_reinitialize() {
         return reinitialize(view, holder, super::REINIT_REQUESTED);
@@ -197,7 +198,8 @@ fn start_or_repair(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decisi
     }
 }
 
-/// Returns whether `pg_rewind` would find the point at which diverged data left the cluster's history.
+/// Returns whether `pg_rewind` would find the point at which diverged data left the cluster's history. It would not if
+/// the data's own timeline has a number that the cluster also uses.
 fn can_be_rewound(view: &NodeView<'_>) -> bool {
     view.pg.control.is_some_and(|control| {
         let timeline = control.newest_timeline();
@@ -208,9 +210,11 @@ fn can_be_rewound(view: &NodeView<'_>) -> bool {
 
 /// The source of the WAL that rewound data needs to become consistent.
 enum MissingWalSource {
+    /// The upstream in this configuration has the WAL.
     From(Box<Conf>),
     /// The lease holder's history forks before the required position.
     Never,
+    /// The lease holder's history or address is not known yet.
     Undetermined,
 }
 
@@ -221,6 +225,7 @@ enum MissingWalSource {
 /// promotion. Until then the server accepts no connections, and must not be rewound again, because its own WAL does not
 /// cover the copied pages.
 fn missing_wal_source(view: &NodeView<'_>, holder: NodeId) -> MissingWalSource {
+    // The control file's minimum recovery point is the position that the data must reach to be consistent.
     let min_recovery = view.pg.control.map(|control| Position {
         timeline: control.newest_timeline(),
         lsn: control.min_recovery,
@@ -271,6 +276,7 @@ fn has_upstream_of(view: &NodeView<'_>, conf: &Conf) -> bool {
 fn continue_or_stop_recovery(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
     match missing_wal_source(view, holder) {
         MissingWalSource::From(conf) if view.conf.as_ref() == Some(&*conf) => {
+            // The upstream is already the right one. `false` means that the node has not pledged.
             wait_for_startup(view, holder, false)
         }
         MissingWalSource::From(_) | MissingWalSource::Never => {
@@ -298,8 +304,8 @@ fn timeline_relation(view: &NodeView<'_>, position: Position) -> TimelineRelatio
     // Timeline numbers are reserved, so WAL on this epoch's timeline can only come from its lease holder. Having
     // followed it earlier is not enough: a cascading standby follows a manually promoted upstream onto a timeline that
     // was never granted.
-    let followed = view.memory.lineage == Some(epoch) && view.state.was_granted(position.timeline);
-    if followed || position.timeline == view.state.timeline {
+    let is_known_compatible = view.memory.lineage == Some(epoch) && view.state.was_granted(position.timeline);
+    if is_known_compatible || position.timeline == view.state.timeline {
         return TimelineRelation::Compatible;
     }
     // The lease holder has all WAL up to its position at the time when it was chosen (`granted_at`).
@@ -441,7 +447,7 @@ fn ensure_streaming(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) 
 }
 
 /// Returns the decision for a diagnosed cause, if there is one. Only a persistent problem leads to a restart or a
-/// reinitialization.
+/// reinitialization. Otherwise, the decision is to wait, and has the ID `wait_decision_id`.
 fn apply_remedy(
     view: &NodeView<'_>,
     holder: NodeId,
@@ -513,6 +519,7 @@ fn rewind(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
     )
 }
 
+/// Begins a reinitialization by setting the data directory aside. It waits until the primary can be copied.
 fn reinitialize(view: &NodeView<'_>, holder: NodeId, why: &str) -> Decision<NodeAction> {
     match view.upstream(holder) {
         Some(source) if copy_source::holder_serves(view) => {

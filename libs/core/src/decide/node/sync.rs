@@ -34,11 +34,13 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
         return Decision::idle("no-rule");
     };
     let connected = connections(view, primary);
-    // A silent node's WAL sender still counts below, where every sender must confirm the marker.
+    // `silent` lists the standbys that have stopped confirming WAL. They count as absent when the rule is chosen, but
+    // not in step 3, where every connected WAL sender must confirm the marker.
     let mut responding = connected.clone();
     responding.retain(|replica, _| !view.memory.standby_liveness.silent.contains(&replica.node));
     let (desired, wake_at) = desired_rule(view, primary, &responding, current);
     // Step 1: begin a change. One in progress is superseded only if too few of its members respond to complete it.
+    // `after` names the rule that is being replaced, and `WallTime(0)` is a placeholder that the caller fills in.
     let cannot_complete = responding
         .keys()
         .filter(|replica| current.lists(**replica))
@@ -105,6 +107,7 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
     with_wake(decision, wake_at)
 }
 
+/// Schedules another decision at `at`, if it is set.
 fn with_wake(decision: Decision<NodeAction>, at: Option<MonoTime>) -> Decision<NodeAction> {
     match at {
         Some(at) => decision.recheck_at(at, "the timeout for a disconnected standby expires"),
@@ -159,13 +162,13 @@ fn desired_rule(
     let is_caught_up = |replica: &Replica, standby: &StandbyConnection| {
         current.lists(*replica) || primary.position.lsn.bytes_since(standby.flush) <= MAX_JOIN_LAG
     };
-    let mut listed: BTreeMap<NodeId, Option<DataId>> = connected
+    let mut candidates: BTreeMap<NodeId, Option<DataId>> = connected
         .iter()
         .filter(|(replica, standby)| is_caught_up(replica, standby) && !is_excluded(view, replica.node))
         .map(|(replica, _)| (replica.node, replica.data))
         .collect();
     let k = view.state.required_standbys();
-    let has_enough_standbys = listed.len() >= k as usize;
+    let has_enough_standbys = candidates.len() >= k as usize;
     // If removing an absent member would leave too few standbys, a different timeout applies. A new primary waits at
     // least `MIN_FOLLOW_WAIT_MS`. It is new while no `promotion` is recorded for the current epoch (its numbered
     // term), which means that it has not accepted writes yet.
@@ -187,14 +190,14 @@ fn desired_rule(
         .quorum()
         .members
         .into_iter()
-        .filter(|member| !listed.contains_key(&member.node))
+        .filter(|member| !candidates.contains_key(&member.node))
         .collect();
     for Replica { node, data } in absent {
         let must_leave = is_excluded(view, node) || !view.state.members.contains_key(&node);
         let gone_since = view.memory.absent_since.get(&node).copied().unwrap_or(view.now);
         let is_dropped = must_leave || view.now.since(gone_since) >= timeout;
         if !is_dropped || (settings.sync_mode == SyncMode::Strict && !has_enough_standbys) {
-            listed.insert(node, data);
+            candidates.insert(node, data);
         }
         if !is_dropped {
             let at = gone_since.plus(timeout);
@@ -202,21 +205,25 @@ fn desired_rule(
         }
     }
     // Narrow the list to the preferred standbys, by site and by eligibility for promotion.
-    let mut members: BTreeSet<NodeId> = listed.keys().copied().collect();
+    let mut members: BTreeSet<NodeId> = candidates.keys().copied().collect();
     view.state.prefer_standbys(view.me, &mut members);
-    listed.retain(|node, _| members.contains(node));
+    candidates.retain(|node, _| members.contains(node));
     // Only strict mode requires more standbys than are listed.
     let k = match settings.sync_mode {
         SyncMode::Strict => k,
-        _ => k.min(u32::try_from(listed.len()).unwrap_or(u32::MAX)),
+        _ => k.min(u32::try_from(candidates.len()).unwrap_or(u32::MAX)),
     };
+    // Build the rule from `k`, the members and the IDs of their data directories.
     let mut rule = SyncRule {
         k,
         ..without_standbys
     };
     rule.members = members;
-    rule.data
-        .extend(listed.iter().filter_map(|(node, data)| Some((*node, (*data)?))));
+    rule.data.extend(
+        candidates
+            .iter()
+            .filter_map(|(node, data)| Some((*node, (*data)?))),
+    );
     (rule, wake_at)
 }
 

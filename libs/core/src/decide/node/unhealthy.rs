@@ -1,5 +1,8 @@
 //! Rules for a server that is running but unhealthy.
 //!
+//! The agent probes the server and its disks, and `view.pg.probes` has the results. For each probe, `silent_ms` is how
+//! long it has been unanswered, and `why` describes the problem.
+//!
 //! * **Hung server or stalled disk**: the server is fenced (killed, so that a failover follows) only on evidence that
 //!   it serves no client, and only if another node can take over. Anything less raises an alert.
 //! * **Full WAL volume**: the primary switches over to a node with free space. If there is none, it stays the primary.
@@ -47,6 +50,7 @@ const SWITCHOVER_RETRY_MS: u64 = 60_000;
 /// it can be called concurrently with that loop.
 #[must_use]
 pub fn fence_if_unhealthy(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
+    // `just_resumed` means that the server was frozen until a moment ago, so its probes are overdue for that reason.
     if !serves_under_lease(view) || view.lease.just_resumed || no_action_hint(view).is_some() {
         return None;
     }
@@ -63,6 +67,7 @@ pub fn fence_if_unhealthy(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
             },
         ));
     }
+    // The server hangs if it has served no one for `hang_after_ms`, and its disk is not the cause.
     if !is_waiting_for_disk(&view.pg.probes)
         && view.pg.probes.unavailable_ms() >= view.state.settings.hang_after_ms
         && successor(view).is_ok()
@@ -160,6 +165,7 @@ fn serves_under_lease(view: &NodeView<'_>) -> bool {
         .switchover
         .as_ref()
         .is_some_and(|running| running.from == view.me && running.phase == SwitchoverPhase::Stopping);
+    // `lease.fenced` is the latest epoch in which this agent has stopped its server.
     view.state.holder == Some(view.me)
         && view.lease.valid
         && view.lease.epoch == epoch

@@ -1,5 +1,8 @@
 //! The procedures (long operations, such as a switchover or restore) that the coordinator on the Raft leader executes.
-//! Each kind has a pure step function, and [`ProcedureEvaluator`] handles deadlines and errors.
+//! Each kind has a pure step function, and `ProcedureEvaluator` handles deadlines and errors.
+//!
+//! This file finds the procedures in progress and dispatches to their step functions. At most one is in control of the
+//! primary, which it changes or stops (`in_control`). The rest leave the primary running (`others`).
 //!
 //! No step function promotes a node without the safety checks in `promotion_gate`.
 
@@ -45,6 +48,7 @@ pub(super) enum Primary<'a> {
 /// A procedure in progress, with its part of the replicated state.
 #[derive(Clone, Copy)]
 enum Procedure<'a> {
+    /// A point-in-time recovery of the running cluster.
     Restore(&'a InPlaceRestore),
     /// The cluster is becoming a standby cluster.
     SiteFollow,
@@ -56,6 +60,7 @@ enum Procedure<'a> {
     ManualFailover(&'a ManualFailoverRequest),
     ScheduledSwitchover(&'a PlannedSwitchover),
     Restart(&'a RollingRestart),
+    /// The replacement of this standby's data directory.
     Reinit(NodeId, &'a Reinit),
     PasswordRotation(&'a ProcedureRecord),
 }
@@ -64,6 +69,7 @@ impl<'a> Procedure<'a> {
     /// Returns the procedure that has stopped the cluster at an operator's request, if any. No failover may then
     /// restart it.
     fn stopping(state: &'a ClusterState) -> Option<Procedure<'a>> {
+        // `following` is set from the moment that the cluster is told to become a standby cluster.
         let restore = state.restores.running.as_ref().map(Procedure::Restore);
         restore
             .or_else(|| state.following.as_ref().map(|_| Procedure::SiteFollow))
@@ -91,10 +97,11 @@ impl<'a> Procedure<'a> {
         state: &'a ClusterState,
         primary: Primary<'_>,
     ) -> impl Iterator<Item = Procedure<'a>> + use<'a> {
-        let serves = matches!(primary, Primary::Serving(_));
-        let pending = state.manual_failover.as_ref().filter(|_| serves);
+        let primary_serves = matches!(primary, Primary::Serving(_));
+        // While the primary still serves, a manual failover only waits for it to step down. It takes control afterward.
+        let manual_failover = state.manual_failover.as_ref().filter(|_| primary_serves);
         let reinits = state.procedures.reinits.iter();
-        pending
+        manual_failover
             .map(Procedure::ManualFailover)
             .into_iter()
             .chain(reinits.map(|(node, reinit)| Procedure::Reinit(*node, reinit)))
@@ -113,7 +120,8 @@ impl<'a> Procedure<'a> {
             .chain(state.restart.as_ref().map(Procedure::Restart))
     }
 
-    /// Returns the key of the record whose error the coordinator maintains.
+    /// Returns the key of the procedure's record in the replicated state, in which the coordinator stores the
+    /// procedure's last error. Returns `None` if the coordinator does not maintain that error.
     fn key(self) -> Option<ProcedureKey> {
         let (kind, request) = match self {
             Procedure::Restore(restore) => (ProcedureKind::Restore, restore.id.clone()),
@@ -172,8 +180,8 @@ impl<'a> Procedure<'a> {
         }
     }
 
-    /// Returns the decision's rule ID and the command that ends the procedure as failed; `None` if only an operator may
-    /// end it.
+    /// Returns the command that ends the procedure as failed, preceded by the label of that decision. Returns `None` if
+    /// only an operator may end the procedure.
     fn failure(self, why: String, at: WallTime) -> Option<(&'static str, Command)> {
         Some(match self {
             Procedure::Switchover(running) => {
@@ -220,7 +228,8 @@ fn command(procedure_command: ProcedureCommand, at: WallTime) -> Command {
     }
 }
 
-/// Ends a reinitialization or a password rotation.
+/// Returns the command that ends a reinitialization or a password rotation, preceded by the label of that decision.
+/// `failure` is `None` after a success.
 fn end_command(key: ProcedureKey, failure: Option<String>, at: WallTime) -> (&'static str, Command) {
     (
         "end-procedure",

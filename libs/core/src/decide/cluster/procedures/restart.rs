@@ -2,8 +2,8 @@
 //! without it.
 //!
 //! In `RollingRestart`, `left` holds the remaining nodes, `turn` is the node that is restarting, and `in_place` means
-//! that the primary restarts without a switchover. `holder` is the primary. Strings such as `restart-next` are released
-//! IDs of decisions and checks.
+//! that the primary restarts without a switchover. `holder` is the primary. Strings such as `restart-next` label
+//! decisions and checks, and are part of the public API.
 
 use super::evaluator::START_WINDOW_MS;
 use super::step::{Start, Step, Wait};
@@ -34,6 +34,8 @@ pub(in crate::decide::cluster) fn request_scheduled_restart(
         return None;
     }
     let WallTime(now) = view.wall;
+    // Find a scheduled time that is at most `START_WINDOW_MS` ago. The request ID includes it, so that it leads to only
+    // one restart.
     let due = schedule.last_due(now, now.saturating_sub(START_WINDOW_MS))?;
     let request = RequestId(format!("restart-schedule-{due}"));
     if state
@@ -43,7 +45,8 @@ pub(in crate::decide::cluster) fn request_scheduled_restart(
     {
         return None;
     }
-    // Plan the restart of the nodes that have settings waiting for one.
+    // Plan the restart of the nodes that have settings waiting for one. `lowered` lists parameters whose lower value must
+    // take effect on the primary before the standbys.
     let candidate = |(node, _)| {
         let pg = view.fresh_report(node).and_then(|report| report.pg.as_ref());
         RestartCandidate {
@@ -93,11 +96,12 @@ fn start_next(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingResta
     let next = next_node(view, holder, rolling);
     Step::Start(Start {
         due: rolling.due,
-        // One slow shutdown can outlast the scheduled time window. The restart then still continues, even if it must
-        // first wait for the synchronous set to settle.
+        // `continues` lets a restart that has begun go on after its scheduled time window, which one slow shutdown can
+        // outlast. This applies even if it must first wait for the synchronous set to settle.
         continues: has_begun(view) && (next.is_ok() || all_standbys_stream(view, holder)),
         command: match next {
             Ok(node) => Ok(("restart-next", command(RestartCommand::Begin { node }, view.wall))),
+            // Keep waiting, but fail if one of the remaining nodes is lost.
             Err(reason) => Err(blocked(reason).requiring_nodes(rolling.left.iter().copied())),
         },
     })
@@ -106,6 +110,7 @@ fn start_next(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingResta
 /// Returns the step while it is the turn of `node`: complete the turn, fail, switch over, or keep waiting.
 fn continue_turn(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestart, node: NodeId) -> Step {
     let report = view.fresh_report(node);
+    // `restarted` is the node's own report that it has restarted its server for this request.
     let restarted = report
         .and_then(|report| report.restarted.as_ref())
         .filter(|restarted| restarted.request == rolling.request);
@@ -130,7 +135,7 @@ fn continue_turn(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRe
             "node \"{name}\" is running with its previous settings: {held}"
         ));
     }
-    // `restarted` is the node's own report that it has restarted its server for this request.
+    // The turn normally ends when the node has reported its restart and is back in service.
     match restarted {
         Some(restarted) if is_back && restarted.killed => Step::Fail(format!(
             "could not restart node \"{name}\" cleanly: its shutdown stalled, so the server was killed and has \
@@ -152,6 +157,8 @@ fn continue_turn(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRe
                 "Wait for the node to return to service. Run \"pgctl explain\" to see what blocks it.",
             );
             let decision = Decision::wait("restart-in-progress", reason);
+            // Wait for the node's agent, and fail if the node is lost. `None` means that no attempt is known to have
+            // failed.
             Step::Wait(Wait::on_node(view, node, None, decision).requiring_nodes([node]))
         }
     }
@@ -228,6 +235,7 @@ fn switch_over(view: &CoordinatorView<'_>, rolling: &RollingRestart) -> Step {
         );
         return Step::Wait(blocked(reason));
     }
+    // `None` selects the best standby.
     match super::switchover::select_target(view, None) {
         Ok(to) => {
             let at = view.wall;
@@ -280,7 +288,8 @@ fn is_serving(view: &CoordinatorView<'_>, holder: NodeId) -> bool {
 }
 
 /// Returns whether a standby has replayed the WAL from the primary's restart, which records the lowered parameters. A
-/// standby that restarts earlier starts with the old values.
+/// standby that restarts earlier starts with the old values. `granted_at` is the primary's WAL position when it was
+/// last made the primary, which an in-place restart does anew.
 fn has_replayed_epoch_start(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     let pg = view.fresh_report(node).and_then(|report| report.pg.as_ref());
     match (pg.map(|pg| &pg.server), view.state.granted_at) {
@@ -296,7 +305,8 @@ fn primary<'a>(view: &'a CoordinatorView<'_>, holder: NodeId) -> Option<&'a Prim
     }
 }
 
-/// Returns whether commits can continue while `node` is down, or would block whichever standby is restarted.
+/// Returns whether `node` may go down as far as synchronous commits are concerned: either they can continue without it,
+/// or they would block whichever standby is restarted. A node that commits do not wait for always may.
 fn commits_continue_without(view: &CoordinatorView<'_>, holder: NodeId, node: NodeId) -> bool {
     let Some(rule) = view.state.sync_rule().filter(|rule| rule.members.contains(&node)) else {
         return true;
