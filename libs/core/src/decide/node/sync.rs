@@ -34,8 +34,8 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
         return Decision::idle("no-rule");
     };
     let connected = connections(view, primary);
-    // `silent` lists the standbys that have stopped confirming WAL. They count as absent when the rule is chosen, but
-    // not in step 3, where every connected WAL sender must confirm the marker.
+    // A `silent` node is still connected, but neither its server nor its agent responds. It counts as absent when the
+    // rule is chosen, but not in step 3, where every connected WAL sender must confirm the marker.
     let mut responding = connected.clone();
     responding.retain(|replica, _| !view.memory.standby_liveness.silent.contains(&replica.node));
     let (desired, wake_at) = desired_rule(view, primary, &responding, current);
