@@ -58,7 +58,7 @@ pub use wal::{WalArchiver, WalFiles};
 
 use backup::Backups;
 use processes::ServerLogs;
-use replication::StreamDiagnosis;
+use replication::StreamInspector;
 use sql::ControlQueries;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -51,8 +51,8 @@ pub(super) async fn find_leftovers(agent: &Db) -> Result<Vec<Leftover>, SqlError
                 "on {table}, {}: maintained on every write but not used by queries",
                 field(&row, 3)
             ),
-            // An index that a constraint uses is left to the operator. One that `REINDEX` left behind is dropped. A user
-            // may still want an invalid index that they created, so rebuild it instead of dropping it.
+            // An index that a constraint uses is left to the operator. One that `REINDEX` left behind is dropped. A
+            // user may still want an invalid index that they created, so rebuild it instead of dropping it.
             repair: match (from_reindex, field(&row, 4) == "t") {
                 (_, true) => String::new(),
                 (true, false) => drop,

@@ -97,11 +97,11 @@ impl Coordinator {
         let outcome = self.node.stonith.power_off(name, deadline).await;
         let failure = match outcome {
             // The device has confirmed the power-off. The attempt can still fail to commit that.
-            Ok(is_proven_off) => {
-                tracing::warn!(%epoch, name, device = is_proven_off.device, "the old primary's machine is powered off");
+            Ok(confirmation) => {
+                tracing::warn!(%epoch, name, device = confirmation.device, "the old primary's machine is powered off");
                 commit_proof(
                     &self.node,
-                    stonith_proof(&self.node, target, epoch, started, is_proven_off),
+                    stonith_proof(&self.node, target, epoch, started, confirmation),
                 )
                 .await
                 .err()

@@ -86,8 +86,8 @@ pub struct HookFiles {
 }
 
 impl HookFiles {
-    /// `is_upgrade_agent` is set for the new cluster's agent in a major upgrade, whose state directory is inside the old
-    /// agent's.
+    /// `is_upgrade_agent` is set for the new cluster's agent in a major upgrade, whose state directory is inside the
+    /// old agent's.
     #[must_use]
     pub fn new(state_dir: &std::path::Path, is_upgrade_agent: bool) -> HookFiles {
         let shared = state_dir

@@ -19,8 +19,8 @@ const PREPARE_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 impl Lease {
-    /// Lets an expired lease freeze the server for up to `limit`. This needs the kernel lease, which blocks replies if the
-    /// guard stalls between checking a deadline and thawing the server.
+    /// Lets an expired lease freeze the server for up to `limit`. This needs the kernel lease, which blocks replies if
+    /// the guard stalls between checking a deadline and thawing the server.
     pub fn allow_suspension(&self, limit: Duration) {
         if self.shared.kernel.is_some() {
             self.shared.lock().suspension = limit;

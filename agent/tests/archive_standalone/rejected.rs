@@ -40,8 +40,8 @@ fn segment_without_first_header(number: u64) -> Vec<u8> {
 
 #[test]
 fn a_recycled_segment_past_the_fork_is_skipped() {
-    // The archive learns where timeline 2 begins either from the replicated state (`grants`) or from the history file. A
-    // standby cluster has only the file, because its state has no record of the source's timelines.
+    // The archive learns where timeline 2 begins either from the replicated state (`grants`) or from the history file.
+    // A standby cluster has only the file, because its state has no record of the source's timelines.
     for state_has_timeline in [true, false] {
         let (_dir, test_node) = node();
         let view = move || ArchiveView {

@@ -312,8 +312,8 @@ impl Cron {
             .flatten()
     }
 
-    /// Returns the first matching minute of `day` from `earliest` onward. Minutes are counted from midnight, so they are
-    /// below 1440.
+    /// Returns the first matching minute of `day` from `earliest` onward. Minutes are counted from midnight, so they
+    /// are below 1440.
     fn first_minute(&self, day: u64, earliest: u64) -> Option<u64> {
         let day_matches = self.matches_day(day);
         day_matches

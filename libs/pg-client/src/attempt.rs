@@ -1,8 +1,8 @@
 //! Opens a connection to a `Target` (a parsed connection string), trying the alternatives in libpq's order.
 //!
-//! `connect` tries each host, `try_host` each of its addresses, and `negotiate_encryption` the encryption methods that `sslmode`
-//! allows. `try_address` then checks the session against `target_session_attrs`. `self.get` reads a connection option,
-//! and `self.positive` reads a numeric one that counts only if it is greater than zero.
+//! `connect` tries each host, `try_host` each of its addresses, and `negotiate_encryption` the encryption methods that
+//! `sslmode` allows. `try_address` then checks the session against `target_session_attrs`. `self.get` reads a
+//! connection option, and `self.positive` reads a numeric one that counts only if it is greater than zero.
 
 use crate::connection::explain_eof;
 use crate::conninfo::{Host, HostLocation};

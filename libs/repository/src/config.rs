@@ -42,8 +42,8 @@ pub struct RepositoryConfig {
     /// The policy for `pgctl backup expire`. Without one, nothing is deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention: Option<RetentionPolicy>,
-    /// Not a configuration key. In a directory, new files get the owner and mode of the existing ones. `pgctl` sets this
-    /// when root runs it, because the agent may have another account or umask.
+    /// Not a configuration key. In a directory, new files get the owner and mode of the existing ones. `pgctl` sets
+    /// this when root runs it, because the agent may have another account or umask.
     #[serde(skip)]
     pub inherit_permissions: bool,
 }

@@ -86,11 +86,12 @@ impl Repository {
     }
 
     /// Opens a repository for writing. Initializes it if it is new, and checks that the store supports
-    /// create-if-absent. `known_id` is the ID that the caller last saw. The ID may differ only if an operator has declared
-    /// that repository lost.
+    /// create-if-absent. `known_id` is the ID that the caller last saw. The ID may differ only if an operator has
+    /// declared that repository lost.
     ///
     /// # Errors
-    /// Fails like [`Repository::open`], if the ID does not match `known_id`, or if the store overwrites existing objects.
+    /// Fails like [`Repository::open`], if the ID does not match `known_id`, or if the store overwrites existing
+    /// objects.
     pub async fn open_to_write(
         config: &RepositoryConfig,
         known_id: Option<&str>,

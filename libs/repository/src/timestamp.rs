@@ -89,8 +89,8 @@ fn format_seconds(seconds: i64) -> String {
     utc(seconds).strftime("%Y-%m-%d %H:%M:%S").to_string()
 }
 
-/// Returns the UTC offset in seconds of a named zone at the local time `local_seconds`, given in seconds since 1970. As in
-/// PostgreSQL, an ambiguous time gets the offset after the transition, and a skipped time the offset before it.
+/// Returns the UTC offset in seconds of a named zone at the local time `local_seconds`, given in seconds since 1970. As
+/// in PostgreSQL, an ambiguous time gets the offset after the transition, and a skipped time the offset before it.
 fn offset_by_name(zone: &str, local_seconds: i64) -> Option<i64> {
     let zone = jiff::tz::TimeZone::get(zone).ok()?;
     let offset = match zone.to_ambiguous_timestamp(utc(local_seconds)).offset() {

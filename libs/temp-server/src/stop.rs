@@ -1,5 +1,5 @@
-//! Stops temporary servers. Their data is disposable, so every stop begins with an immediate shutdown (`SIGQUIT`), which
-//! also terminates the server's children and skips the checkpoint. All functions block the thread.
+//! Stops temporary servers. Their data is disposable, so every stop begins with an immediate shutdown (`SIGQUIT`),
+//! which also terminates the server's children and skips the checkpoint. All functions block the thread.
 
 use crate::error::TempServerError;
 use nix::sys::signal::{Signal, kill};
@@ -45,8 +45,9 @@ pub(crate) fn stop_child(child: &mut Child, policy: StopPolicy) {
     }
 }
 
-/// Stops any process that still runs in a directory with the layout of [`TempServer::in_dir`](crate::TempServer::in_dir),
-/// and removes the directory if it exists. A process is killed if it has not exited after `timeout`.
+/// Stops any process that still runs in a directory with the layout of
+/// [`TempServer::in_dir`](crate::TempServer::in_dir), and removes the directory if it exists. A process is killed if it
+/// has not exited after `timeout`.
 ///
 /// # Errors
 /// Returns [`TempServerError::Remove`].

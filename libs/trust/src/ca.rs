@@ -96,8 +96,8 @@ impl ClusterCa {
     /// Issues a certificate with a new key. `names` are the subject alternative names, and the first is also the common
     /// name.
     ///
-    /// `server_auth` permits server authentication, which only agents need. Without `until`, the certificate is valid at any
-    /// time, so it does not depend on correct clocks.
+    /// `server_auth` permits server authentication, which only agents need. Without `until`, the certificate is valid
+    /// at any time, so it does not depend on correct clocks.
     pub fn issue(
         &self,
         names: &[String],

@@ -196,8 +196,8 @@ pub fn any_text(length: std::ops::Range<usize>) -> impl Strategy<Value = String>
     vec(char::any(), length).prop_map(String::from_iter)
 }
 
-/// Returns a configuration with `default_cases` cases, for tests that are unusually slow or fast. `PROPTEST_CASES` scales the
-/// number proportionally.
+/// Returns a configuration with `default_cases` cases, for tests that are unusually slow or fast. `PROPTEST_CASES`
+/// scales the number proportionally.
 #[must_use]
 pub fn cases(default_cases: u32) -> ProptestConfig {
     let config = ProptestConfig::default();

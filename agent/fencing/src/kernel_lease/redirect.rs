@@ -3,9 +3,8 @@
 //! expire, sees the packets after the translation, so it guards them as usual.
 //!
 //! ```text
-//! chain prerouting { type nat hook prerouting priority dstnat; ip daddr 10.0.0.1 tcp dport 5432 tcp flags syn dnat to :5433 }
-//! chain output     { type nat hook output priority dstnat;     ...the same... }
-//! ```
+//! chain prerouting { type nat hook prerouting priority dstnat; ip daddr 10.0.0.1 tcp dport 5432 tcp flags syn dnat to
+//! :5433 } chain output     { type nat hook output priority dstnat;     ...the same... } ```
 
 use super::expression::{Expressions, Port};
 use super::message::Messages;

@@ -12,8 +12,8 @@
 //! set until_a, until_b { type inet_service; flags timeout; }   # the port, while the kernel's timer runs
 //! chain turn_a { tcp dport @until_a accept; tcp sport @until_a accept; }      # and turn_b
 //! set suspended { type inet_service; flags timeout; }    # the port, while an expired lease may resume
-//! chain held_requests { tcp dport != @armed accept; tcp dport vmap @lease; tcp flags rst accept; drop }   # and held_replies
-//! chain requests {
+//! chain held_requests { tcp dport != @armed accept; tcp dport vmap @lease; tcp flags rst accept; drop }   # and
+//! held_replies chain requests {
 //!     tcp dport @suspended tcp flags ! syn jump held_requests
 //!     tcp dport != @armed accept
 //!     tcp dport vmap @lease

@@ -98,7 +98,8 @@ impl CertificateFiles<'_> {
         Ok(changed)
     }
 
-    /// Returns the settings that enable the certificate, unless the operator's settings in `user_settings` configure TLS.
+    /// Returns the settings that enable the certificate, unless the operator's settings in `user_settings` configure
+    /// TLS.
     pub(crate) fn certificate_settings(
         self,
         user_settings: &BTreeMap<String, String>,

@@ -9,7 +9,7 @@ use super::Instance;
 use crate::{
     Backups, CertificateFiles, Checkpoints, Clients, ConfigFiles, ControlQueries, DataCopy, DataDirectory,
     HealthProbes, Lifecycle, LogicalSlots, Observer, PgUpgrade, Programs, Promotion, Reloader, RemoteServers,
-    Rewinder, Roles, ServerLogs, Sessions, Slots, Standby, StreamDiagnosis, Tablespaces, UserSettings,
+    Rewinder, Roles, ServerLogs, Sessions, Slots, Standby, StreamInspector, Tablespaces, UserSettings,
     WalArchiver, WalFiles,
 };
 
@@ -208,8 +208,8 @@ impl Instance {
     }
 
     /// Finds out why a standby is not streaming.
-    pub(crate) fn stream_diagnosis(&self) -> StreamDiagnosis<'_> {
-        StreamDiagnosis {
+    pub(crate) fn stream_inspector(&self) -> StreamInspector<'_> {
+        StreamInspector {
             instance: self,
             config: &self.inner.config,
             monitor: &self.inner.stream_monitor,

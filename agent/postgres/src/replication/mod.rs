@@ -42,7 +42,7 @@ pub struct RemoteServers<'a> {
 
 /// Finds out why a standby is not streaming.
 #[derive(Clone, Copy)]
-pub(crate) struct StreamDiagnosis<'a> {
+pub(crate) struct StreamInspector<'a> {
     pub(crate) instance: &'a Instance,
     pub(crate) config: &'a InstanceConfig,
     pub(crate) monitor: &'a StreamMonitor,

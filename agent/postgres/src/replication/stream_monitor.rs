@@ -1,11 +1,11 @@
 //! Explains why a standby is not streaming from its *upstream*, the server that it replicates from.
 //!
-//! Each time the agent polls its server, `StreamDiagnosis::not_streaming` updates how long streaming has been down.
+//! Each time the agent polls its server, `StreamInspector::not_streaming` updates how long streaming has been down.
 //! After a short delay it starts a background task that probes the upstream (see `upstream_probe`). Later polls report
 //! that task's findings.
 //!
 //! A server that is still starting accepts no queries, so its process titles and its configuration file are read
-//! instead. `StreamDiagnosis` is a borrowed handle on the PostgreSQL instance, its configuration and its
+//! instead. `StreamInspector` is a borrowed handle on the PostgreSQL instance, its configuration and its
 //! `StreamMonitor`.
 
 use crate::configuration::conf::INCLUDE_FILE;
@@ -14,7 +14,7 @@ use crate::data_directory::control_file::ControlData;
 use crate::processes::proc_table::Process;
 use crate::replication::upstream_probe::{DiagnosisRequest, Findings};
 use crate::sql::status_query::{StatusRow, parse_upstream};
-use crate::{StreamDiagnosis, wal::wal_files};
+use crate::{StreamInspector, wal::wal_files};
 use agent_core::pg::{Position, TimelineId};
 use agent_core::streaming_diagnosis::{
     ReplayProgress, StreamingDiagnosis, UpstreamAnswer, UpstreamSlotState,
@@ -180,7 +180,7 @@ fn limits_below_primary(row: &StatusRow, control: Option<&ControlData>) -> Vec<S
         .collect()
 }
 
-impl StreamDiagnosis<'_> {
+impl StreamInspector<'_> {
     /// Updates the timers, starts a background diagnosis if one is due, and returns what is known about why this server
     /// is not streaming. Returns `None` if it is streaming, or has no upstream.
     ///
@@ -220,11 +220,11 @@ impl StreamDiagnosis<'_> {
             });
         let is_stalled = state
             .not_streaming_for(is_streaming)
-            .is_some_and(|is_stalled| is_stalled >= DIAGNOSE_AFTER);
+            .is_some_and(|duration| duration >= DIAGNOSE_AFTER);
         // As above, an unknown WAL position means that the server is still starting.
         let is_starting = state
             .starting_for(needs_wal_from.is_none())
-            .is_some_and(|is_starting| is_starting >= DIAGNOSE_AFTER);
+            .is_some_and(|duration| duration >= DIAGNOSE_AFTER);
         let too_low = standby_status
             .as_ref()
             .map(|standby_status| standby_status.too_low.clone())
@@ -251,7 +251,7 @@ impl StreamDiagnosis<'_> {
             let instance = self.instance.clone();
             tokio::spawn(async move {
                 instance
-                    .stream_diagnosis()
+                    .stream_inspector()
                     .run_diagnosis(postmaster, upstream_config, request)
                     .await
             });
@@ -314,9 +314,9 @@ impl StreamDiagnosis<'_> {
             let titles: Vec<String> = processes.iter().map(Process::title).collect();
             let receiver_is_streaming = titles.iter().any(|title| title.contains("walreceiver streaming"));
             Some((
-                instance.stream_diagnosis().configured_upstream()?,
+                instance.stream_inspector().configured_upstream()?,
                 receiver_is_streaming,
-                instance.stream_diagnosis().segment_being_replayed(&titles),
+                instance.stream_inspector().segment_being_replayed(&titles),
             ))
         });
         let Some((upstream_config, receiver_is_streaming, segment)) = inspection.await.flatten() else {

@@ -6,7 +6,7 @@ use crate::configuration::conf_text::sql_literal;
 use crate::configuration::owned_settings::RESTORE_COMMAND_RELOAD_VERSION;
 use crate::processes::binaries::Binaries;
 use crate::replication::walsender::{WalSenderError, Walsender};
-use crate::{StreamDiagnosis, wal::wal_files};
+use crate::{StreamInspector, wal::wal_files};
 use agent_core::pg::{Lsn, Position, SystemId, TimelineHistory, TimelineId};
 use agent_core::streaming_diagnosis::{OutdatedBinaries, UpstreamAnswer, UpstreamSlotState};
 use agent_core::view::Upstream;
@@ -40,7 +40,7 @@ pub(crate) struct Findings {
     pub outdated: Option<OutdatedBinaries>,
 }
 
-impl StreamDiagnosis<'_> {
+impl StreamInspector<'_> {
     /// Runs the diagnosis. It takes seconds, or longer if the archive has to be searched.
     pub(crate) async fn diagnose_streaming(self, request: DiagnosisRequest) -> Findings {
         let answer = match self.probe_upstream(&request).await {

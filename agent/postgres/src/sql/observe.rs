@@ -195,7 +195,7 @@ impl Observer<'_> {
         // and which limits the operator has lowered on a primary.
         let not_streaming = self
             .instance
-            .stream_diagnosis()
+            .stream_inspector()
             .not_streaming(&server, standby_status)
             .await;
         let missing_slots = match &server {

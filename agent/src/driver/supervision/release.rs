@@ -35,7 +35,8 @@ pub enum ReleaseOutcome {
     Bound(Duration),
 }
 
-/// The reason why a node did not answer a release request. The coordinator repeats the request while it needs the pledge.
+/// The reason why a node did not answer a release request. The coordinator repeats the request while it needs the
+/// pledge.
 #[derive(Debug, thiserror::Error)]
 pub enum ReleaseError {
     #[error(transparent)]

@@ -108,8 +108,8 @@ impl Poolers {
         }
     }
 
-    /// Pauses this cluster's databases, and waits for their transactions. `backends` are the process IDs of the server that
-    /// clients write to. An unreachable pooler only raises an alert.
+    /// Pauses this cluster's databases, and waits for their transactions. `backends` are the process IDs of the server
+    /// that clients write to. An unreachable pooler only raises an alert.
     ///
     /// # Errors
     /// A pooler refuses, or a transaction does not end in time. The databases are then resumed.

@@ -39,7 +39,8 @@ pub struct Addresses {
 }
 
 impl Addresses {
-    /// Runs until `stop`. `accepts_clients` says whether this node accepts clients, and `report` receives the current error.
+    /// Runs until `stop`. `accepts_clients` says whether this node accepts clients, and `report` receives the current
+    /// error.
     pub async fn run(
         self,
         accepts_clients: impl Fn() -> bool,

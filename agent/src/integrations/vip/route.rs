@@ -70,8 +70,8 @@ fn message(interface: u32, address: &IpNet, operation: &Change) -> Vec<u8> {
         let seconds = u32::try_from(lifetime.as_secs())
             .unwrap_or(u32::MAX)
             .to_ne_bytes();
-        // An IPv6 address that is not preferred is never the source of this machine's own connections, which would break
-        // when it moves.
+        // An IPv6 address that is not preferred is never the source of this machine's own connections, which would
+        // break when it moves.
         let preferred = if address.ip.is_ipv6() { [0; 4] } else { seconds };
         attribute(
             &mut message,

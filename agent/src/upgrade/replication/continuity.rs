@@ -86,8 +86,8 @@ impl Baseline {
     }
 }
 
-/// Whether `publisher` has discarded commits since `since`. Its subscriber may then be ahead of it, and would skip what was
-/// written in their place, even if the slot survived.
+/// Whether `publisher` has discarded commits since `since`. Its subscriber may then be ahead of it, and would skip what
+/// was written in their place, even if the slot survived.
 pub(in crate::upgrade) fn lost_commits_since(publisher: &Primary, since: WallTime) -> bool {
     publisher
         .promotions
@@ -167,8 +167,8 @@ pub(in crate::upgrade) async fn make_asynchronous(session: &Session) -> Result<(
     set_synchronous_commit(session, "off").await
 }
 
-/// The subscription options for a `synchronous_commit` mode. PostgreSQL 18 defaults to parallel apply workers, which keep
-/// the mode in which their transaction began, and could commit asynchronously long after a marker has passed.
+/// The subscription options for a `synchronous_commit` mode. PostgreSQL 18 defaults to parallel apply workers, which
+/// keep the mode in which their transaction began, and could commit asynchronously long after a marker has passed.
 pub(in crate::upgrade) async fn commit_options(
     subscriber: &Session,
     mode: &str,

@@ -18,8 +18,8 @@ struct Occurrence {
 }
 
 impl PersistentError {
-    /// Whether `message` has just recurred, a minute or more after it first appeared. `failures` is the server's count of
-    /// failed workers: an old message can stay in the log after its cause is gone.
+    /// Whether `message` has just recurred, a minute or more after it first appeared. `failures` is the server's count
+    /// of failed workers: an old message can stay in the log after its cause is gone.
     pub(in crate::upgrade) fn recurs(&self, message: &str, failures: u64, now: Instant) -> bool {
         let mut occurrence = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let same = occurrence

@@ -214,7 +214,8 @@ impl Analyzer<'_> {
         Effect::brief(AccessExclusive)
     }
 
-    /// Reports that clients of the old name will fail. `what` is "renamed" or "moved", and `suggested_sql` may be empty.
+    /// Reports that clients of the old name will fail. `what` is "renamed" or "moved", and `suggested_sql` may be
+    /// empty.
     fn report_old_name_break(&mut self, relation: &Name, what: &str, suggested_sql: String) {
         let message = format!(
             "Clients that use the old name of the {what} object fail as soon as the change commits. An application cannot be \

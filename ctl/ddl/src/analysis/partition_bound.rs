@@ -6,9 +6,9 @@
 //! Only simple cases are handled: one key column, and AND-ed comparisons with constants of the column's type. The
 //! server may find a proof that this module misses, but never the reverse.
 //!
-//! `Bound` does the comparison, by reducing the constraints to a `ValueRange`. `BoundConditions` goes the other way, and
-//! writes a bound as SQL conditions for suggested constraints. Both work on tokens: `with_tokens(prefix, sql, f)` passes
-//! the tokens of `sql` to `f`, where `prefix` only makes it a complete statement.
+//! `Bound` does the comparison, by reducing the constraints to a `ValueRange`. `BoundConditions` goes the other way,
+//! and writes a bound as SQL conditions for suggested constraints. Both work on tokens: `with_tokens(prefix, sql, f)`
+//! passes the tokens of `sql` to `f`, where `prefix` only makes it a complete statement.
 
 use crate::model::{Expr, TypeName, quote};
 use crate::parse::{SqlToken, SqlTokenKind, with_tokens};

@@ -135,8 +135,8 @@ pub fn contract(
         Keep::Old | Keep::Tables => format!("DELETE FROM pgctl.versions WHERE version = {version}"),
     });
     if options.keep != Keep::New {
-        // Drop the schema just before the last statement, which deletes the record. There is no CASCADE, because objects
-        // that others created in the schema must not be dropped. The server's error names them.
+        // Drop the schema just before the last statement, which deletes the record. There is no CASCADE, because
+        // objects that others created in the schema must not be dropped. The server's error names them.
         cleanup.insert(
             cleanup.len() - 1,
             format!("DROP SCHEMA IF EXISTS {}", expansion.schema()),

@@ -2,8 +2,8 @@
 
 use crate::model::{identifier, quote};
 
-/// Replaces each column name in `sql` for which `new_name` returns a new name. Strings, function names, types after `::`,
-/// collations and qualified names are unchanged. Syntax that the server never emits is not handled.
+/// Replaces each column name in `sql` for which `new_name` returns a new name. Strings, function names, types after
+/// `::`, collations and qualified names are unchanged. Syntax that the server never emits is not handled.
 pub fn rename_columns(sql: &str, mut new_name: impl FnMut(&str) -> Option<String>) -> String {
     let mut output = String::with_capacity(sql.len());
     let mut rest = sql;

@@ -9,7 +9,8 @@ use super::cursor::Cursor;
 use super::tokens::SqlToken;
 use crate::model::{AlteredKind, DroppedKind, IndexAction, ReindexTarget, StatementKind};
 
-/// Builds the model of one statement. A statement that is not known to affect relations becomes [`StatementKind::Other`].
+/// Builds the model of one statement. A statement that is not known to affect relations becomes
+/// [`StatementKind::Other`].
 pub fn read(sql: &str, tokens: &[SqlToken<'_>]) -> StatementKind {
     let mut cursor = Cursor::new(sql, tokens);
     let leading_words: Vec<&str> = tokens.iter().take(3).map(|token| token.text).collect();

@@ -103,8 +103,8 @@ fn reparse_keywords_as_names(sql: &str) -> Option<squawk_syntax::Parse<SourceFil
             return Some(parse);
         };
         let error_offset = usize::from(error.range().start()).min(patched.len());
-        // Try the word at the error and the word before it, replacing each with a run of `x`. Skip reserved words, which
-        // the server does not accept as names either, and words that were already replaced.
+        // Try the word at the error and the word before it, replacing each with a run of `x`. Skip reserved words,
+        // which the server does not accept as names either, and words that were already replaced.
         let previous_word_end = patched.get(..error_offset)?.trim_end().len();
         let improved = [
             word_at(&patched, error_offset),

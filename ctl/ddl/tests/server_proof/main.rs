@@ -64,8 +64,8 @@ fn examples(version: u16) -> Vec<(&'static str, &'static str, &'static str)> {
         .collect()
 }
 
-/// Lists the differences between the linter's analysis and the behavior observed on the server. If `is_truncate` is set,
-/// the statement is a TRUNCATE, and only its locks are compared.
+/// Lists the differences between the linter's analysis and the behavior observed on the server. If `is_truncate` is
+/// set, the statement is a TRUNCATE, and only its locks are compared.
 fn differences(analyzed: &AnalyzedStatement, trace: &server::Trace, is_truncate: bool) -> Vec<String> {
     let mut mismatches = Vec::new();
     let verdict = &analyzed.verdict;

@@ -149,8 +149,8 @@ fn new_request(action: &str) -> RestoreClusterRequest {
 fn target_to_proto(args: &Args) -> Result<RestoreClusterTarget, Failure> {
     let (kind, value) = match target(args)? {
         RecoveryTarget::Immediate => ("immediate", String::new()),
-        // The time is in microseconds, but is sent in milliseconds. It gets a fraction only if necessary, because agents
-        // of release 0.3.0 and earlier accept only whole milliseconds.
+        // The time is in microseconds, but is sent in milliseconds. It gets a fraction only if necessary, because
+        // agents of release 0.3.0 and earlier accept only whole milliseconds.
         RecoveryTarget::Time(micros) if micros % 1_000 == 0 => ("time", (micros / 1_000).to_string()),
         RecoveryTarget::Time(micros) => (
             "time",

@@ -491,9 +491,9 @@ impl ClusterState {
             self.request_job(super::JobKind::Backup, why, change.at);
             return;
         }
-        // This is an ordinary grant. `released` has the WAL positions that the nodes reported for it. If the new primary's
-        // position is on the history from before the last restore, the operator has accepted the loss of the restored
-        // data, so positions on the old history count again.
+        // This is an ordinary grant. `released` has the WAL positions that the nodes reported for it. If the new
+        // primary's position is on the history from before the last restore, the operator has accepted the loss of the
+        // restored data, so positions on the old history count again.
         let pledged_position = change
             .released
             .get(&change.to)

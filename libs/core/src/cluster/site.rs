@@ -187,9 +187,9 @@ impl ClusterState {
         );
         // The former primary (`holder`) becomes the standby leader (`creator`), because it has all WAL written here.
         self.creator = self.holder.take();
-        // Mark the grants up to this epoch as outdated. Then clear what requires a primary: the record of its promotion,
-        // its WAL position at the grant, the synchronous replication rules, and any restart, switchover or schema
-        // change (rollout).
+        // Mark the grants up to this epoch as outdated. Then clear what requires a primary: the record of its
+        // promotion, its WAL position at the grant, the synchronous replication rules, and any restart, switchover or
+        // schema change (rollout).
         self.granted_before = epoch;
         self.promotion = None;
         self.granted_at = None;

@@ -535,8 +535,8 @@ impl ClusterState {
             .note
             .as_ref()
             .map_or_else(String::new, |why| format!(": {why}"));
-        // Decide whether this cluster rejects clients in the new phase, and with which message. `None` accepts them, and
-        // the phases that are not listed keep the current decision.
+        // Decide whether this cluster rejects clients in the new phase, and with which message. `None` accepts them,
+        // and the phases that are not listed keep the current decision.
         let refused = match phase {
             UpgradePhase::CuttingOver => {
                 Some(format!("cutover to the PostgreSQL {to} cluster is in progress"))

@@ -88,8 +88,8 @@ fn is_archive_parameter(key: &str) -> bool {
 }
 
 impl ClusterState {
-    /// Returns the state that another cluster on the same nodes inherits. `serves_clients` is whether that cluster serves the
-    /// clients.
+    /// Returns the state that another cluster on the same nodes inherits. `serves_clients` is whether that cluster
+    /// serves the clients.
     #[must_use]
     pub fn inheritance(&self, serves_clients: bool) -> Inheritance {
         // No `..` here: a new field must be assigned to one of these groups.

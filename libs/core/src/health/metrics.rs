@@ -64,8 +64,8 @@ fn agent(page: &mut MetricsPage, context: &RequestContext<'_>) {
         );
     }
     let local_report = snapshot.view.reports.get(&snapshot.node);
-    // `local_report` is the status report that this node sends to its peers. Its `silences_ms` holds the longest delay of
-    // a lease message from each peer.
+    // `local_report` is the status report that this node sends to its peers. Its `silences_ms` holds the longest delay
+    // of a lease message from each peer.
     let silences = local_report
         .into_iter()
         .flat_map(|(_, report)| &report.silences_ms);

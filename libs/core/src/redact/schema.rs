@@ -16,7 +16,8 @@ const CREDENTIAL_STATEMENTS: [&str; 4] = [
 #[must_use]
 pub fn schema_dump(dump: &str) -> String {
     let mut output = String::with_capacity(dump.len());
-    // `in_options` is set from the `OPTIONS` or `CONNECTION` keyword of one of `CREDENTIAL_STATEMENTS` to its semicolon.
+    // `in_options` is set from the `OPTIONS` or `CONNECTION` keyword of one of `CREDENTIAL_STATEMENTS` to its
+    // semicolon.
     // `option` is the previous token, which names the option that a string belongs to.
     let (mut rest, mut in_credential_statement, mut in_options) = (dump, false, false);
     let mut option = "";

@@ -41,8 +41,8 @@ pub fn lock_timeout_ms(attempt: u32) -> u64 {
     }
 }
 
-/// Returns the delay after an attempt, in milliseconds. `jitter` is a random number from 0 to 999. Full jitter keeps two
-/// sessions that wait for the same lock from colliding again.
+/// Returns the delay after an attempt, in milliseconds. `jitter` is a random number from 0 to 999. Full jitter keeps
+/// two sessions that wait for the same lock from colliding again.
 #[must_use]
 pub fn retry_delay_ms(attempt: u32, jitter: u32) -> u64 {
     let max_ms = 100_u64

@@ -107,9 +107,9 @@ pub fn throttle_reason(load: &ServerLoad, limits: &RolloutLimits) -> Option<Stri
 /// Returns the size of the next batch, given that the last one updated `rows` rows in `update_ms`. The size moves
 /// toward the target duration, and at most doubles.
 ///
-/// `overhead_ms` is the duration of a single-row statement. On a busy machine this overhead dominates, and a smaller batch
-/// would not reduce it, so it is discounted. The discount never grows a batch beyond the initial size, because a slow
-/// disk also makes both durations long.
+/// `overhead_ms` is the duration of a single-row statement. On a busy machine this overhead dominates, and a smaller
+/// batch would not reduce it, so it is discounted. The discount never grows a batch beyond the initial size, because a
+/// slow disk also makes both durations long.
 #[must_use]
 pub fn next_batch_size(rows: u64, update_ms: u64, overhead_ms: u64, limits: &RolloutLimits) -> u64 {
     let target_ms = limits.batch_ms.max(1);

@@ -156,8 +156,8 @@ impl World {
         };
         // The WAL stays readable up to about the middle of the node's current timeline.
         let readable_lsn = data.position.lsn.midpoint(self.wal.start(data.position.branch)) + 1;
-        // A grant that accepted a loss keeps no synchronous rule. If the only copy of its WAL is then damaged, the cluster
-        // rightly waits for an operator.
+        // A grant that accepted a loss keeps no synchronous rule. If the only copy of its WAL is then damaged, the
+        // cluster rightly waits for an operator.
         let accepted_loss = self
             .raft
             .newest()

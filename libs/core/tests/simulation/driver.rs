@@ -499,8 +499,8 @@ impl World {
 
     /// Writes the WAL marker that completes the change to the rule in `marking`, once a new connection sees the rule.
     ///
-    /// `from_zero` means that commits waited for no standby before, so this also waits until they do. `generation` is the
-    /// server's generation when the change began.
+    /// `from_zero` means that commits waited for no standby before, so this also waits until they do. `generation` is
+    /// the server's generation when the change began.
     pub fn write_sync_marker(&mut self, node: usize, rule: SyncRule, from_zero: bool, generation: u64) {
         if self.agent(node).marking.as_ref() != Some(&rule) {
             return;

@@ -72,8 +72,8 @@ impl World {
         }
         let primary = index(holder);
         let mut failure = *self.rng.pick(&PRIMARY_FAILURES);
-        // An asynchronous primary that renews its lease for over a second without reporting may have written any amount of
-        // WAL. The cluster rightly waits for it.
+        // An asynchronous primary that renews its lease for over a second without reporting may have written any amount
+        // of WAL. The cluster rightly waits for it.
         if failure == PrimaryFailure::InboundCut
             && state.settings.sync_mode == SyncMode::Async
             && state.settings.timing.lease_ms > 500

@@ -349,8 +349,8 @@ impl World {
             guard.record_stop(epoch);
         }
         self.broadcast(node, &Msg::Receipt(receipt));
-        // While faults are still injected, sometimes restart the node right after its receipt. This is a third as likely
-        // as an extra fault at a change of primary.
+        // While faults are still injected, sometimes restart the node right after its receipt. This is a third as
+        // likely as an extra fault at a change of primary.
         if !self.healed && self.rng.chance(self.plan.grant_fault_permille / 3) {
             let delay = self.rng.mostly_short(0, 60 * MS);
             self.after(delay, Event::Fault(FaultEvent::Restart { node }));

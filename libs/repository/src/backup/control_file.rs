@@ -1,7 +1,7 @@
 //! Checks the CRC of `pg_control` in a base backup.
 //!
-//! Some PostgreSQL versions read the file for a backup while a checkpoint overwrites it. The manifest then has the checksum
-//! of the torn content, and the restored server does not start.
+//! Some PostgreSQL versions read the file for a backup while a checkpoint overwrites it. The manifest then has the
+//! checksum of the torn content, and the restored server does not start.
 
 /// The offset of `pg_control_version`.
 const VERSION_AT: usize = 8;

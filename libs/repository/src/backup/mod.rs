@@ -271,8 +271,8 @@ impl BackupWriter {
         let range = self.visitors.manifest.range();
         let (range, manifest_hash) = range.map_err(|why| self.stores.refused(why))?;
         let (incarnation, id) = (&self.identity.incarnation, &self.identity.id);
-        // Store the manifest and, for a backup with block indexes, the file list. `put` takes the object's key, its name
-        // and its content, and returns the content's hash.
+        // Store the manifest and, for a backup with block indexes, the file list. `put` takes the object's key, its
+        // name and its content, and returns the content's hash.
         let manifest = std::mem::take(&mut self.visitors.manifest.manifest);
         let file_list = std::mem::take(&mut self.visitors.splitter.list);
         let list_name = format!("{id}/files");

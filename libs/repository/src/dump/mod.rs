@@ -275,8 +275,8 @@ pub async fn expire_dumps(
     Ok(deleted.len() as u64)
 }
 
-/// Passes the content of a dump to `consume`, in chunks suitable for file writes. Each part is verified before any of it
-/// is passed on.
+/// Passes the content of a dump to `consume`, in chunks suitable for file writes. Each part is verified before any of
+/// it is passed on.
 ///
 /// # Errors
 /// Fails if a part is missing or damaged, or if `consume` fails.

@@ -70,8 +70,8 @@ pub struct Destination<'a> {
 }
 
 /// Restores `backup` with the backups that it depends on. All content is verified before it is written. The control
-/// file comes last, so no server can start on an interrupted restore. `prepare_recovery` is called before that, to configure the
-/// recovery.
+/// file comes last, so no server can start on an interrupted restore. `prepare_recovery` is called before that, to
+/// configure the recovery.
 ///
 /// # Errors
 /// Fails if the destination is not usable, an object is missing or damaged, or a file cannot be written.

@@ -28,7 +28,8 @@ use std::path::Path;
 /// record continues in the next segment.
 const OPEN_RECORD_FILE: &str = "pgctl.open-record";
 
-/// The expensive part of [`RecoveryPlan::validate_segment`], which depends only on the segment and can be done in advance.
+/// The expensive part of [`RecoveryPlan::validate_segment`], which depends only on the segment and can be done in
+/// advance.
 pub(crate) struct SegmentScan {
     /// The tablespaces that the segment creates.
     tablespace_scan: TablespaceScan,
@@ -318,8 +319,8 @@ impl RecoveryPlan {
         segment.timeline == self.reach.0 && self.absence_of_segment(segment) == Absence::EndOfArchive
     }
 
-    /// Returns up to `limit` segments that recovery will request after `segment`, among those archived when the plan was
-    /// made.
+    /// Returns up to `limit` segments that recovery will request after `segment`, among those archived when the plan
+    /// was made.
     #[must_use]
     pub fn next_segments(&self, segment: Segment, limit: usize) -> Vec<Segment> {
         let (reach_timeline, reach_number) = self.reach;

@@ -176,8 +176,8 @@ fn validate_location(path: &Path) -> Result<PathBuf, TablespaceError> {
     Ok(location)
 }
 
-/// Checks, before anything is written, that the data directory `data_dir` and the tablespace locations do not overlap, and
-/// that each location is empty or absent.
+/// Checks, before anything is written, that the data directory `data_dir` and the tablespace locations do not overlap,
+/// and that each location is empty or absent.
 ///
 /// # Errors
 /// Names the offending tablespace and the reason.

@@ -243,7 +243,8 @@ impl Store {
                 .put_opts(&path, chunked_payload(&object), PutOptions::from(mode))
                 .await;
             if let Some(inherited) = inherited {
-                // A failed write may have created directories too. Errors are ignored: some file systems have no owners.
+                // A failed write may have created directories too. Errors are ignored: some file systems have no
+                // owners.
                 let _ = tokio::task::spawn_blocking(move || inherited.apply(path.as_ref(), existing_parents))
                     .await;
             }

@@ -219,7 +219,8 @@ impl Repository {
                         self.handle_existing(Some(archived_hash), &key, file, source)
                             .await
                     }
-                    // The object has since become intact or been deleted. Report the original error, so that the caller retries.
+                    // The object has since become intact or been deleted. Report the original error, so that the caller
+                    // retries.
                     RepairOutcome::NotNeeded => Err(error),
                 };
             }

@@ -35,7 +35,8 @@ pub fn check_segment(segment: Segment, system_id: SystemId, content: &[u8]) -> R
     Ok(header)
 }
 
-/// Whether any page of `content` has the address that it would have in `segment`. A recycled or preallocated file has none.
+/// Whether any page of `content` has the address that it would have in `segment`. A recycled or preallocated file has
+/// none.
 #[must_use]
 pub fn has_pages_of(segment: Segment, segment_bytes: u64, content: &[u8]) -> bool {
     let addresses = (segment.start(segment_bytes).0..=u64::MAX).step_by(SMALLEST_PAGE);

@@ -94,7 +94,8 @@ impl ReadAhead {
         Ok(fetched.map(|fetched| (fetched, None)))
     }
 
-    /// Calls [`ReadAhead::fetch`] and then [`RecoveryPlan::validate_segment`], for the server on the data directory `data_dir`.
+    /// Calls [`ReadAhead::fetch`] and then [`RecoveryPlan::validate_segment`], for the server on the data directory
+    /// `data_dir`.
     pub async fn serve(
         &mut self,
         name: WalName,

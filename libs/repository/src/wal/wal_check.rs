@@ -197,8 +197,8 @@ pub fn check_records(
     Ok(unfinished_record.map(|record| OpenRecord { next_segment, record }))
 }
 
-/// Returns the same result as [`check_records`], given `standalone_result`, its result without `before`. Usually reads only the
-/// first pages.
+/// Returns the same result as [`check_records`], given `standalone_result`, its result without `before`. Usually reads
+/// only the first pages.
 pub(crate) fn check_continuation(
     start: Lsn,
     content: &[u8],

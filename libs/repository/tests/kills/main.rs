@@ -28,7 +28,8 @@ const SEED_VARIABLE: &str = "PGCTL_KILLED_SEED";
 const ROUNDS_PER_WORKSPACE: u64 = 25;
 /// The number of kills between deep checks, which read and restore all content.
 const DEEP_CHECK_INTERVAL: u64 = 5;
-/// A worker is killed after at most this many journal entries, plus a delay of at most `MAX_KILL_DELAY_US` microseconds.
+/// A worker is killed after at most this many journal entries, plus a delay of at most `MAX_KILL_DELAY_US`
+/// microseconds.
 const MAX_ENTRIES_BEFORE_KILL: u64 = 16;
 const MAX_KILL_DELAY_US: u64 = 15_000;
 const TIMEOUT: Duration = Duration::from_secs(60);

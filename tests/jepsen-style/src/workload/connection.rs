@@ -56,8 +56,8 @@ impl Route {
     ///
     /// # Errors
     ///
-    /// Fails if no server responds within `time_limit`, which applies per address, or if no server in a host list accepts
-    /// writes.
+    /// Fails if no server responds within `time_limit`, which applies per address, or if no server in a host list
+    /// accepts writes.
     pub async fn connect(&self, time_limit: Duration) -> Result<ClientConnection> {
         let target = match self {
             Route::Direct { server, .. } | Route::Proxy(server) | Route::Pooler(server) => {

@@ -367,7 +367,8 @@ async fn crash_agent_during_cutover(
             // If the cutover was undone, the new cluster must be streaming from the old one again.
             ensure!(phase == "switched" || sql::value(server, streams).await? == "t");
             let upgrade = &upgrade_status(fixture).await?["upgrade"];
-            // The cutover made the subscription asynchronous. It becomes synchronous again only if it has missed nothing.
+            // The cutover made the subscription asynchronous. It becomes synchronous again only if it has missed
+            // nothing.
             if phase == "following" {
                 ensure!(subscription_is_synchronous(fixture, server)?);
             }

@@ -138,8 +138,8 @@ async fn drill_restores_backup_and_cleans_up() -> Result<()> {
     ensure!(report["verified"] == "ok", "{report}");
     // Each promotion starts a new epoch, and this cluster is still in its first.
     ensure!(report["newest_epoch"] == "1", "{report}");
-    // The primary's agent writes the current time into a table (the canary) each second. Both the restored canary and the point that recovery reached
-    // must be less than ten seconds older than the last commit.
+    // The primary's agent writes the current time into a table (the canary) each second. Both the restored canary and
+    // the point that recovery reached must be less than ten seconds older than the last commit.
     let recent = |name: &str| {
         report[name]
             .as_u64()

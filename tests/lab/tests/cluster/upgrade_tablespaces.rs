@@ -71,8 +71,8 @@ async fn tablespace_created_during_copy_keeps_its_files() -> Result<()> {
     wait_for_table_on(&fixture, &new_servers(&old_servers)).await
 }
 
-/// Returns two data nodes and a witness, with a separate file system at `tablespace_dir` on each data node. Returns `None` if
-/// mounting is not possible.
+/// Returns two data nodes and a witness, with a separate file system at `tablespace_dir` on each data node. Returns
+/// `None` if mounting is not possible.
 pub async fn cluster_with_tablespace_fs(
     lab: &Lab,
     name: &str,

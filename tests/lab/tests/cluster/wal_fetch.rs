@@ -64,8 +64,8 @@ async fn lagging_standby_catches_up_from_archive() -> Result<()> {
                 &format!("{name} has removed {segment}"),
                 RECOVERY_TIMEOUT,
                 || async {
-                    // A standby removes WAL relative to the newest checkpoint that it has replayed, and its slots' limit is
-                    // counted from there.
+                    // A standby removes WAL relative to the newest checkpoint that it has replayed, and its slots'
+                    // limit is counted from there.
                     fill_a_segment().await?;
                     for address in [primary, address] {
                         sql::query(address, "CHECKPOINT").await?;

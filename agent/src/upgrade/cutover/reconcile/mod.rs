@@ -187,7 +187,8 @@ impl UpgradeGate<'_> {
         })
     }
 
-    /// While clients are paused: copies the roles, settings and large objects that have changed since [`UpgradeGate::pass`].
+    /// While clients are paused: copies the roles, settings and large objects that have changed since
+    /// [`UpgradeGate::pass`].
     pub async fn pass_while_paused(
         &self,
         snapshot: &GateSnapshot,

@@ -205,11 +205,7 @@ impl ClusterState {
     }
 
     fn resume_procedure(&mut self, record: &ProcedureRecord, at: WallTime) -> Outcome {
-        let rollout_phase = self
-            .rollouts
-            .current
-            .as_ref()
-            .map(|rollout_phase| rollout_phase.phase);
+        let rollout_phase = self.rollouts.current.as_ref().map(|rollout| rollout.phase);
         let resume_result = match record.key.kind {
             ProcedureKind::Rollout
                 if matches!(rollout_phase, Some(RolloutPhase::Paused | RolloutPhase::Failed)) =>

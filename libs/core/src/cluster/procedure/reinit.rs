@@ -54,8 +54,8 @@ impl ClusterState {
             .filter(|reinit| reinit.epoch == self.epoch)
             .filter(|reinit| match reinit.phase {
                 ReinitPhase::Requested => !self.procedures.is_paused(ProcedureKind::Reinit, &reinit.request),
-                // The request is due only while the old directory is still in place. A new copy has no ID until its server
-                // runs, so if the old directory had none either, `unrecovered` is what identifies the new copy.
+                // The request is due only while the old directory is still in place. A new copy has no ID until its
+                // server runs, so if the old directory had none either, `unrecovered` is what identifies the new copy.
                 ReinitPhase::Replacing { old } => pg.data == old && (old.is_some() || !pg.unrecovered),
             })
     }

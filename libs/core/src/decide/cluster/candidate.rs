@@ -38,8 +38,8 @@ pub(super) fn initial_sync_rule(
     let mut followers: BTreeSet<NodeId> = released
         .iter()
         .filter(|(node, _)| **node != to)
-        // A node that is `left_out` must not be promoted, but can still be a synchronous standby. A lease holder that has
-        // just failed cannot. `effective_position` is `None` for a node that is left out.
+        // A node that is `left_out` must not be promoted, but can still be a synchronous standby. A lease holder that
+        // has just failed cannot. `effective_position` is `None` for a node that is left out.
         .filter(|(node, release)| match view.state.holder == Some(**node) {
             true => release.effective_position().is_some(),
             false => release.position.is_some(),

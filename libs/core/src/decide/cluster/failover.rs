@@ -364,8 +364,8 @@ fn delay_failover(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Option<
         );
         return Some(Decision::wait("paused", reason));
     }
-    // Do not delay if an operator asked for the change, if the primary is known to have stopped, or if it never accepted
-    // writes (`promotion` is `None`).
+    // Do not delay if an operator asked for the change, if the primary is known to have stopped, or if it never
+    // accepted writes (`promotion` is `None`).
     if is_manual || ended.receipt.is_some() || view.state.promotion.is_none() {
         return None;
     }

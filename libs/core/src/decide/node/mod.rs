@@ -417,8 +417,8 @@ fn decide_by_role(view: &NodeView<'_>) -> Decision<NodeAction> {
     if let Some(decision) = restoring::decide(view) {
         return decision;
     }
-    // `site` decides in a standby cluster. `paused::restrict` limits a decision during a cluster-wide pause. In a standby
-    // cluster, that applies only while the cluster is following its source.
+    // `site` decides in a standby cluster. `paused::restrict` limits a decision during a cluster-wide pause. In a
+    // standby cluster, that applies only while the cluster is following its source.
     if let Some(decision) = site::decide(view) {
         let phase = view.state.following.as_ref().map(|it| it.phase);
         return match phase {

@@ -104,8 +104,8 @@ pub struct ExpiryReport {
 }
 
 /// Applies `policy` to an incarnation: marks expired objects, and deletes those that are due. With `dry_run`, changes
-/// nothing. `running_backups` lists the backups that the cluster reports as running. Any other unfinished backup counts as
-/// abandoned after two days without a write.
+/// nothing. `running_backups` lists the backups that the cluster reports as running. Any other unfinished backup counts
+/// as abandoned after two days without a write.
 ///
 /// # Errors
 /// Fails if the store is unavailable or backup metadata is damaged. The next run resumes.

@@ -45,8 +45,8 @@ pub(in crate::decide::cluster) fn request_scheduled_restart(
     {
         return None;
     }
-    // Plan the restart of the nodes that have settings waiting for one. `lowered` lists parameters whose lower value must
-    // take effect on the primary before the standbys.
+    // Plan the restart of the nodes that have settings waiting for one. `lowered` lists parameters whose lower value
+    // must take effect on the primary before the standbys.
     let candidate = |(node, _)| {
         let pg = view.fresh_report(node).and_then(|report| report.pg.as_ref());
         RestartCandidate {
