@@ -260,6 +260,8 @@ impl<'a> Machine<'a> {
             .running
             .as_ref()
             .with_context(|| format!("{} is off", self.name))?;
+        // PID 0 would signal the test's own process group.
+        anyhow::ensure!(running.systemd > 0, "{} has not booted", self.name);
         nix::sys::signal::kill(
             nix::unistd::Pid::from_raw(running.systemd),
             nix::sys::signal::Signal::SIGKILL,
