@@ -202,7 +202,7 @@ fn has_missed_its_window(view: &CoordinatorView<'_>, rolling: &RollingRestart) -
 
 /// Restarts the primary by a switchover. Its server restarts when it rejoins as a standby.
 fn switch_over(view: &CoordinatorView<'_>, rolling: &RollingRestart) -> Step {
-    const TAKEOVER_CHECK_ID: &str = "another-node-takes-over";
+    const ID: &str = "another-node-takes-over";
     let request = rolling.switchover_request_id();
     let last_switchover = view.state.last_switchover.as_ref();
     // The switchover has ended, but this node is still the primary.
@@ -228,11 +228,7 @@ fn switch_over(view: &CoordinatorView<'_>, rolling: &RollingRestart) -> Step {
         return Step::Fail("the scheduled time window has passed: no standby could take over".to_owned());
     }
     if let Err(rejected) = view.state.may_start(ProcedureKind::Switchover) {
-        let reason = Reason::blocked(
-            TAKEOVER_CHECK_ID,
-            rejected.to_string(),
-            "The restart continues afterward.",
-        );
+        let reason = Reason::blocked(ID, rejected.to_string(), "The restart continues afterward.");
         return Step::Wait(blocked(reason));
     }
     // `None` selects the best standby.
@@ -242,7 +238,7 @@ fn switch_over(view: &CoordinatorView<'_>, rolling: &RollingRestart) -> Step {
             Step::propose("restart-hands-over", Command::StartSwitchover { request, to, at })
         }
         Err(error) => Step::Wait(blocked(Reason::blocked(
-            TAKEOVER_CHECK_ID,
+            ID,
             error.detail,
             "Wait for an eligible standby, or cancel the restart and run \"pgctl restart --in-place\". Writes \
              are unavailable during an in-place restart.",
