@@ -78,6 +78,7 @@ pub fn report(node: &Node) -> NodeReport {
         level: FEATURE_LEVEL,
         open_port: Some(node.connector.trust.accepts_unauthenticated()),
         silences_ms: node.lease.longest_silences_ms(&incarnations(node)),
+        readiness: None,
         progress: Some(progress),
         work: node.meters.report(),
     }

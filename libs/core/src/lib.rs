@@ -18,6 +18,7 @@
 //! * [`cluster`]: the replicated state, its commands and `apply`
 //! * [`lease`]: state machines of the lease holder and the voter
 //! * [`view`], [`probe_results`], [`streaming_diagnosis`]: observations, a decision's only input besides the replicated state
+//! * [`readiness`]: the evidence that a node could take over
 //! * [`decide`]: the next action for the cluster and for each node's server
 //! * [`rollout`]: the next step of a schema change
 //! * [`health`]: responses of the HTTP endpoints
@@ -32,6 +33,7 @@ pub mod ids;
 pub mod lease;
 pub mod pg;
 pub mod probe_results;
+pub mod readiness;
 pub mod reason;
 pub mod redact;
 pub mod rollout;

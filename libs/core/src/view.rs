@@ -256,6 +256,9 @@ pub struct NodeReport {
     /// Progress within the steps of the procedures (long operations) that this node is executing.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub work: Vec<crate::cluster::WorkProgress>,
+    /// The results of the node's takeover checks; `None` from agents that do not report them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub readiness: Option<crate::readiness::Readiness>,
 }
 
 /// A primary's work before a switchover. While it reports this, the primary enforces the deadline itself.

@@ -250,6 +250,7 @@ pub(super) fn report(node: NodeId, server: Server) -> NodeReport {
         level: 0,
         open_port: None,
         silences_ms: Vec::new(),
+        readiness: Some(agent_core::readiness::Readiness::default()),
         progress: None,
         work: Vec::new(),
     }

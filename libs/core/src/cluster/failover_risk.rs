@@ -193,6 +193,7 @@ mod tests {
             level: 0,
             open_port: None,
             silences_ms: Vec::new(),
+            readiness: None,
             progress: None,
             work: Vec::new(),
         }

@@ -69,6 +69,7 @@ impl World {
             },
             open_port: None,
             silences_ms: Vec::new(),
+            readiness: None,
             progress: self.rotation_progress(node),
             work: Vec::new(),
         }

@@ -299,6 +299,7 @@ pub fn report(node: NodeId, pg: PgObservation) -> NodeReport {
         level: 0,
         open_port: None,
         silences_ms: Vec::new(),
+        readiness: Some(agent_core::readiness::Readiness::default()),
         progress: None,
         work: Vec::new(),
     }
