@@ -122,7 +122,7 @@ fn status(node: &Node) -> String {
         Server::Unusable { why } => format!("cannot use the data directory: {why}"),
         Server::Down => "PostgreSQL is stopped".to_owned(),
         Server::Busy { job } => format!("in progress: {job}"),
-        Server::Starting => "PostgreSQL is starting".to_owned(),
+        Server::Starting { .. } => "PostgreSQL is starting".to_owned(),
         Server::Unresponsive { .. } => "PostgreSQL is not responding".to_owned(),
     }
 }

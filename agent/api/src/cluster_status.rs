@@ -517,7 +517,7 @@ fn member_state(
                 Some(_) => "catching-up",
                 None => "running",
             },
-            Server::Starting => "starting",
+            Server::Starting { .. } => "starting",
             Server::Down => "down",
             Server::NoData => "no-data",
             Server::Unusable { .. } => "unusable",

@@ -350,7 +350,7 @@ fn record_progress(node: &Node, view: &NodeView<'_>, actions: &[NodeAction], ind
             .conf
             .as_ref()
             .is_some_and(|conf| conf.settings == settings.postgres),
-        Server::Starting | Server::Unresponsive { .. } => false,
+        Server::Starting { .. } | Server::Unresponsive { .. } => false,
         // The next server start applies the settings.
         Server::NoData | Server::Down | Server::Busy { .. } | Server::Unusable { .. } => true,
     };

@@ -39,6 +39,7 @@ pub mod redact;
 pub mod rollout;
 pub mod sabotage;
 pub mod schedule;
+mod server_phase;
 pub mod shared;
 pub mod site_handover;
 pub mod streaming_diagnosis;

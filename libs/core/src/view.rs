@@ -23,6 +23,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+pub use crate::server_phase::ServerPhase;
+
 /// The result of one probe of a node's PostgreSQL server.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PgObservation {
@@ -125,14 +127,24 @@ pub enum Server {
     Down,
     /// The agent is running a job on the data directory: `initdb`, `base backup` or `rewind`.
     Busy { job: String },
-    /// The postmaster is running but does not accept connections yet.
-    Starting,
+    /// The postmaster is running, but is not known to serve as a primary or a standby. `phase` has the reason.
+    Starting {
+        #[serde(default, skip_serializing_if = "ServerPhase::is_unknown")]
+        phase: ServerPhase,
+    },
     /// In recovery.
     Standby(StandbyView),
     /// Out of recovery, and therefore writable.
     Primary(PrimaryView),
     /// The postmaster is running, but a connection got no response in time.
     Unresponsive { why: String },
+}
+
+impl Server {
+    /// A server that does not accept connections yet.
+    pub const STARTUP: Server = Server::Starting { .. } {
+        phase: ServerPhase::Startup,
+    };
 }
 
 /// The state of a running standby.
@@ -501,7 +513,7 @@ impl PgObservation {
             Server::Standby(standby) => Some(standby.position),
             Server::Primary(primary) => Some(primary.position),
             Server::NoData | Server::Unusable { .. } | Server::Down | Server::Busy { .. } => None,
-            Server::Starting | Server::Unresponsive { .. } => None,
+            Server::Starting { .. } | Server::Unresponsive { .. } => None,
         }
     }
 }

@@ -108,7 +108,7 @@ fn set_report(fixture: &ControlFixture, report: NodeReport) {
 async fn a_switchover_waits_for_a_restarting_target_unless_the_primary_changes() {
     for primary_changes in [false, true] {
         let fixture = control_fixture();
-        set_report(&fixture, report(N2, Server::Starting));
+        set_report(&fixture, report(N2, Server::STARTUP));
         let (started, ()) = tokio::join!(fixture.switchover("s1", "n2"), async {
             tokio::time::sleep(Duration::from_secs(1)).await;
             set_report(&fixture, standby(N2, 1000));

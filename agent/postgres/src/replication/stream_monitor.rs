@@ -194,7 +194,7 @@ impl StreamInspector<'_> {
         // The position from which the standby needs WAL is unknown while the server is starting.
         let needs_wal_from = match server {
             Server::Standby(standby) => Some(standby.position),
-            Server::Starting => {
+            Server::Starting { .. } => {
                 self.inspect_startup_process(postmaster).await;
                 None
             }

@@ -403,7 +403,7 @@ impl Observer<'_> {
         // Discard the result if the server died during the query.
         self.instance.process().pid()?;
         Some(status.map_err(|error| match error {
-            PgError::NotReady { .. } => Server::Starting,
+            PgError::NotReady { .. } => Server::STARTUP,
             error => self.classify_failure(pid, &error),
         }))
     }
@@ -423,7 +423,7 @@ impl Observer<'_> {
                     )
                 });
                 *self.memory.denied.lock().unwrap_or_else(PoisonError::into_inner) = denied;
-                Server::Starting
+                Server::STARTUP
             }
             error => Server::Unresponsive {
                 why: error.to_string(),

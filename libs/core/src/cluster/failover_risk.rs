@@ -360,7 +360,7 @@ mod tests {
             (vec![], N1, "already-primary"),
             (vec![], N2, "target-is-gone"),
             (vec![(6, N2, standby(at(3, 1)))], N2, "target-is-gone"),
-            (vec![(1, N2, Server::Starting)], N2, "target-is-no-standby"),
+            (vec![(1, N2, Server::STARTUP)], N2, "target-is-no-standby"),
             (vec![(1, N2, disconnected)], N2, "target-does-not-stream"),
         ] {
             let reports = Reports(reports);

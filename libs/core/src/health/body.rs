@@ -125,7 +125,7 @@ fn describe_server(body: &mut Map<String, Value>, pg: &PgObservation) {
         | Server::Unusable { .. }
         | Server::Down
         | Server::Busy { .. }
-        | Server::Starting
+        | Server::Starting { .. }
         | Server::Unresponsive { .. } => {}
     }
 }
@@ -354,7 +354,7 @@ fn role(witness: bool, pg: Option<&PgObservation>) -> &'static str {
             | Server::Unusable { .. }
             | Server::Down
             | Server::Busy { .. }
-            | Server::Starting
+            | Server::Starting { .. }
             | Server::Unresponsive { .. },
         )
         | None => "uninitialized",
@@ -368,7 +368,7 @@ fn patroni_state(server: &Server) -> &'static str {
         Server::Unusable { .. } => "start failed",
         Server::Busy { job } if job == "initdb" => "initializing new cluster",
         Server::Busy { .. } => "creating replica",
-        Server::Starting => "starting",
+        Server::Starting { .. } => "starting",
         Server::Standby(_) | Server::Primary(_) => "running",
         Server::Unresponsive { .. } => "crashed",
     }

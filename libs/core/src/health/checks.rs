@@ -525,7 +525,7 @@ pub(super) fn describe_state(server: &Server) -> String {
         Server::Unusable { why } => format!("unusable: {why}"),
         Server::Down => "down".to_owned(),
         Server::Busy { job } => format!("busy with {job}"),
-        Server::Starting => "starting".to_owned(),
+        Server::Starting { .. } => "starting".to_owned(),
         Server::Standby(_) => "a standby".to_owned(),
         Server::Primary(_) => "a primary".to_owned(),
         Server::Unresponsive { why } => format!("not responding: {why}"),

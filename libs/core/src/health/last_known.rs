@@ -59,7 +59,7 @@ impl LastKnown {
             | Server::Unusable { .. }
             | Server::Down
             | Server::Busy { .. }
-            | Server::Starting => LastKnown::default(),
+            | Server::Starting { .. } => LastKnown::default(),
         }
     }
 }

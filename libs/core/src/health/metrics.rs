@@ -296,7 +296,7 @@ fn server(page: &mut MetricsPage, context: &RequestContext<'_>) {
             | Server::Unusable { .. }
             | Server::Down
             | Server::Busy { .. }
-            | Server::Starting
+            | Server::Starting { .. }
             | Server::Unresponsive { .. },
         )
         | None => {}

@@ -152,7 +152,7 @@ pub(super) fn text(snapshot: &HealthSnapshot, now: RequestTime) -> String {
             Server::Busy { job } if job == "initdb" => 0.0,
             Server::Busy { .. } => 4.0,
             Server::Primary(_) | Server::Standby(_) => 5.0,
-            Server::Starting => 6.0,
+            Server::Starting { .. } => 6.0,
             Server::Unusable { .. } => 8.0,
             Server::NoData | Server::Down => 12.0,
             Server::Unresponsive { .. } => 14.0,

@@ -25,7 +25,7 @@ impl World {
             },
             (_, None) => Server::NoData,
             (RunState::Down, _) => Server::Down,
-            (RunState::Starting, _) => Server::Starting,
+            (RunState::Starting, _) => Server::STARTUP,
             (RunState::Exiting, _) => Server::Unresponsive {
                 why: "some server processes have not exited".to_owned(),
             },

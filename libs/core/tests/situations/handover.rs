@@ -85,7 +85,7 @@ fn a_handover_needs_a_standby_with_all_wal() {
 #[test]
 fn a_stopped_server_may_have_wal_unless_it_has_no_data() {
     assert!(has_unknown_wal(&Server::Down));
-    assert!(has_unknown_wal(&Server::Starting));
+    assert!(has_unknown_wal(&Server::STARTUP));
     assert!(!has_unknown_wal(&Server::NoData));
 }
 

@@ -559,7 +559,7 @@ fn rewound_standby_gets_wal_from_successor() {
     assert_decides(&view, "start-to-complete", &["Start"]);
     // The server was started without an upstream or for a lost primary. It accepts no connections yet, so it must be
     // restarted to change that.
-    view.pg = needing_wal(Server::Starting);
+    view.pg = needing_wal(Server::STARTUP);
     assert_decides(&view, "stop-to-complete", &["Stop"]);
 
     // The missing WAL was lost with the rewind source. A second rewind would not detect the pages already copied.

@@ -182,7 +182,7 @@ fn reinit_does_not_wait_for_unresponsive_server() {
     // The primary n1 is healthy and streams to n3. The server of n2, the node to reinitialize, does not respond.
     let holder = healthy_holder(N1, 1, primary(at(2, 300), 100, 1, &[(N3, 300)]));
     for server in [
-        Server::Starting,
+        Server::STARTUP,
         Server::Unresponsive {
             why: "timeout".to_owned(),
         },
@@ -202,7 +202,7 @@ fn switchover_shuts_down_unresponsive_primary() {
     let mut state = started("switchover");
     state.switchover.as_mut().unwrap().phase = SwitchoverPhase::Stopping;
     let why = "timeout".to_owned();
-    for server in [Server::Starting, Server::Unresponsive { why }] {
+    for server in [Server::STARTUP, Server::Unresponsive { why }] {
         let actions = node::decide(&node_view(N1, &state, PgObservation { server, ..down() })).actions;
         assert!(
             matches!(actions[..], [NodeAction::Shutdown { .. }]),

@@ -37,7 +37,7 @@ const STALLED: Situation = Situation {
 fn outcome(situation: Situation) -> (bool, Option<String>) {
     let mut state = serving(SyncMode::Quorum);
     state.timeline = TimelineId(3);
-    let mut view = node_view(N2, &state, observed(Server::Starting, situation.control, 2));
+    let mut view = node_view(N2, &state, observed(Server::STARTUP, situation.control, 2));
     view.holder = Some(report(N1, primary(at(3, 300), situation.fork, 1, &[])).into());
     (view.memory.lineage, view.conf, view.pledge) = (None, None, Epoch(situation.pledge));
     for (needs, elapsed) in [(200, 0), (situation.needs, situation.waited_ms)] {

@@ -112,7 +112,7 @@ fn only_restored_server_runs() {
         ),
         (
             "a starting server",
-            observed(Server::Starting, ControlState::InProduction, 2),
+            observed(Server::STARTUP, ControlState::InProduction, 2),
             "down-for-restore",
             "Stop",
         ),
@@ -139,7 +139,7 @@ fn node_restores_recovers_and_reports() {
         view.memory.restored = restored;
         view
     };
-    let starting = || observed(Server::Starting, ControlState::InProduction, 2);
+    let starting = || observed(Server::STARTUP, ControlState::InProduction, 2);
     let no_data = || observed(Server::NoData, ControlState::ShutDown, 2);
     let manually_promoted = || primary(at(3, 300), 150, 1, &[]);
     // Each case has a description, the server, the marker, and the expected rule and action.

@@ -189,7 +189,7 @@ fn inconsistent_node_restarts_for_new_lead() {
     };
     // n3's server has not reached consistency, and cannot reach its upstream. It is stopped only if the lead has
     // changed.
-    let mut waiting = observed(Server::Starting, ControlState::InArchiveRecovery, 2);
+    let mut waiting = observed(Server::STARTUP, ControlState::InArchiveRecovery, 2);
     waiting.not_streaming = Some(StreamingDiagnosis {
         answer: Some(UpstreamAnswer::Unreachable { why: String::new() }),
         ..StreamingDiagnosis::default()

@@ -32,7 +32,7 @@ impl Observer<'_> {
     /// acknowledged commit beyond it.
     fn standby_state(self, status: StatusRow) -> Server {
         let Some(position) = self.position_of(&status) else {
-            return Server::Starting;
+            return Server::STARTUP;
         };
         Server::Standby(StandbyView {
             position,

@@ -99,7 +99,7 @@ fn bootstrap_here(view: &NodeView<'_>) -> Decision<NodeAction> {
                 epoch: view.state.epoch,
             },
         ),
-        Server::Starting | Server::Unresponsive { .. } => Decision::idle("server-starting"),
+        Server::Starting { .. } | Server::Unresponsive { .. } => Decision::idle("server-starting"),
         Server::Unusable { .. } | Server::Busy { .. } => Decision::idle("server-not-free"),
     }
 }

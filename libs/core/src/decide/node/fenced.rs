@@ -22,7 +22,7 @@ pub(super) fn decide(view: &NodeView<'_>, fence: &ManualFence) -> Decision<NodeA
     match &view.pg.server {
         Server::NoData | Server::Down => Decision::wait("fenced-by-hand", reason),
         Server::Unusable { .. } | Server::Busy { .. } => Decision::wait("fenced-by-hand", reason),
-        Server::Starting | Server::Standby(_) | Server::Primary(_) | Server::Unresponsive { .. } => {
+        Server::Starting { .. } | Server::Standby(_) | Server::Primary(_) | Server::Unresponsive { .. } => {
             Decision::execute("fenced-by-hand", NodeAction::Stop).with_reason(reason)
         }
     }

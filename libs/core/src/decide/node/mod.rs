@@ -403,7 +403,7 @@ fn decide_by_role(view: &NodeView<'_>) -> Decision<NodeAction> {
                 ),
             );
         }
-        Server::NoData | Server::Down | Server::Starting | Server::Standby(_) => {}
+        Server::NoData | Server::Down | Server::Starting { .. } | Server::Standby(_) => {}
         Server::Primary(_) | Server::Unresponsive { .. } => {}
     }
     if let Some(fence) = view.state.fenced.get(&view.me) {

@@ -99,10 +99,10 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
         Server::NoData => wait_for_new_epoch(view),
         // Shut down for a switchover even if the server does not respond. The shutdown has a deadline, and nothing else
         // would replace a server that hangs at this step.
-        Server::Starting | Server::Unresponsive { .. } if !fenced && view.lease.valid && switchover_requires_shutdown(view) => {
+        Server::Starting { .. } | Server::Unresponsive { .. } if !fenced && view.lease.valid && switchover_requires_shutdown(view) => {
             stop_for_switchover(view)
         }
-        Server::Starting => Decision::idle("server-starting"),
+        Server::Starting { .. } => Decision::idle("server-starting"),
         Server::Unresponsive { why } => yield_to_manual_failover(view).filter(|_| !fenced).unwrap_or_else(|| Decision::wait(
             "server-unresponsive",
             Reason::blocked("server-answers", why.clone(), "Another node takes over if PostgreSQL serves no one. To force that, run \"pgctl failover\"."),

@@ -22,7 +22,7 @@ impl RecoveryStallDetector {
         // Consider only archive recovery. Only then is it certain that no data page is ahead of the minimum recovery
         // point.
         let control = pg.control.filter(|file| {
-            pg.server == Server::Starting
+            matches!(pg.server, Server::Starting { .. })
                 && file.state == ControlState::InArchiveRecovery
                 && file.min_recovery.0 > 0
         });

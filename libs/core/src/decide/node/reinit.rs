@@ -16,7 +16,7 @@ impl NodeView<'_> {
     /// which needs it most.
     pub(super) fn can_reinitialize(&self) -> bool {
         let is_replaceable = match self.pg.server {
-            Server::Standby(_) | Server::Down | Server::Starting => true,
+            Server::Standby(_) | Server::Down | Server::Starting { .. } => true,
             Server::Unresponsive { .. } => !super::standby::was_writable(self),
             Server::NoData | Server::Primary(_) | Server::Unusable { .. } | Server::Busy { .. } => false,
         };

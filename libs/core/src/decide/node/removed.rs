@@ -18,7 +18,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
         Server::NoData | Server::Down | Server::Unusable { .. } | Server::Busy { .. } => {
             Decision::wait("removed", reason)
         }
-        Server::Starting | Server::Standby(_) | Server::Primary(_) | Server::Unresponsive { .. } => {
+        Server::Starting { .. } | Server::Standby(_) | Server::Primary(_) | Server::Unresponsive { .. } => {
             Decision::execute("removed", NodeAction::Stop).with_reason(reason)
         }
     })

@@ -129,7 +129,7 @@ fn stay_down(view: &NodeView<'_>) -> Decision<NodeAction> {
 pub(super) fn is_up(server: &Server) -> bool {
     match server {
         Server::Down | Server::NoData | Server::Unusable { .. } | Server::Busy { .. } => false,
-        Server::Starting | Server::Standby(_) | Server::Primary(_) | Server::Unresponsive { .. } => true,
+        Server::Starting { .. } | Server::Standby(_) | Server::Primary(_) | Server::Unresponsive { .. } => true,
     }
 }
 
@@ -140,11 +140,11 @@ fn restore(view: &NodeView<'_>, running: &InPlaceRestore) -> Decision<NodeAction
     let restored_this_round = restored.filter(|restored| restored.round == running.round);
     match (&view.pg.server, restored_this_round) {
         (Server::Busy { .. } | Server::Unusable { .. }, _) => Decision::idle("server-not-free"),
-        (Server::Starting, Some(_)) => wait(view, "the restored server is in recovery"),
+        (Server::Starting { .. }, Some(_)) => wait(view, "the restored server is in recovery"),
         (Server::Unresponsive { .. }, Some(_)) => wait(view, "the restored server is not responding"),
         (Server::Standby(standby), Some(restored)) => report_target_reached(view, running, restored, standby),
         // The server runs on the old data or with an earlier round's target.
-        (Server::Starting | Server::Standby(_) | Server::Unresponsive { .. }, None) => {
+        (Server::Starting { .. } | Server::Standby(_) | Server::Unresponsive { .. }, None) => {
             Decision::execute("stop-to-restore", NodeAction::Stop)
         }
         // The server was promoted manually, so discard its writes and restore again, without continuing its replay.
@@ -235,7 +235,7 @@ fn revert_to_old_data(view: &NodeView<'_>, restored: &RestoredData) -> Decision<
             Err(at) => Decision::idle("put-back-failed")
                 .recheck_at(at, "retry moving the previous data directory back"),
         },
-        Server::Starting | Server::Standby(_) | Server::Primary(_) | Server::Unresponsive { .. } => {
+        Server::Starting { .. } | Server::Standby(_) | Server::Primary(_) | Server::Unresponsive { .. } => {
             Decision::execute("stop-to-put-back", NodeAction::Stop)
         }
     }
@@ -268,7 +268,7 @@ fn finish_committed_restore(view: &NodeView<'_>, restored: &RestoredData) -> Opt
         Server::Down if promoted => keep_restored_data(),
         Server::Down | Server::NoData if !is_holder => keep_restored_data(),
         // The server was started with a recovery target, which it must not keep as a standby.
-        Server::Starting | Server::Standby(_) | Server::Unresponsive { .. } if !is_holder => {
+        Server::Starting { .. } | Server::Standby(_) | Server::Unresponsive { .. } if !is_holder => {
             Some(Decision::execute("restart-without-target", NodeAction::Stop))
         }
         // Otherwise, the ordinary rules apply. On the lease holder, they start and promote the server.

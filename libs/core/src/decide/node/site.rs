@@ -98,7 +98,7 @@ fn decide_for_server(
         Server::Standby(standby) => decide_for_running_standby(view, leader, source_upstream, standby),
         // The server was promoted manually. Its writes are detected later, by comparison with the source cluster.
         Server::Primary(_) => Decision::execute("writable-without-the-epoch", NodeAction::Stop),
-        Server::Starting => decide_for_starting_server(view, &conf),
+        Server::Starting { .. } => decide_for_starting_server(view, &conf),
         Server::Unresponsive { why } => Decision::wait(
             "server-unresponsive",
             Reason::blocked(
