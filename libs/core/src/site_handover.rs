@@ -75,7 +75,9 @@ pub fn is_behind(position: Position, other: Position) -> bool {
 #[must_use]
 pub fn has_unknown_wal(server: &Server) -> bool {
     match server {
-        Server::Down | Server::Starting { .. } | Server::Unresponsive { .. } | Server::Unusable { .. } => true,
+        Server::Down | Server::Starting { .. } | Server::Unresponsive { .. } | Server::Unusable { .. } => {
+            true
+        }
         // A copy or a rewind replaces the node's WAL.
         Server::NoData | Server::Busy { .. } | Server::Standby(_) | Server::Primary(_) => false,
     }

@@ -142,7 +142,7 @@ pub enum Server {
 
 impl Server {
     /// A server that does not accept connections yet.
-    pub const STARTUP: Server = Server::Starting { .. } {
+    pub const STARTUP: Server = Server::Starting {
         phase: ServerPhase::Startup,
     };
 }

@@ -37,7 +37,9 @@ pub fn replay_urgency(
         Server::Standby(standby) => standby,
         // A failover is waiting for this node, or has chosen it. A restarted standby can report its position only after
         // it has replayed its own WAL.
-        Server::Starting { .. } if can_change_primary && (pledge > state.epoch || state.holder == Some(me)) => {
+        Server::Starting { .. }
+            if can_change_primary && (pledge > state.epoch || state.holder == Some(me)) =>
+        {
             return Some(ReplayUrgency::WritesWait);
         }
         _ => return None,

@@ -129,7 +129,9 @@ fn stay_down(view: &NodeView<'_>) -> Decision<NodeAction> {
 pub(super) fn is_up(server: &Server) -> bool {
     match server {
         Server::Down | Server::NoData | Server::Unusable { .. } | Server::Busy { .. } => false,
-        Server::Starting { .. } | Server::Standby(_) | Server::Primary(_) | Server::Unresponsive { .. } => true,
+        Server::Starting { .. } | Server::Standby(_) | Server::Primary(_) | Server::Unresponsive { .. } => {
+            true
+        }
     }
 }
 

@@ -58,7 +58,9 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
             restarts::restart_if_due(view).unwrap_or_else(|| follow(view, holder, standby))
         }
         // `needs_wal` means that rewound or restored data needs WAL from an upstream to become consistent.
-        Server::Starting { .. } if view.memory.needs_wal && !pledged => continue_or_stop_recovery(view, holder),
+        Server::Starting { .. } if view.memory.needs_wal && !pledged => {
+            continue_or_stop_recovery(view, holder)
+        }
         // If recovery has stalled and another upstream has the WAL, stop the server to restart it with that one.
         Server::Starting { .. } => match conf_for_stalled_recovery(view, holder) {
             Some(conf)
