@@ -62,12 +62,13 @@ fn list() {
     println!("Faults and their families (a family name selects all of its faults):");
     for fault in Fault::ALL {
         println!(
-            "  {:14} {:10} {}",
+            "  {:18} {:10} {}",
             fault.name(),
             fault.family().name(),
             fault.what()
         );
     }
+    println!("\"all\" selects every family except damage");
     println!("Scenario that runs alone and is not part of \"all\": overload");
     println!("Actions for --operator:");
     for action in Action::ALL {

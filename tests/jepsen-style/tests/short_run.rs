@@ -78,6 +78,35 @@ fn a_short_run_holds() -> Result<()> {
     Ok(())
 }
 
+/// Passes only if `pgctl status` notices damage, and keeps a promise about the loss of the primary.
+#[test]
+fn status_keeps_its_promises_after_damage() -> Result<()> {
+    if !nix::unistd::Uid::effective().is_root() {
+        lab::skip("root", "damage needs network and mount namespaces");
+        return Ok(());
+    }
+    let damage = "no-damage,hba-entry-missing,bad-config,key-unreadable,wal-dir-mode,replay-paused";
+    let arguments = [
+        "--nemeses",
+        damage,
+        "--workloads",
+        "set",
+        "--pace",
+        "200",
+        "--time",
+        TIME,
+    ];
+    let (summary, log) = run("jepsen-damage", &arguments)?;
+    let mut findings = summary["findings"].as_array().into_iter().flatten();
+    let promises = findings.find(|finding| finding["checker"] == "promises");
+    let figures = &promises.context("the promises were not checked")?["figures"];
+    for figure in ["primary_losses", "noticed"] {
+        ensure!(figures[figure].as_u64() > Some(0), "{figure} is 0:\n{log}");
+    }
+    eprintln!("{log}");
+    Ok(())
+}
+
 #[test]
 fn a_short_run_with_an_operator_holds() -> Result<()> {
     let arguments = ["--operator", "all,no-upgrade", "--pace", "200", "--time", "60"];

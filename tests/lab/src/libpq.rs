@@ -85,6 +85,21 @@ impl Connection {
         }
     }
 
+    /// Connects to the writable one of `servers` with a password. Neither `user` nor `password` may need quoting.
+    ///
+    /// # Errors
+    /// libpq is not installed, or no writable server accepted the login.
+    pub async fn open_as(
+        servers: &[SocketAddr],
+        user: &str,
+        password: &str,
+        timeout: Duration,
+    ) -> Result<Connection> {
+        // libpq uses the last value of a repeated keyword.
+        let conninfo = conninfo(servers, "read-write", user, timeout);
+        Connection::connect(format!("{conninfo} user={user} password={password}")).await
+    }
+
     /// Starts the connection's thread, which connects and then executes requests until the `Connection` is dropped.
     async fn connect(conninfo: String) -> Result<Connection> {
         let api = API

@@ -13,6 +13,7 @@ pub mod loss_bound;
 pub mod one_writer;
 pub mod operator;
 pub mod overload;
+pub mod promises;
 pub mod recovery;
 pub mod register;
 pub mod set;

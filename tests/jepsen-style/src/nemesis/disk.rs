@@ -106,18 +106,7 @@ impl Disks {
     ///
     /// Fails if the node has no disk of its own.
     pub fn fill(&self, node: &Node) -> Result<()> {
-        let disk = self.mount_point(node)?;
-        let filler = fs::File::create(disk.join(FILLER)).context("could not create the filler file")?;
-        // If the allocation fails, try again and leave 1 MiB free, then 8 MiB.
-        for slack in [0, 1 << 20, 8 << 20] {
-            let stat = nix::sys::statvfs::statvfs(&disk).context("could not determine the free space")?;
-            let free_bytes = (stat.blocks_free() * stat.fragment_size()).saturating_sub(slack);
-            // This fails if more data was written since `statvfs`.
-            if fallocate(&filler, FallocateFlags::empty(), 0, free_bytes as i64).is_ok() {
-                return Ok(());
-            }
-        }
-        bail!("could not fill the disk of {}", node.name())
+        fill(&self.mount_point(node)?).map(drop)
     }
 
     /// Stalls a node's disk for `time`, after which it resumes automatically.
@@ -175,6 +164,21 @@ impl Disks {
     }
 }
 
+/// Allocates all free space on the file system that is mounted at `disk`. Returns the file that occupies it.
+pub fn fill(disk: &Path) -> Result<PathBuf> {
+    let filler = fs::File::create(disk.join(FILLER)).context("could not create the filler file")?;
+    // If the allocation fails, try again and leave 1 MiB free, then 8 MiB.
+    for slack in [0, 1 << 20, 8 << 20] {
+        let stat = nix::sys::statvfs::statvfs(disk).context("could not determine the free space")?;
+        let free_bytes = (stat.blocks_free() * stat.fragment_size()).saturating_sub(slack);
+        // This fails if more data was written since `statvfs`.
+        if fallocate(&filler, FallocateFlags::empty(), 0, free_bytes as i64).is_ok() {
+            return Ok(disk.join(FILLER));
+        }
+    }
+    bail!("could not fill {}", disk.display())
+}
+
 /// Removes the diverged data directories that the agent has set aside next to `data`, as an operator eventually would.
 pub fn remove_set_aside(data: &Path) -> Result<()> {
     let name = data
@@ -212,7 +216,7 @@ fn mount_image(image: &Path, path: &Path) -> Result<()> {
 }
 
 /// Runs `program` with `args`, followed by `path` as the last argument.
-fn run(program: &str, args: &[&str], path: &Path) -> Result<()> {
+pub fn run(program: &str, args: &[&str], path: &Path) -> Result<()> {
     let output = Command::new(program).args(args).arg(path).output();
     let output = output.with_context(|| format!("could not run {program}"))?;
     if !output.status.success() {

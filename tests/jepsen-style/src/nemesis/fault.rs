@@ -24,6 +24,8 @@ pub enum Family {
     Operator,
     /// Settings change at run time.
     Settings,
+    /// Nodes are damaged quietly, and a promise of `pgctl status` is tested. `all` does not include this family.
+    Damage,
 }
 
 macro_rules! faults {
@@ -98,10 +100,29 @@ faults! {
     Timing "timing" Settings "switch to another timing profile, then back"
     SyncStandbys "sync-standbys" Settings "require one more synchronous standby, then revert"
     SyncMode "sync-mode" Settings "switch from quorum to strict mode, then back"
+    NoDamage "no-damage" Damage "damage nothing, and test a promise as soon as status makes it"
+    BadConfig "bad-config" Damage "add a syntax error, an invalid value or a missing include to postgresql.conf"
+    ReadOnlyDefault "read-only-default" Damage "set default_transaction_read_only in a standby's postgresql.auto.conf"
+    BadHba "bad-hba" Damage "add an invalid entry to pg_hba.conf"
+    HbaEntryMissing "hba-entry-missing" Damage "remove the application's entry from a standby's pg_hba.conf"
+    HbaDrift "hba-drift" Damage "reject the application in a standby's node.toml, and restart its agent"
+    KeyUnreadable "key-unreadable" Damage "make the server's TLS key readable only by root"
+    BadCertificate "bad-certificate" Damage "corrupt the server's TLS certificate"
+    BadControlFile "bad-control-file" Damage "corrupt pg_control"
+    DataDirMode "data-dir-mode" Damage "make the data directory writable by its group"
+    WalDirMode "wal-dir-mode" Damage "remove the write permission from pg_wal"
+    BadBinary "bad-binary" Damage "cover the postgres binary with an empty file"
+    NoSharedLibrary "no-shared-library" Damage "hide a library in shared_preload_libraries"
+    NoSessionLibrary "no-session-library" Damage "hide a library that the application's sessions load, on a standby"
+    PortBlocked "port-blocked" Damage "drop the packets from other machines to a standby's PostgreSQL port"
+    ReadOnlyMount "read-only-mount" Damage "mount the data directory read-only; running processes keep the old mount"
+    SocketDirHidden "socket-dir-hidden" Damage "mount an empty file system on the socket directory"
+    ReplayPaused "replay-paused" Damage "pause WAL replay on a standby"
+    StateFull "state-full" Damage "fill the volume with the agent's state directory"
 }
 
 impl Family {
-    const ALL: [Family; 7] = [
+    const ALL: [Family; 8] = [
         Family::Kill,
         Family::Pause,
         Family::Partition,
@@ -109,6 +130,7 @@ impl Family {
         Family::Clock,
         Family::Operator,
         Family::Settings,
+        Family::Damage,
     ];
 
     /// Returns the name used on the command line.
@@ -121,17 +143,24 @@ impl Family {
             Family::Clock => "clock",
             Family::Operator => "operator",
             Family::Settings => "settings",
+            Family::Damage => "damage",
         }
     }
 }
 
 impl Fault {
     /// Returns whether the fault is never combined with another, because it is slow and leaves little else to disrupt.
+    /// A promise of `pgctl status` does not cover a second fault either.
     pub fn is_exclusive(self) -> bool {
         matches!(
             self,
             Fault::WipeNode | Fault::AddRemove | Fault::PowerCutAll | Fault::RestartAgents
-        )
+        ) || self.is_damage()
+    }
+
+    /// Returns whether the fault belongs to [`Family::Damage`].
+    pub fn is_damage(self) -> bool {
+        self.family() == Family::Damage
     }
 
     /// Returns how long the fault must last to have any effect.
@@ -152,6 +181,10 @@ impl Fault {
             Fault::Ring => needs(machine.network && machine.nodes >= 5, "a network and 5 nodes"),
             Fault::Delay => needs(machine.network && machine.netem, "a kernel with netem"),
             _ if self.family() == Family::Partition => needs(machine.network, "root, for network namespaces"),
+            _ if self.is_damage() => needs(
+                machine.network && machine.disks,
+                "root, for network and mount namespaces",
+            ),
             Fault::DiskFull => needs(machine.disks, "root, for a private mount namespace"),
             Fault::HungDisk | Fault::SlowDisk => needs(
                 machine.stallable_disks,
@@ -178,7 +211,7 @@ impl Fault {
     }
 }
 
-/// Resolves names of faults and families to faults. `all` selects every fault.
+/// Resolves names of faults and families to faults. `all` selects every family except `damage`.
 ///
 /// # Errors
 ///
@@ -187,12 +220,9 @@ pub fn choose(names: &[String]) -> Result<Vec<Fault>> {
     let mut chosen = Vec::new();
     for name in names {
         let before = chosen.len();
-        chosen.extend(
-            Fault::ALL
-                .iter()
-                .copied()
-                .filter(|fault| name == "all" || name == fault.name() || name == fault.family().name()),
-        );
+        chosen.extend(Fault::ALL.iter().copied().filter(|fault| {
+            (name == "all" && !fault.is_damage()) || name == fault.name() || name == fault.family().name()
+        }));
         if chosen.len() == before {
             let families = Family::ALL.map(Family::name).join(", ");
             let faults: Vec<&str> = Fault::ALL.iter().map(|fault| fault.name()).collect();
@@ -227,10 +257,13 @@ mod tests {
                 Fault::SlowDisk
             ]
         );
-        assert_eq!(
-            choose(&names(&["all"])).expect("\"all\" should be valid").len(),
-            Fault::ALL.len()
-        );
+    }
+
+    #[test]
+    fn all_excludes_only_damage() {
+        let chosen = |list: &[&str]| choose(&names(list)).expect("the names should be valid");
+        assert!(!chosen(&["all"]).into_iter().any(Fault::is_damage));
+        assert_eq!(chosen(&["all", "damage"]), Fault::ALL);
     }
 
     #[test]

@@ -53,7 +53,9 @@ pub struct Nemesis {
     /// Agents that died of a signal other than SIGKILL, or exited with an error that no disk fault explains.
     pub crashes: Vec<String>,
     /// Whether the latest step had a disk fault.
-    disk_fault: bool,
+    pub(super) disk_fault: bool,
+    /// A node that must stay powered off until the faults are healed.
+    removed: Option<String>,
     /// Errors that the clients' histories would not show, such as a fault that could not be undone.
     pub errors: Vec<String>,
 }
@@ -77,6 +79,7 @@ impl Nemesis {
             unexpected_exits: Vec::new(),
             crashes: Vec::new(),
             disk_fault: false,
+            removed: None,
             errors: Vec::new(),
         }
     }
@@ -247,8 +250,21 @@ impl Nemesis {
         Ok(())
     }
 
+    /// Powers a node off. It is not restarted before the next call of [`Nemesis::heal`].
+    pub(super) fn remove_until_healed(&mut self, name: &str) -> Result<()> {
+        self.removed = Some(name.to_owned());
+        self.cluster.node_mut(name).power_off().map(drop)
+    }
+
+    /// Returns the nodes whose agent should be running but is not.
+    fn stopped_agents(&self) -> impl Iterator<Item = &lab::Node> {
+        let nodes = self.cluster.nodes().iter();
+        nodes.filter(|node| node.agent_pid().is_none() && self.removed.as_deref() != Some(node.name()))
+    }
+
     /// Heals all faults.
     pub async fn heal(&mut self) -> Result<()> {
+        self.removed = None;
         if self.capabilities.network {
             self.cluster.heal()?;
         }
@@ -275,13 +291,7 @@ impl Nemesis {
 
     /// Starts the agents that are not running, as a service manager would.
     async fn start_agents(&mut self) -> Result<()> {
-        let down: Vec<String> = self
-            .cluster
-            .nodes()
-            .iter()
-            .filter(|node| node.agent_pid().is_none())
-            .map(|node| node.name().to_owned())
-            .collect();
+        let down: Vec<String> = self.stopped_agents().map(|node| node.name().to_owned()).collect();
         for name in down {
             let node = self.cluster.node_mut(&name);
             if let Some(status) = node.agent().and_then(|agent| agent.exit_status().ok()?) {
@@ -359,12 +369,9 @@ impl Nemesis {
     }
 
     /// Records each agent that is not running as an unexpected exit, and starts it again.
-    async fn restart_exited_agents(&mut self) -> Result<()> {
+    pub(super) async fn restart_exited_agents(&mut self) -> Result<()> {
         let ended: Vec<String> = self
-            .cluster
-            .nodes()
-            .iter()
-            .filter(|node| node.agent_pid().is_none())
+            .stopped_agents()
             .map(|node| format!("{}: {}", node.name(), node.log_tail(1)))
             .collect();
         if !ended.is_empty() {

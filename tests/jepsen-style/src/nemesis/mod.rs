@@ -2,6 +2,7 @@
 
 mod capabilities;
 mod clock;
+mod damage;
 mod disk;
 mod fault;
 mod inject;
@@ -11,10 +12,13 @@ pub mod overload;
 mod process;
 mod schedule;
 mod targets;
+mod trial;
 
 pub use capabilities::Capabilities;
 pub use clock::Clocks;
+pub use damage::configure as configure_damage;
 pub use disk::{Disks, remove_set_aside};
 pub use fault::{Family, Fault, choose};
 pub use inject::{InjectedFault, Nemesis, panics};
 pub use schedule::{PlannedFault, Rest, Step, TargetRole, around_deadlines, schedule};
+pub use trial::Trials;

@@ -125,18 +125,23 @@ pub async fn inject(
 async fn restart_agents(cluster: &mut Cluster) -> Result<()> {
     let names: Vec<String> = cluster.names();
     for name in names {
-        cluster.node(&name).signal_agent(Signal::SIGTERM)?;
-        wait_until("the agent has exited", RETRY_TIMEOUT, || async {
-            match cluster.node(&name).agent_pid() {
-                None => Ok(()),
-                Some(pid) => bail!("process {pid} is still running"),
-            }
-        })
-        .await?;
-        cluster.node_mut(&name).start().await?;
+        restart_agent(cluster, &name).await?;
         sleep(Duration::from_secs(2)).await;
     }
     Ok(())
+}
+
+/// Stops a running agent cleanly and starts it again.
+pub async fn restart_agent(cluster: &mut Cluster, name: &str) -> Result<()> {
+    cluster.node(name).signal_agent(Signal::SIGTERM)?;
+    wait_until("the agent has exited", RETRY_TIMEOUT, || async {
+        match cluster.node(name).agent_pid() {
+            None => Ok(()),
+            Some(pid) => bail!("process {pid} is still running"),
+        }
+    })
+    .await?;
+    cluster.node_mut(name).start().await
 }
 
 /// Calls `pg_promote()` on `node`, or on another standby if `node` is the primary. The promoted server must not

@@ -32,7 +32,11 @@ pub async fn resolve(cluster: &Cluster, role: TargetRole, pick: u64) -> String {
 
 /// Returns the Raft leader's name, if it can be determined.
 pub async fn raft_leader(cluster: &Cluster) -> Option<String> {
+    Some(status(cluster).await?["raft_leader"].as_str()?.to_owned())
+}
+
+/// Returns the output of `pgctl status -o json`, or `None` if the command fails or times out.
+pub async fn status(cluster: &Cluster) -> Option<serde_json::Value> {
     let result = timeout(STATUS_TIMEOUT, cluster.pgctl_ok(&["status", "-o", "json"])).await;
-    let status: serde_json::Value = serde_json::from_str(&result.ok()?.ok()?).ok()?;
-    Some(status["raft_leader"].as_str()?.to_owned())
+    serde_json::from_str(&result.ok()?.ok()?).ok()
 }

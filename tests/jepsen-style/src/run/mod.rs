@@ -20,8 +20,8 @@ pub use summary::Summary;
 use crate::checker::{Nanos, Outcome, operator};
 use crate::environment::{self, Environment, Inspection, PoolerEndpoint};
 use crate::nemesis::{
-    Capabilities, Clocks, Disks, Fault, InjectedFault, Nemesis, Rest, Step, around_deadlines, overload,
-    panics, schedule,
+    Capabilities, Clocks, Disks, Fault, InjectedFault, Nemesis, Rest, Step, Trials, around_deadlines,
+    configure_damage, overload, panics, schedule,
 };
 use crate::operator::Operator;
 use crate::workload::{ClientProgress, FinalData, Kind, Route, prepare, read_tables};
@@ -68,6 +68,8 @@ pub struct RunRecord {
     /// The final state of the proxies and of the copies of the data outside the cluster, if there was an operator and
     /// the cluster recovered.
     pub inspection: Option<Inspection>,
+    /// The tests of the promises of `pgctl status`, in a run with damage.
+    pub trials: Option<Trials>,
 }
 
 /// Performs a run, checks it and writes the summary. Saves logs and histories if there is a violation.
@@ -91,6 +93,10 @@ pub async fn run(options: &Options) -> Result<Summary> {
     let recovery_budget = Duration::from_secs(options.budget);
     // Start the cluster, the proxies and, with an operator, the systems around the cluster.
     let (mut nemesis, faults, pooler_endpoint) = set_up(options, &mut skipped).await?;
+    let mut trials = None;
+    if faults.iter().any(|fault| fault.is_damage()) {
+        trials = Some(Trials::prepare(&nemesis, recovery_budget).await?);
+    }
     let (mut routes, haproxy) = routes(&nemesis.cluster, &mut skipped).await?;
     let mut environment = None;
     if let Some(pooler_endpoint) = pooler_endpoint {
@@ -154,6 +160,7 @@ pub async fn run(options: &Options) -> Result<Summary> {
                 &mut nemesis,
                 &clients.progress,
                 operator.as_ref(),
+                trials.as_mut(),
                 steps,
                 run_started_at,
             )
@@ -191,9 +198,8 @@ pub async fn run(options: &Options) -> Result<Summary> {
         Err(why) => (None, Some(format!("{why:#}"))),
     };
     nemesis.errors.extend(panics(&nemesis.cluster));
-    // Only a run with an operator counts agent crashes as errors, and has a standby cluster to check.
+    nemesis.errors.append(&mut nemesis.crashes);
     if let Some(Environment { standby_cluster, .. }) = &environment {
-        nemesis.errors.append(&mut nemesis.crashes);
         nemesis.errors.extend(panics(standby_cluster));
         let exited = standby_cluster
             .nodes()
@@ -216,6 +222,7 @@ pub async fn run(options: &Options) -> Result<Summary> {
         max_lag_bytes: max_lag_bytes(&nemesis.cluster).await,
         operator: operator_log,
         inspection,
+        trials,
     };
     // Run the checkers and write the results.
     let mut findings = verdict::run_checkers(options, &workload_kinds, &record);
@@ -301,6 +308,9 @@ async fn set_up(
     } else {
         disks(&mut cluster, skipped)
     };
+    if disks.is_enabled() && faults.iter().any(|fault| fault.is_damage()) {
+        configure_damage(&mut cluster)?;
+    }
     let clocks = Clocks::prepare(&mut cluster).unwrap_or_else(|why| {
         skipped.push(("shifted clocks".to_owned(), format!("{why:#}")));
         Clocks::default()
@@ -347,6 +357,7 @@ async fn inject_faults(
     nemesis: &mut Nemesis,
     progress: &ClientProgress,
     operator: Option<&Operator>,
+    mut trials: Option<&mut Trials>,
     steps: impl Iterator<Item = Step>,
     run_started_at: Nanos,
 ) -> Result<Vec<InjectedFault>> {
@@ -361,7 +372,15 @@ async fn inject_faults(
         if Instant::now() >= end {
             break;
         }
-        let step_faults = match nemesis.run_step(number, &step).await {
+        let result = match (trials.as_deref_mut(), step.faults.as_slice()) {
+            (Some(trials), [planned]) if planned.fault.is_damage() => {
+                Box::pin(trials.run(nemesis, number, planned))
+                    .await
+                    .map(|fault| vec![fault])
+            }
+            _ => nemesis.run_step(number, &step).await,
+        };
+        let step_faults = match result {
             Ok(step_faults) => step_faults,
             // Still check the history recorded so far.
             Err(why) => {

@@ -24,6 +24,7 @@ Examples:
   jepsen --time 120 --nodes 5 --nemeses partition    # network faults only
   jepsen --nemeses kill-agent,pause-agent --workloads set
   jepsen --operator --pace 200                       # commands and faults together, few writes
+  jepsen --nemeses damage --pace 200                 # test the promises of pgctl status
   jepsen --seed 4711                                 # repeat a schedule
   jepsen --list                                      # list the faults and actions"
 )]
@@ -37,7 +38,7 @@ pub struct Options {
     /// Seed of the fault schedule (default: random)
     #[arg(long)]
     pub seed: Option<u64>,
-    /// Comma-separated faults and fault families; or overload, which is not part of all
+    /// Comma-separated faults and fault families, or overload; all includes neither damage nor overload
     #[arg(long, value_delimiter = ',', default_value = "all")]
     pub nemeses: Vec<String>,
     /// Comma-separated workloads: set, register, append, bank, read-after-write, procedure, or all
@@ -158,6 +159,11 @@ impl Options {
             return Ok(None);
         }
         ensure!(!self.overload(), "cannot combine --operator with overload");
+        // A promise of `pgctl status` does not cover the commands that follow it.
+        ensure!(
+            !self.faults()?.into_iter().any(Fault::is_damage),
+            "cannot combine --operator with damage"
+        );
         ensure!(self.mode != "async", "--operator requires a synchronous mode");
         ensure!(
             self.kinds()?.contains(&Kind::Set),
@@ -224,7 +230,7 @@ mod tests {
     fn defaults_run_everything_for_ten_minutes() {
         let options = parsed(&[]);
         assert_eq!(options.node_counts().ok(), Some((3, 0)));
-        assert_eq!(options.faults().expect("all").len(), Fault::ALL.len());
+        assert_eq!(options.nemeses, ["all"]);
         assert_eq!(options.kinds().expect("all"), Kind::ALL);
         assert!(!options.overload());
         assert_eq!(options.time, 600);
@@ -250,6 +256,7 @@ mod tests {
         );
         assert!(parsed(&["--operator", "--mode", "async"]).actions().is_err());
         assert!(parsed(&["--operator", "--workloads", "bank"]).actions().is_err());
+        assert!(parsed(&["--operator", "--nemeses", "damage"]).actions().is_err());
     }
 
     #[test]

@@ -42,6 +42,9 @@ pub fn print(summary: &Summary) {
         injected.clone().count(),
         summary.faults.len() - injected.count()
     );
+    for trial in &summary.trials {
+        println!("damage     {}", trial.description);
+    }
     for (kind, outcomes) in &summary.commands {
         println!("command    {kind:18} {}", format!("{outcomes:?}").to_lowercase());
     }

@@ -31,6 +31,8 @@ pub struct Summary {
     /// The faults and features that were unavailable, with the reason.
     pub skipped: BTreeMap<String, String>,
     pub faults: Vec<FaultSummary>,
+    /// The trials of the `damage` family.
+    pub trials: Vec<TrialSummary>,
     /// The operator's main commands, by kind and outcome.
     pub commands: operator::Counts,
     /// The total number of acknowledged writes and confirmed reads. `acked_of` has it by workload.
@@ -75,6 +77,19 @@ pub struct FaultSummary {
     pub note: Option<String>,
 }
 
+/// The result of one trial of the `damage` family.
+#[derive(Debug, Serialize)]
+pub struct TrialSummary {
+    pub step: u64,
+    pub damage: &'static str,
+    /// How long `pgctl status` took to notice the damage, if it did.
+    pub noticed_after_ms: Option<u64>,
+    /// The node that was powered off, if a promise was tested.
+    pub removed: Option<String>,
+    /// The trial's line in the report.
+    pub description: String,
+}
+
 /// The period in which one server acknowledged writes on one timeline.
 #[derive(Debug, Serialize)]
 pub struct PrimaryPeriodSummary {
@@ -110,6 +125,14 @@ pub fn build(
             gap_ms: fault_gap_ns / 1_000_000,
             note: fault.note.clone(),
         }
+    });
+    let trials = record.trials.iter().flat_map(|trials| &trials.records);
+    let trials = trials.map(|trial| TrialSummary {
+        step: trial.step,
+        damage: trial.damage,
+        noticed_after_ms: trial.noticed_after().map(|after| after / 1_000_000),
+        removed: trial.loss.as_ref().map(|loss| loss.node.clone()),
+        description: trial.to_string(),
     });
     let mut failed: Vec<(u64, String)> = Vec::new();
     for (why, times) in &record.history.failures {
@@ -163,6 +186,7 @@ pub fn build(
         workloads: options.workloads.clone(),
         skipped: record.skipped.iter().cloned().collect(),
         faults: faults.collect(),
+        trials: trials.collect(),
         commands: record
             .operator
             .as_ref()

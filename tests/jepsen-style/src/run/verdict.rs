@@ -6,7 +6,8 @@
 use super::{Options, RunRecord};
 use crate::checker::recovery::QuietPeriod;
 use crate::checker::{
-    Finding, Nanos, append, bank, copies, loss_bound, one_writer, operator, recovery, register, set, stale,
+    Finding, Nanos, append, bank, copies, loss_bound, one_writer, operator, promises, recovery, register,
+    set, stale,
 };
 use crate::nemesis::InjectedFault;
 use crate::workload::{ACCOUNTS, FinalData, Kind, TOTAL};
@@ -33,6 +34,11 @@ pub fn run_checkers(options: &Options, kinds: &[Kind], record: &RunRecord) -> Ve
     ));
     findings.push(check_run(options, kinds, record));
     findings.extend(record.operator.as_ref().map(operator::check));
+    // Async mode may lose acknowledged writes within its bound, so the checks on reads do not apply.
+    let synchronous = options.mode != "async";
+    if let Some(trials) = &record.trials {
+        findings.push(promises::check(&trials.records, &trials.expected, synchronous));
+    }
     // A run with `--operator` also inspects the proxies, and the copies of the data outside the cluster.
     if let Some(inspection) = &record.inspection {
         // The two items checked are HAProxy and PgBouncer.
@@ -52,8 +58,6 @@ pub fn run_checkers(options: &Options, kinds: &[Kind], record: &RunRecord) -> Ve
     let Some(final_data) = &record.final_data else {
         return findings;
     };
-    // Async mode may lose acknowledged writes within its bound, so the checks on reads do not apply.
-    let synchronous = options.mode != "async";
     // The set and procedure workloads share a table, so check it once if either of them ran.
     let first_set_workload = kinds
         .iter()

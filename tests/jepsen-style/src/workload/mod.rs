@@ -5,6 +5,7 @@
 //! until it is fenced. That is documented behavior, so no checker tests it.
 
 mod append;
+mod application;
 mod bank;
 mod client;
 mod connection;
@@ -15,6 +16,7 @@ mod set;
 mod tables;
 
 pub use append::Append;
+pub use application::Application;
 pub use bank::{ACCOUNTS, Bank, TOTAL};
 pub use client::{Attempt, Client, ClientLog, ClientProgress, Timing, Workload};
 pub use connection::{ClientConnection, Route, Rows, StatementError};
