@@ -234,11 +234,24 @@ fn switchover_stage(state: &ClusterState, watched: &WatchedRequest) -> Option<St
         .last_switchover
         .as_ref()
         .filter(|last| last.request == watched.request)?;
-    if last.succeeded {
-        Some(stage_after_grant(state, watched, &last.message))
-    } else {
-        Some(finished(false, last.message.clone()))
+    if !last.succeeded {
+        return Some(finished(false, last.message.clone()));
     }
+    let stage = stage_after_grant(state, watched, &last.message);
+    // In `async` mode, a primary that had to be killed can take commits with it.
+    let loss = state.history.back().and_then(|record| record.may_have_lost_bytes);
+    Some(
+        match loss.filter(|bytes| *bytes > 0 && stage.success == Some(true)) {
+            Some(_) => finished(
+                false,
+                format!(
+                    "{}, but commits may have been lost; see \"pgctl history\"",
+                    stage.message
+                ),
+            ),
+            None => stage,
+        },
+    )
 }
 
 fn failover_stage(state: &ClusterState, watched: &WatchedRequest) -> Option<Stage> {

@@ -6,7 +6,7 @@
 use super::errors;
 use agent_core::cluster::{
     Applied, ClusterState, FailoverRisk, MemberKind, SwitchoverPhase, SyncRule, TARGET_MAX_AGE, TargetError,
-    check_logical_slots, check_switchover_target, choose_target,
+    check_clients_can_follow, check_logical_slots, check_switchover_target, choose_target,
 };
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::units::{HumanDuration, Size};
@@ -89,6 +89,7 @@ fn ready_target(
         Some(node) => check_switchover_target(state, &view, age, node).map(|_| node)?,
         None => choose_target(state, &view, age)?,
     };
+    check_clients_can_follow(state, &view, node)?;
     if !lose_slots {
         check_logical_slots(state, &view, node)?;
     }

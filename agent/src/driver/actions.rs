@@ -25,7 +25,6 @@ use super::restore;
 use super::retry_log::warn_if;
 use super::start::start;
 use super::state::BackgroundTask;
-use crate::integrations::HookEvent;
 use agent_core::cluster::{Command, SyncRule};
 use agent_core::decide::node::{Conf, NodeAction};
 use agent_core::ids::Epoch;
@@ -34,7 +33,7 @@ use agent_ports::wall_time::stamp as wall;
 use background::{spawn_background, spawn_job};
 use proposals::{PROPOSAL_TIMEOUT, propose, record_event};
 use std::sync::Arc;
-use stop::{FENCE_TIMEOUT, report_kill, stop, stop_primary};
+use stop::{FENCE_TIMEOUT, stop, stop_for_restart, stop_primary};
 
 /// Executes one action. Long actions are only started, and continue in the background.
 pub(super) async fn perform(
@@ -91,17 +90,7 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
         }
         // Stop a server that must not run on this node.
         NodeAction::Stop => stop(server).await,
-        // This only stops the standby. A later decision starts it, like any server that is down.
-        NodeAction::Restart => {
-            tracing::info!("restarting the server at an operator's request");
-            node.run_hooks(HookEvent::BeforeRestart).await;
-            node.lock_state().restart.begin();
-            let stopped = stop(server).await;
-            if let Err(error) = &stopped {
-                report_kill(node, error);
-            }
-            stopped
-        }
+        NodeAction::Restart => stop_for_restart(node, server).await,
         // Shut the primary down cleanly, and issue the receipt which confirms that it has stopped.
         NodeAction::Shutdown { epoch } => stop_primary(node, server, epoch).await,
         NodeAction::OpenClientGate { epoch } => {

@@ -9,7 +9,8 @@ use super::peers::{PeerError, Peers, call_with_timeout, envelope};
 use agent_core::cluster::FEATURE_LEVEL;
 use agent_core::ids::NodeId;
 use agent_core::view::{
-    FenceLayer, FenceLayerState, FencingReport, HolderReport, NodeReport, Progress, RestartReport,
+    FenceLayer, FenceLayerState, FencingReport, HolderReport, NodeReport, PgObservation, Progress,
+    RestartReport,
 };
 use proto::supervision::{AgedReport, ReportRequest};
 use std::sync::Arc;
@@ -28,9 +29,13 @@ pub fn report(node: &Node) -> NodeReport {
     let progress = progress(node);
     let state = node.consensus.state();
     let lease = node.lease.status();
-    let pg = node.observed.borrow().as_ref().map(|(_, pg)| pg.as_ref().clone());
+    let pg = observation(node);
     let driver_state = node.lock_state();
-    // Report the restart only once the new server responds. The last observation may still be of the old one.
+    // Report the restart only once the new server responds or has failed. The last observation may still be of the old
+    // one.
+    let failure = pg
+        .as_ref()
+        .and_then(|pg| driver_state.restart.failure(pg, node.clock.now()));
     let new_server_is_up = pg
         .as_ref()
         .is_some_and(|pg| driver_state.restart.is_new_server_up(pg));
@@ -38,7 +43,7 @@ pub fn report(node: &Node) -> NodeReport {
         .memory
         .restarted_for
         .clone()
-        .filter(|_| new_server_is_up);
+        .filter(|_| new_server_is_up || failure.is_some());
     let holder = (state.holder == Some(node.id())).then(|| HolderReport {
         epoch: state.epoch,
         left: if lease.epoch == state.epoch {
@@ -65,6 +70,7 @@ pub fn report(node: &Node) -> NodeReport {
         restarted: restarted_for.map(|request| RestartReport {
             killed: driver_state.restart.killed_for.as_ref() == Some(&request),
             request,
+            failure,
             held: node
                 .server
                 .as_ref()
@@ -82,6 +88,20 @@ pub fn report(node: &Node) -> NodeReport {
         progress: Some(progress),
         work: node.meters.report(),
     }
+}
+
+/// Returns the latest observation, in which the age of the pending restarts counts up to now.
+fn observation(node: &Node) -> Option<PgObservation> {
+    let (at, mut pg) = node
+        .observed
+        .borrow()
+        .as_ref()
+        .map(|(at, pg)| (*at, pg.as_ref().clone()))?;
+    let elapsed_ms = node.clock.now().0.saturating_sub(at.0);
+    pg.pending_restart_age_ms = pg
+        .pending_restart_age_ms
+        .map(|age| age.saturating_add(elapsed_ms));
+    Some(pg)
 }
 
 /// Returns the incarnation of each node that has reported: the number of its agent's current start.

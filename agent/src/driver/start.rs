@@ -5,6 +5,8 @@ use super::node::{ManagedServer, Node, startup_conf};
 use super::restore;
 use crate::integrations::HookEvent;
 use agent_core::decide::node::Conf;
+use agent_core::ids::RequestId;
+use agent_postgres::PgError;
 use std::sync::Arc;
 
 /// Starts the server with `conf`. Does nothing if `conf` has an upstream and the node must stay disconnected.
@@ -45,17 +47,45 @@ pub(super) async fn start(node: &Arc<Node>, server: &ManagedServer, conf: Conf) 
         .as_ref()
         .filter(|restart| restart.turn == Some(node.id()));
     if let Some(restart) = restart {
-        node.lock_state().memory.restarted_for = Some(restart.request.clone());
+        begin_requested_start(node, server, &restart.request);
     }
     let start_result = server.instance.lifecycle().start(&start_conf).await;
+    if restart.is_some() && matches!(start_result, Err(PgError::StillRunning { .. })) {
+        // The running server is not this agent's new one, so it must still be restarted.
+        node.lock_state().memory.restarted_for = None;
+    }
     node.lock_state().memory.job_failed_at = start_result.is_err().then(|| node.clock.now());
     start_result?;
     let pid = *server.instance.postmaster().borrow();
-    let completes_restart = node.lock_state().restart.record_start(pid);
+    let completes_restart = node.lock_state().restart.record_start(pid, node.clock.now());
     // With fallback upstreams, the server's configuration differs from `conf`, so `conf` is not recorded as applied.
     applied.conf = Some(conf).filter(|_| start_conf.other_upstreams.is_empty());
     if completes_restart {
         node.run_hooks(HookEvent::Restart).await;
     }
     Ok(())
+}
+
+/// Records that the coming start belongs to the restart `request`. The first such start tries the wanted settings, even
+/// if they failed before.
+fn begin_requested_start(node: &Node, server: &ManagedServer, request: &RequestId) {
+    let last_error = node
+        .observed
+        .borrow()
+        .as_ref()
+        .and_then(|(_, pg)| pg.last_error.clone());
+    let mut driver_state = node.lock_state();
+    let is_first = driver_state
+        .memory
+        .restarted_for
+        .replace(request.clone())
+        .as_ref()
+        != Some(request);
+    driver_state
+        .restart
+        .record_attempt(last_error.filter(|_| !is_first));
+    drop(driver_state);
+    if is_first {
+        server.instance.user_settings().retry_wanted_settings();
+    }
 }

@@ -3,12 +3,15 @@
 //! Writes stop for as long as the shutdown checkpoint and the target's replay take. The primary rehearses both while it
 //! still serves clients, and proceeds only after a rehearsal that was short enough. It then pauses the connection
 //! poolers and reports to the coordinator, the part of the Raft leader that directs the switchover.
+//!
+//! The rehearsal and the pause only shorten or hide the interruption. They are skipped if the server is too unhealthy
+//! for them, because the switchover may then be the only way out. The promotion gate keeps it safe.
 
 use super::actions::proposals::propose_until_committed;
 use super::error::TaskError;
 use super::node::{ManagedServer, Node, server_of};
 use crate::integrations::PauseError;
-use agent_core::cluster::{Command, Switchover};
+use agent_core::cluster::{Command, PrimaryCondition, Switchover};
 use agent_core::decide::cluster::switchover_checks;
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::pg::Lsn;
@@ -24,6 +27,8 @@ const POLL: Duration = Duration::from_millis(20);
 const QUICK_REHEARSAL: Duration = Duration::from_secs(1);
 /// The longest acceptable rehearsal is `switchover_deadline_ms` divided by this: five seconds by default.
 const REHEARSAL_LIMIT_DIVISOR: u32 = 6;
+/// How long a checkpoint may make no progress before the rehearsal is skipped.
+const CHECKPOINT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long clients stay paused if the coordinator does not proceed.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -120,27 +125,62 @@ impl Preparer<'_> {
         }
     }
 
-    /// Times a checkpoint and the target's replay of it, until together they are short enough or the deadline passes.
+    /// Returns whether the local server runs but fails its clients.
+    fn is_failing(&self) -> bool {
+        PrimaryCondition::latest(&self.node.consensus.state(), &self.node.reports.view()).is_failing()
+    }
+
+    /// Rehearses the switchover if the server allows it, and otherwise only waits for the checks to pass.
     async fn rehearse(&self) -> Result<(), PrepareError> {
+        let is_observable = {
+            let observed = self.node.observed.borrow();
+            observed
+                .as_ref()
+                .is_some_and(|(_, pg)| matches!(pg.server, Server::Primary(_)))
+        };
+        let why = if is_observable || !self.is_failing() {
+            match self.time_handover().await {
+                Err(PrepareError::Postgres(error)) => error.to_string(),
+                result => return result,
+            }
+        } else {
+            "the agent has no working session".to_owned()
+        };
+        tracing::warn!(why, "skipping the rehearsal of the switchover");
+        self.node.lock_state().primary.unrehearsed = Some(self.switchover.request.clone());
+        let begun = Instant::now();
+        while let Some(obstacle) = self.blocked_check() {
+            self.report_obstacle(begun, obstacle)?;
+            tokio::time::sleep(POLL).await;
+        }
+        Ok(())
+    }
+
+    /// Reports what the switchover is waiting for, and fails once the deadline after `begun` has passed.
+    fn report_obstacle(&self, begun: Instant, obstacle: String) -> Result<(), PrepareError> {
+        self.report(false, &obstacle);
+        if begun.elapsed() < self.deadline {
+            Ok(())
+        } else {
+            Err(PrepareError::NotReady(HumanDuration(self.deadline), obstacle))
+        }
+    }
+
+    /// Times a checkpoint and the target's replay of it, until together they are short enough or the deadline passes.
+    async fn time_handover(&self) -> Result<(), PrepareError> {
         let instance = &self.server.instance;
         self.report(true, "the primary is performing a checkpoint");
-        let mut checkpoint_time = instance.checkpoints().timed_checkpoint().await?;
+        let mut checkpoint_time = instance
+            .checkpoints()
+            .timed_checkpoint(CHECKPOINT_STALL_TIMEOUT)
+            .await?;
         let (begun, limit, mut previous_total) =
             (Instant::now(), self.deadline / REHEARSAL_LIMIT_DIVISOR, None);
-        // Reports the obstacle, and fails once the deadline has passed.
-        let report_obstacle = |obstacle: String| {
-            self.report(false, &obstacle);
-            if begun.elapsed() < self.deadline {
-                Ok(())
-            } else {
-                Err(PrepareError::NotReady(HumanDuration(self.deadline), obstacle))
-            }
-        };
         loop {
             // Measure how long the target needs to replay everything that is flushed now.
             let (flush_lsn, flushed_at) = (instance.checkpoints().current_wal_flush().await?, Instant::now());
             while let Some(obstacle) = self.obstacle(flush_lsn).await {
-                report_obstacle(obstacle)?;
+                self.report_obstacle(begun, obstacle)?;
                 tokio::time::sleep(POLL).await;
             }
             let replay_time = flushed_at.elapsed();
@@ -148,11 +188,12 @@ impl Preparer<'_> {
             let in_place = self.switchover.to == self.switchover.from;
             if in_place
                 || self.switchover.is_emergency()
+                || self.is_failing()
                 || is_short_enough(checkpoint_time + replay_time, previous_total, limit)
             {
                 return Ok(());
             }
-            report_obstacle(format!(
+            self.report_obstacle(begun, format!(
                 "writes would stop for too long: a checkpoint takes {} and the target's replay takes {} (limit: {}); \
                  reduce the write load or raise switchover_deadline_ms",
                 HumanDuration(checkpoint_time),
@@ -160,45 +201,57 @@ impl Preparer<'_> {
                 HumanDuration(limit.max(QUICK_REHEARSAL))
             ))?;
             previous_total = Some(checkpoint_time + replay_time);
-            checkpoint_time = instance.checkpoints().timed_checkpoint().await?;
+            checkpoint_time = instance
+                .checkpoints()
+                .timed_checkpoint(CHECKPOINT_STALL_TIMEOUT)
+                .await?;
         }
+    }
+
+    /// Returns the detail of the first switchover check that does not pass, if any.
+    fn blocked_check(&self) -> Option<String> {
+        let Switchover { from, to, .. } = self.switchover;
+        let (state, reports) = (self.node.consensus.state(), self.node.reports.view());
+        // A check is `open` if it has passed. `found` is its detail message.
+        let checks = switchover_checks(&state, &reports, self.node.clock.now(), from, to);
+        checks
+            .into_iter()
+            .find(|check| !check.open)
+            .map(|check| check.found)
     }
 
     /// Returns the reason why the target could not take over at `flush_lsn` immediately, if any.
     async fn obstacle(&self, flush_lsn: Lsn) -> Option<String> {
         let Switchover { from, to, .. } = self.switchover;
-        let (state, reports, now) = (
-            self.node.consensus.state(),
-            self.node.reports.view(),
-            self.node.clock.now(),
-        );
-        // A check is `open` if it has passed. `found` is its detail message.
-        let checks = switchover_checks(&state, &reports, now, from, to);
-        if let Some(blocked) = checks.into_iter().find(|check| !check.open) {
-            return Some(blocked.found);
-        }
+        let blocked = self.blocked_check();
         // A restart in place has no target that must catch up.
-        if from == to {
-            return None;
+        if blocked.is_some() || from == to {
+            return blocked;
         }
-        let Server::Primary(primary) = self.server.instance.observer().observe().await.server else {
-            return Some("the primary is not responding".to_owned());
-        };
-        // The target must stream from this server, and have replayed up to `flush_lsn`.
+        let (state, reports) = (self.node.consensus.state(), self.node.reports.view());
         let name = state.name_of(to);
-        // A WAL sender serves the target if its application name parses as one of that node's.
+        let target_observation = reports
+            .reports
+            .get(&to)
+            .and_then(|(_, report)| report.pg.as_ref());
+        let Server::Primary(primary) = self.server.instance.observer().observe().await.server else {
+            let has_replayed = target_observation.is_some_and(
+                |pg| matches!(&pg.server, Server::Standby(standby) if standby.replay >= flush_lsn),
+            );
+            return (!has_replayed && !self.is_failing()).then(|| "the primary is not responding".to_owned());
+        };
+        // The target must stream from this server, and have replayed up to `flush_lsn`. A WAL sender serves the target
+        // if its application name parses as one of that node's.
         let senders = primary.standbys.iter().filter(|sender| {
             state
                 .parse_application_name(to, &sender.application_name)
                 .is_some()
         });
         let Some(replayed) = senders.map(|sender| sender.replay).max() else {
-            return Some(format!("node \"{name}\" is not streaming from the primary"));
+            // Next to a failing primary, the checks above decide whether the target must stream.
+            return (!self.is_failing())
+                .then(|| format!("node \"{name}\" is not streaming from the primary"));
         };
-        let target_observation = reports
-            .reports
-            .get(&to)
-            .and_then(|(_, report)| report.pg.as_ref());
         let hint = match target_observation.map(|pg| &pg.server) {
             Some(Server::Standby(standby)) if standby.replay_paused => {
                 "replay is paused, so run pg_wal_replay_resume() there"
@@ -214,7 +267,7 @@ impl Preparer<'_> {
         // After the switchover, this node replaces the target as a standby. So the new primary's first commit needs as
         // many ready standbys as the current synchronous rule does.
         // The rule requires confirmations from `k` of its members.
-        let rule = state.sync_rule()?;
+        let rule = state.sync_rule().filter(|_| !self.is_failing())?;
         let is_ready = |member: &&NodeId| {
             primary.standbys.iter().any(|sender| {
                 sender.replay >= flush_lsn
@@ -235,13 +288,17 @@ impl Preparer<'_> {
     /// Pauses the poolers, reports readiness, and waits for the coordinator.
     async fn pause_clients(&self) -> Result<(), PrepareError> {
         // This guard keeps the poolers paused until the cluster state records the reason for the pause.
-        let _pause_guard = match self.node.poolers.get() {
-            Some(poolers) => Some(
-                poolers
-                    .pause(self.server.instance.clients().tcp_backends())
-                    .await?,
-            ),
+        let paused = match self.node.poolers.get() {
+            Some(poolers) => Some(poolers.pause(self.server.instance.clients().tcp_backends()).await),
             None => None,
+        };
+        let _pause_guard = match paused.transpose() {
+            // A pause waits for the running transactions, which may never end on such a server.
+            Err(error) if self.is_failing() => {
+                tracing::warn!(%error, "could not pause client connections; continuing because the primary is failing");
+                None
+            }
+            paused => paused?,
         };
         self.report(false, "waiting for the coordinator");
         // This tells the coordinator, through the next status report, that the primary is ready.

@@ -16,9 +16,11 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long an agent may take to start up.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The timeout for planning a restart. It covers the 10 s for which the agent waits for the nodes to apply the current
-/// settings.
-const PLAN_TIMEOUT: Duration = Duration::from_secs(15);
+/// The timeout for planning a restart. It covers the 12 s for which the agent waits for the nodes to inspect their
+/// servers.
+const PLAN_TIMEOUT: Duration = Duration::from_secs(17);
+/// How long no agent may show the restart before its outcome is reported as unknown.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait without progress before printing a notice.
 const WAIT_NOTICE_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -26,7 +28,7 @@ const WAIT_NOTICE_INTERVAL: Duration = Duration::from_secs(15);
 ///
 /// Standbys restart first, one at a time. Each waits until the previous one is streaming and commits can proceed
 /// without it. The primary restarts last, after a switchover, and returns as a standby. The restart continues if this
-/// command exits.
+/// command exits. A primary that refuses logins restarts first, because no standby could reconnect to it.
 ///
 /// Some parameters, such as max_connections, must not be lower on a standby than on the primary. If one was lowered,
 /// the primary restarts first, without a switchover. Writes are then unavailable for a second or two.
@@ -41,7 +43,7 @@ pub struct Args {
     /// Nodes to restart (default: all data nodes)
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
-    /// Restart only nodes that need it to apply a setting or a PostgreSQL minor update
+    /// Restart only nodes that need it to apply a setting, a PostgreSQL minor update or an updated library
     #[arg(long)]
     pending: bool,
     /// Restart the primary first, without a switchover; writes are unavailable for a second or two
@@ -79,10 +81,10 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     Err(Failure::Refused {
         id: "settings-not-applied".to_owned(),
         message: format!(
-            "could not determine whether a restart is pending on {}: no report confirms the current settings",
+            "could not determine whether a restart is pending on {}: the agent is silent, or could not inspect its server",
             unconfirmed_nodes.join(", ")
         ),
-        hint: "Check these nodes with \"pgctl explain\", then repeat the command.".to_owned(),
+        hint: "Check these nodes with \"pgctl explain\". Then repeat the command, or restart them by name without --pending.".to_owned(),
     })
 }
 
@@ -206,8 +208,32 @@ async fn restart(
                 utc(due.unsigned_abs())
             ),
         ),
-        None => follow(ctx, &request.request, plan.nodes.clone()).await,
+        None => {
+            follow(ctx, &request.request, plan.nodes.clone()).await?;
+            reject_if_still_pending(&ctx.session.cluster().await?, &plan.nodes)
+        }
     }
+}
+
+/// Fails if one of the `restarted` nodes still reports a pending restart.
+fn reject_if_still_pending(cluster: &Cluster, restarted: &[String]) -> Result<(), Failure> {
+    let pending: Vec<String> = cluster
+        .members
+        .iter()
+        .filter(|member| restarted.contains(&member.name) && !member.pending_restart.is_empty())
+        .map(|member| format!("{} ({})", member.name, member.pending_restart.join(", ")))
+        .collect();
+    if pending.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::Refused {
+        id: "restart-still-pending".to_owned(),
+        message: format!(
+            "the servers were restarted, but a restart is still pending on {}",
+            pending.join(", ")
+        ),
+        hint: "Run \"pgctl restart --pending\". If this persists, check \"pgctl explain\".".to_owned(),
+    })
 }
 
 /// Sends the request and returns whether it changed anything.
@@ -259,19 +285,24 @@ fn confirmation_prompt(plan: &RestartPlan, due: Option<i64>) -> String {
 /// Waits for the restart to finish, and reports each server as it comes back.
 async fn follow(ctx: &CommandContext, request_id: &str, mut remaining: Vec<String>) -> Result<(), Failure> {
     let session = &ctx.session;
-    let mut last_progress = Instant::now();
+    let (mut last_progress, mut last_contact) = (Instant::now(), Instant::now());
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let Ok(cluster) = session.cluster().await else {
-            continue;
-        };
+        let cluster = session.cluster().await.unwrap_or_default();
         // `last_restart` is the outcome of the latest finished restart, and `restart` is the one in progress.
         let ended = cluster.last_restart.filter(|last| last.request == request_id);
         let active = cluster.restart.filter(|active| active.request == request_id);
         if active.is_none() && ended.is_none() {
-            // The responding agent has not applied the request yet.
-            continue;
+            // No agent has responded, or the one that did has not applied the request yet.
+            if last_contact.elapsed() < CONTACT_TIMEOUT {
+                continue;
+            }
+            return Err(Failure::Unknown {
+                message: "no agent reports the progress of the restart".to_owned(),
+                hint: "The restart may continue. Check \"pgctl procedure list --all\".".to_owned(),
+            });
         }
+        last_contact = Instant::now();
         // `left` lists the nodes that have not restarted yet. A node that is no longer in it has restarted, unless the
         // restart has failed.
         let not_yet_restarted = active.map(|active| active.left).unwrap_or_default();
@@ -290,8 +321,8 @@ async fn follow(ctx: &CommandContext, request_id: &str, mut remaining: Vec<Strin
             Some(ended) => {
                 return Err(Failure::Refused {
                     id: "not-restarted".to_owned(),
-                    message: ended.message,
-                    hint: "Run \"pgctl explain\" and \"pgctl events\". Check \"pgctl config diff\" for settings that prevent the server from starting."
+                    message: limits::one_line(&ended.message),
+                    hint: "Fix the cause, and repeat the command. \"pgctl explain\" and \"pgctl events\" show more."
                         .to_owned(),
                 });
             }
@@ -299,6 +330,13 @@ async fn follow(ctx: &CommandContext, request_id: &str, mut remaining: Vec<Strin
         }
         if last_progress.elapsed() > WAIT_NOTICE_INTERVAL {
             last_progress = Instant::now();
+            for member in cluster
+                .members
+                .iter()
+                .filter(|it| remaining.contains(&it.name) && !it.trouble.is_empty())
+            {
+                eprintln!("{}: {}", member.name, limits::one_line(&member.trouble));
+            }
             eprintln!(
                 "waiting for {} (see \"pgctl explain\"); the restart continues if this command exits",
                 remaining.join(", ")

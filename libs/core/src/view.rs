@@ -40,6 +40,9 @@ pub struct PgObservation {
     pub last_error: Option<String>,
     /// Settings that are pending a restart.
     pub pending_restart: Vec<String>,
+    /// How long ago the settings and files behind `pending_restart` were inspected; `None` if the list is incomplete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pending_restart_age_ms: Option<u64>,
     /// User settings that do not take effect, each with the reason.
     #[serde(rename = "without_effect", default, skip_serializing_if = "Vec::is_empty")]
     pub ineffective_settings: Vec<String>,
@@ -314,6 +317,9 @@ pub struct RestartReport {
     /// The shutdown stalled, and the agent killed the server.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub killed: bool,
+    /// Set if the server has not come back: the error of its start, or of the agent's login.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<String>,
 }
 
 /// A node's archiving status. It affects backups and the choice among safe failover candidates.
@@ -480,6 +486,7 @@ impl PgObservation {
             postmaster_pid: None,
             last_error: None,
             pending_restart: Vec::new(),
+            pending_restart_age_ms: None,
             ineffective_settings: Vec::new(),
             probes: ProbeResults::default(),
             data: None,

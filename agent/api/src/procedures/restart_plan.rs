@@ -1,11 +1,16 @@
 //! Plans a rolling restart: selects and orders the servers, from reports that reflect the current settings.
 //!
+//! With `--pending`, a node is left out only on evidence: its settings and binaries were inspected after the request
+//! arrived. Any other node is reported as unconfirmed.
+//!
 //! A member's `lowered` lists the parameters, such as `max_connections`, that await a restart with a lower value. A
 //! standby cannot run with a lower value than its primary, so the primary then restarts first. The `holder` is the
 //! primary.
 
 use crate::{cluster_status, errors};
 use agent_core::cluster::{RestartCandidate, RestartPlan, RestartSelection};
+use agent_core::ids::NodeId;
+use agent_core::view::{ClusterView, NodeReport, Progress, Server};
 use agent_ports::{Consensus, Overview};
 use proto::control::Member;
 use proto::procedure as wire;
@@ -14,8 +19,10 @@ use tokio::time::Instant;
 use tonic::Status;
 
 const POLL: Duration = Duration::from_millis(100);
-/// How long to wait for every node to report that it has applied the current settings.
-const SETTINGS_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to wait for every node to report that it has applied the current settings and inspected its server.
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(12);
+/// Agents that support this feature level report the age of their pending restarts.
+const INSPECTION_LEVEL: u64 = 4;
 /// The age of a report excludes its time in transit, so the report can be this much older.
 const REPORT_TRANSIT: Duration = Duration::from_millis(500);
 
@@ -41,8 +48,10 @@ pub(super) async fn plan(
             let message = format!("{name:?} is not a data node");
             return Err(errors::invalid("not-a-data-node", message, "Run \"pgctl list\"."));
         }
-        let plan = plan_for(&members, request, waited);
+        let mut plan = plan_for(&members, &overview.view(), request, waited);
         if plan.unconfirmed.is_empty() || waited >= SETTINGS_TIMEOUT {
+            // A node that restarts anyway applies whatever else is pending.
+            plan.unconfirmed.retain(|name| !plan.nodes.contains(name));
             return Ok(plan);
         }
         tokio::time::sleep(POLL).await;
@@ -50,11 +59,20 @@ pub(super) async fn plan(
 }
 
 /// Plans the restart of `members`, which are the data nodes. `waited` is the time since the request arrived.
-fn plan_for(members: &[Member], request: &wire::PlanRestartRequest, waited: Duration) -> wire::RestartPlan {
+fn plan_for(
+    members: &[Member],
+    view: &ClusterView,
+    request: &wire::PlanRestartRequest,
+    waited: Duration,
+) -> wire::RestartPlan {
     let candidate = |member: &Member| RestartCandidate {
         node: member.name.clone(),
         is_primary: member.holder,
-        has_pending_restart: !member.pending_restart.is_empty(),
+        // A silent node cannot be restarted, whatever it reported last.
+        has_pending_restart: !member.pending_restart.is_empty()
+            && member
+                .report_age_ms
+                .is_none_or(|age| Duration::from_millis(age) <= Progress::MAX_AGE),
         has_lowered: !member.lowered.is_empty(),
     };
     let candidates: Vec<_> = members.iter().map(candidate).collect();
@@ -71,8 +89,12 @@ fn plan_for(members: &[Member], request: &wire::PlanRestartRequest, waited: Dura
     let unconfirmed = members
         .iter()
         .filter(|member| request.nodes.is_empty() || request.nodes.contains(&member.name))
-        .filter(|member| request.pending && !has_current_report(member, waited))
-        .filter(|member| !member.maintenance && member.fenced.is_none());
+        // A fenced node runs no server.
+        .filter(|member| request.pending && member.fenced.is_none())
+        .filter(|member| {
+            let report = view.reports.get(&NodeId(member.id));
+            !report.is_some_and(|(_, report)| has_current_report(member, report_evidence_age(report), waited))
+        });
     // A cluster setting that every node overrides has no effect, so the plan reports it.
     let is_overridden_everywhere = |name: &&String| {
         members
@@ -96,15 +118,25 @@ fn plan_for(members: &[Member], request: &wire::PlanRestartRequest, waited: Dura
     }
 }
 
-/// Whether `pending_restart` is reliable for a request that arrived `waited` ago. An earlier report may come from an
-/// agent that has since restarted with another `node.toml`.
-fn has_current_report(member: &Member, waited: Duration) -> bool {
-    let age = member.report_age_ms.map(Duration::from_millis);
-    let sent_after_request = age.is_some_and(|age| age + REPORT_TRANSIT < waited);
-    // An agent that is too old to report `settings_applied` is not waited for.
-    member
-        .settings_applied
-        .is_none_or(|applied| applied && sent_after_request)
+/// Returns how much older than `report` its list of pending restarts is; `None` if that list is unknown.
+fn report_evidence_age(report: &NodeReport) -> Option<Duration> {
+    let pg = report.pg.as_ref()?;
+    match pg.server {
+        // The next start applies everything.
+        Server::NoData | Server::Down | Server::Busy { .. } => Some(Duration::ZERO),
+        Server::Primary(_) | Server::Standby(_) if report.level < INSPECTION_LEVEL => Some(Duration::ZERO),
+        Server::Primary(_) | Server::Standby(_) => pg.pending_restart_age_ms.map(Duration::from_millis),
+        Server::Starting { .. } | Server::Unresponsive { .. } | Server::Unusable { .. } => None,
+    }
+}
+
+/// Whether `pending_restart` is reliable for a request that arrived `waited` ago. Earlier evidence may predate a package
+/// update, or come from an agent that has since restarted with another `node.toml`.
+fn has_current_report(member: &Member, evidence_age: Option<Duration>, waited: Duration) -> bool {
+    let ages = member.report_age_ms.map(Duration::from_millis).zip(evidence_age);
+    let is_after_request = ages.is_some_and(|(report, evidence)| report + evidence + REPORT_TRANSIT < waited);
+    // `settings_applied` is `None` if the agent is too old to report it.
+    is_after_request && member.settings_applied != Some(false)
 }
 
 #[cfg(test)]
@@ -113,18 +145,27 @@ mod tests {
 
     #[test]
     fn a_report_from_before_the_request_does_not_count() {
-        let current = |applied, report_age_ms| {
+        let current = |applied, report_age_ms, evidence_age_ms: Option<u64>| {
             let member = Member {
                 settings_applied: Some(applied),
                 report_age_ms,
                 ..Member::default()
             };
-            has_current_report(&member, Duration::from_secs(1))
+            has_current_report(
+                &member,
+                evidence_age_ms.map(Duration::from_millis),
+                Duration::from_secs(1),
+            )
         };
-        assert!(current(true, Some(100)));
-        assert!(!current(true, Some(1_100)));
-        assert!(!current(true, None));
-        assert!(!current(false, Some(100)));
+        assert!(current(true, Some(100), Some(100)));
+        assert!(!current(true, Some(1_100), Some(0)));
+        assert!(!current(true, None, Some(0)));
+        assert!(!current(false, Some(100), Some(0)));
+        assert!(
+            !current(true, Some(100), Some(900)),
+            "inspected before the request"
+        );
+        assert!(!current(true, Some(100), None), "never inspected");
     }
 
     #[test]
@@ -141,7 +182,7 @@ mod tests {
                 pending: true,
                 ..Default::default()
             };
-            let plan = plan_for(&members, &request, Duration::ZERO);
+            let plan = plan_for(&members, &ClusterView::default(), &request, Duration::ZERO);
             (plan.nodes.join(" "), plan.in_place)
         };
         let raised = ["n1", "n2", "n3"].map(|name| member(name, &["shared_buffers"], &[]));

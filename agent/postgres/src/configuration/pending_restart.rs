@@ -1,22 +1,39 @@
-//! Caches the names of the PostgreSQL settings whose new values take effect only after a restart. The agent polls its
-//! server frequently, and the query for these names is too expensive to run at every poll.
+//! Caches what takes effect only after a restart: changed settings, and updated binaries and libraries. The agent polls
+//! its server frequently, and finding these is too expensive for every poll.
+//!
+//! A result holds only for the postmaster that it was found for. Its age is reported, so that a command can wait for a
+//! result that is newer than its request.
 
+use crate::Observer;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The query is repeated at this interval even if nothing has invalidated the cache.
-const MAX_AGE: Duration = Duration::from_secs(5);
+const MAX_AGE: Duration = Duration::from_secs(4);
 
 #[derive(Default)]
 pub(crate) struct PendingRestart(Mutex<Cached>);
 
 #[derive(Default)]
 struct Cached {
-    names: Vec<String>,
-    /// When the last completed query began.
-    queried: Option<Instant>,
+    settings: Option<Finding>,
+    updates: Option<Finding>,
     /// When a new query was last requested.
     invalidated: Option<Instant>,
+}
+
+/// The result of one query or inspection.
+struct Finding {
+    postmaster: i32,
+    begun: Instant,
+    names: Vec<String>,
+}
+
+impl Cached {
+    fn findings_for(&self, postmaster: i32) -> impl Iterator<Item = &Finding> {
+        let findings = self.settings.iter().chain(&self.updates);
+        findings.filter(move |finding| finding.postmaster == postmaster)
+    }
 }
 
 impl PendingRestart {
@@ -32,16 +49,78 @@ impl PendingRestart {
     /// Whether to run the query now: it has never run, its result is too old, or it began before the last invalidation.
     pub(crate) fn is_due(&self) -> bool {
         let cached = self.lock();
-        cached.queried <= cached.invalidated || cached.queried.is_none_or(|at| at.elapsed() >= MAX_AGE)
+        let queried = cached.settings.as_ref().map(|finding| finding.begun);
+        queried <= cached.invalidated || queried.is_none_or(|at| at.elapsed() >= MAX_AGE)
     }
 
-    /// Stores the result of a query that began at `queried`.
-    pub(crate) fn store(&self, queried: Instant, names: Vec<String>) {
-        let mut cached = self.lock();
-        (cached.queried, cached.names) = (Some(queried), names);
+    /// Stores the settings that a query found.
+    pub(crate) fn store_settings(&self, postmaster: i32, begun: Instant, names: Vec<String>) {
+        self.lock().settings = Some(Finding {
+            postmaster,
+            begun,
+            names,
+        });
     }
 
-    pub(crate) fn names(&self) -> Vec<String> {
-        self.lock().names.clone()
+    /// Stores the updated files that an inspection found.
+    pub(crate) fn store_updates(&self, postmaster: i32, begun: Instant, names: Vec<String>) {
+        self.lock().updates = Some(Finding {
+            postmaster,
+            begun,
+            names,
+        });
+    }
+
+    /// Returns what is known to wait for a restart of `postmaster`, and the age of that list. The age is `None` if the
+    /// list is incomplete.
+    pub(crate) fn get(&self, postmaster: i32) -> (Vec<String>, Option<Duration>) {
+        let cached = self.lock();
+        let findings: Vec<&Finding> = cached.findings_for(postmaster).collect();
+        let age = match findings[..] {
+            [settings, updates] if Some(settings.begun) > cached.invalidated => {
+                Some(settings.begun.min(updates.begun).elapsed())
+            }
+            _ => None,
+        };
+        let names = findings.iter().flat_map(|finding| finding.names.clone());
+        (names.collect(), age)
+    }
+}
+
+impl Observer<'_> {
+    /// Returns everything that waits for a restart of the running server, and the age of that list in milliseconds. It
+    /// includes a primary's `lowered` parameters, and the settings that are withheld since a failed start.
+    pub(crate) fn pending_restart(self, lowered: &[String]) -> (Vec<String>, Option<u64>) {
+        let Some(postmaster) = self.instance.process().pid() else {
+            return (Vec::new(), None);
+        };
+        let (mut names, age) = self.memory.pending.get(postmaster);
+        for name in lowered
+            .iter()
+            .cloned()
+            .chain(self.instance.user_settings().withheld_names())
+        {
+            if !names.contains(&name) {
+                names.push(name);
+            }
+        }
+        (names, age.and_then(|age| age.as_millis().try_into().ok()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn has_an_age_only_while_complete_and_current() {
+        let pending = PendingRestart::default();
+        pending.store_settings(7, Instant::now(), vec!["shared_buffers".to_owned()]);
+        assert_eq!(pending.get(7), (vec!["shared_buffers".to_owned()], None));
+        pending.store_updates(7, Instant::now(), Vec::new());
+        assert!(pending.get(7).1.is_some());
+        assert_eq!(pending.get(8), (Vec::new(), None), "another postmaster");
+        pending.invalidate();
+        assert_eq!(pending.get(7).1, None);
     }
 }

@@ -23,7 +23,7 @@ const MAX_ROUNDS: usize = 5;
 const DISABLED_PREFIX: &str = "# refused by PostgreSQL, and put out of force by pgctl-agent";
 
 /// The disabled settings and the reasons. Those from pgctl's configuration are remembered only in memory, so the next
-/// agent start retries them.
+/// agent start or requested restart retries them.
 #[derive(Default)]
 pub(crate) struct RejectedSettings {
     inner: Mutex<Rejections>,
@@ -50,6 +50,13 @@ impl RejectedSettings {
             .parameters
             .get(name)
             .is_some_and(|(rejected_value, _)| rejected_value == value)
+    }
+
+    /// Forgets the rejected parameters and entries, so that the next write includes them again.
+    pub(crate) fn forget(&self) {
+        let mut inner = self.lock();
+        inner.parameters.clear();
+        inner.hba_entries.clear();
     }
 
     pub(crate) fn has_hba_entry(&self, line: &str) -> bool {

@@ -2,7 +2,7 @@
 //!
 //! PostgreSQL can accept a setting and still fail to start with it, such as `shared_buffers` larger than the machine's
 //! memory. So the last working settings are saved, and used if a server exits on its own before accepting connections.
-//! The wanted settings are retried when they change, and at each agent start.
+//! The wanted settings are retried when they change, at each requested restart, and at each agent start.
 
 use crate::{ServerConf, UserSettings};
 use agent_core::cluster::ServerSettings;
@@ -10,7 +10,7 @@ use agent_core::pg::relevant_lines;
 use agent_core::redact;
 use agent_ports::durable;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The file with the last working settings, in the agent's state directory.
@@ -44,26 +44,33 @@ impl OperatorSettings {
         }
     }
 
+    /// Returns the parameters for which `other` has another value.
+    fn differing_parameters<'a>(&'a self, other: &'a OperatorSettings) -> BTreeSet<&'a String> {
+        let names = self.parameters.keys().chain(other.parameters.keys());
+        names
+            .filter(|name| self.parameters.get(*name) != other.parameters.get(*name))
+            .collect()
+    }
+
+    fn has_other_entries_than(&self, other: &OperatorSettings) -> bool {
+        (&self.hba, &self.ident) != (&other.hba, &other.ident)
+    }
+
     /// Describes how these settings differ from `other`, which are in effect.
     fn describe_differences(&self, other: &OperatorSettings) -> String {
-        let names = self.parameters.keys().chain(other.parameters.keys());
-        let names: std::collections::BTreeSet<&String> = names.collect();
         let value = |settings: &OperatorSettings, name: &String| {
             let value = settings.parameters.get(name);
             value.map_or_else(|| "not set".to_owned(), |value| redact::setting(name, value))
         };
-        let differing = names
-            .into_iter()
-            .filter(|name| self.parameters.get(*name) != other.parameters.get(*name))
-            .map(|name| {
-                format!(
-                    "{name} = {} (in effect: {})",
-                    value(self, name),
-                    value(other, name)
-                )
-            });
+        let differing = self.differing_parameters(other).into_iter().map(|name| {
+            format!(
+                "{name} = {} (in effect: {})",
+                value(self, name),
+                value(other, name)
+            )
+        });
         let mut descriptions: Vec<String> = differing.collect();
-        if (&self.hba, &self.ident) != (&other.hba, &other.ident) {
+        if self.has_other_entries_than(other) {
             descriptions.push("changed pg_hba.conf or pg_ident.conf entries".to_owned());
         }
         descriptions.join(", ")
@@ -140,6 +147,14 @@ impl UserSettings<'_> {
         self.start_attempts.lock().tried = None;
     }
 
+    /// Makes the next start try the wanted settings, including those that failed or were rejected before. Their cause,
+    /// such as a missing library, may be gone.
+    pub fn retry_wanted_settings(self) {
+        self.rejected.forget();
+        let mut attempts = self.start_attempts.lock();
+        (attempts.tried, attempts.withheld) = (None, None);
+    }
+
     /// Chooses the settings for the next start, based on the outcome of the last one. The choice is recorded in
     /// `start_attempts`, from which `operator_settings` then returns it.
     pub(crate) fn choose_settings(self, conf: &ServerConf) {
@@ -206,17 +221,43 @@ impl UserSettings<'_> {
     /// Describes the settings that are withheld because the server failed to start with them.
     #[must_use]
     pub fn withheld_settings(self) -> Option<String> {
+        self.with_withheld(|withheld, good, why| {
+            format!(
+                "the server does not start with {}: {why}",
+                withheld.describe_differences(good)
+            )
+        })
+    }
+
+    /// Returns the names of the withheld settings. They wait for a restart.
+    pub(crate) fn withheld_names(self) -> Vec<String> {
+        let names = self.with_withheld(|withheld, good, _| {
+            let parameters = withheld.differing_parameters(good).into_iter();
+            let entries = withheld
+                .has_other_entries_than(good)
+                .then(|| "pg_hba.conf".to_owned());
+            parameters
+                .map(|name| name.to_ascii_lowercase())
+                .chain(entries)
+                .collect()
+        });
+        names.unwrap_or_default()
+    }
+
+    /// If the wanted settings are withheld, calls `read` with them, the last working ones and the server's error.
+    fn with_withheld<T>(
+        self,
+        read: impl FnOnce(&OperatorSettings, &OperatorSettings, &str) -> T,
+    ) -> Option<T> {
+        // Every observation gets here, so avoid the merge below in the usual case.
+        self.start_attempts.lock().withheld.as_ref()?;
         let wanted = self.wanted_settings(&self.instance.conf_state().last_conf()?);
         let attempts = self.start_attempts.lock();
         let (withheld, why) = attempts
             .withheld
             .as_ref()
             .filter(|(withheld, _)| *withheld == wanted)?;
-        let good = attempts.good.as_ref()?.as_ref()?;
-        Some(format!(
-            "the server does not start with {}: {why}",
-            withheld.describe_differences(good)
-        ))
+        Some(read(withheld, attempts.good.as_ref()?.as_ref()?, why))
     }
 }
 

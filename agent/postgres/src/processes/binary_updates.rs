@@ -1,57 +1,136 @@
-//! Detects that a package upgrade has installed another minor version of PostgreSQL while the server is running. The
-//! server keeps running the old version until it restarts, so the agent reports that a restart is pending.
+//! Detects that a package upgrade has replaced the `postgres` binary or a preloaded library while the server is
+//! running. The server keeps running the old code until it restarts, so the agent reports that a restart is pending.
+//!
+//! The inspection runs on a blocking thread, so that no observation waits for it. If it fails, it stores no result.
 
-use crate::Observer;
+use crate::Instance;
 use crate::processes::binaries::Binaries;
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::Instant;
 
 /// The inode, size and modification time of a file.
 type FileStamp = (u64, u64, i64);
 
-/// The `server_version_num` of the `postgres` binary on disk, cached with the stamp of the file it was read from.
-#[derive(Debug, Default)]
-pub(crate) struct InstalledVersion(Mutex<Option<(FileStamp, u32)>>);
+const POSTGRES: &str = "postgres";
 
-impl InstalledVersion {
-    fn lock(&self) -> MutexGuard<'_, Option<(FileStamp, u32)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+/// The code that a running server has loaded.
+pub(crate) struct RunningCode {
+    pub postmaster: i32,
+    /// `server_version_num`.
+    pub version: u32,
+    /// `shared_preload_libraries`.
+    pub preloaded: String,
+}
+
+/// What is remembered between inspections. The lock is held during one, so that only one runs at a time.
+#[derive(Default)]
+pub(crate) struct InstalledFiles(Mutex<Inspector>);
+
+#[derive(Default)]
+struct Inspector {
+    /// The `server_version_num` of the `postgres` binary on disk, with the stamp of the file it was read from.
+    version: Option<(FileStamp, u32)>,
+    /// The postmaster that `loaded` belongs to.
+    postmaster: i32,
+    /// The files that it has loaded, as they were when first seen. `None` if the file was already replaced then.
+    loaded: BTreeMap<PathBuf, Option<FileStamp>>,
+}
+
+impl Inspector {
+    /// Describes each update that a restart would load. Returns `None` if that cannot be determined.
+    fn updates(&mut self, bin_dir: &Path, running: &RunningCode) -> Option<Vec<String>> {
+        let installed = self.installed_version(bin_dir)?;
+        if installed != running.version {
+            // Another major version is no update: it cannot run this data directory.
+            let (major, minor) = (installed / 10_000, installed % 10_000);
+            let update = (major == running.version / 10_000).then(|| format!("PostgreSQL {major}.{minor}"));
+            return Some(update.into_iter().collect());
+        }
+        if self.postmaster != running.postmaster {
+            let maps = std::fs::read(format!("/proc/{}/maps", running.postmaster)).ok()?;
+            self.loaded = loaded_files(&String::from_utf8_lossy(&maps), &running.preloaded)
+                .map(|(path, is_deleted)| (path.to_owned(), stamp(path).filter(|_| !is_deleted)))
+                .collect();
+            self.postmaster = running.postmaster;
+        }
+        // A file that was removed without a replacement is no reason to restart.
+        let replaced = self
+            .loaded
+            .iter()
+            .filter(|(path, loaded)| stamp(path).is_some_and(|now| Some(now) != **loaded));
+        let names = replaced.filter_map(|(path, _)| Some(format!("updated {}", path.file_name()?.to_str()?)));
+        Some(names.collect())
     }
 
-    /// Runs the binary to read its version, if the file has changed.
-    fn refresh(&self, dir: &Path) {
-        let Ok(file) = std::fs::metadata(dir.join("postgres")) else {
-            // The file can be missing during a package upgrade.
-            return;
-        };
-        let stamp = (file.ino(), file.size(), file.mtime());
-        if self.lock().is_some_and(|(last, _)| last == stamp) {
-            return;
+    /// Returns the version of the binary, which is run only if the file has changed. The file can be missing during a
+    /// package upgrade.
+    fn installed_version(&mut self, bin_dir: &Path) -> Option<u32> {
+        let current = stamp(&bin_dir.join(POSTGRES))?;
+        if self.version.is_none_or(|(last, _)| last != current) {
+            self.version = Some((current, Binaries::inspect(bin_dir)?.version_num()));
         }
-        if let Some(found) = Binaries::inspect(dir) {
-            *self.lock() = Some((stamp, found.version_num()));
-        }
+        self.version.map(|(_, version)| version)
     }
 }
 
-impl Observer<'_> {
-    /// Describes the version that a server of version `running_version` would have after a restart. Returns `None` if
-    /// it is the same.
-    pub(crate) fn pending_binary_version(self, running_version: u32) -> Option<String> {
-        let instance = self.instance.clone();
-        // Refresh in the background for the next observation, so that this one does not wait for a disk.
-        tokio::spawn(async move {
-            let task_instance = instance.clone();
-            let dir = instance.binaries().dir().to_owned();
-            instance
-                .observer()
-                .with_disk_timeout(move || task_instance.memory().installed.refresh(&dir))
-                .await;
-        });
-        let (_, installed) = (*self.memory.installed.lock())?;
-        let same_major = installed / 10_000 == running_version / 10_000;
-        (same_major && installed != running_version)
-            .then(|| format!("PostgreSQL {}.{}", installed / 10_000, installed % 10_000))
+fn stamp(path: &Path) -> Option<FileStamp> {
+    let file = std::fs::metadata(path).ok()?;
+    Some((file.ino(), file.size(), file.mtime()))
+}
+
+/// Finds the binary and the `preloaded` libraries in `maps`, the text of `/proc/PID/maps`. Returns each path, and
+/// whether the mapped file has been deleted.
+fn loaded_files<'a>(maps: &'a str, preloaded: &'a str) -> impl Iterator<Item = (&'a Path, bool)> {
+    let stem = |name: &'a str| name.rsplit('/').next()?.split(".so").next();
+    let libraries = preloaded.split(',').map(|name| name.trim().trim_matches('"'));
+    let wanted: Vec<&str> = libraries.filter_map(stem).chain([POSTGRES]).collect();
+    maps.lines().filter_map(move |line| {
+        let mapped = line.get(line.find('/')?..)?;
+        let path = mapped.strip_suffix(" (deleted)").unwrap_or(mapped);
+        wanted
+            .contains(&stem(path)?)
+            .then(|| (Path::new(path), path != mapped))
+    })
+}
+
+/// Starts an inspection, unless one is running. Its result is stored with the pending restarts.
+pub(crate) fn inspect_in_background(instance: &Instance, running: RunningCode) {
+    let instance = instance.clone();
+    tokio::task::spawn_blocking(move || {
+        let memory = instance.memory();
+        let Ok(mut inspector) = memory.installed.0.try_lock() else {
+            return;
+        };
+        let begun = Instant::now();
+        if let Some(updates) = inspector.updates(instance.binaries().dir(), &running) {
+            memory.pending.store_updates(running.postmaster, begun, updates);
+        }
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_only_the_binary_and_preloaded_libraries() {
+        let maps = "\
+            55d0-55d1 r-xp 00000000 08:01 11 /usr/lib/postgresql/15/bin/postgres\n\
+            7f00-7f01 r-xp 00000000 08:01 12 /opt/my libs/pg_cron.so (deleted)\n\
+            7f02-7f03 r-xp 00000000 08:01 13 /usr/lib/postgresql/15/lib/pgaudit.so\n\
+            7f04-7f05 r-xp 00000000 08:01 14 /usr/lib/libssl.so.3 (deleted)\n\
+            7f06-7f07 rw-s 00000000 00:01 15 /dev/zero (deleted)\n\
+            7f08-7f09 rw-p 00000000 00:00 0 [heap]\n";
+        let found: Vec<_> = loaded_files(maps, "pg_cron, \"$libdir/pgaudit.so\"").collect();
+        let expected = [
+            (Path::new("/usr/lib/postgresql/15/bin/postgres"), false),
+            (Path::new("/opt/my libs/pg_cron.so"), true),
+            (Path::new("/usr/lib/postgresql/15/lib/pgaudit.so"), false),
+        ];
+        assert_eq!(found, expected);
+        assert_eq!(loaded_files(maps, "").count(), 1);
     }
 }

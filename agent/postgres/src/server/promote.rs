@@ -4,7 +4,7 @@
 //! See "Reserved timelines" in `docs/safety.md`.
 
 use crate::configuration::reload::current_flush;
-use crate::sql::session::NO_TIMEOUT;
+use crate::sql::session::{NO_TIMEOUT, Session};
 use crate::sql::status_query::StatusRow;
 use crate::{
     Checkpoints, PgError, Promotion, data_directory::durable_file, sql::status_query, wal::wal_files,
@@ -13,7 +13,8 @@ use agent_core::pg::{Lsn, Position, TimelineId};
 use futures::FutureExt;
 use nix::sys::signal::Signal;
 use std::convert::Infallible;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+use tokio_postgres::error::SqlState;
 
 /// The file that asks the postmaster for a promotion.
 pub(crate) const PROMOTE_SIGNAL: &str = "promote";
@@ -26,6 +27,10 @@ const SUMMARIZER_WAKE_INTERVAL: Duration = Duration::from_millis(50);
 const SUMMARIZER_VERSION: u32 = 17;
 /// How long a checkpoint may make no progress.
 const CHECKPOINT_STALL_TIMEOUT: Duration = Duration::from_secs(60);
+const CHECKPOINT_ACTION: &str = "perform a checkpoint";
+/// How long the checkpoint before a switchover waits for a login, before it uses the control session instead.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(2);
+const CHECKPOINT_POLL: Duration = Duration::from_millis(20);
 
 impl Promotion<'_> {
     /// Promotes this standby to primary on timeline `reserved`, and returns its WAL position. If a promotion is in
@@ -165,23 +170,55 @@ impl Checkpoints<'_> {
     /// # Errors
     /// Fails if the server rejects the checkpoint, or if it stalls.
     pub async fn checkpoint(self) -> Result<(), PgError> {
-        self.timed_checkpoint().await.map(drop)
-    }
-
-    /// Like [`Checkpoints::checkpoint`], and returns how long the checkpoint took, excluding the login.
-    pub async fn timed_checkpoint(self) -> Result<Duration, PgError> {
-        let action = "perform a checkpoint";
         let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
-        let begun = std::time::Instant::now();
+        let work = self.checkpoint_in(Some(session));
         self.instance
             .lifecycle()
-            .while_writing(
-                action,
-                CHECKPOINT_STALL_TIMEOUT,
-                session.execute(action, "CHECKPOINT", NO_TIMEOUT),
-            )
+            .while_writing(CHECKPOINT_ACTION, CHECKPOINT_STALL_TIMEOUT, work)
+            .await
+    }
+
+    /// Performs a checkpoint on a primary, even if it accepts no login. Returns how long it took, excluding the login.
+    ///
+    /// # Errors
+    /// Fails if no session works, or after `stall` without progress.
+    pub async fn timed_checkpoint(self, stall: Duration) -> Result<Duration, PgError> {
+        let session = self.instance.sessions().session(&[], LOGIN_TIMEOUT).await;
+        let (begun, work) = (Instant::now(), self.checkpoint_in(session.ok()));
+        self.instance
+            .lifecycle()
+            .while_writing(CHECKPOINT_ACTION, stall, work)
             .await?;
         Ok(begun.elapsed())
+    }
+
+    /// Performs a checkpoint in `session`, or else in the control session.
+    ///
+    /// The health probes need the control session, so it only requests the checkpoint, which continues after the
+    /// statement's timeout. The control file then shows when it is complete.
+    async fn checkpoint_in(self, session: Option<Session>) -> Result<(), PgError> {
+        if let Some(session) = session {
+            return session.execute(CHECKPOINT_ACTION, "CHECKPOINT", NO_TIMEOUT).await;
+        }
+        let requested_at = self.current_wal_flush().await?;
+        let request = "SET LOCAL statement_timeout = '100ms'; CHECKPOINT";
+        let queries = self.instance.control_queries();
+        match queries
+            .control_rows(CHECKPOINT_ACTION, request, SQL_TIMEOUT)
+            .await
+        {
+            Err(error) if error.has_sqlstate(&[SqlState::QUERY_CANCELED]) => {}
+            result => return result.map(drop),
+        }
+        loop {
+            let control = self
+                .instance
+                .run_blocking(|instance| instance.data_directory().existing_control());
+            if control.await?.file.redo >= requested_at {
+                return Ok(());
+            }
+            tokio::time::sleep(CHECKPOINT_POLL).await;
+        }
     }
 
     /// On a primary, writes and flushes a WAL record. Returns a position after that record and after every earlier

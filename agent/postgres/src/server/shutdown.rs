@@ -117,7 +117,12 @@ impl Lifecycle<'_> {
             }
             let stalled = progress.stalled_for(self.instance);
             // Applications are waiting during a switchover, so give up sooner while client backends may remain.
-            let limit = if is_switchover && fewest_clients > 0 {
+            // A postmaster that is stopped by a signal cannot even begin the shutdown.
+            let is_frozen = || {
+                let process = self.instance.process().postmaster_process();
+                process.is_some_and(|process| process.is_stopped())
+            };
+            let limit = if (is_switchover && fewest_clients > 0) || (is_slow && is_frozen()) {
                 stall.min(SESSION_GRACE)
             } else {
                 stall

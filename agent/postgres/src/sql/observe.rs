@@ -12,7 +12,7 @@ use crate::data_directory::control_file::{ControlData, StandbyLimits};
 use crate::data_directory::data_dir::{DataDirCondition, inspect};
 use crate::data_directory::data_id::{self, DataIdentity};
 use crate::data_directory::rewind;
-use crate::processes::binary_updates::InstalledVersion;
+use crate::processes::binary_updates::{InstalledFiles, RunningCode, inspect_in_background};
 use crate::processes::proc_table::Process;
 use crate::replication::stream_monitor::StandbyStatus;
 use crate::sql::session::{NO_TIMEOUT, is_too_many_connections};
@@ -43,9 +43,9 @@ pub(crate) struct ObservationCache {
     /// The postmaster to which a session has been opened.
     connected: AtomicI32,
     /// The settings that wait for a restart.
-    pending: PendingRestart,
-    /// The cached version of the `postgres` binary on disk, which may differ from that of the running server.
-    pub(crate) installed: InstalledVersion,
+    pub(crate) pending: PendingRestart,
+    /// The binary and libraries on disk, which may differ from those of the running server.
+    pub(crate) installed: InstalledFiles,
     /// The last control file that was read. It is reported while the disk does not respond, as is `data_identity`.
     control: Mutex<Option<ControlData>>,
     data_identity: Mutex<DataIdentity>,
@@ -211,15 +211,7 @@ impl Observer<'_> {
                 .clone(),
             _ => Vec::new(),
         };
-        // A primary's lowered parameters also wait for a restart.
-        let mut pending_restart = self.pending_restart();
-        pending_restart.extend(
-            lowered
-                .iter()
-                .filter(|name| !pending_restart.contains(name))
-                .cloned()
-                .collect::<Vec<_>>(),
-        );
+        let (pending_restart, pending_restart_age_ms) = self.pending_restart(&lowered);
         PgObservation {
             server,
             control: control.map(|control| control.file),
@@ -232,6 +224,7 @@ impl Observer<'_> {
                 .or(unexpected_exit)
                 .or_else(|| self.login_error()),
             pending_restart,
+            pending_restart_age_ms,
             ineffective_settings: self
                 .memory
                 .ineffective_settings
@@ -377,10 +370,14 @@ impl Observer<'_> {
             self.memory.caught_up.store(postmaster, Ordering::SeqCst);
         }
         if query_pending_restart {
-            let mut pending = status.pending_restart.clone().unwrap_or_default();
-            // Binaries of another version on disk also wait for a restart.
-            pending.extend(self.pending_binary_version(status.version));
-            self.memory.pending.store(begun, pending);
+            let settings = status.pending_restart.clone().unwrap_or_default();
+            self.memory.pending.store_settings(postmaster, begun, settings);
+            let running = RunningCode {
+                postmaster,
+                version: status.version,
+                preloaded: status.preloaded.clone().unwrap_or_default(),
+            };
+            inspect_in_background(self.instance, running);
         }
         Ok(status)
     }
@@ -536,13 +533,5 @@ impl Observer<'_> {
             task.await.ok()
         };
         tokio::time::timeout(DISK_TIMEOUT, access).await.ok().flatten()
-    }
-
-    /// Returns the settings that wait for a restart, or none if the running server has not answered yet.
-    fn pending_restart(self) -> Vec<String> {
-        match self.instance.process().pid() {
-            Some(pid) if self.has_served(pid) => self.memory.pending.names(),
-            _ => Vec::new(),
-        }
     }
 }

@@ -10,14 +10,21 @@ use serde::Deserialize;
 
 /// The status query. Each function is called only in the server role that supports it. `$1` selects whether to list the
 /// settings that wait for a restart, which is expensive.
+///
+/// Reading `pg_file_settings` updates `pending_restart` in this session, so the list includes changes that no reload
+/// has seen yet. A condition without a column of `pg_settings` is evaluated first.
 pub const STATUS_SQL: &str = "
 WITH me AS MATERIALIZED (SELECT pg_is_in_recovery() AS standby)
 SELECT json_build_object(
   'standby', me.standby,
   'pending_restart', CASE WHEN $1::bool
-    THEN (SELECT json_agg(name ORDER BY name) FROM pg_settings WHERE pending_restart
+    THEN (WITH files AS MATERIALIZED (SELECT lower(f.name) AS name FROM pg_file_settings f)
+      SELECT json_agg(name ORDER BY name) FROM pg_settings WHERE (SELECT count(*) FROM files) >= 0 AND pending_restart
       -- One that was taken out again before it took effect waits for nothing.
-      AND (source = 'configuration file' OR lower(name) IN (SELECT lower(f.name) FROM pg_file_settings f))) END,
+      AND (source = 'configuration file' OR lower(name) IN (SELECT files.name FROM files))
+      -- Nor does the target of a finished restore.
+      AND NOT (source = 'command line' AND starts_with(name, 'recovery_target'))) END,
+  'preloaded', CASE WHEN $1::bool THEN current_setting('shared_preload_libraries') END,
   'replay', CASE WHEN me.standby THEN pg_last_wal_replay_lsn() END,
   'receive', CASE WHEN me.standby THEN pg_last_wal_receive_lsn() END,
   'replay_age_ms', CASE WHEN me.standby THEN greatest(0,
@@ -56,6 +63,8 @@ SELECT json_build_object(
 pub struct StatusRow {
     pub standby: bool,
     pub pending_restart: Option<Vec<String>>,
+    /// `shared_preload_libraries`, queried together with `pending_restart`.
+    pub preloaded: Option<String>,
     pub replay: Option<Lsn>,
     /// The result of `pg_last_wal_receive_lsn()` on a standby.
     pub receive: Option<Lsn>,

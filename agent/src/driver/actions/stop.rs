@@ -9,6 +9,7 @@ use crate::driver::error::PerformError;
 use crate::driver::node::{ManagedServer, Node};
 use crate::integrations::HookEvent;
 use agent_core::ids::Epoch;
+use agent_core::view::Server;
 use agent_fencing::CleanShutdown;
 use agent_postgres::StopMode;
 use std::sync::Arc;
@@ -16,6 +17,8 @@ use std::time::Duration;
 
 /// How long a shutdown may make no progress before the server is killed.
 const STOP_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same for a server that was already failing before its shutdown.
+const FAILING_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the archiver and WAL senders may make no progress after the shutdown checkpoint.
 const EXIT_STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// The total time that the archiver and WAL senders may take while no node accepts writes.
@@ -25,15 +28,36 @@ pub(super) const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Stops a server that may not run here. If its shutdown stalls, it is killed and the stall is returned as the error.
 pub async fn stop(server: &ManagedServer) -> Result<(), PerformError> {
+    stop_within(server, STOP_STALL_TIMEOUT).await
+}
+
+/// Stops a standby for a requested restart. A later decision starts it, like any server that is down.
+pub(super) async fn stop_for_restart(node: &Arc<Node>, server: &ManagedServer) -> Result<(), PerformError> {
+    tracing::info!("restarting the server at an operator's request");
+    let was_failing = {
+        let observed = node.observed.borrow();
+        !observed
+            .as_ref()
+            .is_some_and(|(_, pg)| matches!(pg.server, Server::Standby(_)))
+    };
+    node.run_hooks(HookEvent::BeforeRestart).await;
+    node.lock_state().restart.begin();
+    let stall = if was_failing {
+        FAILING_STALL_TIMEOUT
+    } else {
+        STOP_STALL_TIMEOUT
+    };
+    stop_within(server, stall)
+        .await
+        .inspect_err(|error| report_kill(node, error, was_failing))
+}
+
+/// Like [`stop`], where the shutdown may make no progress for `stall`.
+async fn stop_within(server: &ManagedServer, stall: Duration) -> Result<(), PerformError> {
     // The lock also guards the configuration that was last applied, which is unknown after a stop.
     let mut applied = server.operation_lock.lock().await;
     applied.conf = None;
-    if let Err(error) = server
-        .instance
-        .lifecycle()
-        .stop(StopMode::Fast, STOP_STALL_TIMEOUT)
-        .await
-    {
+    if let Err(error) = server.instance.lifecycle().stop(StopMode::Fast, stall).await {
         tracing::warn!(%error, "could not stop the server; killing its processes");
         server.instance.lifecycle().abort_shutdown().await?;
         return Err(error.into());
@@ -41,14 +65,15 @@ pub async fn stop(server: &ManagedServer) -> Result<(), PerformError> {
     finish_shutdown(server, std::future::pending()).await
 }
 
-/// Records a stalled shutdown as an event, and as the outcome of this node's turn in a rolling restart.
-pub(super) fn report_kill(node: &Arc<Node>, error: &impl std::fmt::Display) {
+/// Records a stalled shutdown as an event. Unless the server `was_failing` anyway, this is also the outcome of this
+/// node's turn in a rolling restart.
+fn report_kill(node: &Arc<Node>, error: &impl std::fmt::Display, was_failing: bool) {
     let state = node.consensus.state();
     // The rolling restart, if it is currently this node's turn.
     let restart = state
         .restart
         .as_ref()
-        .filter(|restart| restart.turn == Some(node.id()));
+        .filter(|restart| restart.turn == Some(node.id()) && !was_failing);
     node.lock_state().restart.killed_for = restart.map(|restart| restart.request.clone());
     record_event(
         node,
@@ -86,7 +111,16 @@ pub async fn stop_primary(
     node.run_hooks(HookEvent::BeforeDemotion).await;
     // Close the write gate, so that this node no longer reports that it is ready for clients that write.
     node.set_write_gate(None);
-    let deadline = Duration::from_millis(node.consensus.state().settings.switchover_deadline_ms);
+    let state = node.consensus.state();
+    let unrehearsed = node.lock_state().primary.unrehearsed.take();
+    let was_failing = state
+        .switchover
+        .as_ref()
+        .is_some_and(|running| unrehearsed.as_ref() == Some(&running.request));
+    let mut deadline = Duration::from_millis(state.settings.switchover_deadline_ms);
+    if was_failing {
+        deadline = deadline.min(FAILING_STALL_TIMEOUT);
+    }
     let operation_guard = server.operation_lock.lock().await;
     // The confirmation names the data directory, together with the position at which its WAL ends.
     let data_dir_id = server.instance.observer().data_id().await;
@@ -128,7 +162,7 @@ pub async fn stop_primary(
         Err(error) => {
             drop(operation_guard);
             tracing::error!(%error, "the shutdown did not end in time; killing the server");
-            report_kill(node, &error);
+            report_kill(node, &error, was_failing);
             node.lease.stop_renewing(epoch);
             server.fencer.kill_server(epoch).await;
             Err(error.into())

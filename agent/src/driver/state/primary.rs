@@ -4,7 +4,7 @@
 //! An epoch is a numbered period with at most one primary. A fence receipt confirms that the primary of an epoch has
 //! stopped, which lets a successor be promoted early. Its `incarnation` is the number of the agent's start.
 
-use agent_core::ids::Epoch;
+use agent_core::ids::{Epoch, RequestId};
 use agent_core::view::{FenceReceipt, Preparation};
 
 /// What this node has done as the primary since the agent started.
@@ -16,6 +16,8 @@ pub struct PrimaryState {
     pub history_archived: Option<Epoch>,
     /// How far this primary has prepared a switchover.
     pub preparation: Option<Preparation>,
+    /// The switchover whose rehearsal was skipped because the server did not work.
+    pub unrehearsed: Option<RequestId>,
     receipt: Option<FenceReceipt>,
 }
 

@@ -20,6 +20,7 @@ mod command;
 mod failover_risk;
 mod feature_level;
 mod fencing;
+mod handover_checks;
 mod id_allocation;
 mod lineage;
 mod members;
@@ -60,6 +61,7 @@ pub use failover_risk::{FailoverRisk, failover_risk};
 pub use feature_level::{FEATURE_LEVEL, GateDecision};
 pub(crate) use fencing::self_fencing_proof;
 pub use fencing::{ManualFence, StonithMode, StonithProof};
+pub use handover_checks::{PrimaryCondition, check_clients_can_follow, check_would_start};
 pub use outcome::{Applied, Rejected};
 pub use pooler_pause::{POOLER_PAUSE_LEVEL, PoolerDatabases, PoolerPause};
 pub use procedure::*;
@@ -89,6 +91,7 @@ pub use state::{
 };
 pub use switchover_target::{
     TARGET_MAX_AGE, TargetError, check_logical_slots, check_switchover_target, choose_target,
+    standbys_are_cut_off,
 };
 pub use sync_rule::SyncRule;
 pub use sync_standbys::{AUTO, auto_standby_count};

@@ -4,7 +4,8 @@
 //! latest status report. The `age` callback returns the age of a node's report. The synchronous set is the standbys
 //! that can confirm a commit.
 
-use super::{ClusterState, MemberKind, SyncMode};
+use super::handover_checks::has_failed_checks;
+use super::{ClusterState, MemberKind, PrimaryCondition, SyncMode, check_clients_can_follow};
 use crate::ids::NodeId;
 use crate::view::{ClusterView, SLOT_PREFIX, Server, StandbyView};
 use std::cmp::Reverse;
@@ -24,11 +25,18 @@ pub struct TargetError {
 }
 
 impl TargetError {
-    /// Returns whether a restart of the standby could be the only cause.
+    /// The ID for a target that fails a takeover check which clients depend on.
+    pub const NOT_READY: &str = "target-not-ready";
+
+    /// Returns whether a restart of the standby, or a check that is about to be repeated, could be the only cause.
     pub fn may_be_transient(&self) -> bool {
         matches!(
             self.id,
-            "target-is-no-standby" | "target-does-not-stream" | "lacks-logical-slots" | "no-target"
+            "target-is-no-standby"
+                | "target-does-not-stream"
+                | Self::NOT_READY
+                | "lacks-logical-slots"
+                | "no-target"
         )
     }
 }
@@ -106,11 +114,7 @@ pub fn check_switchover_target<'a>(
             "Run \"pgctl explain\" to see why, or choose another node.",
         ));
     };
-    if !standby
-        .receiver
-        .as_ref()
-        .is_some_and(|receiver| receiver.streaming)
-    {
+    if !is_streaming(standby) && !standbys_are_cut_off(state, view, age) {
         return Err(target_error(
             "target-does-not-stream",
             format!("node \"{name}\" is not streaming from the primary"),
@@ -118,6 +122,30 @@ pub fn check_switchover_target<'a>(
         ));
     }
     Ok(standby)
+}
+
+fn is_streaming(standby: &StandbyView) -> bool {
+    standby
+        .receiver
+        .as_ref()
+        .is_some_and(|receiver| receiver.streaming)
+}
+
+/// Returns whether no standby streams because the primary refuses connections. Waiting for a streaming target is then
+/// pointless. This is never true in `async` mode, where the promotion gate accepts a target that lacks commits.
+pub fn standbys_are_cut_off(
+    state: &ClusterState,
+    view: &ClusterView,
+    age: impl Fn(NodeId) -> Option<Duration>,
+) -> bool {
+    let mut recent = view
+        .reports
+        .iter()
+        .filter(|(node, _)| age(**node).is_some_and(|age| age <= TARGET_MAX_AGE))
+        .filter_map(|(_, (_, report))| report.pg.as_ref());
+    state.settings.sync_mode != SyncMode::Async
+        && PrimaryCondition::latest(state, view) == PrimaryCondition::RefusesLogins
+        && !recent.any(|pg| matches!(&pg.server, Server::Standby(standby) if is_streaming(standby)))
 }
 
 /// Returns the primary's logical slots that `node` has no copy of.
@@ -175,9 +203,10 @@ pub fn check_logical_slots(
 
 /// Chooses the target of a switchover that specifies none.
 ///
-/// Candidates are the standbys in the synchronous set (all standbys in `async` mode) that pass the checks and are not
-/// excluded by a tag or by maintenance. They are ranked by having all logical slots, then by priority, then by replay
-/// position, because the most advanced one becomes writable first.
+/// Candidates are the standbys in the synchronous set that pass the checks and are not excluded by a tag or by
+/// maintenance. Other standbys count in `async` mode, and next to a failing primary, which may be unable to change the
+/// set. They are ranked by being reachable for clients, having all logical slots, having no failed takeover check,
+/// priority, and finally replay position, because the most advanced one becomes writable first.
 ///
 /// # Errors
 /// No standby is eligible. The message gives the reason for each.
@@ -187,6 +216,8 @@ pub fn choose_target(
     age: impl Fn(NodeId) -> Option<Duration>,
 ) -> Result<NodeId, TargetError> {
     let rule = state.sync_rule();
+    let must_be_synchronous =
+        state.settings.sync_mode != SyncMode::Async && !PrimaryCondition::latest(state, view).is_failing();
     let mut rejections = Vec::new();
     let mut eligible = Vec::new();
     for (node, member) in state
@@ -203,13 +234,16 @@ pub fn choose_target(
             rejections.push(format!("node \"{}\" was fenced manually", member.name));
         } else if state.maintenance.contains(&node) {
             rejections.push(format!("node \"{}\" is in maintenance", member.name));
-        } else if !is_synchronous && state.settings.sync_mode != SyncMode::Async {
+        } else if !is_synchronous && must_be_synchronous {
             rejections.push(format!("node \"{}\" is not in the synchronous set", member.name));
         } else {
             match check_switchover_target(state, view, &age, node) {
                 // The tuple is the ranking, and the greatest wins. The lowest node ID breaks a tie.
                 Ok(standby) => eligible.push((
+                    is_synchronous || state.settings.sync_mode == SyncMode::Async,
+                    check_clients_can_follow(state, view, node).is_ok(),
                     missing_slots(state, view, node).is_empty(),
+                    !has_failed_checks(view, node),
                     state.priority(node),
                     standby.replay,
                     standby.position,

@@ -56,6 +56,7 @@ impl World {
                 request: pending,
                 held: None,
                 killed: false,
+                failure: None,
             }),
             explain: Vec::new(),
             agent_version: String::new(),

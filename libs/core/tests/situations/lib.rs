@@ -14,6 +14,7 @@ mod copying;
 mod evidence;
 mod fixtures;
 mod handover;
+mod handover_checks;
 mod mangled_reports;
 mod node;
 mod not_streaming;

@@ -89,6 +89,7 @@ fn standbys_restart_first_without_blocking_commits() {
         request: request("order"),
         held: None,
         killed: false,
+        failure: None,
     });
     node_reports[2].restarted.clone_from(&restarted);
     assert_eq!(
@@ -153,6 +154,7 @@ fn startup_failure_ends_the_restart() {
         request: request("order"),
         held: Some("the server does not start with huge_pages = on".to_owned()),
         killed: false,
+        failure: None,
     });
     let Some(RestartCommand::End { why }) = next_restart_command(&coordinator_view(N1, &state, node_reports))
     else {
@@ -266,6 +268,7 @@ fn a_killed_server_fails_the_restart() {
         request: request("order"),
         held: None,
         killed: true,
+        failure: None,
     });
     let restart_command = next_restart_command(&coordinator_view(N1, &state, node_reports));
     assert!(
@@ -308,6 +311,7 @@ fn a_delayed_standby_is_back_before_it_streams() {
             request: request("order"),
             held: None,
             killed: false,
+            failure: None,
         });
         assert_eq!(
             next_restart_command(&coordinator_view(N1, &state, reports)),

@@ -81,4 +81,5 @@ mod upgrade_tablespaces;
 mod upgrade_twice;
 mod visibility;
 mod wal_fetch;
+mod without_logins;
 mod witness;

@@ -431,7 +431,7 @@ fn decide_by_role(view: &NodeView<'_>) -> Decision<NodeAction> {
     }
     let decision = match view.state.holder {
         None => bootstrap::decide(view),
-        Some(holder) if holder == view.me => primary::decide(view),
+        Some(holder) if holder == view.me => restarts::prepare_switchover(view, primary::decide(view)),
         Some(holder) => standby::decide(view, holder),
     };
     paused::restrict(view, decision)
@@ -547,7 +547,7 @@ impl NodeView<'_> {
     fn may_retry(&self) -> Result<(), MonoTime> {
         match self.memory.job_failed_at {
             Some(at) if self.now < at.plus(JOB_RETRY_DELAY) => Err(at.plus(JOB_RETRY_DELAY)),
-            _ => match unhealthy::restart_delay(&self.pg.probes) {
+            _ => match restarts::start_delay(self) {
                 Some(left) => Err(self.now.plus(left)),
                 None => Ok(()),
             },

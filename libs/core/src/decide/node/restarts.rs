@@ -1,14 +1,25 @@
-//! This node's part in a rolling restart.
+//! This node's part in a rolling restart, and in the switchover that moves or restarts its primary.
+//!
+//! Neither depends on a session with the server, because an operator often requests them when logins fail.
 
-use super::{NodeAction, NodeView};
+use super::{NodeAction, NodeView, unhealthy};
+use crate::cluster::SwitchoverPhase;
 use crate::decide::Decision;
+use crate::view::Server;
+use std::time::Duration;
+
+/// The delay between the starts of a crash-looping server during its restart. The operator is waiting for the outcome.
+const REQUESTED_START_DELAY: Duration = Duration::from_secs(1);
 
 /// Restarts the server if it is this node's turn and it has not been restarted yet.
 pub(super) fn restart_if_due(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let rolling = view.state.restart.as_ref()?;
     let is_pending = is_this_nodes_turn(view) && view.memory.restarted_for.as_ref() != Some(&rolling.request);
+    // A stalled disk makes a node unresponsive even if no server runs.
+    let has_nothing_to_stop =
+        matches!(view.pg.server, Server::Unresponsive { .. }) && view.pg.postmaster_pid.is_none();
     // During a pause, the server would not be started again.
-    (is_pending && view.state.pause.is_none())
+    (is_pending && !has_nothing_to_stop && view.state.pause.is_none())
         .then(|| Decision::execute("restart-as-ordered", NodeAction::Restart))
 }
 
@@ -17,4 +28,44 @@ pub(super) fn restart_if_due(view: &NodeView<'_>) -> Option<Decision<NodeAction>
 pub(super) fn is_this_nodes_turn(view: &NodeView<'_>) -> bool {
     let rolling = view.state.restart.as_ref();
     rolling.is_some_and(|rolling| rolling.turn == Some(view.me))
+}
+
+/// Returns the remaining delay before a crash-looping server may be started. A requested restart shortens it.
+pub(super) fn start_delay(view: &NodeView<'_>) -> Option<Duration> {
+    let usual_delay = unhealthy::restart_delay(&view.pg.probes)?;
+    if !is_this_nodes_turn(view) {
+        return Some(usual_delay);
+    }
+    let since_crash = Duration::from_millis(view.pg.probes.crashed_ms_ago?);
+    Some(REQUESTED_START_DELAY.saturating_sub(since_crash)).filter(|left| !left.is_zero())
+}
+
+/// Adds the preparation of a switchover to the lease holder's `decision`, if that lacks it because the server cannot be
+/// observed or configured, or has not made its first commit.
+pub(super) fn prepare_switchover(
+    view: &NodeView<'_>,
+    mut decision: Decision<NodeAction>,
+) -> Decision<NodeAction> {
+    let epoch = view.state.epoch;
+    let unprepared = view.state.switchover.as_ref().filter(|running| {
+        (running.from, running.epoch, running.phase) == (view.me, epoch, SwitchoverPhase::Preparing)
+            && view.memory.checkpoint_for.as_ref() != Some(&running.request)
+    });
+    let has_lease = view.lease.valid && view.lease.epoch == epoch && view.lease.fenced < epoch;
+    let may_be_primary = matches!(
+        view.pg.server,
+        Server::Primary(_) | Server::Unresponsive { .. } | Server::Starting { .. }
+    );
+    let is_handled = decision.actions.iter().any(|action| {
+        matches!(
+            action,
+            NodeAction::Checkpoint { .. } | NodeAction::Fence { .. } | NodeAction::Shutdown { .. }
+        )
+    });
+    if let Some(switchover) = unprepared.filter(|_| has_lease && may_be_primary && !is_handled) {
+        // It comes first, because an action that fails cancels those after it.
+        let request = switchover.request.clone();
+        decision.actions.insert(0, NodeAction::Checkpoint { request });
+    }
+    decision
 }

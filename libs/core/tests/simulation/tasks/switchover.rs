@@ -116,9 +116,8 @@ impl World {
             .is_some_and(|since| now - since >= deadline);
         let request = preparer.switchover.request.clone();
         match preparer.stage {
-            Stage::Checkpoint { .. } if server.run != RunState::Primary => {
-                Stage::Abort("the checkpoint failed")
-            }
+            // Without a checkpoint, the rehearsal is skipped, and the coordinator's checks alone apply.
+            Stage::Checkpoint { .. } if server.run != RunState::Primary => Stage::Pause,
             Stage::Checkpoint { began, until } if now >= until.max(server.hung_until) => {
                 preparer.rehearsing_since.get_or_insert(now);
                 let mark = server.position().map_or(0, |place| place.lsn);

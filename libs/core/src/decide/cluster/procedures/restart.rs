@@ -8,16 +8,23 @@
 use super::evaluator::START_WINDOW_MS;
 use super::step::{Start, Step, Wait};
 use crate::cluster::{
-    Command, ProcedureKey, ProcedureKind, RestartCandidate, RestartCommand, RestartPlan, RestartSelection,
-    RollingRestart,
+    Command, PrimaryCondition, ProcedureKey, ProcedureKind, RestartCandidate, RestartCommand, RestartPlan,
+    RestartSelection, RollingRestart, TargetError, check_would_start,
 };
 use crate::decide::Decision;
 use crate::decide::cluster::{ClusterAction, CoordinatorView};
 use crate::ids::{NodeId, RequestId};
 use crate::reason::Reason;
 use crate::schedule::Schedule;
+use crate::streaming_diagnosis::UpstreamAnswer;
 use crate::time::WallTime;
-use crate::view::{PrimaryView, Server};
+use crate::view::{PgObservation, Server, ServerPhase};
+use std::collections::BTreeSet;
+
+/// How long after the request a node may still report that it would not start. The operator may just have fixed that.
+const RECHECK_GRACE_MS: u64 = 15_000;
+/// How long after the start of its turn a restarted standby may be unable to connect to its upstream.
+const RECONNECT_TIMEOUT_MS: u64 = 45_000;
 
 /// Requests the equivalent of `pgctl restart --pending` when `restart_schedule` is due.
 pub(in crate::decide::cluster) fn request_scheduled_restart(
@@ -94,17 +101,62 @@ pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, rolling: &Rolling
 /// Returns the step that begins the next node's turn, or the reason why no node can restart yet.
 fn start_next(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestart) -> Step {
     let next = next_node(view, holder, rolling);
+    let command = match &next {
+        Ok(node) => match check_may_stop(view, holder, rolling, *node) {
+            Ok(()) => Ok((
+                "restart-next",
+                command(RestartCommand::Begin { node: *node }, view.wall),
+            )),
+            Err(error) => Err(await_recheck(view, rolling, &error)),
+        },
+        // Keep waiting, but fail if one of the remaining nodes is lost.
+        Err(reason) => Err(blocked(reason.clone()).requiring_nodes(rolling.left.iter().copied())),
+    };
     Step::Start(Start {
         due: rolling.due,
         // `continues` lets a restart that has begun go on after its scheduled time window, which one slow shutdown can
         // outlast. This applies even if it must first wait for the synchronous set to settle.
         continues: has_begun(view) && (next.is_ok() || all_standbys_stream(view, holder)),
-        command: match next {
-            Ok(node) => Ok(("restart-next", command(RestartCommand::Begin { node }, view.wall))),
-            // Keep waiting, but fail if one of the remaining nodes is lost.
-            Err(reason) => Err(blocked(reason).requiring_nodes(rolling.left.iter().copied())),
-        },
+        command,
     })
+}
+
+/// Checks that a server which is in service is not stopped although it, or the successor of a serving primary, is known
+/// to fail at its next start.
+fn check_may_stop(
+    view: &CoordinatorView<'_>,
+    holder: NodeId,
+    rolling: &RollingRestart,
+    node: NodeId,
+) -> Result<(), TargetError> {
+    if node != holder && !view.is_streaming(node) {
+        return Ok(());
+    }
+    check_would_start(&view.state, &view.reports, node)?;
+    if node != holder || rolling.in_place || condition(view, holder).is_failing() {
+        return Ok(());
+    }
+    match super::switchover::select_target(view, None) {
+        Ok(successor) => check_would_start(&view.state, &view.reports, successor),
+        Err(error) if error.id == TargetError::NOT_READY => Err(error),
+        // The primary's turn waits for an eligible standby.
+        Err(_) => Ok(()),
+    }
+}
+
+/// Waits briefly for a node to repeat the check that failed with `error`, and then fails the restart.
+fn await_recheck(view: &CoordinatorView<'_>, rolling: &RollingRestart, error: &TargetError) -> Wait {
+    let requested = last_event_time(view, "restart-ordered").max(rolling.due);
+    let waited_ms = requested.map_or(u64::MAX, |at| view.wall.0.abs_diff(at.0));
+    let left = std::time::Duration::from_millis(RECHECK_GRACE_MS.saturating_sub(waited_ms));
+    let failure = format!("{}. {}", error.detail, error.hint.trim_end_matches('.'));
+    blocked(Reason::blocked("server-would-return", &error.detail, &error.hint))
+        .until(view.now.plus(left), failure)
+}
+
+fn last_event_time(view: &CoordinatorView<'_>, kind: &str) -> Option<WallTime> {
+    let event = view.state.events.iter().rfind(|event| event.kind == kind);
+    event.map(|event| event.at)
 }
 
 /// Returns the step while it is the turn of `node`: complete the turn, fail, switch over, or keep waiting.
@@ -116,18 +168,13 @@ fn continue_turn(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRe
         .filter(|restarted| restarted.request == rolling.request);
     let name = view.name(node);
     let last_switchover = view.state.last_switchover.as_ref();
-    let has_switched_over = last_switchover.is_some_and(|last_switchover| {
-        last_switchover.request == rolling.switchover_request_id() && last_switchover.succeeded
-    });
-    let is_back = if node == holder {
-        is_serving(view, holder)
-    } else if view.state.delay_ms(node) > 0 {
-        // A delayed standby streams again only after it has replayed its delayed WAL.
-        let pg = report.and_then(|report| report.pg.as_ref());
-        pg.is_some_and(|pg| matches!(pg.server, Server::Standby(_)))
-    } else {
-        view.is_streaming(node)
-    };
+    let own_switchover = last_switchover.filter(|last| last.request == rolling.switchover_request_id());
+    let has_switched_over = own_switchover.is_some_and(|own| own.succeeded);
+    let is_back = is_back(view, holder, rolling, node);
+    let failure = restarted.and_then(|restarted| restarted.failure.clone());
+    if let Some(why) = failure.or_else(|| start_obstacle(view, holder, node)) {
+        return Step::Fail(format!("could not restart node \"{name}\": {why}"));
+    }
     let done = || Step::propose("restart-done", command(RestartCommand::Done { node }, view.wall));
     // `held` is the reason why the server kept its previous settings.
     if let Some(held) = restarted.and_then(|restarted| restarted.held.as_ref()) {
@@ -135,9 +182,15 @@ fn continue_turn(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRe
             "node \"{name}\" is running with its previous settings: {held}"
         ));
     }
+    if let Some(why) = reconnect_failure(view, node).filter(|_| restarted.is_some() && !is_back) {
+        return Step::Fail(format!(
+            "node \"{name}\" was restarted, but cannot stream from its upstream: {why}"
+        ));
+    }
     // The turn normally ends when the node has reported its restart and is back in service.
     match restarted {
-        Some(restarted) if is_back && restarted.killed => Step::Fail(format!(
+        // The next server's shutdown could stall for the same reason.
+        Some(restarted) if is_back && restarted.killed && rolling.left.len() > 1 => Step::Fail(format!(
             "could not restart node \"{name}\" cleanly: its shutdown stalled, so the server was killed and has \
              recovered"
         )),
@@ -148,7 +201,8 @@ fn continue_turn(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRe
         None if node == holder && has_switched_over && is_back => done(),
         // An in-place restart is a switchover to the same node, and that has not succeeded.
         None if node == holder && !has_switched_over && report.is_some() => {
-            Step::Fail(format!("node \"{name}\" was not restarted"))
+            let why = own_switchover.map_or("its shutdown was not started", |own| own.message.as_str());
+            Step::Fail(format!("could not restart node \"{name}\": {why}"))
         }
         _ => {
             let reason = Reason::blocked(
@@ -161,6 +215,49 @@ fn continue_turn(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRe
             // failed.
             Step::Wait(Wait::on_node(view, node, None, decision).requiring_nodes([node]))
         }
+    }
+}
+
+/// Returns whether `node` is in service, as far as that depends on the node itself.
+fn is_back(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestart, node: NodeId) -> bool {
+    let server = observation(view, node).map(|pg| &pg.server);
+    if node == holder {
+        // `promotion` is set once the synchronous set has acknowledged the primary's first write.
+        return matches!(server, Some(Server::Primary(_))) && view.state.promotion.is_some();
+    }
+    // A delayed standby streams again only after it has replayed its delayed WAL. No standby can connect to a primary
+    // that refuses logins, so that one restarts next.
+    let cannot_stream_yet = view.state.delay_ms(node) > 0 || primary_comes_first(view, holder, rolling);
+    view.is_streaming(node) || (cannot_stream_yet && matches!(server, Some(Server::Standby(_))))
+}
+
+/// Returns why the agent of a standby does not even try to start its server.
+fn start_obstacle(view: &CoordinatorView<'_>, holder: NodeId, node: NodeId) -> Option<String> {
+    if view.state.fenced.contains_key(&node) {
+        return Some("it was fenced manually; run \"pgctl unfence\" first".to_owned());
+    }
+    match &observation(view, node)?.server {
+        Server::Unusable { why } if node != holder => Some(why.clone()),
+        _ => None,
+    }
+}
+
+/// Returns the error with which the upstream of a standby rejects it, once that has lasted too long.
+fn reconnect_failure(view: &CoordinatorView<'_>, node: NodeId) -> Option<String> {
+    // The standbys reconnect after each change of primary, too.
+    let turn_began = last_event_time(view, "server-restarts")?;
+    let since = view
+        .state
+        .history
+        .back()
+        .map_or(turn_began, |it| it.granted_at.max(turn_began));
+    match observation(view, node)?.not_streaming.as_ref()?.answer.as_ref()? {
+        UpstreamAnswer::Refused { why, .. } | UpstreamAnswer::Unreachable { why }
+            if view.wall.0.saturating_sub(since.0) > RECONNECT_TIMEOUT_MS =>
+        {
+            Some(why.clone())
+        }
+        _ => None,
     }
 }
 
@@ -203,8 +300,19 @@ fn has_missed_its_window(view: &CoordinatorView<'_>, rolling: &RollingRestart) -
 /// Restarts the primary by a switchover. Its server restarts when it rejoins as a standby.
 fn switch_over(view: &CoordinatorView<'_>, rolling: &RollingRestart) -> Step {
     const ID: &str = "another-node-takes-over";
-    let request = rolling.switchover_request_id();
     let last_switchover = view.state.last_switchover.as_ref();
+    let mut request = rolling.switchover_request_id();
+    // If the first primary has restarted before its standbys, its successor needs a switchover of its own.
+    let is_used = view
+        .state
+        .requests
+        .iter()
+        .any(|(id, result)| *id == request && result.is_ok());
+    let is_this_turns =
+        last_switchover.is_some_and(|last| last.request == request && Some(last.from) == rolling.turn);
+    if is_used && !is_this_turns {
+        request.0.push_str("-2");
+    }
     // The switchover has ended, but this node is still the primary.
     if let Some(last_switchover) =
         last_switchover.filter(|last_switchover| last_switchover.request == request)
@@ -247,7 +355,7 @@ fn switch_over(view: &CoordinatorView<'_>, rolling: &RollingRestart) -> Step {
 }
 
 /// Chooses the next node to restart, normally standbys first. With an in-place restart the primary goes first, because
-/// standbys can lower a parameter only after the primary has.
+/// standbys can lower a parameter only after the primary has. So does a primary that refuses logins.
 fn next_node(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestart) -> Result<NodeId, Reason> {
     let standbys: Vec<NodeId> = rolling
         .left
@@ -255,11 +363,15 @@ fn next_node(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestar
         .copied()
         .filter(|node| *node != holder)
         .collect();
-    if rolling.left.contains(&holder) && (rolling.in_place || standbys.is_empty()) {
+    if primary_comes_first(view, holder, rolling)
+        || (rolling.left.contains(&holder) && (rolling.in_place || standbys.is_empty()))
+    {
         return Ok(holder);
     }
     let can_restart = |node: &&NodeId| {
-        let has_new_settings = !rolling.in_place || has_replayed_epoch_start(view, **node);
+        // A standby that is out of service may need its restart to replay that WAL.
+        let has_new_settings =
+            !rolling.in_place || has_replayed_epoch_start(view, **node) || is_out_of_service(view, **node);
         view.fresh_report(**node).is_some()
             && has_new_settings
             && commits_continue_without(view, holder, **node)
@@ -277,10 +389,21 @@ fn next_node(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestar
     })
 }
 
-/// Returns whether `holder` is a primary that accepts writes. `promotion` is set once the synchronous set has
-/// acknowledged its first write.
-fn is_serving(view: &CoordinatorView<'_>, holder: NodeId) -> bool {
-    primary(view, holder).is_some() && view.state.promotion.is_some()
+/// Returns whether the primary is still to be restarted, and would not accept a restarted standby before that.
+fn primary_comes_first(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestart) -> bool {
+    rolling.left.contains(&holder)
+        && view.state.promotion.is_some()
+        && condition(view, holder) == PrimaryCondition::RefusesLogins
+}
+
+/// Returns whether the server of `node` is stopped, or cannot be queried for another reason than its startup.
+fn is_out_of_service(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+    observation(view, node).is_some_and(|pg| match pg.server {
+        Server::Down | Server::Unusable { .. } => true,
+        Server::Unresponsive { .. } => pg.probes.slowest().1.is_late(),
+        Server::Starting { phase } => matches!(phase, ServerPhase::RefusingAgent | ServerPhase::Stopping),
+        Server::NoData | Server::Busy { .. } | Server::Standby(_) | Server::Primary(_) => false,
+    })
 }
 
 /// Returns whether a standby has replayed the WAL from the primary's restart, which records the lowered parameters. A
@@ -294,11 +417,12 @@ fn has_replayed_epoch_start(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     }
 }
 
-fn primary<'a>(view: &'a CoordinatorView<'_>, holder: NodeId) -> Option<&'a PrimaryView> {
-    match &view.fresh_report(holder)?.pg.as_ref()?.server {
-        Server::Primary(primary) => Some(primary),
-        _ => None,
-    }
+fn observation<'a>(view: &'a CoordinatorView<'_>, node: NodeId) -> Option<&'a PgObservation> {
+    view.fresh_report(node)?.pg.as_ref()
+}
+
+fn condition(view: &CoordinatorView<'_>, holder: NodeId) -> PrimaryCondition {
+    PrimaryCondition::of(view.fresh_report(holder))
 }
 
 /// Returns whether `node` may go down as far as synchronous commits are concerned: either they can continue without it,
@@ -307,16 +431,26 @@ fn commits_continue_without(view: &CoordinatorView<'_>, holder: NodeId, node: No
     let Some(rule) = view.state.sync_rule().filter(|rule| rule.members.contains(&node)) else {
         return true;
     };
-    let Some(primary) = primary(view, holder) else {
-        return false;
+    let mut others_streaming: BTreeSet<NodeId> = match observation(view, holder).map(|pg| &pg.server) {
+        Some(Server::Primary(primary)) => view.state.members_streaming(&primary.standbys),
+        // The primary's agent has no session, so only the standbys' own reports show who streams.
+        _ if condition(view, holder).is_failing() => {
+            let members = rule.members.iter().copied();
+            members
+                .filter(|member| {
+                    view.is_streaming(*member) || (*member == node && !is_out_of_service(view, node))
+                })
+                .collect()
+        }
+        _ => return false,
     };
     // `k` is the number of standbys that must confirm a commit.
     let required_standbys = rule.k as usize;
-    let mut others_streaming = view.state.members_streaming(&primary.standbys);
     let is_streaming = others_streaming.remove(&node);
     // Wait while the synchronous rule is changing. Otherwise the node may go down if it confirms nothing anyway, if the
     // rule has no member to spare, or if enough others are streaming.
-    !view.state.has_multiple_sync_rules()
+    // A failing primary may never complete such a change.
+    (!view.state.has_multiple_sync_rules() || condition(view, holder).is_failing())
         && (!is_streaming
             || rule.members.len() <= required_standbys
             || others_streaming.len() >= required_standbys)

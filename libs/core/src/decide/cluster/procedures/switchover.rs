@@ -5,14 +5,17 @@
 //! reporting, caught up and synchronous. If that takes too long, the switchover fails and the primary is unchanged. In
 //! the phase `Stopping`, the old primary shuts down.
 //!
+//! None of this needs a session with the old primary. Without one, the target's own report shows that it is streaming.
+//!
 //! The old primary is called `holder`, because it holds the *lease*, the time-limited permission to be primary. A
 //! majority of the voters must *release* that lease (stop supporting it) before the target is promoted. A `Reason` is
 //! the result of one check, and is `open` if it passed.
 
 use super::step::{Step, Wait};
 use crate::cluster::{
-    ClusterState, Command, Switchover, SwitchoverPhase, SyncMode, TargetError, check_logical_slots,
-    check_switchover_target, choose_target,
+    ClusterState, Command, PrimaryCondition, Replica, Switchover, SwitchoverPhase, SyncMode, TargetError,
+    check_clients_can_follow, check_logical_slots, check_switchover_target, choose_target,
+    standbys_are_cut_off,
 };
 use crate::decide::Decision;
 use crate::decide::cluster::{ClusterAction, CoordinatorView, REPORT_MAX_AGE};
@@ -92,6 +95,7 @@ pub(super) fn select_target(
         Some(to) => check_switchover_target(&view.state, &view.reports, age, to).map(|_| to),
         None => choose_target(&view.state, &view.reports, age),
     }?;
+    check_clients_can_follow(&view.state, &view.reports, to)?;
     check_logical_slots(&view.state, &view.reports, to).map(|()| to)
 }
 
@@ -112,6 +116,34 @@ impl CheckInputs<'_> {
     fn name(&self, node: NodeId) -> String {
         self.state.name_of(node)
     }
+
+    fn server(&self, node: NodeId) -> Option<&Server> {
+        Some(&self.fresh(node)?.pg.as_ref()?.server)
+    }
+
+    /// Returns the replica (a node with its data directory) as which `to` streams in this epoch, and its lag in bytes.
+    /// The evidence is the primary's list of connections, or else the target's WAL receiver.
+    fn stream_of(&self, holder: NodeId, to: NodeId) -> Option<(Replica, u64)> {
+        let replica = |name: &str| self.state.parse_application_name(to, name);
+        if let Some(Server::Primary(primary)) = self.server(holder) {
+            let mut streaming = primary.standbys.iter().filter(|standby| standby.streaming);
+            return streaming.find_map(|standby| {
+                let lag = primary.position.lsn.bytes_since(standby.flush);
+                Some((replica(&standby.application_name)?, lag))
+            });
+        }
+        let Server::Standby(standby) = self.server(to)? else {
+            return None;
+        };
+        let receiver = standby.receiver.as_ref().filter(|receiver| receiver.streaming)?;
+        let lag = receiver.latest_end.bytes_since(standby.position.lsn);
+        Some((replica(&standby.upstream.as_ref()?.application_name)?, lag))
+    }
+
+    fn standbys_are_cut_off(&self) -> bool {
+        let age = |node| Some(self.now.since(self.reports.reports.get(&node)?.0));
+        standbys_are_cut_off(self.state, self.reports, age)
+    }
 }
 
 /// Evaluates the checks that must pass before clients are paused, and again before the old primary is stopped.
@@ -129,14 +161,8 @@ pub fn switchover_checks(
         return vec![voters_can_release(view, to)];
     }
     let target_name = view.name(to);
-    let primary = view
-        .fresh(holder)
-        .and_then(|report| report.pg.as_ref())
-        .and_then(|pg| match &pg.server {
-            Server::Primary(primary) => Some(primary),
-            _ => None,
-        });
-    let Some(primary) = primary else {
+    let condition = PrimaryCondition::of(view.fresh(holder));
+    if condition == PrimaryCondition::Absent {
         return vec![Reason::blocked(
             "primary-serves",
             format!(
@@ -145,21 +171,13 @@ pub fn switchover_checks(
             ),
             "Wait for the node to report, or for a failover.",
         )];
-    };
-    // Find the target's replication connection on the primary. Its `application_name` identifies the target's replica,
-    // which is the node together with its data directory.
-    let connection = primary
-        .standbys
-        .iter()
-        .filter(|standby| standby.streaming)
-        .find_map(|standby| {
-            Some((
-                view.state.parse_application_name(to, &standby.application_name)?,
-                standby,
-            ))
-        });
-    let lag_bytes = connection.map(|(_, standby)| primary.position.lsn.bytes_since(standby.flush));
-    let streaming_check = match lag_bytes {
+    }
+    let stream = view.stream_of(holder, to);
+    let streaming_check = match stream.map(|(_, lag_bytes)| lag_bytes) {
+        None if view.standbys_are_cut_off() => Reason::passed(
+            "target-streams",
+            "no standby can stream, because the primary refuses connections",
+        ),
         None => Reason::blocked(
             "target-streams",
             format!("node \"{target_name}\" is not streaming from the primary"),
@@ -186,7 +204,7 @@ pub fn switchover_checks(
             && view
                 .state
                 .sync_rule()
-                .zip(connection)
+                .zip(stream)
                 .is_some_and(|(rule, (replica, _))| {
                     rule.lists(replica) || view.state.replaces_synchronous_target(to)
                 }));
@@ -195,6 +213,9 @@ pub fn switchover_checks(
             "target-in-sync",
             format!("node \"{target_name}\" is in the synchronous set"),
         )
+    } else if condition.is_failing() {
+        // A failing primary may be unable to change the set. The promotion gate still requires every commit.
+        Reason::passed("target-in-sync", "not required, because the primary is failing")
     } else {
         Reason::blocked(
             "target-in-sync",
