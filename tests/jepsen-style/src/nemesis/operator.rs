@@ -141,7 +141,13 @@ pub async fn restart_agent(cluster: &mut Cluster, name: &str) -> Result<()> {
         }
     })
     .await?;
-    cluster.node_mut(name).start().await
+    cluster.node_mut(name).start().await?;
+    // Until its process exists, the new agent would count as an unexpected exit.
+    wait_until("the agent has started", RETRY_TIMEOUT, || async {
+        cluster.node(name).agent_pid().context("there is no process")
+    })
+    .await
+    .map(drop)
 }
 
 /// Calls `pg_promote()` on `node`, or on another standby if `node` is the primary. The promoted server must not
