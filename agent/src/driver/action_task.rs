@@ -138,7 +138,7 @@ fn describe_action(action: &NodeAction) -> &'static str {
         NodeAction::StopDiverged { .. } | NodeAction::Stop | NodeAction::Restart => "a server stop",
         NodeAction::Promote { .. } => "a promotion",
         NodeAction::Fence { .. } => "fencing",
-        NodeAction::Shutdown { .. } => "a shutdown",
+        NodeAction::Shutdown { .. } | NodeAction::HastenShutdown | NodeAction::AbortShutdown => "a shutdown",
         NodeAction::KeepRestored { .. } => "adopting the restored data directory",
         NodeAction::MarkDiverged { .. } => "marking the data directory as diverged",
         NodeAction::CreateDatabase

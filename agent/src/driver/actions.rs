@@ -93,6 +93,13 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
         NodeAction::Restart => stop_for_restart(node, server).await,
         // Shut the primary down cleanly, and issue the receipt which confirms that it has stopped.
         NodeAction::Shutdown { epoch } => stop_primary(node, server, epoch).await,
+        NodeAction::HastenShutdown => {
+            tracing::info!("the server is shutting down without the agent's request");
+            let hastened = server.instance.lifecycle().hasten_shutdown();
+            node.lock_state().memory.hastened_postmaster = hastened;
+            Ok(())
+        }
+        NodeAction::AbortShutdown => stop::abort_stalled_shutdown(node, server).await,
         NodeAction::OpenClientGate { epoch } => {
             spawn_background(
                 node,

@@ -100,7 +100,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         if running_actions.is_none() && matches!(pg.server, Server::Standby(_) | Server::Primary(_)) {
             node.lock_state().memory.stopped_by_agent = false;
         }
-        update_memory(&node, &cluster_state, &pg);
+        update_memory(&node, server, &cluster_state, &pg);
         // Catch up on a demotion hook that did not run when the server stopped being the primary.
         let is_not_primary = matches!(pg.server, Server::Down | Server::NoData | Server::Standby(_));
         if is_not_primary && node.hooks.get().is_some_and(|hooks| hooks.take_missed_demotion()) {
@@ -391,16 +391,26 @@ fn view<'a>(node: &Node, state: &'a ClusterState, pg: PgObservation, conf: Optio
 }
 
 /// Updates the timestamps and other memory that decisions use.
-fn update_memory(node: &Arc<Node>, state: &ClusterState, pg: &PgObservation) {
+fn update_memory(node: &Arc<Node>, server: &ManagedServer, state: &ClusterState, pg: &PgObservation) {
     let now = node.clock.now();
     let is_holder = state.holder == Some(node.id());
     let lease = node.lease.status();
     let reports = node.reports.view();
+    // Sample the server's processes only while a decision may depend on their progress.
+    let is_settled = match pg.server {
+        Server::Primary(_) => state.promotion.is_some(),
+        Server::Standby(_) => !is_holder,
+        _ => false,
+    };
+    let idle = match is_settled {
+        true => Duration::ZERO,
+        false => server.instance.observer().idle_for(),
+    };
     let mut driver_state = node.lock_state();
     // Forget a marked WAL position that was recorded for another set of synchronous standbys.
     driver_state.retain_sync_mark_for(state.sync_rule());
     driver_state.memory.removed = node.consensus.membership() == Membership::Removed;
-    driver_state.memory.recovery_stall.track(pg, now);
+    driver_state.memory.stall.track(pg, &lease.view(None), idle, now);
     // A rewound or restored data directory is consistent once its server accepts sessions. Record that on disk.
     if driver_state.memory.needs_wal && matches!(pg.server, Server::Standby(_) | Server::Primary(_)) {
         drop(driver_state);

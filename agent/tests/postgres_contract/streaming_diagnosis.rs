@@ -340,7 +340,7 @@ fn searches_archive_for_removed_wal() {
                 })
             })
             .await;
-        assert_eq!(stuck.server, Server::STARTUP);
+        assert!(matches!(stuck.server, Server::Starting { .. }));
         assert!(
             stuck
                 .not_streaming

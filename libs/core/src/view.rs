@@ -90,6 +90,9 @@ pub struct PgObservation {
     /// Where the WAL in the data directory ends. Reported only at a bootstrap with several data directories.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wal_scan: Option<WalScan>,
+    /// Whether the files of the running server were deleted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub files_deleted: bool,
 }
 
 /// Logical slots that a standby has no copies of.
@@ -148,6 +151,15 @@ impl Server {
     pub const STARTUP: Server = Server::Starting {
         phase: ServerPhase::Startup,
     };
+
+    /// Returns the phase of a server in the state `Starting`.
+    #[must_use]
+    pub fn phase(&self) -> Option<ServerPhase> {
+        match self {
+            Server::Starting { phase } => Some(*phase),
+            _ => None,
+        }
+    }
 }
 
 /// The state of a running standby.
@@ -501,6 +513,7 @@ impl PgObservation {
             lowered: Vec::new(),
             certified: None,
             wal_scan: None,
+            files_deleted: false,
         }
     }
 

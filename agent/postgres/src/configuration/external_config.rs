@@ -88,6 +88,16 @@ impl ConfigFiles<'_> {
             .target()
             .refresh_dir_id()
             .and_then(find_postmaster)?;
+        // The file may have been deleted under a server that an agent started.
+        if self
+            .instance
+            .target()
+            .postmasters()
+            .iter()
+            .any(|own| own.pid == process.pid)
+        {
+            return None;
+        }
         Some(format!(
             "a server that pgctl did not start is using the data directory (process {}: {}); stop it \
              and disable its start at boot, for example with \"systemctl disable --now postgresql\"; \

@@ -61,6 +61,11 @@ impl Postmaster {
         })
     }
 
+    /// Returns whether this agent started the server, and therefore as a standby.
+    pub fn is_own_child(&self) -> bool {
+        self.started.is_some()
+    }
+
     pub fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::SeqCst)
     }

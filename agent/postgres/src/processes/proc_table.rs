@@ -181,6 +181,11 @@ impl Process {
         self.state == b'T'
     }
 
+    /// Returns whether the process is waiting for an event, a timer or a child.
+    pub fn is_sleeping(&self) -> bool {
+        self.state == b'S'
+    }
+
     /// Returns whether the process is in uninterruptible sleep, usually for a disk.
     pub fn waits_for_io(&self) -> bool {
         self.state == b'D'

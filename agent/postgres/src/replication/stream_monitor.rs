@@ -201,6 +201,15 @@ impl StreamInspector<'_> {
             // Only a standby, or a server that is starting and may be one, is expected to stream.
             _ => return None,
         };
+        // Settings that are too low also pause the replay of local WAL, which needs no upstream.
+        if let Some(status) = standby_status.as_ref().filter(|_| needs_wal_from.is_none())
+            && !status.too_low.is_empty()
+        {
+            return Some(StreamingDiagnosis {
+                too_low: status.too_low.clone(),
+                ..StreamingDiagnosis::default()
+            });
+        }
         let mut state = self.monitor.lock();
         // Without a status query, use the upstream that was last seen for this same server process.
         let upstream_config = match &standby_status {

@@ -207,6 +207,15 @@ impl Lifecycle<'_> {
         }
     }
 
+    /// Turns the shutdown in progress into a fast one, and returns the postmaster's process ID without waiting.
+    #[must_use]
+    pub fn hasten_shutdown(self) -> Option<i32> {
+        let postmaster = self.instance.process().current()?;
+        // The postmaster may have exited meanwhile.
+        let _ = postmaster.signal(Signal::SIGINT);
+        Some(postmaster.pid)
+    }
+
     /// Terminates the remaining processes of a server whose shutdown does not finish, including a running
     /// `archive_command`.
     ///

@@ -5,6 +5,7 @@
 //! observation therefore takes at most about a second, whatever the state of the server and its disk. Facts that are
 //! needed from one observation to the next are kept in the `ObservationCache`, which is the `Observer`'s `memory`.
 
+mod phase;
 mod server_state;
 
 use crate::configuration::pending_restart::PendingRestart;
@@ -14,14 +15,16 @@ use crate::data_directory::data_id::{self, DataIdentity};
 use crate::data_directory::rewind;
 use crate::processes::binary_updates::{InstalledFiles, RunningCode, inspect_in_background};
 use crate::processes::proc_table::Process;
+use crate::processes::write_progress::WriteProgress;
 use crate::replication::stream_monitor::StandbyStatus;
-use crate::sql::session::{NO_TIMEOUT, is_too_many_connections};
+use crate::sql::session::NO_TIMEOUT;
 use crate::sql::status_query::{STATUS_SQL, StatusRow};
 use crate::{Observer, PgError};
 use agent_core::ids::DataId;
 use agent_core::pg::{Position, TimelineId};
-use agent_core::view::{MissingSlots, PgObservation, Server};
+use agent_core::view::{MissingSlots, PgObservation, Server, ServerPhase};
 use futures::FutureExt;
+use phase::{PostmasterStatus, Unanswered};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -64,6 +67,8 @@ pub(crate) struct ObservationCache {
     pub(crate) denied: Mutex<Option<String>>,
     /// The server's log files and their sizes when it was started.
     logs: Mutex<Vec<(PathBuf, u64)>>,
+    /// A postmaster, and the progress of its startup process and checkpointer.
+    progress: Mutex<Option<(i32, WriteProgress)>>,
     /// Allows one disk access at a time, so that a hung disk does not exhaust the blocking threads.
     disk: Arc<tokio::sync::Mutex<()>>,
 }
@@ -85,6 +90,10 @@ struct DiskObservation {
     external_standby: bool,
     /// The names of the replication slots on disk. `None` if they could not be listed.
     slot_names: Option<Vec<String>>,
+    /// The status in the running server's `postmaster.pid`.
+    postmaster_status: Option<PostmasterStatus>,
+    /// Whether the files of the running server were deleted.
+    files_deleted: bool,
 }
 
 impl ObservationCache {
@@ -162,6 +171,8 @@ impl Observer<'_> {
             unrecovered,
             external_standby,
             slot_names,
+            postmaster_status,
+            files_deleted,
         } = disk;
         let standby_status = match &server {
             Some(Ok(status)) => StandbyStatus::from_row(status, control.as_ref()),
@@ -180,8 +191,15 @@ impl Observer<'_> {
         // (if no server is running) from the data directory.
         let server = match (self.instance.data_directory().job(), server) {
             (Some(job), _) => Server::Busy { job: job.to_owned() },
+            // Open sessions still answer during a smart shutdown.
+            (None, Some(_)) if postmaster_status == Some(PostmasterStatus::Stopping) => Server::Starting {
+                phase: ServerPhase::Stopping,
+            },
             (None, Some(Ok(status))) => self.interpret(status).await,
-            (None, Some(Err(condition))) => condition,
+            (None, Some(Err(Some(failure)))) => self.classify_failure(&failure, postmaster_status),
+            (None, Some(Err(None))) => Server::Unresponsive {
+                why: "the postmaster is stopped by a signal and accepts no connections".to_owned(),
+            },
             (None, None) => match condition {
                 Some(DataDirCondition::Absent) => Server::NoData,
                 Some(DataDirCondition::Usable | DataDirCondition::HalfRewound(_)) => Server::Down,
@@ -246,6 +264,7 @@ impl Observer<'_> {
             lowered,
             certified,
             wal_scan: None,
+            files_deleted,
         }
     }
 
@@ -382,50 +401,19 @@ impl Observer<'_> {
         Ok(status)
     }
 
-    /// Queries the server's status. An `Err` holds the server's state if the query got no answer. Returns `None` if no
-    /// server is running.
-    async fn observe_server(self, timeout: Duration) -> Option<Result<StatusRow, Server>> {
+    /// Queries the server's status. Returns `None` if no server is running. The error is `None` if the postmaster is
+    /// stopped by a signal, and was therefore not asked.
+    async fn observe_server(self, timeout: Duration) -> Option<Result<StatusRow, Option<Unanswered>>> {
         let pid = self.instance.process().pid()?;
-        if self
-            .instance
-            .process()
-            .postmaster_process()
-            .as_ref()
-            .is_some_and(Process::is_stopped)
-        {
-            let why = "the postmaster is stopped by a signal and accepts no connections".to_owned();
-            return Some(Err(Server::Unresponsive { why }));
+        let postmaster = self.instance.process().postmaster_process();
+        if postmaster.as_ref().is_some_and(Process::is_stopped) {
+            return Some(Err(None));
         }
+        let had_served = self.has_served(pid);
         let status = self.query_status(timeout).await;
         // Discard the result if the server died during the query.
         self.instance.process().pid()?;
-        Some(status.map_err(|error| match error {
-            PgError::NotReady { .. } => Server::STARTUP,
-            error => self.classify_failure(pid, &error),
-        }))
-    }
-
-    /// Classifies a server whose status query failed. If it has never served a session and the connection failed, it
-    /// counts as starting. Otherwise it is unresponsive.
-    fn classify_failure(self, pid: i32, error: &PgError) -> Server {
-        let never_answered = !self.has_served(pid);
-        match error {
-            PgError::Connect { answered, .. } if never_answered && !is_too_many_connections(error) => {
-                // If the server answered, it rejected the login. Keep that error for `login_error`.
-                let denied = answered.then(|| {
-                    format!(
-                        "{error}; the agent connects as superuser \"{}\"; set postgres.superuser if the \
-                         superuser has another name",
-                        self.config.superuser
-                    )
-                });
-                *self.memory.denied.lock().unwrap_or_else(PoisonError::into_inner) = denied;
-                Server::STARTUP
-            }
-            error => Server::Unresponsive {
-                why: error.to_string(),
-            },
-        }
+        Some(status.map_err(|error| Some(Unanswered { error, had_served })))
     }
 
     /// Returns the running server's login error, if it has never accepted the agent.
@@ -443,15 +431,17 @@ impl Observer<'_> {
     /// Reads the data directory. If the disk does not respond, returns the last known control file and identity.
     async fn observe_disk(self) -> DiskObservation {
         let instance = self.instance.clone();
-        let running = self.instance.process().pid().is_some();
+        let postmaster = self.instance.process().pid();
         let observed = self.with_disk_timeout(move || {
-                let control = instance.data_directory().control_data().ok().flatten();
                 let data_dir = &instance.config().data_dir;
+                // Read the status first, so that the control file is at least as new.
+                let postmaster_status = postmaster.and_then(|pid| PostmasterStatus::read(data_dir, pid));
+                let control = instance.data_directory().control_data().ok().flatten();
                 let external_standby = crate::server::adopt::is_external_standby(data_dir);
                 let slot_names = crate::replication::logical_slots::slot_names(data_dir);
                 // A running server's data directory gets an ID if it has none. The remaining fields describe a stopped
                 // one.
-                if running {
+                if let Some(pid) = postmaster {
                     let data_identity = data_id::ensure(data_dir).unwrap_or_else(|error| {
                         tracing::warn!(%error, "could not write the identity marker of the data directory; the node does \
                              not count as in sync");
@@ -462,6 +452,8 @@ impl Observer<'_> {
                         data_identity,
                         external_standby,
                         slot_names,
+                        postmaster_status,
+                        files_deleted: control.is_none() && phase::files_are_deleted(pid),
                         ..DiskObservation::default()
                     };
                 }
@@ -477,6 +469,7 @@ impl Observer<'_> {
                     unrecovered: data_id::is_unrecovered(data_dir),
                     external_standby,
                     slot_names,
+                    ..DiskObservation::default()
                 }
             })
             .await;

@@ -65,6 +65,18 @@ async fn stop_within(server: &ManagedServer, stall: Duration) -> Result<(), Perf
     finish_shutdown(server, std::future::pending()).await
 }
 
+/// Kills a server that has stalled in a shutdown which the agent did not begin.
+pub(super) async fn abort_stalled_shutdown(
+    node: &Arc<Node>,
+    server: &ManagedServer,
+) -> Result<(), PerformError> {
+    let mut applied = server.operation_lock.lock().await;
+    applied.conf = None;
+    tracing::warn!("the shutdown is making no progress; killing the server");
+    report_kill(node, &"the shutdown made no progress", true);
+    Ok(server.instance.lifecycle().abort_shutdown().await?)
+}
+
 /// Records a stalled shutdown as an event. Unless the server `was_failing` anyway, this is also the outcome of this
 /// node's turn in a rolling restart.
 fn report_kill(node: &Arc<Node>, error: &impl std::fmt::Display, was_failing: bool) {

@@ -30,6 +30,7 @@ impl World {
         let now = self.now;
         for node in 0..self.nodes.len() {
             self.thaw(node);
+            self.get_unstuck(node);
             let sim_node = &mut self.nodes[node];
             sim_node.slow_until = 0;
             sim_node.lag_until = sim_node.lag_until.min(now);

@@ -26,7 +26,7 @@ use agent_core::lease::GuardState;
 use agent_core::lease::{Holder, Voter};
 use agent_core::pg::Lsn;
 use agent_core::time::WallTime;
-use agent_core::view::{ClusterView, PgObservation, Server};
+use agent_core::view::{ClusterView, Server};
 use std::borrow::Cow;
 use std::time::Duration;
 
@@ -277,13 +277,14 @@ impl World {
             _ => {}
         }
         let shuts_down = |job: &Job| matches!(job.action, NodeAction::Shutdown { .. });
-        let decision = match mutant.is_none() && agent.job.as_ref().is_some_and(shuts_down) {
+        let mut decision = match mutant.is_none() && agent.job.as_ref().is_some_and(shuts_down) {
             true => node::decide_while_busy(&view, "shutdown"),
             false => node::decide(&view),
         };
         let NodeView { conf, memory, .. } = view;
         agent.conf = conf;
         agent.memory = memory;
+        self.review_if_stuck(node, &mut decision);
         self.check_explained(
             node,
             &decision.rule,
@@ -298,49 +299,6 @@ impl World {
         }
         for action in decision.actions {
             self.perform(node, action);
-        }
-    }
-
-    /// Records since when each condition has held. `adopting_since` is for a running primary that awaits its lease.
-    fn update_memory(&mut self, node: usize, state: &ClusterState, pg: &PgObservation) {
-        let now = self.nodes[node].clock.mono(self.now);
-        let reading = self.reading(node);
-        let me = id(node);
-        let agent = self.agent(node);
-        let has_valid_lease = agent
-            .holder
-            .as_ref()
-            .is_some_and(|holder| holder.is_valid(reading) && holder.epoch() == state.epoch);
-        let deadline = agent.holder.as_ref().and_then(|holder| holder.deadline());
-        let lease_left = deadline
-            .map(|deadline| reading.until_any(deadline))
-            .unwrap_or_default();
-        let memory = &mut agent.memory;
-        memory.recovery_stall.track(pg, now);
-        match &pg.server {
-            Server::Primary(primary) => {
-                memory.not_streaming_since = None;
-                memory.track_standbys(state, primary, &agent.reports, lease_left, now);
-                if state.holder == Some(me) && !has_valid_lease {
-                    memory.adopting_since.get_or_insert(now);
-                } else {
-                    memory.adopting_since = None;
-                }
-            }
-            Server::Standby(standby) => {
-                memory.adopting_since = None;
-                memory.absent_since.clear();
-                memory.failed_copy_sources.clear();
-                if standby.receiver.is_some() {
-                    memory.not_streaming_since = None;
-                } else {
-                    memory.not_streaming_since.get_or_insert(now);
-                }
-            }
-            _ => {
-                memory.adopting_since = None;
-                memory.not_streaming_since = None;
-            }
         }
     }
 
@@ -379,6 +337,9 @@ impl World {
                     self.reload_server(node, &conf);
                 }
                 self.propose(node, command);
+            }
+            NodeAction::HastenShutdown => {
+                self.agent(node).memory.hastened_postmaster = self.observe(node).postmaster_pid;
             }
             NodeAction::OpenClientGate { epoch } => self.open_client_gate(node, epoch),
             NodeAction::MarkSync { rule, from_zero } => {

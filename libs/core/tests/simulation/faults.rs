@@ -57,6 +57,10 @@ pub enum FaultEvent {
         node: usize,
     },
     FinalCheckEnds,
+    /// During the final check, an operator requests a failover.
+    FailOverFrom {
+        primary: usize,
+    },
     /// An operator runs `pg_promote()`.
     PromoteManually {
         node: usize,
@@ -113,7 +117,10 @@ impl World {
         // Recovery events of earlier faults must not undo the final check's fault.
         let is_allowed_during_final_check = matches!(
             event,
-            FaultEvent::FinalCheckEnds | FaultEvent::TurnedOff { .. } | FaultEvent::PoweredOn { .. }
+            FaultEvent::FinalCheckEnds
+                | FaultEvent::FailOverFrom { .. }
+                | FaultEvent::TurnedOff { .. }
+                | FaultEvent::PoweredOn { .. }
         );
         if matches!(self.final_check, FinalCheck::Running { .. }) && !is_allowed_during_final_check {
             return;
@@ -124,6 +131,7 @@ impl World {
                 self.after(0, Event::CheckConvergence);
             }
             FaultEvent::FinalCheckEnds => self.end_final_check(),
+            FaultEvent::FailOverFrom { primary } => self.request_failover_from(primary),
             FaultEvent::TurnedOff { by, target, epoch } => self.finish_turn_off(by, target, epoch),
             FaultEvent::PoweredOn { node } if self.is_failed_by_final_check(node) => {}
             FaultEvent::StartAgent { node } | FaultEvent::PoweredOn { node } => {
@@ -265,6 +273,7 @@ impl World {
                     self.disturb_datagrams(holder, duration);
                 }
             }
+            Fault::StuckServer => _ = self.get_stuck(node),
             Fault::DiskLoss => self.lose_disk(node),
             Fault::ManualPromotion => self.schedule_manual_promotion(duration),
             // The next primary will crash. The flag decides whether the other data nodes also lose their disks.

@@ -45,6 +45,8 @@ enum PrimaryFailure {
     OutboundCut,
     /// The primary's lease renewals arrive, but the replies are dropped.
     RepliesDropped,
+    /// The server has a fault of the `stuck` module.
+    Stuck,
 }
 
 const PRIMARY_FAILURES: [PrimaryFailure; 8] = [
@@ -79,6 +81,10 @@ impl World {
             && state.settings.timing.lease_ms > 500
         {
             failure = PrimaryFailure::Isolated;
+        }
+        let stuck_for = self.fail_by_getting_stuck(primary);
+        if stuck_for.is_some() {
+            failure = PrimaryFailure::Stuck;
         }
         self.trace(|| format!("--- final check: {failure:?} n{}", primary + 1));
         self.final_check = FinalCheck::Running {
@@ -132,7 +138,7 @@ impl World {
         // The new primary replays its backlog, and a standby does so before it connects.
         let replay_time = 2 * self.plan.replay_lag.iter().copied().max().unwrap_or_default();
         self.after(
-            failover_limit_ms * MS + replay_time,
+            failover_limit_ms * MS + replay_time + stuck_for.unwrap_or_default(),
             Event::Fault(FaultEvent::FinalCheckEnds),
         );
         true

@@ -251,7 +251,9 @@ impl World {
                 self.agent(node).memory.reinit_requested = false;
                 self.keep_restored(node);
             }
-            NodeAction::Stop | NodeAction::Restart if same_server => self.kill_server(node),
+            NodeAction::Stop | NodeAction::Restart | NodeAction::AbortShutdown if same_server => {
+                self.kill_server(node)
+            }
             NodeAction::StopDiverged { epoch, .. } => {
                 if same_server {
                     self.kill_server(node);

@@ -48,6 +48,7 @@ mod replication;
 mod reports;
 mod rng;
 mod stonith;
+mod stuck;
 mod suspension;
 mod tags;
 mod tasks;

@@ -77,6 +77,18 @@ pub enum Mutant {
     NoPledgeRepair,
     /// A rule change discards the old synchronous rule when it begins instead of when it completes.
     RuleReplacedAtBegin,
+    /// A lease holder whose data directory is unusable keeps its lease.
+    UnusableDataKeepsLease,
+    /// A lease holder whose server hangs in its shutdown keeps its lease.
+    HungShutdownKeepsLease,
+    /// A lease holder whose server hangs in its startup keeps its lease.
+    HungStartupKeepsLease,
+    /// A standby that hangs in its shutdown is never restarted.
+    HungStandbyShutdownIgnored,
+    /// A primary that rejects its agent counts as starting.
+    RefusalCountsAsStartup,
+    /// A primary that rejects its agent does not yield to a manual failover.
+    FailoverNeedsSession,
     /// The guard process does not kill the server when the lease expires.
     GuardSleeps,
     /// A suspended server resumes after a reply to a probe, which is a renewal without a promise.
@@ -127,7 +139,7 @@ impl Mutant {
 
     /// Mutants that must be caught without the faults in `Fault::DEEP`, which affect disks, timelines and addresses.
     /// Their runs omit those faults, which would only make the triggering sequences rarer.
-    pub const PLAIN: [Mutant; 31] = [
+    pub const PLAIN: [Mutant; 37] = [
         Mutant::PromiseAsShortAsLease,
         Mutant::PromiseShortened,
         Mutant::DeadlineFromReply,
@@ -155,6 +167,12 @@ impl Mutant {
         Mutant::HolderNeverReleases,
         Mutant::NoPledgeRepair,
         Mutant::RuleReplacedAtBegin,
+        Mutant::UnusableDataKeepsLease,
+        Mutant::HungShutdownKeepsLease,
+        Mutant::HungStartupKeepsLease,
+        Mutant::HungStandbyShutdownIgnored,
+        Mutant::RefusalCountsAsStartup,
+        Mutant::FailoverNeedsSession,
         Mutant::GuardSleeps,
         Mutant::ThawedByAProbe,
         Mutant::FailedFreezeIgnored,
@@ -195,6 +213,12 @@ impl Mutant {
             Mutant::PromiseShortened => {
                 Some(&[Fault::Settings, Fault::Settings, Fault::Datagrams, Fault::OneWay])
             }
+            Mutant::UnusableDataKeepsLease
+            | Mutant::HungShutdownKeepsLease
+            | Mutant::HungStartupKeepsLease
+            | Mutant::HungStandbyShutdownIgnored
+            | Mutant::RefusalCountsAsStartup
+            | Mutant::FailoverNeedsSession => Some(&[Fault::StuckServer]),
             Mutant::UnknownLagIsNone => Some(&[
                 Fault::PrimaryHostDown,
                 Fault::PrimaryHostDown,

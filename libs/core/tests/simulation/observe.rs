@@ -6,10 +6,13 @@ use crate::mutants::Mutant;
 use crate::postgres::{RunState, SYSTEM, Sender};
 use crate::raft::id;
 use crate::world::World;
+use agent_core::cluster::ClusterState;
+use agent_core::decide::node::LeaseView;
 use agent_core::ids::DataId;
 use agent_core::pg::{ControlFile, Lsn, TimelineId};
 use agent_core::probe_results::{ProbeResults, ProbeStatus};
 use agent_core::view::{PgObservation, PrimaryView, Receiver, Server, StandbyConnection, StandbyView};
+use std::time::Duration;
 
 impl World {
     /// Returns the observation that this node's agent version would make.
@@ -63,7 +66,14 @@ impl World {
                 read_only: false,
             }),
         };
+        let condition = match condition {
+            Server::NoData | Server::Busy { .. } => condition,
+            _ => self.observe_stuck(node).unwrap_or(condition),
+        };
         PgObservation {
+            postmaster_pid: i32::try_from(server.generation)
+                .ok()
+                .filter(|_| server.run != RunState::Down),
             control: server.data.map(|data| ControlFile {
                 system_id: SYSTEM,
                 state: data.state,
@@ -83,6 +93,55 @@ impl World {
             unrecovered: server.data.is_some_and(|data| data.unrecovered),
             not_streaming: self.divergence_from_source(node),
             ..PgObservation::new(condition, 150_018)
+        }
+    }
+
+    /// Records since when each condition has held. `adopting_since` is for a running primary that awaits its lease.
+    pub fn update_memory(&mut self, node: usize, state: &ClusterState, pg: &PgObservation) {
+        let now = self.nodes[node].clock.mono(self.now);
+        let reading = self.reading(node);
+        let me = id(node);
+        let agent = self.agent(node);
+        let has_valid_lease = agent
+            .holder
+            .as_ref()
+            .is_some_and(|holder| holder.is_valid(reading) && holder.epoch() == state.epoch);
+        let deadline = agent.holder.as_ref().and_then(|holder| holder.deadline());
+        let lease_left = deadline
+            .map(|deadline| reading.until_any(deadline))
+            .unwrap_or_default();
+        let memory = &mut agent.memory;
+        let lease = LeaseView {
+            epoch: state.epoch,
+            valid: has_valid_lease,
+            ..LeaseView::default()
+        };
+        // A simulated server's only sign of progress is a change in its observation.
+        memory.stall.track(pg, &lease, Duration::MAX, now);
+        match &pg.server {
+            Server::Primary(primary) => {
+                memory.not_streaming_since = None;
+                memory.track_standbys(state, primary, &agent.reports, lease_left, now);
+                if state.holder == Some(me) && !has_valid_lease {
+                    memory.adopting_since.get_or_insert(now);
+                } else {
+                    memory.adopting_since = None;
+                }
+            }
+            Server::Standby(standby) => {
+                memory.adopting_since = None;
+                memory.absent_since.clear();
+                memory.failed_copy_sources.clear();
+                if standby.receiver.is_some() {
+                    memory.not_streaming_since = None;
+                } else {
+                    memory.not_streaming_since.get_or_insert(now);
+                }
+            }
+            _ => {
+                memory.adopting_since = None;
+                memory.not_streaming_since = None;
+            }
         }
     }
 

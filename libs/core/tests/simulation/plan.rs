@@ -80,6 +80,8 @@ pub enum Fault {
     Rollout,
     /// One transaction writes so much WAL that the replay backlog affects the choice of a primary.
     BulkLoad,
+    /// A server hangs in its startup or shutdown, has an unusable data directory, or rejects its agent.
+    StuckServer,
 }
 
 impl Fault {
@@ -391,6 +393,9 @@ impl Plan {
             self.longest_checkpoint = *rng.pick(&[500, 500, 6_000]) * MS;
             self.faults
                 .extend(Fault::WITH_TASKS.into_iter().filter(|_| rng.chance(300)));
+        }
+        if rng.chance(150) {
+            self.faults.push(Fault::StuckServer);
         }
     }
 

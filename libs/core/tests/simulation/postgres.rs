@@ -179,6 +179,8 @@ pub struct Server {
     pub hung_until: Time,
     /// Only the postmaster is dead. The sessions continue until this time.
     pub orphaned_until: Option<Time>,
+    /// How the server is stuck, and in which generation.
+    pub stuck: Option<(crate::stuck::Stuck, u64)>,
 }
 
 /// An event inside a server.
@@ -239,6 +241,7 @@ impl Server {
             hung_since: 0,
             hung_until: 0,
             orphaned_until: None,
+            stuck: None,
         }
     }
 

@@ -35,6 +35,7 @@ mod slots;
 mod standby_liveness;
 mod stonith;
 mod tags;
+mod tenure;
 mod unhealthy;
 mod upgrade;
 mod upgrade_inheritance;

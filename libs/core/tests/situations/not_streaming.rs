@@ -302,7 +302,8 @@ fn starting_server_reports_what_blocks_it() {
     let starting = |seconds: u64, diagnosis: StreamingDiagnosis| {
         let mut view = not_streaming_for(&state, 0, diagnosis);
         let diagnosis = view.pg.not_streaming.take();
-        view.pg = observed(Server::STARTUP, ControlState::InArchiveRecovery, 2);
+        let phase = agent_core::view::ServerPhase::WaitingForWal;
+        view.pg = observed(Server::Starting { phase }, ControlState::InArchiveRecovery, 2);
         view.pg.control.as_mut().expect("has data").min_recovery = Lsn(300);
         view.pg.not_streaming = diagnosis.map(|diagnosis| StreamingDiagnosis {
             replays: Some(ReplayProgress {

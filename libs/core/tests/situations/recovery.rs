@@ -10,10 +10,12 @@ use agent_core::ids::Epoch;
 use agent_core::pg::ControlState::{self, InArchiveRecovery, InCrashRecovery};
 use agent_core::pg::{Lsn, TimelineId};
 use agent_core::time::MonoTime;
-use agent_core::view::Server;
+use agent_core::view::{Server, ServerPhase};
+use std::time::Duration;
 
 #[derive(Clone, Copy)]
 struct Situation {
+    phase: ServerPhase,
     control: ControlState,
     /// The time between the two observations of the starting server.
     waited_ms: u64,
@@ -26,6 +28,7 @@ struct Situation {
 }
 
 const STALLED: Situation = Situation {
+    phase: ServerPhase::WaitingForWal,
     control: InArchiveRecovery,
     waited_ms: 61_000,
     needs: 200,
@@ -37,17 +40,31 @@ const STALLED: Situation = Situation {
 fn outcome(situation: Situation) -> (bool, Option<String>) {
     let mut state = serving(SyncMode::Quorum);
     state.timeline = TimelineId(3);
-    let mut view = node_view(N2, &state, observed(Server::STARTUP, situation.control, 2));
+    let mut view = node_view(
+        N2,
+        &state,
+        observed(
+            Server::Starting {
+                phase: situation.phase,
+            },
+            situation.control,
+            2,
+        ),
+    );
     view.holder = Some(report(N1, primary(at(3, 300), situation.fork, 1, &[])).into());
     (view.memory.lineage, view.conf, view.pledge) = (None, None, Epoch(situation.pledge));
     for (needs, elapsed) in [(200, 0), (situation.needs, situation.waited_ms)] {
         view.pg.control.as_mut().expect("has data").min_recovery = Lsn(needs);
         view.now = MonoTime(NOW.0 + elapsed);
-        view.memory.recovery_stall.track(&view.pg, view.now);
+        view.memory
+            .stall
+            .track(&view.pg, &view.lease, Duration::MAX, view.now);
     }
     let stops = decide(&view).actions == [NodeAction::Stop];
     view.pg.server = Server::Down;
-    view.memory.recovery_stall.track(&view.pg, view.now);
+    view.memory
+        .stall
+        .track(&view.pg, &view.lease, Duration::MAX, view.now);
     match decide(&view).actions.pop() {
         Some(NodeAction::Start { conf }) => (stops, conf.upstream.map(|upstream| upstream.application_name)),
         other => panic!("{other:?}"),
@@ -72,6 +89,14 @@ fn advancing_or_diverged_recovery_is_not_restarted() {
         },
         Situation {
             control: InCrashRecovery,
+            ..STALLED
+        },
+        Situation {
+            phase: ServerPhase::Startup,
+            ..STALLED
+        },
+        Situation {
+            phase: ServerPhase::Replaying,
             ..STALLED
         },
         Situation { fork: 150, ..STALLED },

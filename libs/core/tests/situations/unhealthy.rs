@@ -146,7 +146,7 @@ fn slow_probe_below_hang_timeout_triggers_nothing() {
     let state = serving(SyncMode::Quorum);
     let decision = decide(&primary_view(&state, hung(999)));
     assert!(
-        decision.actions.is_empty() && decision.reasons.is_empty(),
+        decision.actions.is_empty() && decision.reasons.iter().all(|reason| reason.open),
         "{decision:?}"
     );
     assert_only_reported(

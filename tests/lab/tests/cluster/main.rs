@@ -66,6 +66,7 @@ mod site_safety;
 mod stalls;
 mod standby;
 mod standby_copies;
+mod stuck_servers;
 mod suspension;
 mod switchover;
 mod tablespaces;

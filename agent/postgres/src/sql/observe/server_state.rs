@@ -6,7 +6,7 @@ use crate::configuration::conf_state::ConfirmedConf;
 use crate::sql::status_query::{StatusRow, parse_upstream, timeline_of_walfile};
 use crate::wal::wal_files;
 use agent_core::pg::{Position, TimelineHistory};
-use agent_core::view::{PrimaryView, Receiver, Server, StandbyConnection, StandbyView};
+use agent_core::view::{PrimaryView, Receiver, Server, ServerPhase, StandbyConnection, StandbyView};
 use std::sync::atomic::Ordering;
 
 impl Observer<'_> {
@@ -28,11 +28,13 @@ impl Observer<'_> {
         .unwrap_or(unresponsive)
     }
 
-    /// A standby whose end of WAL is not known yet counts as starting. Reporting too low a position could lose an
+    /// A standby whose end of WAL is not known yet counts as replaying. Reporting too low a position could lose an
     /// acknowledged commit beyond it.
     fn standby_state(self, status: StatusRow) -> Server {
         let Some(position) = self.position_of(&status) else {
-            return Server::STARTUP;
+            return Server::Starting {
+                phase: ServerPhase::Replaying,
+            };
         };
         Server::Standby(StandbyView {
             position,

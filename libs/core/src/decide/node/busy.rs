@@ -1,7 +1,7 @@
-//! Decisions while the agent is running an operation on the server. The operation is not disturbed unless the server
-//! must be stopped.
+//! Decisions while the agent is running an operation on the server, or its node loop is blocked. The operation is not
+//! disturbed unless the lease must be released.
 
-use super::{Decision, NodeAction, NodeView, fence_if_unhealthy, fenced, primary, unhealthy};
+use super::{Decision, NodeAction, NodeView, tenure, unhealthy};
 use crate::reason::Reason;
 
 /// Decides while `operation` is running. Observations may show a partial change, so ordinary decisions are postponed.
@@ -9,20 +9,9 @@ use crate::reason::Reason;
 /// it.
 #[must_use]
 pub fn decide_while_busy(view: &NodeView<'_>, operation: &str) -> Decision<NodeAction> {
-    // This node is the primary (`holder`) of the current epoch, its numbered term, and has not yet fenced its server in
-    // that epoch. To fence a server is to kill it, so that it acknowledges no more writes.
-    let is_holder = view.state.holder == Some(view.me) && view.lease.fenced < view.state.epoch;
-    let manual_fence = || {
-        let fence = view.state.fenced.get(&view.me)?;
-        Some(fenced::decide(view, fence))
-    };
-    let stop = is_holder.then(|| {
-        fence_if_unhealthy(view)
-            .or_else(manual_fence)
-            .or_else(|| primary::fence_if_powered_off(view))
-            .or_else(|| primary::yield_to_manual_failover(view))
-    });
-    let mut decision = stop.flatten().unwrap_or_else(|| {
+    let tenure = tenure::assess(view, Some(operation));
+    let release = tenure.as_ref().and_then(|tenure| tenure.decision(view));
+    let mut decision = release.unwrap_or_else(|| {
         Decision::wait(
             "server-at-work",
             Reason::blocked(
@@ -32,6 +21,16 @@ pub fn decide_while_busy(view: &NodeView<'_>, operation: &str) -> Decision<NodeA
             ),
         )
     });
+    decision.reasons.extend(tenure.map(|tenure| tenure.reason()));
     decision.reasons.extend(unhealthy::reasons(view));
     decision
+}
+
+/// Decides for the health monitor whether the primary must be killed, as [`decide_while_busy`] does.
+///
+/// This needs no [`NodeMemory`](super::NodeMemory) and tolerates an outdated observation, so it can be called while the
+/// node loop is blocked on a disk.
+#[must_use]
+pub fn fence_if_unhealthy(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
+    tenure::assess(view, Some("a health check"))?.decision(view)
 }

@@ -1,29 +1,24 @@
-//! Decisions for a manually fenced node. Its server is stopped and stays down until `pgctl unfence`.
+//! Decisions for a manually fenced node. Its server is stopped and stays down until `pgctl unfence`. A lease holder
+//! first releases its lease (`tenure`).
 
-use super::{Decision, NodeAction, NodeView};
-use crate::cluster::ManualFence;
+use super::{Decision, NodeAction, NodeView, restoring};
 use crate::reason::Reason;
-use crate::view::Server;
 
-pub(super) fn decide(view: &NodeView<'_>, fence: &ManualFence) -> Decision<NodeAction> {
-    let epoch = view.state.epoch;
-    let reason = Reason::blocked(
+/// Returns the blocked check of a fenced node; `None` if this node is not fenced.
+pub(super) fn reason(view: &NodeView<'_>) -> Option<Reason> {
+    let fence = view.state.fenced.get(&view.me)?;
+    Some(Reason::blocked(
         "not-fenced-by-hand",
         format!("this node was fenced manually: {}", fence.reason),
         format!("Run \"pgctl unfence {}\".", view.state.name_of(view.me)),
-    );
-    // This node is the primary (`holder`) of the current epoch, its numbered term, and has not yet killed its server in
-    // that epoch.
-    if view.state.holder == Some(view.me) && view.lease.fenced < epoch {
-        // `Fence` also notifies the other nodes that the server has stopped, so they can fail over immediately.
-        let why = "an operator fenced this node".to_owned();
-        return Decision::execute("fenced-by-hand", NodeAction::Fence { epoch, why }).with_reason(reason);
-    }
-    match &view.pg.server {
-        Server::NoData | Server::Down => Decision::wait("fenced-by-hand", reason),
-        Server::Unusable { .. } | Server::Busy { .. } => Decision::wait("fenced-by-hand", reason),
-        Server::Starting { .. } | Server::Standby(_) | Server::Primary(_) | Server::Unresponsive { .. } => {
-            Decision::execute("fenced-by-hand", NodeAction::Stop).with_reason(reason)
-        }
-    }
+    ))
+}
+
+/// Returns the decision for a fenced node; `None` if this node is not fenced.
+pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
+    let reason = reason(view)?;
+    Some(match restoring::is_up(&view.pg.server) {
+        true => Decision::execute("fenced-by-hand", NodeAction::Stop).with_reason(reason),
+        false => Decision::wait("fenced-by-hand", reason),
+    })
 }

@@ -2,7 +2,7 @@
 //!
 //! There is one way to become primary: a server always starts as a standby, and is promoted under a grant
 //! ([`primary`]). A server that is found writable without a grant is killed. Every other server follows the lease
-//! holder ([`standby`]), or waits.
+//! holder ([`standby`]), or waits. Before anything else, the lease holder must justify keeping its lease ([`tenure`]).
 //!
 //! Terms (see `docs/safety.md`):
 //!
@@ -19,29 +19,32 @@ mod fenced;
 mod not_streaming;
 mod paused;
 mod primary;
-mod recovery_stall;
 mod reinit;
 mod removed;
 mod replay;
 mod restarts;
 mod restoring;
+mod retry;
 mod site;
 mod slots;
+mod stall;
 mod standby;
 mod standby_liveness;
+mod stopping;
 mod successor;
 mod sync;
+mod tenure;
 mod unhealthy;
 mod upgrading;
 
-pub use busy::decide_while_busy;
+pub use busy::{decide_while_busy, fence_if_unhealthy};
 pub use config_alerts::Effect;
 pub use copy_source::{CopySource, FIND_BACKUP_RULE};
-pub use recovery_stall::RecoveryStallDetector;
 pub use reinit::REINIT_REQUESTED;
 pub use replay::{ReplayUrgency, replay_urgency};
+pub use stall::StallDetector;
 pub use standby_liveness::StandbyLiveness;
-pub use unhealthy::{HEALTH_CHECKS, fence_if_unhealthy};
+pub use unhealthy::HEALTH_CHECKS;
 
 mod grants;
 
@@ -142,8 +145,10 @@ pub struct NodeMemory {
     pub standby_liveness: StandbyLiveness,
     /// Since when this standby has not been streaming although it has an upstream.
     pub not_streaming_since: Option<MonoTime>,
-    /// Detects that the server's recovery makes no progress.
-    pub recovery_stall: RecoveryStallDetector,
+    /// Detects that a server which is not serving makes no progress.
+    pub stall: StallDetector,
+    /// The postmaster whose shutdown the agent has turned into a fast one.
+    pub hastened_postmaster: Option<i32>,
     /// The switchover whose preparatory checkpoint has completed.
     pub checkpoint_for: Option<RequestId>,
     /// Since when a newly started agent has been waiting for a lease for the primary that it found running.
@@ -268,6 +273,10 @@ pub enum NodeAction {
     Restart,
     /// Shuts the server down cleanly and issues the fence receipt.
     Shutdown { epoch: Epoch },
+    /// Turns the shutdown in progress into a fast one, without waiting for it.
+    HastenShutdown,
+    /// Kills a server whose shutdown has stalled.
+    AbortShutdown,
     /// Runs a checkpoint before a switchover, which shortens the shutdown.
     Checkpoint { request: RequestId },
     /// Writes a WAL marker after every WAL sender has been notified of the rule. `from_zero` is set if commits
@@ -324,24 +333,35 @@ impl Grant {
     }
 }
 
-/// The delay before a failed long job is retried.
-const JOB_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// The maximum delay between two copies. The delay grows because each copy forces a checkpoint and a WAL switch on its
-/// source.
-const MAX_COPY_RETRY_DELAY: Duration = Duration::from_secs(30);
-
 /// Returns the next actions for this node's server.
 #[must_use]
 pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
     if let Some(decision) = removed::decide(view) {
         return decision;
     }
+    let tenure = tenure::assess(view, None);
+    let release = tenure.as_ref().and_then(|tenure| tenure.decision(view));
+    let mut decision = decide_with_divergence(view, release);
+    decision.reasons.extend(tenure.map(|tenure| tenure.reason()));
+    decision.reasons.extend(unhealthy::reasons(view));
+    decision.reasons.extend(config_alerts::reasons(view));
+    decision.reasons.extend(slots::not_ready(view));
+    decision
+}
+
+/// Returns `release`, the decision that ends this node's epoch, or else the decision for its role. Also marks a data
+/// directory that was written to without a grant.
+fn decide_with_divergence(
+    view: &NodeView<'_>,
+    release: Option<Decision<NodeAction>>,
+) -> Decision<NodeAction> {
     // If the server was writable without a grant, its data has diverged. `divergence` then describes the evidence.
     let divergence = ungranted_write(view);
-    let mut decision = match (&view.pg.server, divergence) {
+    let is_down = view.pg.server == Server::Down && release.is_none();
+    match divergence {
         // A grant that this agent has not seen yet may explain why the server was writable. Do not start the server
         // meanwhile, because a start as a standby would erase the evidence.
-        (Server::Down, Some(why)) if !has_seen_all_grants(view) => {
+        Some(why) if is_down && !has_seen_all_grants(view) => {
             let reason = Reason::blocked(
                 "newest-epoch-known",
                 format!(
@@ -362,21 +382,16 @@ pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
                 })),
             }
         }
-        (Server::Down, Some(why)) => {
+        Some(why) if is_down => {
             Decision::execute("written-without-a-grant", NodeAction::MarkDiverged { why })
         }
         // Stop the server first, then mark the data directory.
-        (_, Some(why)) if has_seen_all_grants(view) => {
-            decide_by_role(view).then(NodeAction::MarkDiverged { why })
-        }
+        Some(why) if has_seen_all_grants(view) => release
+            .unwrap_or_else(|| decide_by_role(view))
+            .then(NodeAction::MarkDiverged { why }),
         // Do not mark the data yet, because a grant may still be missing from this agent's state.
-        (_, Some(_)) => decide_by_role(view),
-        (_, None) => fence_if_unhealthy(view).unwrap_or_else(|| decide_by_role(view)),
-    };
-    decision.reasons.extend(unhealthy::reasons(view));
-    decision.reasons.extend(config_alerts::reasons(view));
-    decision.reasons.extend(slots::not_ready(view));
-    decision
+        Some(_) | None => release.unwrap_or_else(|| decide_by_role(view)),
+    }
 }
 
 /// Dispatches to the first module that applies: special states such as a manual fence or a restore come first, and then
@@ -406,12 +421,13 @@ fn decide_by_role(view: &NodeView<'_>) -> Decision<NodeAction> {
         Server::NoData | Server::Down | Server::Starting { .. } | Server::Standby(_) => {}
         Server::Primary(_) | Server::Unresponsive { .. } => {}
     }
-    if let Some(fence) = view.state.fenced.get(&view.me) {
-        return fenced::decide(view, fence);
+    if let Some(decision) = stopping::decide(view) {
+        return restarts::prepare_switchover(view, decision);
     }
-    if let (Some(ours), Some(found)) = (view.state.system_id, view.pg.system_id())
-        && ours != found
-    {
+    if let Some(decision) = fenced::decide(view) {
+        return decision;
+    }
+    if let Some((ours, found)) = view.state.system_id.zip(view.foreign_system_id()) {
         return foreign_data(ours, found);
     }
     if let Some(decision) = restoring::decide(view) {
@@ -448,6 +464,17 @@ fn foreign_data(cluster_system_id: SystemId, found: SystemId) -> Decision<NodeAc
 }
 
 impl NodeView<'_> {
+    /// Returns whether this node holds a valid lease for the current epoch.
+    fn has_lease(&self) -> bool {
+        self.lease.valid && self.lease.epoch == self.state.epoch
+    }
+
+    /// Returns the data directory's system identifier if it is not the cluster's.
+    fn foreign_system_id(&self) -> Option<SystemId> {
+        let ours = self.state.system_id?;
+        self.pg.system_id().filter(|found| *found != ours)
+    }
+
     fn without_upstream(&self) -> Conf {
         Conf::without_upstream(&self.state, self.me)
     }
@@ -527,31 +554,6 @@ impl NodeView<'_> {
     fn without_stream_for(&self) -> Duration {
         let since = self.memory.not_streaming_since;
         since.map_or(Duration::ZERO, |since| self.now.since(since))
-    }
-
-    /// Like `may_retry`, with an exponential backoff for copies.
-    fn may_copy(&self) -> Result<(), MonoTime> {
-        // The delay doubles with each failure after the first. The limit on the doublings keeps the shift small.
-        let doublings = self.memory.jobs_failed.saturating_sub(1).min(8);
-        let pause = JOB_RETRY_DELAY
-            .saturating_mul(1 << doublings)
-            .min(MAX_COPY_RETRY_DELAY);
-        match self.memory.job_failed_at {
-            Some(at) if self.now < at.plus(pause) => Err(at.plus(pause)),
-            _ => self.may_retry(),
-        }
-    }
-
-    /// Checks whether a failed long job (such as a copy or rewind) or a crash-looping server may be retried now. The
-    /// error is the earliest time for the retry.
-    fn may_retry(&self) -> Result<(), MonoTime> {
-        match self.memory.job_failed_at {
-            Some(at) if self.now < at.plus(JOB_RETRY_DELAY) => Err(at.plus(JOB_RETRY_DELAY)),
-            _ => match restarts::start_delay(self) {
-                Some(left) => Err(self.now.plus(left)),
-                None => Ok(()),
-            },
-        }
     }
 }
 

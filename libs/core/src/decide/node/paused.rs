@@ -13,11 +13,8 @@ pub(super) fn restrict(view: &NodeView<'_>, decision: Decision<NodeAction>) -> D
     };
     let stops_standby = decision.actions.iter().any(NodeAction::stops_standby);
     let may_start = view.memory.stopped_by_agent || restarts::is_this_nodes_turn(view);
-    // A manual failover also works during a pause, and needs the old primary to release its lease.
-    let kills_primary = matches!(decision.actions.as_slice(), [NodeAction::Fence { .. }]);
-    let yields_to_failover = kills_primary && view.state.manual_failover.is_some();
     let (detail, hint) = match view.pg.server {
-        Server::Down | Server::NoData if !may_start && !yields_to_failover => (
+        Server::Down | Server::NoData if !may_start => (
             "PostgreSQL is not running",
             "Run \"pgctl resume\", or start PostgreSQL manually.",
         ),

@@ -9,8 +9,7 @@
 //! * If the operator commits, that node becomes the primary (`holder`) of a new epoch, a numbered period with at most
 //!   one primary. The `primary` module then promotes it like any standby; this module never promotes.
 //!
-//! `view.memory.restored` is set while this node's data directory belongs to a restore. `view.lease.fenced` is the
-//! latest epoch whose server this agent has stopped.
+//! `view.memory.restored` is set while this node's data directory belongs to a restore.
 
 use super::{Decision, NodeAction, NodeView, RestoredData};
 use crate::cluster::{ClusterState, Command, InPlaceRestore, RestoreCommand, RestorePhase, RestoreReached};
@@ -54,10 +53,9 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
         };
     }
     let running = running?;
-    let is_holder = view.state.holder == Some(view.me);
     // Once the old data directory is set aside, no server of the old epoch can run here.
     let has_old_data = view.memory.restored.is_none();
-    // In the first phase, only the primary has something to do.
+    // In the first phase, the primary stops (`tenure`), and the standbys keep running to receive its WAL.
     if running.phase == RestorePhase::Stopping {
         if !has_old_data {
             return Some(wait(
@@ -65,11 +63,8 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
                 "this node is already restoring, but the agent's cluster state is out of date",
             ));
         }
-        return is_holder.then(|| stop_for_restore(view));
-    }
-    // The restore has moved on without this primary having confirmed its stop, so it must still stop.
-    if is_holder && has_old_data && view.lease.fenced < view.state.epoch {
-        return Some(stop_for_restore(view));
+        let is_holder = view.state.holder == Some(view.me);
+        return is_holder.then(|| wait(view, "the cluster is stopped for an in-place restore"));
     }
     Some(if running.node == view.me {
         restore(view, running)
@@ -90,31 +85,6 @@ fn wait(view: &NodeView<'_>, detail: &str) -> Decision<NodeAction> {
         "restore-under-way",
         Reason::blocked(RESTORE_CHECK_ID, detail, hint),
     )
-}
-
-/// Stops the primary and confirms that to the other nodes, which can then proceed immediately. A running primary is
-/// shut down cleanly, and a server in any other state is killed (`Fence`). Once the server has stopped, `once_stopped`
-/// supplies the decision.
-pub(super) fn stop_primary(
-    view: &NodeView<'_>,
-    why: &str,
-    once_stopped: impl Fn(&str) -> Decision<NodeAction>,
-) -> Decision<NodeAction> {
-    let epoch = view.state.epoch;
-    match &view.pg.server {
-        _ if view.lease.fenced >= epoch => once_stopped(why),
-        Server::Primary(_) => Decision::execute("stop-the-primary", NodeAction::Shutdown { epoch }),
-        _ => {
-            let why = why.to_owned();
-            Decision::execute("end-the-epoch", NodeAction::Fence { epoch, why })
-        }
-    }
-}
-
-fn stop_for_restore(view: &NodeView<'_>) -> Decision<NodeAction> {
-    stop_primary(view, "the cluster is stopped for an in-place restore", |why| {
-        wait(view, why)
-    })
 }
 
 /// Keeps the server stopped on a node that does not perform the restore.

@@ -8,13 +8,13 @@
 //! `line` means timeline history and `came-off` means succeeded.
 
 use super::not_streaming::{self, Remedy};
-use super::{Conf, Decision, NodeAction, NodeView, restoring};
+use super::{Conf, Decision, NodeAction, NodeView};
 use crate::cluster::{Command, SitePhase, SourceSite};
 use crate::ids::NodeId;
 use crate::reason::Reason;
 use crate::streaming_diagnosis::UpstreamAnswer;
 use crate::time::WallTime;
-use crate::view::{Server, StandbyView, Upstream};
+use crate::view::{Server, ServerPhase, StandbyView, Upstream};
 use std::time::Duration;
 
 /// The ID of the check that `pgctl explain` shows as blocked in a standby cluster.
@@ -30,15 +30,14 @@ const REMEDY_DELAY: Duration = Duration::from_secs(60);
 /// Returns this node's decision in a standby cluster; `None` if the ordinary rules apply.
 pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let following = view.state.following.as_ref()?;
-    // The cluster is still becoming a standby cluster. Only its primary has something to do, which is to stop.
+    // The cluster is still becoming a standby cluster. Its primary has stopped (`tenure`), and waits.
     if following.phase == SitePhase::Stopping {
-        let stopped = |detail: &str| {
-            let hint = "The servers restart as standbys after a majority of the voters confirms the stop.";
-            Decision::wait("site-stopping", Reason::blocked(BLOCKED_CHECK_ID, detail, hint))
-        };
-        let why = "the cluster is stopped to become a standby cluster";
-        let is_holder = view.state.holder == Some(view.me);
-        return is_holder.then(|| restoring::stop_primary(view, why, stopped));
+        let reason = Reason::blocked(
+            BLOCKED_CHECK_ID,
+            "the cluster is stopped to become a standby cluster",
+            "The servers restart as standbys after a majority of the voters confirms the stop.",
+        );
+        return (view.state.holder == Some(view.me)).then(|| Decision::wait("site-stopping", reason));
     }
     let Some(leader) = view.state.creator else {
         let reason = Reason::blocked(
@@ -127,7 +126,9 @@ fn decide_for_starting_server(view: &NodeView<'_>, wanted: &Conf) -> Decision<No
         .is_some_and(|conf| conf.upstream != wanted.upstream);
     // Restart only to switch to another upstream, and only once a test connection to the current one has a result
     // (`answer`).
-    match is_outdated && wanted.upstream.is_some() && diagnosis.answer.is_some() {
+    // A server that is replaying while it serves reads is left alone, and reconfigured afterward.
+    let serves_reads = view.pg.server.phase() == Some(ServerPhase::Replaying);
+    match is_outdated && !serves_reads && wanted.upstream.is_some() && diagnosis.answer.is_some() {
         true => Decision::execute("restart-to-stream", NodeAction::Stop).with_reason(reason),
         false => Decision::wait("server-replays", reason),
     }

@@ -23,8 +23,7 @@ use crate::ids::NodeId;
 use crate::pg::{ControlState, Position};
 use crate::reason::Reason;
 use crate::sabotage::Rule;
-use crate::view::{Server, StandbyView};
-use startup::wait_for_startup;
+use crate::view::{Server, ServerPhase, StandbyView};
 use std::time::Duration;
 
 /// How long a streaming problem must last before the server is stopped for a restart, a rewind or a copy.
@@ -39,6 +38,8 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
     if !pledged && view.can_reinitialize() {
         return reinitialize(view, holder, super::REINIT_REQUESTED);
     }
+    // A restart needs no session, so it also applies to a server that the agent cannot query.
+    let restart_if_due = || restarts::restart_if_due(view).filter(|_| !pledged);
     match &view.pg.server {
         // A writable server here belongs to an earlier epoch at best, so it is fenced (killed) for the previous one.
         Server::Primary(_) => Decision::execute(
@@ -54,24 +55,20 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
         Server::NoData => copy_source::decide(view, holder),
         Server::Down => start_or_repair(view, holder, pledged),
         Server::Standby(_) if pledged => stay_disconnected(view),
-        Server::Standby(standby) => {
-            restarts::restart_if_due(view).unwrap_or_else(|| follow(view, holder, standby))
+        Server::Standby(standby) => restart_if_due().unwrap_or_else(|| follow(view, holder, standby)),
+        Server::Starting { .. } if refuses_while_writable(view) => Decision::execute(
+            "writable-without-the-epoch",
+            NodeAction::Fence {
+                epoch: crate::ids::Epoch(epoch.0.saturating_sub(1)),
+                why: format!(
+                    "PostgreSQL is not in recovery, and node \"{}\" is the lease holder of epoch {epoch}",
+                    view.state.name_of(holder)
+                ),
+            },
+        ),
+        Server::Starting { phase } => {
+            restart_if_due().unwrap_or_else(|| startup::decide(view, holder, *phase, pledged))
         }
-        // `needs_wal` means that rewound or restored data needs WAL from an upstream to become consistent.
-        Server::Starting { .. } if view.memory.needs_wal && !pledged => {
-            continue_or_stop_recovery(view, holder)
-        }
-        // If recovery has stalled and another upstream has the WAL, stop the server to restart it with that one.
-        Server::Starting { .. } => match conf_for_stalled_recovery(view, holder) {
-            Some(conf)
-                if !pledged
-                    && view.memory.recovery_stall.is_stalled(view.now)
-                    && !has_upstream_of(view, &conf) =>
-            {
-                Decision::execute("stop-to-complete", NodeAction::Stop)
-            }
-            _ => wait_for_startup(view, holder, pledged),
-        },
         // An earlier agent left a hung primary that it could not kill.
         Server::Unresponsive { .. } if was_writable(view) && unhealthy::is_hung(view) => Decision::execute(
             "hung-without-the-epoch",
@@ -83,16 +80,32 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
                 ),
             },
         ),
-        Server::Unresponsive { why } => Decision::wait(
-            "server-unresponsive",
-            Reason::blocked(
-                "server-answers",
-                why.clone(),
-                "Wait for PostgreSQL to respond. If this persists, check the server log.",
-            ),
-        ),
+        Server::Unresponsive { why } => restart_if_due().unwrap_or_else(|| wait_for_response(why)),
         Server::Unusable { .. } | Server::Busy { .. } => Decision::idle("server-not-free"),
     }
+}
+
+fn wait_for_response(why: &str) -> Decision<NodeAction> {
+    let hint = "Wait for PostgreSQL to respond. If this persists, check the server log.";
+    Decision::wait(
+        "server-unresponsive",
+        Reason::blocked("server-answers", why, hint),
+    )
+}
+
+/// Describes a server that has never accepted a session of the agent.
+pub(super) fn refusal(view: &NodeView<'_>) -> String {
+    let cause = view
+        .pg
+        .last_error
+        .as_deref()
+        .unwrap_or("its socket does not accept connections");
+    format!("the agent cannot connect to PostgreSQL: {cause}")
+}
+
+/// Returns whether a server that rejects the agent has left recovery, and so may be accepting writes from others.
+pub(super) fn refuses_while_writable(view: &NodeView<'_>) -> bool {
+    view.pg.server.phase() == Some(ServerPhase::RefusingAgent) && was_writable(view)
 }
 
 /// Returns whether the control file shows that the server was last out of recovery.
@@ -260,31 +273,10 @@ fn with_recovering_name(view: &NodeView<'_>, mut conf: Conf) -> Conf {
 /// Returns the configuration for a server whose recovery has stalled, whatever the cause. A delayed standby is
 /// excluded, because it waits on purpose.
 fn conf_for_stalled_recovery(view: &NodeView<'_>, holder: NodeId) -> Option<Conf> {
-    let lacks_wal = view.memory.recovery_stall.has_stalled() && view.state.delay_ms(view.me) == 0;
+    let lacks_wal = view.memory.stall.lacks_wal() && view.state.delay_ms(view.me) == 0;
     match lacks_wal.then(|| missing_wal_source(view, holder))? {
         MissingWalSource::From(conf) => Some(*conf),
         MissingWalSource::Never | MissingWalSource::Undetermined => None,
-    }
-}
-
-/// Returns whether the server already uses the upstream of `conf`. Compares only the address, because other settings
-/// are no reason to interrupt a recovery.
-fn has_upstream_of(view: &NodeView<'_>, conf: &Conf) -> bool {
-    let address = |conf: &Conf| conf.upstream.as_ref().map(|it| (it.host.clone(), it.port));
-    view.conf.as_ref().and_then(address) == address(conf)
-}
-
-/// Stops a recovering server whose upstream must change. Until it accepts connections, only a restart can change that.
-fn continue_or_stop_recovery(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
-    match missing_wal_source(view, holder) {
-        MissingWalSource::From(conf) if view.conf.as_ref() == Some(&*conf) => {
-            // The upstream is already the right one. `false` means that the node has not pledged.
-            wait_for_startup(view, holder, false)
-        }
-        MissingWalSource::From(_) | MissingWalSource::Never => {
-            Decision::execute("stop-to-complete", NodeAction::Stop)
-        }
-        MissingWalSource::Undetermined => Decision::idle("server-starting"),
     }
 }
 

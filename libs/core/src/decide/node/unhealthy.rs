@@ -3,8 +3,8 @@
 //! The agent probes the server and its disks, and `view.pg.probes` has the results. For each probe, `silent_ms` is how
 //! long it has been unanswered, and `why` describes the problem.
 //!
-//! * **Hung server or stalled disk**: the server is fenced (killed, so that a failover follows) only on evidence that
-//!   it serves no client, and only if another node can take over. Anything less raises an alert.
+//! * **Hung server, stalled disk or lost files**: `tenure` releases the lease only on evidence that the server serves
+//!   no client, and only if another node can take over. Anything less raises an alert.
 //! * **Full WAL volume**: the primary switches over to a node with free space. If there is none, it stays the primary.
 //! * **Exhausted connections**: this is load, not failure, so it is only reported.
 //! * **Crash loop**: the node gives up the primary's lease, and restarts are delayed.
@@ -13,14 +13,14 @@
 //! working on the server.
 
 use super::successor::successor;
-use super::{Decision, NodeAction, NodeView};
-use crate::cluster::{Command, Switchover, SwitchoverPhase};
+use super::{NodeAction, NodeView};
+use crate::cluster::{Command, Switchover};
 use crate::ids::RequestId;
 use crate::probe_results::{CRASH_LOOP_THRESHOLD, CRASH_WINDOW_MS, ProbeResults};
 use crate::reason::Reason;
 use crate::time::WallTime;
 use crate::units::Size;
-use crate::view::Server;
+use crate::view::{Server, ServerPhase};
 use std::time::Duration;
 
 /// The IDs of the checks whose failure is a health problem of the node.
@@ -44,48 +44,48 @@ const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
 /// The interval after which a failed switchover is attempted again.
 const SWITCHOVER_RETRY_MS: u64 = 60_000;
 
-/// Decides whether the primary must be killed because it hangs or its disk has stalled.
-///
-/// Apart from the probe results, this function uses no input that a hung disk or a busy main loop could make stale, so
-/// it can be called concurrently with that loop.
-#[must_use]
-pub fn fence_if_unhealthy(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
+pub(super) const FOREIGN_DATA: &str = "the data directory was replaced by that of another database cluster";
+
+/// Returns the rule ID and the description of a problem for which the lease holder should give way to another node.
+pub(super) fn fatal_problem(view: &NodeView<'_>) -> Option<(&'static str, String)> {
     // `just_resumed` means that the server was frozen until a moment ago, so its probes are overdue for that reason.
-    if !serves_under_lease(view) || view.lease.just_resumed || no_action_hint(view).is_some() {
+    if !view.has_lease() || view.lease.just_resumed || no_action_hint(view).is_some() {
         return None;
     }
-    let epoch = view.state.epoch;
-    // `successor` succeeds only if another node can take over.
-    if let Some((path, why)) = stalled_disk(view)
-        && successor(view).is_ok()
-    {
-        return Some(Decision::execute(
-            "disk-stalls",
-            NodeAction::Fence {
-                epoch,
-                why: format!("the disk of \"{path}\" {why}"),
-            },
-        ));
+    let may_be_primary = match &view.pg.server {
+        Server::Primary(_) | Server::Unresponsive { .. } => true,
+        Server::Starting {
+            phase: ServerPhase::RefusingAgent,
+        } => true,
+        // Recovery can saturate a disk, and has its own measure of progress.
+        Server::Standby(_) | Server::Starting { .. } => return None,
+        Server::NoData | Server::Unusable { .. } | Server::Down | Server::Busy { .. } => false,
+    };
+    if let Some((path, why)) = stalled_disk(view) {
+        return Some(("disk-stalls", format!("the disk of \"{path}\" {why}")));
+    }
+    if !may_be_primary {
+        return None;
+    }
+    let (probes, limit) = (&view.pg.probes, view.state.settings.hang_after_ms);
+    if view.foreign_system_id().is_some() {
+        return Some(("holder-data-unusable", FOREIGN_DATA.to_owned()));
+    }
+    // Open sessions can outlive their files for a while, but no client can connect again.
+    if view.pg.files_deleted && probes.fresh.silent_ms >= limit {
+        let why = "the data directory was deleted, and PostgreSQL accepts no new session";
+        return Some(("holder-lost-its-data", why.to_owned()));
     }
     // The server hangs if it has served no one for `hang_after_ms`, and its disk is not the cause.
-    if !is_waiting_for_disk(&view.pg.probes)
-        && view.pg.probes.unavailable_ms() >= view.state.settings.hang_after_ms
-        && successor(view).is_ok()
-    {
-        let (probe_name, probe) = view.pg.probes.slowest();
-        return Some(Decision::execute(
-            "server-hangs",
-            NodeAction::Fence {
-                epoch,
-                why: format!(
-                    "the health probe for {probe_name} has had no answer for {}: {}",
-                    format_seconds(probe.silent_ms),
-                    probe.why
-                ),
-            },
-        ));
-    }
-    None
+    (!is_waiting_for_disk(probes) && probes.unavailable_ms() >= limit).then(|| {
+        let (probe_name, probe) = probes.slowest();
+        let silent = format_seconds(probe.silent_ms);
+        let why = format!(
+            "the health probe for {probe_name} has had no answer for {silent}: {}",
+            probe.why
+        );
+        ("server-hangs", why)
+    })
 }
 
 /// Proposes a switchover if the WAL volume is full, before the server crashes.
@@ -137,7 +137,7 @@ pub(super) fn is_hung(view: &NodeView<'_>) -> bool {
 }
 
 /// Returns whether a disk probe is late. A restart does not help a server that is waiting for its disk.
-fn is_waiting_for_disk(probes: &ProbeResults) -> bool {
+pub(super) fn is_waiting_for_disk(probes: &ProbeResults) -> bool {
     probes
         .slowest_disk()
         .is_some_and(|disk| disk.write_probe.is_late())
@@ -154,24 +154,6 @@ fn stalled_disk(view: &NodeView<'_>) -> Option<(String, String)> {
             format!("has not completed a write for {silent}: {}", disk.write_probe.why),
         )
     })
-}
-
-/// Returns whether this node runs the primary under a valid lease (the time-limited permission to be primary) for the
-/// current epoch, its numbered term, and is not stopping for a switchover.
-fn serves_under_lease(view: &NodeView<'_>) -> bool {
-    let epoch = view.state.epoch;
-    let stopping = view
-        .state
-        .switchover
-        .as_ref()
-        .is_some_and(|running| running.from == view.me && running.phase == SwitchoverPhase::Stopping);
-    // `lease.fenced` is the latest epoch in which this agent has stopped its server.
-    view.state.holder == Some(view.me)
-        && view.lease.valid
-        && view.lease.epoch == epoch
-        && view.lease.fenced < epoch
-        && !stopping
-        && matches!(view.pg.server, Server::Primary(_) | Server::Unresponsive { .. })
 }
 
 /// Returns a hint if a pause or maintenance keeps the agent from acting on a health problem.

@@ -15,14 +15,8 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
             Reason::blocked("no-upgrade-in-the-way", detail, hint),
         )
     };
-    // `holder` is the primary, and `epoch` numbers its term. `lease.fenced` is the latest epoch whose server this node
-    // has stopped, so a lower value means that the primary has yet to stop.
-    if view.state.holder == Some(view.me) && view.lease.fenced < view.state.epoch {
-        let why = "the cluster is stopped for a major upgrade";
-        return Some(restoring::stop_primary(view, why, wait_for_upgrade));
-    }
     if phase == UpgradePhase::Stopping {
-        // The primary has stopped, and waits. The standbys get `None`: they keep running under the ordinary rules, to
+        // The primary has stopped (`tenure`), and waits. The standbys keep running under the ordinary rules, to
         // receive the remaining WAL.
         return (view.state.holder == Some(view.me))
             .then(|| wait_for_upgrade("the cluster is stopped for pg_upgrade"));

@@ -1,17 +1,76 @@
-//! Decides for a standby that does not accept connections yet.
+//! Decides for a standby that is starting, replays its local WAL, or rejects the agent.
+//!
+//! Slow replay is never a reason for a restart. The agent restarts a stalled server only if its startup process is seen
+//! waiting for WAL.
 //!
 //! `holder` is the primary. `pledged` means that a failover is in progress and this node has durably abandoned the old
 //! primary, so its WAL position must not change.
 
-use super::super::{Conf, Decision, NodeAction, NodeView, recovery_stall};
-use super::{REPLAY_STALL_THRESHOLD, apply_remedy};
+use super::super::{Conf, Decision, NodeAction, NodeView, not_streaming, stall};
+use super::{
+    MissingWalSource, REPLAY_STALL_THRESHOLD, apply_remedy, conf_for_stalled_recovery, missing_wal_source,
+    refusal, wait_for_response,
+};
 use crate::ids::NodeId;
 use crate::reason::Reason;
+use crate::view::ServerPhase;
 use std::time::Duration;
+
+pub(super) fn decide(
+    view: &NodeView<'_>,
+    holder: NodeId,
+    phase: ServerPhase,
+    pledged: bool,
+) -> Decision<NodeAction> {
+    let diagnosis = view.pg.not_streaming.as_ref();
+    if let Some(remedy) = diagnosis.and_then(not_streaming::insufficient_settings) {
+        return Decision::execute("start-with-the-primarys-settings", NodeAction::Stop)
+            .with_reason(remedy.reason());
+    }
+    if phase == ServerPhase::RefusingAgent {
+        return wait_for_response(&refusal(view));
+    }
+    if pledged || phase == ServerPhase::Replaying {
+        return wait_for_startup(view, holder, pledged);
+    }
+    // `needs_wal` means that rewound or restored data needs WAL from an upstream to become consistent.
+    if view.memory.needs_wal {
+        return continue_or_stop_recovery(view, holder);
+    }
+    // If recovery has stalled and another upstream has the WAL, stop the server to restart it with that one.
+    let is_stalled = view.memory.stall.is_stalled_for_wal(&view.pg, view.now);
+    match conf_for_stalled_recovery(view, holder) {
+        Some(conf) if is_stalled && !has_upstream_of(view, &conf) => {
+            Decision::execute("stop-to-complete", NodeAction::Stop)
+        }
+        _ => wait_for_startup(view, holder, pledged),
+    }
+}
+
+/// Returns whether the server already uses the upstream of `conf`. Compares only the address, because other settings
+/// are no reason to interrupt a recovery.
+fn has_upstream_of(view: &NodeView<'_>, conf: &Conf) -> bool {
+    let address = |conf: &Conf| conf.upstream.as_ref().map(|it| (it.host.clone(), it.port));
+    view.conf.as_ref().and_then(address) == address(conf)
+}
+
+/// Stops a recovering server whose upstream must change. Until it accepts connections, only a restart can change that.
+fn continue_or_stop_recovery(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
+    match missing_wal_source(view, holder) {
+        MissingWalSource::From(conf) if view.conf.as_ref() == Some(&*conf) => {
+            // The upstream is already the right one. `false` means that the node has not pledged.
+            wait_for_startup(view, holder, false)
+        }
+        MissingWalSource::From(_) | MissingWalSource::Never => {
+            Decision::execute("stop-to-complete", NodeAction::Stop)
+        }
+        MissingWalSource::Undetermined => Decision::idle("server-starting"),
+    }
+}
 
 /// Decides for a server that is still replaying: it accepts no connections yet, or its end of WAL is unknown. It may
 /// lack WAL to finish.
-pub(super) fn wait_for_startup(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decision<NodeAction> {
+fn wait_for_startup(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decision<NodeAction> {
     const RULE: &str = "server-replays";
     if let Some(conf) = with_shorter_delay(view).filter(|_| !pledged) {
         return Decision::execute("shorten-the-delay", NodeAction::Configure { conf, lineage: None });
@@ -28,7 +87,7 @@ pub(super) fn wait_for_startup(view: &NodeView<'_>, holder: NodeId, pledged: boo
             "the server is replaying local WAL, and follows the primary only after reaching a consistent state",
             format!(
                 "Wait for replay to finish. If the server log shows that it waits for WAL for more than {} s, run \"pgctl reinit {}\".",
-                recovery_stall::STALLED_AFTER.as_secs(),
+                stall::WAL_WAIT_TIMEOUT.as_secs(),
                 view.state.name_of(view.me)
             ),
         ));
@@ -58,9 +117,10 @@ pub(super) fn wait_for_startup(view: &NodeView<'_>, holder: NodeId, pledged: boo
     let remedy_decision = is_stalled
         .then(|| apply_remedy(view, holder, stalled_for, RULE))
         .flatten();
+    // A pledged node takes no action, so that its reported position stays valid.
+    let may_stop = !pledged && view.pg.server.phase() == Some(ServerPhase::WaitingForWal);
     match remedy_decision {
-        // A pledged node takes no action, so that its reported position stays valid.
-        Some(remedy_decision) if remedy_decision.actions.is_empty() || !pledged => {
+        Some(remedy_decision) if remedy_decision.actions.is_empty() || may_stop => {
             remedy_decision.with_reason(progress)
         }
         _ => Decision::wait(RULE, progress),
