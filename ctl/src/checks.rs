@@ -97,17 +97,22 @@ impl CheckArgs {
     pub fn has_connection_string(&self) -> bool {
         !self.string.is_empty()
     }
+
+    /// Connects to the server that is to be checked.
+    pub async fn connect(&self) -> Result<Client, Failure> {
+        Server::parse(&self.string)?.connect(None).await
+    }
 }
 
 #[derive(Serialize)]
-struct Finding {
-    id: &'static str,
-    severity: Severity,
+pub struct Finding {
+    pub id: &'static str,
+    pub severity: Severity,
     /// `None` for a server-wide finding.
-    database: Option<String>,
-    evidence: String,
+    pub database: Option<String>,
+    pub evidence: String,
     /// A hint on how to fix the problem.
-    mend: String,
+    pub mend: String,
 }
 
 /// A check that could not run, so its result is unknown.
@@ -196,12 +201,22 @@ impl Report {
     }
 }
 
-/// Runs all checks, prints the findings, and returns the exit code.
+/// Runs all checks, prints their findings together with `others`, and returns the exit code.
 ///
 /// # Errors
 /// Fails if the server is unreachable.
-pub async fn run(format: Format, args: &CheckArgs, checks: &[Check]) -> Result<ExitCode, Failure> {
-    let report = collect_report(args, checks).await?;
+pub async fn run(
+    format: Format,
+    args: &CheckArgs,
+    checks: &[Check],
+    others: Vec<Finding>,
+) -> Result<ExitCode, Failure> {
+    let mut report = collect_report(args, checks).await?;
+    report.findings.extend(others);
+    // Sort by descending severity. The sort is stable, so checks otherwise keep their order.
+    report
+        .findings
+        .sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     match format {
         Format::Json => output::json(&report)?,
         Format::Table => report.show()?,
@@ -276,9 +291,5 @@ async fn collect_report(args: &CheckArgs, checks: &[Check]) -> Result<Report, Fa
             }),
         }
     }
-    // Sort by descending severity. The sort is stable, so checks otherwise keep their order.
-    report
-        .findings
-        .sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     Ok(report)
 }

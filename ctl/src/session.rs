@@ -65,6 +65,14 @@ impl Session {
         Session::new(vec![endpoint], timeout, self.trust.clone())
     }
 
+    /// Returns one session for each agent.
+    pub fn each_agent(&self) -> Vec<Session> {
+        let endpoints = self.endpoints.iter();
+        endpoints
+            .map(|endpoint| self.for_endpoint(endpoint.clone(), self.timeout))
+            .collect()
+    }
+
     /// Raises the response timeout to at least `timeout`.
     pub fn with_min_timeout(mut self, timeout: Duration) -> Session {
         self.timeout = self.timeout.max(timeout);

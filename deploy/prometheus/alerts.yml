@@ -150,3 +150,46 @@ groups:
         annotations:
           summary: "The check {{ $labels.check }} fails on {{ $labels.name }}"
           action: "Run `pgctl explain`."
+      - alert: PgctlNotWritable
+        # PgctlNoPrimary covers a cluster without a primary. This covers a primary that is read-only or cannot commit.
+        expr: max by (scope) (pgctl_cluster_available) == 0 and max by (scope) (pgctl_client_gate_open) == 1
+        for: 30s
+        labels: { severity: page }
+        annotations:
+          summary: "Cluster {{ $labels.scope }} has a primary, but is not accepting writes"
+          action: "Run `pgctl status`."
+      - alert: PgctlStateVolumeFailing
+        expr: pgctl_takeover_check_failing{check="state-volume"} == 1
+        for: 30s
+        labels: { severity: page }
+        annotations:
+          summary: "The state directory of the agent on {{ $labels.name }} is nearly full or not writable"
+          action: "Free space on the volume of `node.state_dir`. Run `pgctl status` for the cause."
+      - alert: PgctlTakeoverCheckFailing
+        expr: pgctl_takeover_check_failing{check!="state-volume"} == 1
+        for: 2m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.name }} fails the takeover check {{ $labels.check }}"
+          action: "Run `pgctl status` for the cause and the remedy."
+      - alert: PgctlNoFaultTolerance
+        # Remove this rule for a cluster of fewer than three agents, where it always fires.
+        expr: max by (scope) (pgctl_cluster_problem{problem=~"loss-is-fatal|loss-is-risky"}) == 1
+        for: 10m
+        labels: { severity: page }
+        annotations:
+          summary: "Cluster {{ $labels.scope }} would not, or might not, survive the loss of a node"
+          action: "Run `pgctl status` to see which node, and why."
+      - alert: PgctlNotSafe
+        expr: max by (scope) (pgctl_cluster_verdict{verdict="safe"}) == 0
+        for: 30m
+        labels: { severity: ticket }
+        annotations:
+          summary: "Cluster {{ $labels.scope }} has had a problem, or an unknown state, for 30 minutes"
+          action: "Run `pgctl status`."
+      - alert: PgctlFailoverHappened
+        expr: time() - max by (scope) (pgctl_last_failover_timestamp_seconds) < 3600
+        labels: { severity: ticket }
+        annotations:
+          summary: "The primary of cluster {{ $labels.scope }} failed {{ $value | humanizeDuration }} ago"
+          action: "Run `pgctl history` for the cause, and `pgctl status` to check that all nodes have rejoined."

@@ -7,12 +7,13 @@
 //! `epoch` is a numbered period with at most one holder.
 
 use super::feature_level::feature_level;
-use super::{milliseconds, restarts, site};
+use super::{assessment, milliseconds, restarts, site};
 use agent_core::cluster::{
     Cause, ClusterState, EpochRecord, FailoverRisk, Member, MemberKind, SwitchoverPhase, SyncMode,
     sync_mode_name,
 };
 use agent_core::decide::node::HEALTH_CHECKS;
+use agent_core::health::{Answer, Assessment, Evidence, assess};
 use agent_core::ids::NodeId;
 use agent_core::pg::{Lsn, Position};
 use agent_core::probe_results::Disk;
@@ -23,19 +24,18 @@ use agent_core::view::{
 };
 use agent_ports::{Consensus, Overview};
 use proto::control as wire;
-use std::time::Duration;
-
-/// A node is shown as silent if its report is older than this.
-const SILENT_AFTER: Duration = Duration::from_secs(10);
 
 /// Returns the cluster status according to this agent.
 pub(super) fn cluster(consensus: &dyn Consensus, overview: &dyn Overview) -> wire::Cluster {
     let state = consensus.state();
     let view = overview.view();
+    let evidence = assessment::evidence(&state, &view, consensus, overview);
     let inputs = StatusInputs {
         state: &state,
         view: &view,
-        raft_leader: consensus.raft_leader(),
+        raft_leader: evidence.raft_leader(consensus.raft_leader()),
+        assessment: assess(&evidence),
+        evidence,
         overview,
     };
     let name = |node: NodeId| state.name_of(node);
@@ -47,7 +47,7 @@ pub(super) fn cluster(consensus: &dyn Consensus, overview: &dyn Overview) -> wir
         epoch: state.epoch.0,
         holder: state.holder.map(name).unwrap_or_default(),
         timeline: state.timeline.0,
-        writable: inputs.writable(),
+        writable: inputs.assessment.available == Answer::Yes && !state.is_standby_cluster(),
         raft_leader: inputs.raft_leader.map(name).unwrap_or_default(),
         members: state
             .members
@@ -112,7 +112,7 @@ pub(super) fn cluster(consensus: &dyn Consensus, overview: &dyn Overview) -> wir
         last_restart,
         // Describes the replication from another cluster, if this is a standby cluster.
         site: site::describe(&state, &view),
-        safety: Some(inputs.safety()),
+        safety: Some(assessment::describe(&state, &inputs.assessment)),
         // The reason why all clients are rejected, or empty if they are accepted.
         clients_refused: state.clients.refused.clone().unwrap_or_default(),
         // The feature level is the protocol version that all agents understand.
@@ -128,64 +128,14 @@ struct StatusInputs<'a> {
     state: &'a ClusterState,
     view: &'a ClusterView,
     raft_leader: Option<NodeId>,
+    evidence: Evidence<'a>,
+    assessment: Assessment,
     overview: &'a dyn Overview,
 }
 
 impl StatusInputs<'_> {
     fn report(&self, node: NodeId) -> Option<&NodeReport> {
         self.view.reports.get(&node).map(|(_, report)| &**report)
-    }
-
-    /// Assesses which failures the cluster would survive and which period it can recover. Ignores outdated reports.
-    fn safety(&self) -> wire::Safety {
-        let max_report_age = self
-            .state
-            .settings
-            .timing
-            .lease()
-            .max(agent_core::health::PROBE_MAX_AGE);
-        let is_recent = |node| {
-            self.overview
-                .report_age(node)
-                .is_some_and(|age| age <= max_report_age)
-        };
-        let safety =
-            agent_core::health::assess(self.state, |node| self.report(node).filter(|_| is_recent(node)));
-        // Each loss is a hypothetical failure, with whether the cluster would survive it.
-        let losses = safety.losses.into_iter().map(|loss| wire::Loss {
-            lost: loss.lost,
-            survived: loss.survived,
-            consequence: loss.consequence.to_owned(),
-        });
-        let recoverable = safety.recoverable.as_ref();
-        wire::Safety {
-            available: safety.available,
-            warnings: safety.warnings,
-            losses: losses.collect(),
-            recoverable_from_unix_ms: recoverable.map(|period| period.from.0),
-            recoverable_to_unix_ms: recoverable.and_then(|period| Some(period.to?.0)),
-            backups_unix_ms: recoverable
-                .iter()
-                .flat_map(|period| &period.backups)
-                .map(|at| at.0)
-                .collect(),
-            // A drill is a test restore of a backup.
-            last_drill_unix_ms: safety.last_drill.map(|at| at.0),
-        }
-    }
-
-    /// Returns whether the primary accepts writes, according to a report whose lease cannot have expired yet.
-    fn writable(&self) -> bool {
-        let Some(holder) = self.state.holder.filter(|_| self.state.clients.refused.is_none()) else {
-            return false;
-        };
-        let lease = self.report(holder).and_then(|report| report.holder);
-        let age = self.overview.report_age(holder);
-        lease.zip(age).is_some_and(|(lease, age)| {
-            // `client_gate_open` means that the primary accepts writes. `left` is the lease time that remained when the
-            // report was made, so it must exceed the report's age.
-            lease.epoch == self.state.epoch && lease.client_gate_open && lease.left > age
-        })
     }
 
     fn primary_wal_end(&self) -> Option<Lsn> {
@@ -219,11 +169,6 @@ impl StatusInputs<'_> {
             .and_then(|report| report.holder)
             .filter(|lease| lease.epoch == self.state.epoch);
         let fencing = report.and_then(|report| report.fencing.as_ref());
-        // The remaining lease time of a node that has been replaced, but whose last report still shows a primary.
-        let former_lease_left = report
-            .and_then(|report| report.holder)
-            .filter(|_| self.state.holder != Some(node) && matches!(server, Some(Server::Primary(_))))
-            .map(|lease| lease.left);
         // The reason why this node is not promoted automatically, if there is one.
         let held_back = self.state.no_failover_reason(node);
         wire::Member {
@@ -231,7 +176,10 @@ impl StatusInputs<'_> {
             name: member.name.clone(),
             kind: kind_name(member.kind).to_owned(),
             role: role(member.kind, server).to_owned(),
-            state: member_state(member.kind, age, silent_after(former_lease_left), server).to_owned(),
+            role_label: self.evidence.role(node).to_owned(),
+            state: member_state(member.kind, report, self.evidence.is_silent(node)).to_owned(),
+            uptime_s: report.and_then(|report| report.uptime_s),
+            warnings: assessment::member_warnings(&self.assessment, node),
             // The addresses for other agents, for HTTP requests and for PostgreSQL clients.
             peer: member.peer.clone(),
             http: member.http.clone(),
@@ -486,31 +434,16 @@ fn role(kind: MemberKind, server: Option<&Server>) -> &'static str {
     }
 }
 
-/// Returns the report age beyond which a node is shown as silent.
-///
-/// For a replaced primary, this is the lease time that it had left when it reported, so that it is not shown as running
-/// after its lease has expired. The minimum of one second keeps it visible as running if its agent continues to report
-/// it as a primary.
-fn silent_after(former_lease_left: Option<Duration>) -> Duration {
-    former_lease_left.map_or(SILENT_AFTER, |left| {
-        left.clamp(Duration::from_secs(1), SILENT_AFTER)
-    })
-}
-
-/// Returns the state that is displayed for a member. `age` is the age of its last report, if there is one, and the
-/// member is `silent` if that exceeds `max_age`.
-fn member_state(
-    kind: MemberKind,
-    age: Option<Duration>,
-    max_age: Duration,
-    server: Option<&Server>,
-) -> &'static str {
-    match (age, server) {
-        (None, _) => "unknown",
-        (Some(age), _) if age > max_age => "silent",
-        (Some(_), None) if kind == MemberKind::Witness => "running",
-        (Some(_), None) => "unknown",
-        (Some(_), Some(server)) => match server {
+/// Returns the state that is displayed for a member, given its last report.
+fn member_state(kind: MemberKind, report: Option<&NodeReport>, is_silent: bool) -> &'static str {
+    let Some(report) = report else {
+        return "unknown";
+    };
+    match &report.pg {
+        _ if is_silent => "silent",
+        None if kind == MemberKind::Witness => "running",
+        None => "unknown",
+        Some(pg) => match &pg.server {
             Server::Primary(_) => "running",
             Server::Standby(standby) => match &standby.receiver {
                 Some(receiver) if receiver.streaming => "streaming",
@@ -524,21 +457,5 @@ fn member_state(
             Server::Busy { .. } => "busy",
             Server::Unresponsive { .. } => "unresponsive",
         },
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_former_primary_is_silent_once_its_reported_lease_has_expired() {
-        let ms = Duration::from_millis;
-        let silent =
-            |age, lease| member_state(MemberKind::Data, Some(ms(age)), silent_after(lease), None) == "silent";
-        // The arguments are the report's age in milliseconds and the lease time that a replaced primary had left.
-        assert!(silent(2_100, Some(ms(1_800))));
-        assert!(!silent(2_100, None));
-        assert!(!silent(100, Some(Duration::ZERO)));
     }
 }

@@ -282,8 +282,7 @@ impl Control for ControlService {
         let is_admin = agent_ports::connections::ClientIdentity::is_admin(&request);
         let assignments = request.into_inner().assignments;
         let state = self.consensus.state();
-        let watchdogs = settings::Watchdogs::from_reports(&state, &self.overview.view());
-        let mut check = settings::check_report(&state, &assignments, &watchdogs);
+        let mut check = settings::check_report(&state, &assignments, &*self.consensus, &*self.overview);
         let (proposed, _) = settings::apply_assignments(&state, &assignments);
         if check.problems.is_empty() {
             let problem =

@@ -5,6 +5,7 @@
 
 mod access;
 mod arguments;
+mod assessment;
 mod audit_log;
 mod authorize;
 mod cluster_status;

@@ -4,13 +4,14 @@
 //! involve the watchdog, a device that resets a machine whose agent hangs. In a `TimingCheck`, `rule` states one
 //! constraint, `arithmetic` shows its calculation, and `holds` says whether it is satisfied.
 
-use super::errors;
+use super::{assessment, errors};
 use agent_core::cluster::{AssignError, ClusterState, SETTING_KEYS, Settings};
+use agent_core::health::describe_fault_tolerance;
 use agent_core::redact::{KEEP_SECRETS, RedactedSettings};
 use agent_core::timing::{Timing, TimingCheck};
 use agent_core::view::ClusterView;
-use agent_ports::LocalServerControl;
 use agent_ports::suggest::closest_match;
+use agent_ports::{Consensus, LocalServerControl, Overview};
 use proto::control as wire;
 use std::collections::BTreeMap;
 use tonic::Status;
@@ -161,8 +162,12 @@ pub(super) fn validated_settings(
 pub(super) fn check_report(
     state: &ClusterState,
     assignments: &[wire::Assignment],
-    watchdogs: &Watchdogs,
+    consensus: &dyn Consensus,
+    overview: &dyn Overview,
 ) -> wire::SettingsCheck {
+    let view = overview.view();
+    let watchdogs = Watchdogs::from_reports(state, &view);
+    let evidence = assessment::evidence(state, &view, consensus, overview);
     let (new_settings, mut problems) = apply_assignments(state, assignments);
     problems.extend(watchdogs.problems(&new_settings.timing));
     let timing = new_settings
@@ -179,7 +184,7 @@ pub(super) fn check_report(
         problems,
         watchdog: watchdogs.checks(&new_settings.timing),
         // Describes which failures the cluster would survive with the new settings.
-        survives: Some(state.describe_fault_tolerance(&new_settings)),
+        survives: Some(describe_fault_tolerance(&evidence, &new_settings)),
     }
 }
 

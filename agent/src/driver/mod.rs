@@ -59,7 +59,9 @@ use std::time::{Duration, Instant};
 /// The agent's monotonic clock, used for everything except leases.
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
+    /// The instant at which the clock reads zero.
     started: Instant,
+    created: Instant,
 }
 
 impl Clock {
@@ -70,7 +72,14 @@ impl Clock {
             started: Instant::now()
                 .checked_sub(Duration::from_secs(3_600))
                 .unwrap_or_else(Instant::now),
+            created: Instant::now(),
         }
+    }
+
+    /// Returns the time since the agent started.
+    #[must_use]
+    pub fn uptime(&self) -> Duration {
+        self.created.elapsed()
     }
 
     /// Returns the current time, with millisecond resolution.

@@ -29,6 +29,7 @@ pub fn report(node: &Node) -> NodeReport {
     let progress = progress(node);
     let state = node.consensus.state();
     let lease = node.lease.status();
+    let observed_at = node.observed.borrow().as_ref().map(|(at, _)| *at);
     let pg = observation(node);
     let driver_state = node.lock_state();
     // Report the restart only once the new server responds or has failed. The last observation may still be of the old
@@ -78,6 +79,8 @@ pub fn report(node: &Node) -> NodeReport {
         }),
         explain: driver_state.explanation.reasons().to_vec(),
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
+        uptime_s: Some(node.clock.uptime().as_secs()),
+        observation_age_ms: observed_at.map(|at| node.clock.now().0.saturating_sub(at.0)),
         watchdog: node.watchdog.as_ref().map(|watchdog| watchdog.report()),
         fencing: node.server.as_ref().map(|_| fencing_report(node)),
         archive: node.archive.get().map(|archive| archive.borrow().clone()),

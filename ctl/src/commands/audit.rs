@@ -41,7 +41,7 @@ pub async fn run(
 ) -> Result<ExitCode, Failure> {
     match &args.verb {
         Some(Verb::Log(args)) => log::run(&ctx()?, args).await.map(|()| ExitCode::SUCCESS),
-        None => checks::run(format, &args.common, CHECKS).await,
+        None => checks::run(format, &args.common, CHECKS, Vec::new()).await,
     }
 }
 

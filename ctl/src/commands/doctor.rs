@@ -1,17 +1,19 @@
 //! `pgctl doctor`: checks a server for conditions that can lead to an outage, such as bloat, wraparound and retained
 //! WAL.
 
+mod cluster;
+
 use super::CommandContext;
 use crate::checks::{self, Check, Severity, database, host, server};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::saved_firewall;
-use agent_core::timing::TimingProfile;
 use std::process::ExitCode;
 
 /// Check a server for bloat, old transactions, retained WAL and invalid indexes
 ///
-/// On a node, it also names the fastest timing profile that the delays between the agents allow, and checks
+/// For a server that pgctl manages, it also reports the problems that `pgctl status` shows. On a node, it
+/// names the fastest timing profile that the delays between the agents allow, and checks
 /// that the saved firewall rules do not contain pgctl's nftables tables.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -41,43 +43,16 @@ pub async fn run(
     if args.metrics {
         return checks::metrics("pgctl_doctor_findings", &args.common, CHECKS).await;
     }
-    let code = checks::run(format, &args.common, CHECKS).await?;
-    // The server may belong to no cluster, and the user may have no access to its agents.
+    let status = cluster::status(ctx, &args.common).await?;
+    let findings = cluster::findings(status.as_ref());
+    let code = checks::run(format, &args.common, CHECKS, findings).await?;
     if format == Format::Table
         && !args.common.has_connection_string()
-        && let Ok(ctx) = ctx()
-        && let Ok(cluster) = ctx.session.cluster().await
+        && let Some(Ok(status)) = &status
     {
-        output::line(timing_advice(
-            cluster
-                .members
-                .iter()
-                .filter_map(|member| member.longest_silence_ms)
-                .max(),
-        ))?;
+        output::line(cluster::timing_advice(&status.members))?;
     }
     Ok(code)
-}
-
-/// Recommends a timing profile (a preset of the lease and failover timeouts), given the longest time for which one
-/// agent received nothing from another.
-fn timing_advice(longest_ms: Option<u64>) -> String {
-    let Some(longest_ms) = longest_ms else {
-        return "timing: the agents have not measured each other yet".to_owned();
-    };
-    let fastest = TimingProfile::ALL
-        .into_iter()
-        .find(|profile| profile.tolerates(longest_ms));
-    format!(
-        "timing: the longest silence between agents since they started was {longest_ms} ms; {}",
-        fastest.map_or_else(
-            || "no profile tolerates twice that, unless it was a planned outage".to_owned(),
-            |profile| format!(
-                "the fastest profile that tolerates twice that is \"{}\"",
-                profile.name()
-            )
-        )
-    )
 }
 
 /// The health checks. Each query returns one row per finding: the problem, and a hint on how to fix it.
@@ -215,22 +190,3 @@ const CHECKS: &[Check] = &[
          FROM pg_sequences WHERE increment_by > 0 AND NOT cycle AND last_value::numeric > 0.8 * max_value",
     ),
 ];
-
-#[cfg(test)]
-mod tests {
-    use super::timing_advice;
-
-    #[test]
-    fn timing_advice_needs_measurements_and_leaves_margin() {
-        for (ms, advice) in [
-            (158, "\"lan-fastest\""),
-            (233, "\"lan-fast\""),
-            (234, "\"default\""),
-            (584, "\"wan\""),
-            (2_400, "no profile"),
-        ] {
-            assert!(timing_advice(Some(ms)).contains(advice), "{ms}");
-        }
-        assert!(!timing_advice(None).contains("profile"));
-    }
-}

@@ -4,14 +4,14 @@
 //! with at most one primary. `trouble` is a member's current error, and `ailments` are its health problems. `site` is
 //! set in a standby cluster, which replicates from another cluster.
 
-use super::CommandContext;
 use super::site::describe_site;
+use super::{CommandContext, safety};
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes, or_dash, text_or_dash};
 use crate::quantity::quantity;
 use crate::wall_time::{format_duration, utc};
 use agent_core::units::Unit;
-use proto::control::{Cluster, Member};
+use proto::control::{Availability, Cluster, Member};
 use std::io::IsTerminal;
 use std::time::Duration;
 
@@ -49,7 +49,7 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
 }
 
 async fn show(ctx: &CommandContext) -> Result<(), Failure> {
-    let cluster = ctx.session.cluster().await?;
+    let cluster = safety::cluster(&ctx.session).await?;
     if ctx.format == Format::Json {
         return output::json(&cluster);
     }
@@ -73,18 +73,20 @@ async fn show(ctx: &CommandContext) -> Result<(), Failure> {
 
 /// Summarizes the cluster's state in one line.
 pub fn headline(cluster: &Cluster) -> String {
+    let verdict = safety::verdict_note(cluster).map(|note| format!(", {note}"));
+    let verdict = verdict.unwrap_or_default();
     if let Some(site) = cluster.site.as_ref().filter(|site| site.phase != "stopping") {
-        return format!("{}: read-only, {}", cluster.name, describe_site(site));
+        return format!("{}: read-only, {}{verdict}", cluster.name, describe_site(site));
     }
     let holder = if cluster.holder.is_empty() {
         "no primary yet".to_owned()
     } else {
         format!("primary {} (epoch {})", cluster.holder, cluster.epoch)
     };
-    let writable = if cluster.writable {
-        "writable"
-    } else {
-        "NOT WRITABLE: see `pgctl explain`"
+    let writable = match safety::availability(cluster) {
+        _ if cluster.writable => "writable",
+        Availability::Unknown => "UNKNOWN whether it accepts writes: see `pgctl status`",
+        _ => "NOT WRITABLE: see `pgctl explain`",
     };
     let sync = cluster.sync.clone().unwrap_or_default();
     let sync = match (sync.required, sync.members.is_empty()) {
@@ -100,19 +102,23 @@ pub fn headline(cluster: &Cluster) -> String {
         .as_ref()
         .map(|pause| format!(", PAUSED ({})", limits::one_line(&pause.reason)))
         .unwrap_or_default();
-    format!("{}: {holder}, {writable}, {sync}{paused}", cluster.name)
+    format!("{}: {holder}, {writable}, {sync}{paused}{verdict}", cluster.name)
+}
+
+/// Returns the role to display. A node that has stopped reporting keeps its last reported `role`, so a former primary
+/// has another label.
+pub(super) fn role(member: &Member) -> &str {
+    match (member.role_label.as_str(), member.role.as_str()) {
+        // Older agents send no label.
+        ("", "primary") if member.state == "silent" && !member.holder => "was primary",
+        ("", role) | (role, _) => role,
+    }
 }
 
 pub(super) fn row(member: &Member) -> Vec<String> {
-    // A node that has stopped reporting (state `silent`) keeps its last reported role. Label a former primary, so that
-    // the table shows only one primary.
-    let role = match member.role.as_str() {
-        "primary" if member.state == "silent" && !member.holder => "was primary",
-        role => role,
-    };
     vec![
         member.name.clone(),
-        role.to_owned(),
+        role(member).to_owned(),
         member.state.clone(),
         or_dash(member.timeline),
         or_dash(member.lsn.as_deref()),
@@ -143,7 +149,7 @@ pub fn notes(member: &Member) -> Vec<String> {
     if !member.trouble.is_empty() {
         notes.push(member.trouble.clone());
     }
-    notes.extend(member.ailments.iter().cloned());
+    notes.extend(member.ailments.iter().chain(&member.warnings).cloned());
     if let Some(fence) = &member.fenced {
         notes.push(format!("FENCED manually ({})", fence.reason));
     }

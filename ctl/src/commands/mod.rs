@@ -109,7 +109,7 @@ pub async fn run(cli: Cli) -> Result<ExitCode, Failure> {
         Command::List(args) => list::run(&ctx()?, &args).await,
         Command::Topology(args) => topology::run(&ctx()?, &args).await,
         Command::Status(args) if args.nagios => {
-            return safety::check(async { ctx()?.session.cluster().await }.await);
+            return safety::check(async { safety::settled_cluster(&ctx()?.session).await }.await);
         }
         Command::Init(args) => setup::init(globals(), &args).await,
         Command::Join(args) => setup::join(globals(), &args).await,

@@ -1,18 +1,155 @@
-//! Formats the agent's assessment of the cluster for `pgctl status` and `pgctl top`: whether it is available, which
-//! failures it survives, and its recovery window.
+//! Fetches and formats the agents' assessment of the cluster: whether it is available, its problems, which failures it
+//! survives, and its recovery window. Nothing is judged here.
 
 use crate::failure::Failure;
 use crate::output;
+use crate::session::Session;
 use crate::wall_time::utc;
-use proto::control::{Cluster, Safety};
+use proto::control::{Availability, Cluster, Loss, LossOutcome, Problem, ProblemSeverity, Safety, Verdict};
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+/// How long each further agent may take to give a better answer.
+const OTHER_AGENT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a check waits for missing evidence, as after an agent's start or the election of a Raft leader.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(4);
+const SETTLE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Returns the cluster status. If the first agent does not know whether the cluster is available, as when it is
+/// isolated, the others are asked too.
+pub(super) async fn cluster(session: &Session) -> Result<Cluster, Failure> {
+    let is_known = |cluster: &Cluster| availability(cluster) != Availability::Unknown;
+    let first = session.cluster().await?;
+    if is_known(&first) {
+        return Ok(first);
+    }
+    for agent in session.each_agent() {
+        if let Ok(Ok(other)) = tokio::time::timeout(OTHER_AGENT_TIMEOUT, agent.cluster()).await
+            && other.cluster_id == first.cluster_id
+            && is_known(&other)
+        {
+            return Ok(other);
+        }
+    }
+    Ok(first)
+}
+
+/// Like [`cluster`], but waits briefly until availability is known.
+pub(super) async fn cluster_for_check(session: &Session) -> Result<Cluster, Failure> {
+    poll_while(session, |cluster| availability(cluster) == Availability::Unknown).await
+}
+
+/// Like [`cluster`], but waits briefly until the verdict is known and the synchronous set has stopped changing.
+pub(super) async fn settled_cluster(session: &Session) -> Result<Cluster, Failure> {
+    poll_while(session, |cluster| {
+        verdict(cluster) == Verdict::Unknown || cluster.sync.as_ref().is_some_and(|sync| sync.changing)
+    })
+    .await
+}
+
+async fn poll_while(session: &Session, is_unsettled: impl Fn(&Cluster) -> bool) -> Result<Cluster, Failure> {
+    let begun = Instant::now();
+    loop {
+        let cluster = cluster(session).await?;
+        if !is_unsettled(&cluster) || begun.elapsed() >= SETTLE_TIMEOUT {
+            return Ok(cluster);
+        }
+        tokio::time::sleep(SETTLE_INTERVAL).await;
+    }
+}
+
+pub(super) fn availability(cluster: &Cluster) -> Availability {
+    let safety = cluster.safety.as_ref();
+    safety.map_or(Availability::Unspecified, Safety::availability)
+}
+
+/// Returns the verdict. An older agent sends only whether the cluster is available, and its warnings.
+fn verdict(cluster: &Cluster) -> Verdict {
+    let Some(safety) = &cluster.safety else {
+        return Verdict::Unspecified;
+    };
+    match safety.verdict() {
+        Verdict::Unspecified if !safety.available => Verdict::Unavailable,
+        Verdict::Unspecified if safety.warnings.is_empty() => Verdict::Safe,
+        Verdict::Unspecified => Verdict::Degraded,
+        verdict => verdict,
+    }
+}
+
+/// Returns the problems. An older agent sends only their summaries.
+pub(super) fn problems(safety: &Safety) -> Vec<Problem> {
+    if !safety.problems.is_empty() {
+        return safety.problems.clone();
+    }
+    let problem = |summary: &String| Problem {
+        summary: summary.clone(),
+        ..Problem::default()
+    };
+    safety.warnings.iter().map(problem).collect()
+}
+
+/// Returns a problem's summary, followed by its cause.
+pub(super) fn with_cause(problem: &Problem) -> String {
+    match problem.cause.as_str() {
+        "" => problem.summary.clone(),
+        cause => format!("{}: {cause}", problem.summary),
+    }
+}
+
+fn critical_problem(cluster: &Cluster) -> Option<&Problem> {
+    let mut problems = cluster.safety.iter().flat_map(|safety| &safety.problems);
+    problems.find(|problem| problem.severity() == ProblemSeverity::Critical)
+}
+
+/// Returns the end of the headline of an available cluster that is not safe.
+pub(super) fn verdict_note(cluster: &Cluster) -> Option<&'static str> {
+    match verdict(cluster) {
+        Verdict::Degraded => Some("DEGRADED: see `pgctl status`"),
+        Verdict::Unknown if availability(cluster) == Availability::Available => {
+            Some("fault tolerance UNKNOWN: see `pgctl status`")
+        }
+        _ => None,
+    }
+}
+
+/// Implements `status --check`.
+pub(super) fn require_writable(cluster: &Cluster) -> Result<(), Failure> {
+    let name = &cluster.name;
+    let (id, message) = match critical_problem(cluster) {
+        None if cluster.writable => return Ok(()),
+        Some(_) if cluster.writable => (
+            "writes-at-risk",
+            format!("writes to cluster \"{name}\" are at risk"),
+        ),
+        _ if availability(cluster) == Availability::Unknown => (
+            "not-writable",
+            format!("could not determine whether cluster \"{name}\" accepts writes"),
+        ),
+        _ => (
+            "not-writable",
+            format!("cluster \"{name}\" does not accept writes"),
+        ),
+    };
+    let cause = cluster.safety.as_ref().and_then(|safety| safety.problems.first());
+    let (message, hint) = match cause.filter(|it| it.severity() != ProblemSeverity::Warning) {
+        Some(problem) => (format!("{message}: {}", problem.summary), problem.remedy.clone()),
+        None => (message, "Run \"pgctl explain\".".to_owned()),
+    };
+    Err(Failure::Refused {
+        id: id.to_owned(),
+        message,
+        hint,
+    })
+}
 
 /// Prints one line and returns the exit code of a Nagios plugin.
 pub(super) fn check(cluster: Result<Cluster, Failure>) -> Result<ExitCode, Failure> {
     let (code, text) = nagios_status(&cluster);
+    // Nagios takes whatever follows a vertical bar as performance data.
     output::one_line(format!(
-        "{}: {text}",
-        ["OK", "WARNING", "CRITICAL", "UNKNOWN"][usize::from(code)]
+        "{}: {}",
+        ["OK", "WARNING", "CRITICAL", "UNKNOWN"][usize::from(code)],
+        text.replace('|', "/")
     ))?;
     Ok(ExitCode::from(code))
 }
@@ -27,54 +164,72 @@ fn nagios_status(cluster: &Result<Cluster, Failure>) -> (u8, String) {
         Err(failure) => return (3, failure.message()),
     };
     let name = &cluster.name;
-    match &cluster.safety {
-        None => (
+    let problems = cluster.safety.iter().flat_map(problems);
+    let mut texts: Vec<String> = problems.map(|problem| with_cause(&problem)).collect();
+    let (code, lead) = match verdict(cluster) {
+        Verdict::Safe => (
+            0,
+            Some(format!("cluster \"{name}\" survives the loss of any node")),
+        ),
+        Verdict::Degraded if critical_problem(cluster).is_some() => (2, None),
+        Verdict::Degraded => (1, None),
+        Verdict::Unavailable => (2, Some(format!("cluster \"{name}\" is unavailable"))),
+        Verdict::Unknown => (3, None),
+        Verdict::Unspecified => (
             3,
-            format!("the agent of cluster \"{name}\" is too old for this check"),
+            Some(format!(
+                "the agent of cluster \"{name}\" is too old for this check"
+            )),
         ),
-        Some(safety) if !safety.available => (
-            2,
-            [
-                vec![format!("cluster \"{name}\" is unavailable")],
-                safety.warnings.clone(),
-            ]
-            .concat()
-            .join("; "),
-        ),
-        Some(safety) if !safety.warnings.is_empty() => (1, safety.warnings.join("; ")),
-        Some(_) => (0, format!("cluster \"{name}\" survives the loss of any node")),
+    };
+    texts.splice(..0, lead);
+    (code, texts.join("; "))
+}
+
+/// How much of each problem to show.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Detail {
+    Summaries,
+    Causes,
+}
+
+fn loss_label(loss: &Loss) -> &'static str {
+    match loss.outcome() {
+        _ if loss.survived => "survives loss of",
+        LossOutcome::AtRisk => "at risk without",
+        LossOutcome::Unknown => "unknown without",
+        _ => "stops without",
     }
 }
 
 /// Returns labeled lines for display. Failures with the same consequence share one line.
-pub(super) fn facts(safety: &Safety) -> Vec<(&'static str, String)> {
-    let mut facts: Vec<_> = safety
-        .warnings
-        .iter()
-        .map(|warning| ("WARNING", warning.clone()))
-        .collect();
+pub(super) fn facts(safety: &Safety, detail: Detail) -> Vec<(&'static str, String)> {
+    let mut facts = Vec::new();
+    for problem in problems(safety) {
+        let label = match problem.severity() {
+            ProblemSeverity::Critical => "CRITICAL",
+            ProblemSeverity::Unknown => "UNKNOWN",
+            ProblemSeverity::Warning | ProblemSeverity::Unspecified => "WARNING",
+        };
+        facts.push((label, problem.summary));
+        let details = [("  cause", problem.cause), ("  hint", problem.remedy)].into_iter();
+        facts.extend(details.filter(|(_, text)| detail == Detail::Causes && !text.is_empty()));
+    }
     // Each entry of `losses` is a hypothetical failure: what is lost, whether the cluster survives, and the result.
-    let mut consequences: Vec<(bool, &str)> = safety
+    let mut consequences: Vec<(bool, &'static str, &str)> = safety
         .losses
         .iter()
-        .map(|loss| (!loss.survived, loss.consequence.as_str()))
+        .map(|loss| (!loss.survived, loss_label(loss), loss.consequence.as_str()))
         .collect();
     consequences.sort_unstable();
     consequences.dedup();
-    for (is_fatal, consequence) in consequences {
+    for (_, label, consequence) in consequences {
         let lost = safety
             .losses
             .iter()
             .filter(|loss| loss.consequence == consequence);
         let lost: Vec<&str> = lost.map(|loss| loss.lost.as_str()).collect();
-        facts.push((
-            if is_fatal {
-                "stops without"
-            } else {
-                "survives loss of"
-            },
-            format!("{}: {consequence}", lost.join(" or ")),
-        ));
+        facts.push((label, format!("{}: {consequence}", lost.join(" or "))));
     }
     // Describe the recovery window, the last backup and the last restore drill (a test restore).
     if let Some(from) = safety.recoverable_from_unix_ms {
@@ -91,4 +246,58 @@ pub(super) fn facts(safety: &Safety) -> Vec<(&'static str, String)> {
         ));
     }
     facts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn assessed(verdict: Verdict, availability: Availability, severity: ProblemSeverity) -> Cluster {
+        let problem = Problem {
+            severity: severity.into(),
+            ..Problem::default()
+        };
+        Cluster {
+            writable: availability == Availability::Available,
+            safety: Some(Safety {
+                verdict: verdict.into(),
+                availability: availability.into(),
+                problems: vec![problem],
+                ..Safety::default()
+            }),
+            ..Cluster::default()
+        }
+    }
+
+    #[test]
+    fn exit_codes_follow_the_assessment() {
+        use {Availability as Is, ProblemSeverity as Worst};
+        for (verdict, availability, severity, passes_check, nagios) in [
+            (Verdict::Degraded, Is::Available, Worst::Warning, true, 1),
+            (Verdict::Degraded, Is::Available, Worst::Critical, false, 2),
+            (Verdict::Unavailable, Is::Unavailable, Worst::Critical, false, 2),
+            (Verdict::Unknown, Is::Available, Worst::Unknown, true, 3),
+            (Verdict::Unknown, Is::Unknown, Worst::Unknown, false, 3),
+        ] {
+            let cluster = assessed(verdict, availability, severity);
+            assert_eq!(require_writable(&cluster).is_ok(), passes_check, "{cluster:?}");
+            assert_eq!(nagios_status(&Ok(cluster)).0, nagios, "{verdict:?}");
+        }
+    }
+
+    #[test]
+    fn an_older_agent_keeps_its_exit_codes() {
+        for (available, warnings, nagios) in [(true, 0, 0), (true, 1, 1), (false, 0, 2)] {
+            let safety = Safety {
+                available,
+                warnings: vec!["n2 is not responding".to_owned(); warnings],
+                ..Safety::default()
+            };
+            let cluster = Cluster {
+                safety: Some(safety),
+                ..Cluster::default()
+            };
+            assert_eq!(nagios_status(&Ok(cluster)).0, nagios);
+        }
+    }
 }

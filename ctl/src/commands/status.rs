@@ -1,8 +1,8 @@
 //! `pgctl status`: summarizes the cluster's health.
 
-use super::CommandContext;
 use super::list::{headline, notes};
 use super::restart::describe_restart;
+use super::{CommandContext, safety};
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes, text_or_dash};
 use crate::wall_time::{format_duration, utc};
@@ -17,7 +17,7 @@ Examples:
   pgctl status --check || page-someone # exit code 1 unless the cluster is writable
   pgctl status --nagios")]
 pub struct Args {
-    /// Exit with code 1 unless the cluster accepts writes
+    /// Exit with code 1 unless the cluster is known to accept writes, and has no critical problem
     #[arg(long)]
     check: bool,
     /// Print one line for a monitoring system, and exit with 0 (healthy), 1 (degraded), 2 (unavailable) or 3 (unknown)
@@ -26,22 +26,19 @@ pub struct Args {
 }
 
 pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
-    let cluster = ctx.session.cluster().await?;
+    let cluster = match args.check {
+        true => safety::cluster_for_check(&ctx.session).await?,
+        false => safety::cluster(&ctx.session).await?,
+    };
     if ctx.format == Format::Json {
         output::json(&cluster)?;
     } else {
         lines(&cluster).iter().try_for_each(output::one_line)?;
     }
-    if args.check && !cluster.writable {
-        let message = format!("cluster \"{}\" does not accept writes", cluster.name);
-        let hint = "Run \"pgctl explain\".".to_owned();
-        return Err(Failure::Refused {
-            id: "not-writable".to_owned(),
-            message,
-            hint,
-        });
+    match args.check {
+        true => safety::require_writable(&cluster),
+        false => Ok(()),
     }
-    Ok(())
 }
 
 fn describe_disk(disk: &Disk) -> String {
@@ -100,7 +97,8 @@ pub(super) fn lines(cluster: &Cluster) -> Vec<String> {
     if let Some(left) = lease {
         add_line("lease", format!("{} left", format_duration(left)));
     }
-    for (name, value) in cluster.safety.iter().flat_map(super::safety::facts) {
+    let assessment = cluster.safety.iter();
+    for (name, value) in assessment.flat_map(|it| safety::facts(it, safety::Detail::Causes)) {
         add_line(name, value);
     }
     add_line("timeline", cluster.timeline.to_string());

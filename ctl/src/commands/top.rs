@@ -1,9 +1,9 @@
 //! `pgctl top`: shows a live view of the cluster.
 
-use super::CommandContext;
 use super::events::events;
 use super::list::{headline, row};
 use super::restart::describe_restart;
+use super::{CommandContext, safety};
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes};
 use crate::quantity::quantity;
@@ -102,7 +102,7 @@ async fn show(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     let mut samples = Samples::default();
     let mut is_first_refresh = true;
     loop {
-        let cluster_result = ctx.session.cluster().await;
+        let cluster_result = safety::cluster(&ctx.session).await;
         let page = match cluster_result {
             Ok(cluster) if ctx.format == Format::Json => {
                 output::json_line(&cluster)?;
@@ -156,7 +156,10 @@ fn page<'a>(
 ) -> String {
     let mut lines = vec![headline(cluster)];
     lines.extend(activity_lines(cluster).iter().map(|line| limits::one_line(line)));
-    let facts = cluster.safety.iter().flat_map(super::safety::facts);
+    let facts = cluster
+        .safety
+        .iter()
+        .flat_map(|it| safety::facts(it, safety::Detail::Summaries));
     lines.extend(facts.map(|(name, value)| format!("{name:<16} {}", limits::one_line(&value))));
     lines.push(String::new());
     lines.extend(

@@ -1,7 +1,7 @@
 //! `pgctl topology`: shows the replication tree.
 
-use super::CommandContext;
-use super::list::{headline, notes};
+use super::list::{headline, notes, role};
+use super::{CommandContext, safety};
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes};
 use proto::control::{Cluster, Member};
@@ -15,7 +15,7 @@ Examples:
 pub struct Args {}
 
 pub async fn run(ctx: &CommandContext, _: &Args) -> Result<(), Failure> {
-    let cluster = ctx.session.cluster().await?;
+    let cluster = safety::cluster(&ctx.session).await?;
     if ctx.format == Format::Json {
         return output::json(&cluster);
     }
@@ -80,7 +80,7 @@ fn branch(
 fn label(member: &Member) -> String {
     let mut words = vec![
         member.name.clone(),
-        format!("({}, {})", member.role, member.state),
+        format!("({}, {})", role(member), member.state),
     ];
     if member.in_sync_set {
         words.push("sync".to_owned());

@@ -259,6 +259,12 @@ pub struct NodeReport {
     /// The checks behind this node's current decision.
     pub explain: Vec<crate::reason::Reason>,
     pub agent_version: String,
+    /// The time since the agent started, in seconds; `None` from agents that do not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uptime_s: Option<u64>,
+    /// The age of `pg` when this report was made; `None` without it, and from agents that do not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub observation_age_ms: Option<u64>,
     /// The watchdog, if one is configured.
     #[serde(default)]
     pub watchdog: Option<WatchdogReport>,

@@ -244,6 +244,8 @@ pub(super) fn report(node: NodeId, server: Server) -> NodeReport {
         restarted: None,
         explain: Vec::new(),
         agent_version: "0.1.0".to_owned(),
+        uptime_s: None,
+        observation_age_ms: None,
         watchdog: None,
         fencing: None,
         archive: None,
@@ -308,7 +310,7 @@ pub(super) fn standby(node: NodeId, lsn: u64) -> NodeReport {
 /// Builds a cluster of three data nodes and a witness. n1 holds epoch 5, commits wait for either n2 or n3, and every
 /// data node has a fresh report.
 pub(super) fn control_fixture() -> ControlFixture {
-    let state = ClusterState {
+    let mut state = ClusterState {
         name: "demo".to_owned(),
         members: BTreeMap::from([
             (N1, member("n1", MemberKind::Data)),
@@ -330,6 +332,7 @@ pub(super) fn control_fixture() -> ControlFixture {
         }],
         ..ClusterState::default()
     };
+    state.voters.install(1, &[BTreeSet::from([N1, N2, N3])], false);
     let (state, _) = watch::channel(Arc::new(state));
     let consensus = Arc::new(FakeConsensus {
         state,

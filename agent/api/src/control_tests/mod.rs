@@ -38,7 +38,8 @@ async fn get_cluster_reports_member_states() {
     assert!(cluster.writable);
     assert_eq!(
         (cluster.answered_by.as_str(), cluster.raft_leader.as_str()),
-        ("n3", "n2")
+        ("n3", ""),
+        "a silent node is not named as the Raft leader"
     );
     let states: Vec<(&str, &str, Option<u64>)> = cluster
         .members

@@ -187,6 +187,8 @@ mod tests {
             restarted: None,
             explain: Vec::new(),
             agent_version: String::new(),
+            uptime_s: None,
+            observation_age_ms: None,
             watchdog: None,
             fencing: None,
             archive: None,

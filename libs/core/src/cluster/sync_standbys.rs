@@ -1,12 +1,11 @@
-//! The number and choice of synchronous standbys, and the failures that the cluster survives as a result.
+//! The number and choice of synchronous standbys.
 //!
 //! A synchronous rule makes commits wait for `k` of its `members`, the synchronous set. With the setting `sync_site =
 //! other`, standbys whose `site` tag differs from the primary's are preferred.
 
-use super::{ClusterState, Settings, SyncMode, SyncSite};
+use super::{ClusterState, Settings, SyncMode, SyncRule, SyncSite};
 use crate::ids::NodeId;
-use crate::units::Size;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The stored form of `sync_standbys = auto`, which derives the number from the number of data nodes.
 pub const AUTO: u32 = 0;
@@ -25,11 +24,7 @@ impl ClusterState {
     /// Returns how many standbys a commit waits for, provided that enough are available.
     #[must_use]
     pub fn required_standbys(&self) -> u32 {
-        self.required_standbys_with(&self.settings)
-    }
-
-    fn required_standbys_with(&self, settings: &Settings) -> u32 {
-        match settings.sync_standbys {
+        match self.settings.sync_standbys {
             AUTO => self.auto_standbys_for_cluster(),
             number => number,
         }
@@ -90,91 +85,41 @@ impl ClusterState {
         self.may_be_synchronous(node) && self.delay_ms(node) == 0
     }
 
-    /// Returns the synchronous set and its `k` under `settings`, assuming that every standby streams.
-    fn expected_set(&self, primary: NodeId, settings: &Settings) -> (BTreeSet<NodeId>, u32) {
+    /// Returns the state that would result from `settings`. If they change synchronous replication, its rule is the one
+    /// that the primary would choose if every standby streams.
+    pub(crate) fn with_settings(&self, settings: &Settings) -> ClusterState {
         let mut proposed = self.clone();
         proposed.settings = settings.clone();
+        let sync_settings = |it: &Settings| (it.sync_mode, it.sync_standbys, it.sync_site);
+        let changes_rule = sync_settings(settings) != sync_settings(&self.settings);
+        if let Some(rule) = self.sync_rule().filter(|_| changes_rule) {
+            proposed.sync = vec![proposed.expected_rule(rule)];
+        }
+        proposed
+    }
+
+    fn expected_rule(&self, current: &SyncRule) -> SyncRule {
+        let (primary, mode) = (current.primary, self.settings.sync_mode);
         let standbys = self.data_members().map(|(node, _)| node).filter(|node| {
             // Cascading standbys are left out, except in strict mode.
-            let streams_from_primary = settings.sync_mode == SyncMode::Strict
-                || self.streams_from(*node).is_none_or(|it| it == primary);
+            let streams_from_primary =
+                mode == SyncMode::Strict || self.streams_from(*node).is_none_or(|it| it == primary);
             let is_excluded = self.maintenance.contains(node) || self.fenced.contains_key(node);
             *node != primary && streams_from_primary && !is_excluded && self.may_be_synchronous(*node)
         });
         let mut members = standbys.collect();
-        proposed.prefer_standbys(primary, &mut members);
-        let k = proposed
-            .required_standbys()
-            .min(u32::try_from(members.len()).unwrap_or(u32::MAX));
-        (members, k)
-    }
-
-    /// Describes in one sentence which failures the cluster survives without an operator, under the current or proposed
-    /// `settings`.
-    #[must_use]
-    pub fn describe_fault_tolerance(&self, settings: &Settings) -> String {
-        let Some(rule) = self.sync_rule() else {
-            return "The cluster has no primary yet.".to_owned();
-        };
-        let primary = self.name_of(rule.primary);
-        if settings.sync_mode == SyncMode::Async {
-            return format!(
-                "If {primary} fails, a standby that is at most {} behind is promoted. Commits that it \
-                 has not received are lost.",
-                Size(settings.max_lag_bytes)
-            );
-        }
-        // For proposed settings, predict the synchronous set. Otherwise, use the current one.
-        let sync_settings_differ = settings.sync_mode != self.settings.sync_mode
-            || settings.sync_standbys != self.settings.sync_standbys
-            || settings.sync_site != self.settings.sync_site;
-        let (members, k) = match sync_settings_differ {
-            true => self.expected_set(rule.primary, settings),
-            false => (rule.members.clone(), rule.k),
-        };
-        // Failover needs a majority of all agents, witnesses included.
-        let agents = self.members.len();
-        let voters_to_spare = agents.saturating_sub(1) / 2;
-        // Count the promotable standbys that are certain to have a commit. In the worst case, all the standbys that
-        // cannot be promoted are among the `k` that confirmed it.
-        let ineligible = members.iter().filter(|node| !self.is_auto_promotable(**node));
-        let eligible_copies = (k as usize).saturating_sub(ineligible.count());
-        let mut tolerated_losses = eligible_copies.min(voters_to_spare);
-        if eligible_copies == 0 {
-            return format!(
-                "If {primary} fails, automatic failover is unavailable: no eligible standby is \
-                 guaranteed to have every commit."
-            );
-        }
-        // In strict mode, enough standbys must also remain to confirm the new primary's commits.
-        if settings.sync_mode == SyncMode::Strict && tolerated_losses > 0 {
-            let confirming = self
-                .data_members()
-                .filter(|(node, _)| self.confirms_after_promotion(*node));
-            let needed = self.required_standbys_with(settings) as usize;
-            // One of the remaining nodes is the new primary.
-            tolerated_losses = tolerated_losses.min(confirming.count().saturating_sub(needed + 1));
-            if tolerated_losses == 0 {
-                return format!(
-                    "If {primary} fails, another node takes over with every acknowledged commit, but new \
-                     commits block until {primary} returns: in strict mode, too few standbys remain \
-                     that are neither delayed nor tagged nosync."
-                );
-            }
-        }
-        match tolerated_losses {
-            0 => format!(
-                "If {primary} fails, automatic failover is unavailable: a cluster of {agents} agents \
-                 loses its majority when one fails. Add a witness."
-            ),
-            1 => format!(
-                "The cluster survives the loss of any one node, {primary} included: another takes over, and no acknowledged \
-                 commit is lost."
-            ),
-            _ => format!(
-                "The cluster survives the simultaneous loss of any {tolerated_losses} nodes, {primary} included: \
-                 another takes over, and no acknowledged commit is lost."
-            ),
+        self.prefer_standbys(primary, &mut members);
+        let available = u32::try_from(members.len()).unwrap_or(u32::MAX);
+        SyncRule {
+            epoch: current.epoch,
+            primary,
+            k: match mode {
+                SyncMode::Async => 0,
+                SyncMode::Quorum => self.required_standbys().min(available),
+                SyncMode::Strict => self.required_standbys(),
+            },
+            members,
+            data: BTreeMap::new(),
         }
     }
 }
@@ -182,7 +127,7 @@ impl ClusterState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::{Member, MemberKind, SyncRule};
+    use crate::cluster::{Member, MemberKind};
     use crate::ids::Epoch;
 
     /// Returns a cluster of `data` data nodes and `witnesses` witnesses. Node 1 is the primary, and commits wait for
@@ -243,53 +188,23 @@ mod tests {
 
     #[test]
     fn proposed_settings_use_their_expected_sync_set() {
-        // The cluster is asynchronous now. With the proposed defaults, it would survive the loss of one node.
+        let expected = |state: &ClusterState, settings: &Settings| {
+            let rule = state.with_settings(settings).sync.remove(0);
+            (rule.k, Vec::from_iter(rule.members))
+        };
         let mut state = cluster(3, 0, 0);
         let mut proposed = state.settings.clone();
         state.settings.sync_mode = SyncMode::Async;
         state.sync[0].members.clear();
-        assert!(state.describe_fault_tolerance(&proposed).contains("any one node"));
+        assert_eq!(expected(&state, &proposed), (1, vec![NodeId(2), NodeId(3)]));
 
-        // With `sync_site = other`, commits would wait only for the node in the west, which cannot be promoted.
+        // With `sync_site = other`, commits would wait only for the node in the west.
         let mut state = cluster(3, 0, 1);
         state.level = crate::cluster::FEATURE_LEVEL;
         for (member, site) in state.members.values_mut().zip(["east", "east", "west"]) {
             member.tags.insert("site".to_owned(), site.to_owned());
-            member.nofailover = site == "west";
         }
         proposed.sync_site = SyncSite::Other;
-        assert!(
-            state
-                .describe_fault_tolerance(&proposed)
-                .contains("no eligible standby")
-        );
-    }
-
-    #[test]
-    fn describes_tolerated_failures() {
-        let describe = |state: &ClusterState| state.describe_fault_tolerance(&state.settings);
-        // The arguments of `cluster` are the numbers of data nodes, of witnesses, and of standbys that a commit waits
-        // for.
-        assert!(describe(&cluster(5, 0, 2)).contains("any 2 nodes, n1 included"));
-        assert!(describe(&cluster(3, 0, 1)).contains("any one node, n1 included"));
-        assert!(describe(&cluster(2, 0, 1)).contains("witness"));
-        assert!(describe(&cluster(2, 1, 1)).contains("any one node"));
-        assert!(describe(&cluster(3, 0, 0)).contains("no eligible standby"));
-        let mut with_nofailover = cluster(2, 1, 1);
-        with_nofailover
-            .members
-            .get_mut(&NodeId(2))
-            .expect("a member")
-            .nofailover = true;
-        assert!(describe(&with_nofailover).contains("no eligible standby"));
-        let asynchronous = Settings {
-            sync_mode: SyncMode::Async,
-            ..Settings::default()
-        };
-        assert!(
-            cluster(3, 0, 1)
-                .describe_fault_tolerance(&asynchronous)
-                .contains("B behind")
-        );
+        assert_eq!(expected(&state, &proposed), (1, vec![NodeId(3)]));
     }
 }

@@ -6,7 +6,7 @@
 //! failed check.
 
 use super::checks::RequestContext;
-use super::{HealthSnapshot, RequestTime, patroni_bodies};
+use super::{Answer, HealthSnapshot, Outcome, RequestTime, patroni_bodies};
 use crate::cluster::{Member, MemberKind};
 use crate::ids::NodeId;
 use crate::reason::Reason;
@@ -77,6 +77,7 @@ pub(super) fn node(snapshot: &HealthSnapshot, now: RequestTime, failed_check: Op
 fn pgctl_section(context: &RequestContext<'_>) -> Value {
     let snapshot = context.snapshot;
     let state = &snapshot.state;
+    let raft_leader = context.evidence().raft_leader(snapshot.raft_leader);
     json!({
         "version": snapshot.agent_version,
         "node": snapshot.node,
@@ -89,7 +90,7 @@ fn pgctl_section(context: &RequestContext<'_>) -> Value {
         "loop_age_ms": u64::try_from(context.loop_age().as_millis()).unwrap_or(u64::MAX),
         "sync_mode": state.settings.sync_mode,
         "maintenance": state.maintenance.contains(&snapshot.node),
-        "raft_leader": snapshot.raft_leader.map(|node| state.name_of(node)),
+        "raft_leader": raft_leader.map(|node| state.name_of(node)),
     })
 }
 
@@ -190,17 +191,19 @@ fn scheduled_restart(snapshot: &HealthSnapshot, node: NodeId) -> Option<Value> {
 /// because they can quote SQL, paths and user names.
 pub(super) fn safety(snapshot: &HealthSnapshot, now: RequestTime) -> Value {
     let state = &snapshot.state;
-    let max_age = RequestContext { snapshot, now }.max_age();
-    let safety = super::assess(state, |node| {
-        snapshot
-            .view
-            .fresh(node, now.mono, max_age)
-            .map(|report| &**report)
-    });
+    let evidence = RequestContext { snapshot, now }.evidence();
+    let assessment = super::assess(&evidence);
     // Each loss is a hypothetical failure, with whether the cluster would survive it.
-    let losses = safety.losses.iter();
-    let losses = losses
-        .map(|loss| json!({ "lost": loss.lost, "survived": loss.survived, "consequence": loss.consequence }));
+    let losses = assessment.losses.iter().map(|loss| {
+        json!({
+            "lost": loss.lost,
+            "survived": loss.outcome == Outcome::Survives,
+            "outcome": loss.outcome.name(),
+            "consequence": loss.consequence,
+        })
+    });
+    let roles = state.members.iter();
+    let roles = roles.map(|(node, member)| (member.name.clone(), json!(evidence.role(*node))));
     let procedures = state.procedures.unfinished();
     let procedures = procedures.map(
         |record| json!({ "id": record.id, "kind": record.key.kind.name(), "started_ms": record.started }),
@@ -216,11 +219,13 @@ pub(super) fn safety(snapshot: &HealthSnapshot, now: RequestTime) -> Value {
     json!({
         "node": snapshot.name,
         "at_ms": snapshot.taken,
-        "available": safety.available,
-        "warnings": safety.warnings,
+        "verdict": assessment.verdict.name(),
+        "available": assessment.available == Answer::Yes,
+        "warnings": assessment.warnings(),
+        "roles": roles.collect::<Map<_, _>>(),
         "losses": losses.collect::<Vec<_>>(),
-        "recoverable": safety.recoverable,
-        "last_drill_ms": safety.last_drill,
+        "recoverable": assessment.recoverable,
+        "last_drill_ms": assessment.last_drill,
         "procedures": procedures.collect::<Vec<_>>(),
         "events": events.collect::<Vec<_>>(),
     })

@@ -10,7 +10,7 @@
 //! Its text describes what was found instead.
 
 use super::last_known::Streaming;
-use super::{Endpoint, HealthSnapshot, Query, RequestTime};
+use super::{Endpoint, Evidence, HealthSnapshot, Query, RequestTime};
 use crate::cluster::{MemberKind, Membership};
 use crate::pg::Lsn;
 use crate::reason::Reason;
@@ -86,6 +86,15 @@ impl<'a> RequestContext<'a> {
     /// Returns the age beyond which a probe or a loop iteration is stale.
     pub(super) fn max_age(&self) -> Duration {
         PROBE_MAX_AGE.max(self.snapshot.state.settings.timing.lease())
+    }
+
+    /// Returns the inputs of the cluster's assessment.
+    pub(super) fn evidence(&self) -> Evidence<'a> {
+        let snapshot = self.snapshot;
+        Evidence::new(&snapshot.state, snapshot.node, |node| {
+            let (at, report) = snapshot.view.reports.get(&node)?;
+            Some((self.now.mono.since(*at), &**report))
+        })
     }
 
     /// Returns the time since the server was last probed.

@@ -10,7 +10,7 @@
 
 use super::checks::RequestContext;
 use super::prometheus::{MetricsPage, count, from_bool, seconds};
-use super::{HealthSnapshot, RequestTime};
+use super::{HealthSnapshot, RequestTime, assessment_metrics};
 use crate::cluster::{Cause, DrilledBackup, JobKind, JobOutcome, JobRecord};
 use crate::decide::node::HEALTH_CHECKS;
 use crate::probe_results::{Disk, ProbeResults, ProbeStatus};
@@ -26,6 +26,8 @@ pub(super) fn text(snapshot: &HealthSnapshot, now: RequestTime) -> String {
     server(&mut page, &context);
     archive(&mut page, &context);
     cluster(&mut page, &context);
+    assessment_metrics::cluster(&mut page, &context);
+    assessment_metrics::takeover_checks(&mut page, &context);
     procedures(&mut page, &context);
     upgrade(&mut page, &context);
     page.into_text()

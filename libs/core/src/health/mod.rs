@@ -7,6 +7,8 @@
 //! Paths, parameters and status codes follow Patroni's REST API, so that existing HAProxy configurations keep working.
 //! `docs/http.md` lists them and notes where pgctl is stricter.
 
+mod assessment;
+mod assessment_metrics;
 mod body;
 mod checks;
 mod endpoint;
@@ -16,16 +18,17 @@ mod patroni_bodies;
 mod patroni_metrics;
 mod prometheus;
 mod query;
-mod safety;
 
 #[cfg(test)]
 mod tests;
 
+pub use assessment::{
+    Answer, Assessment, Evidence, Loss, Outcome, Problem, Severity, Verdict, assess, describe_fault_tolerance,
+};
 pub use checks::{LEASE_MARGIN_DIVISOR, PROBE_MAX_AGE};
 pub use endpoint::Endpoint;
 pub use last_known::LastKnown;
 pub use query::{BadParameter, Query};
-pub use safety::{Loss, Safety, assess};
 
 use crate::cluster::{ClusterState, Membership};
 use crate::ids::{Epoch, NodeId};

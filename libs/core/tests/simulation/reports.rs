@@ -60,6 +60,8 @@ impl World {
             }),
             explain: Vec::new(),
             agent_version: String::new(),
+            uptime_s: None,
+            observation_age_ms: None,
             watchdog: None,
             fencing: None,
             archive: self.archive_report(node).filter(|_| is_data_node),

@@ -162,45 +162,6 @@ fn the_first_commit_does_not_wait_for_a_delayed_standby() {
 }
 
 #[test]
-fn config_check_promises_only_what_the_tags_allow() {
-    // `tag` is set on n3, and `members` are the synchronous standbys.
-    let claims_fault_tolerance = |mode, tag: Option<(&str, &str)>, members: &[NodeId]| {
-        let tags: Vec<_> = tag.into_iter().map(|(name, value)| (N3, name, value)).collect();
-        let mut state = cluster(mode, &tags);
-        state.sync = vec![rule(1, N1, 1, members)];
-        state
-            .describe_fault_tolerance(&state.settings)
-            .contains("survives the loss")
-    };
-    assert!(claims_fault_tolerance(SyncMode::Strict, None, &[N2, N3]));
-    assert!(claims_fault_tolerance(
-        SyncMode::Strict,
-        Some(("nofailover", "true")),
-        &[N2]
-    ));
-    assert!(claims_fault_tolerance(
-        SyncMode::Quorum,
-        Some(("delay", "1h")),
-        &[N2]
-    ));
-    assert!(!claims_fault_tolerance(
-        SyncMode::Strict,
-        Some(("delay", "1h")),
-        &[N2]
-    ));
-    assert!(!claims_fault_tolerance(
-        SyncMode::Strict,
-        Some(("nosync", "true")),
-        &[N2]
-    ));
-    assert!(!claims_fault_tolerance(
-        SyncMode::Quorum,
-        Some(("nofailover", "true")),
-        &[N2, N3]
-    ));
-}
-
-#[test]
 fn sync_site_outranks_eligibility_and_raises_an_alert_while_it_is_not_met() {
     for tag in [
         ("nofailover", "true"),

@@ -293,6 +293,8 @@ pub fn report(node: NodeId, pg: PgObservation) -> NodeReport {
         restarted: None,
         explain: Vec::new(),
         agent_version: String::new(),
+        uptime_s: None,
+        observation_age_ms: None,
         watchdog: None,
         fencing: None,
         archive: None,

@@ -404,8 +404,17 @@ fn a_node_without_the_encryption_key_is_reported_and_gets_no_backup() {
         lacks_key: true,
         ..ArchiveReport::default()
     });
-    let safety = agent_core::health::assess(&state, |node| reports.iter().find(|it| it.node == node));
-    let about_key = safety.warnings.iter().filter(|it| it.contains("encryption key"));
+    let latest = |node| {
+        Some((
+            std::time::Duration::ZERO,
+            reports.iter().find(|it| it.node == node)?,
+        ))
+    };
+    let safety = agent_core::health::assess(&agent_core::health::Evidence::new(&state, N2, latest));
+    let about_key = safety
+        .problems
+        .iter()
+        .filter(|it| it.id == "repository-key-missing");
     assert_eq!(about_key.count(), 1, "{safety:?}");
     assert_eq!(expect_claim(&view_at(&state, reports, after(MINUTE))).node, N3);
 }

@@ -9,6 +9,7 @@ mod agent_upgrade;
 mod agents;
 mod archive;
 mod archive_kills;
+mod assessment;
 mod bad_data;
 mod bad_input;
 mod block_reuse;

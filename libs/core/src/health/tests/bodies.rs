@@ -155,7 +155,10 @@ fn labels_are_escaped() {
 
 #[test]
 fn alerts_and_dashboard_use_only_exported_metrics() {
-    let exported = include_str!("../metrics.rs");
+    let exported = concat!(
+        include_str!("../metrics.rs"),
+        include_str!("../assessment_metrics.rs")
+    );
     let shipped = [
         include_str!("../../../../../deploy/prometheus/alerts.yml"),
         include_str!("../../../../../deploy/grafana/pgctl.json"),
@@ -169,6 +172,18 @@ fn alerts_and_dashboard_use_only_exported_metrics() {
         assert!(
             exported.contains(&format!("\"{name}\"")),
             "{name} is not exported"
+        );
+    }
+}
+
+#[test]
+fn the_manual_lists_every_alert() {
+    let manual = include_str!("../../../../../docs/monitoring.md");
+    let rules = include_str!("../../../../../deploy/prometheus/alerts.yml").lines();
+    for alert in rules.filter_map(|line| line.trim().strip_prefix("- alert: ")) {
+        assert!(
+            manual.contains(&format!("| `{alert}` |")),
+            "{alert} is not listed"
         );
     }
 }

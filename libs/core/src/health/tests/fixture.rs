@@ -135,6 +135,8 @@ pub(super) fn report(node: NodeId, server: Server) -> NodeReport {
         restarted: None,
         explain: Vec::new(),
         agent_version: "0.1.0".to_owned(),
+        uptime_s: None,
+        observation_age_ms: None,
         watchdog: None,
         fencing: None,
         archive: None,

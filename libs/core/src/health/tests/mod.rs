@@ -7,10 +7,10 @@
 //! Strings such as `lease-is-held` are the IDs of checks in the public API. Each states the condition that should have
 //! held. The client gate is open once the synchronous standbys have confirmed a write of the primary.
 
+mod assessment;
 mod bodies;
 mod fixture;
 mod interruptions;
-mod safety;
 
 use crate::cluster::Pause;
 use crate::health::*;

@@ -1,0 +1,107 @@
+//! Collects the evidence for the cluster's assessment, and converts the result to protobuf. Every caller of the gRPC
+//! API is authenticated, so causes and remedies are included.
+
+use agent_core::cluster::ClusterState;
+use agent_core::decide::node::HEALTH_CHECKS;
+use agent_core::health::{Answer, Assessment, Evidence, Loss, Outcome, Problem, Severity, Verdict};
+use agent_core::ids::NodeId;
+use agent_core::view::ClusterView;
+use agent_ports::{Consensus, Overview};
+use proto::control as wire;
+
+/// The problems that a member's status already shows, in addition to [`HEALTH_CHECKS`].
+const SHOWN_IN_OTHER_FIELDS: [&str; 10] = [
+    "takeover-poolers",
+    "takeover-hooks",
+    "takeover-virtual-ip",
+    "not-responding",
+    "not-streaming",
+    "fenced",
+    "maintenance",
+    "restart-pending",
+    "guard-missing",
+    "watchdog-missing",
+];
+
+pub(super) fn evidence<'a>(
+    state: &'a ClusterState,
+    view: &'a ClusterView,
+    consensus: &dyn Consensus,
+    overview: &dyn Overview,
+) -> Evidence<'a> {
+    Evidence::new(state, consensus.node_id(), |node| {
+        let (_, report) = view.reports.get(&node)?;
+        Some((overview.report_age(node)?, &**report))
+    })
+}
+
+pub(super) fn describe(state: &ClusterState, assessment: &Assessment) -> wire::Safety {
+    let verdict = match assessment.verdict {
+        Verdict::Safe => wire::Verdict::Safe,
+        Verdict::Degraded => wire::Verdict::Degraded,
+        Verdict::Unavailable => wire::Verdict::Unavailable,
+        Verdict::Unknown => wire::Verdict::Unknown,
+    };
+    let availability = match assessment.available {
+        Answer::Yes => wire::Availability::Available,
+        Answer::No => wire::Availability::Unavailable,
+        Answer::Unknown => wire::Availability::Unknown,
+    };
+    let recoverable = assessment.recoverable.as_ref();
+    let backups = recoverable.iter().flat_map(|period| &period.backups);
+    wire::Safety {
+        verdict: verdict.into(),
+        availability: availability.into(),
+        available: assessment.available == Answer::Yes,
+        warnings: assessment.warnings(),
+        problems: assessment.problems.iter().map(|it| problem(state, it)).collect(),
+        losses: assessment.losses.iter().map(loss).collect(),
+        recoverable_from_unix_ms: recoverable.map(|period| period.from.0),
+        recoverable_to_unix_ms: recoverable.and_then(|period| Some(period.to?.0)),
+        backups_unix_ms: backups.map(|at| at.0).collect(),
+        // A drill is a test restore of a backup.
+        last_drill_unix_ms: assessment.last_drill.map(|at| at.0),
+    }
+}
+
+/// Returns the problems of `node` that no other field of its status shows, without the node's name.
+pub(super) fn member_warnings(assessment: &Assessment, node: NodeId) -> Vec<String> {
+    let problems = assessment.problems.iter();
+    let is_shown = |id: &str| SHOWN_IN_OTHER_FIELDS.contains(&id) || HEALTH_CHECKS.contains(&id);
+    let problems =
+        problems.filter(|it| it.node == Some(node) && it.severity == Severity::Warning && !is_shown(&it.id));
+    problems
+        .filter_map(|it| Some(it.summary.split_once(' ')?.1.to_owned()))
+        .collect()
+}
+
+fn problem(state: &ClusterState, problem: &Problem) -> wire::Problem {
+    let severity = match problem.severity {
+        Severity::Critical => wire::ProblemSeverity::Critical,
+        Severity::Warning => wire::ProblemSeverity::Warning,
+        Severity::Unknown => wire::ProblemSeverity::Unknown,
+    };
+    wire::Problem {
+        id: problem.id.clone(),
+        severity: severity.into(),
+        node: problem.node.map(|node| state.name_of(node)).unwrap_or_default(),
+        summary: problem.summary.clone(),
+        cause: problem.cause.clone(),
+        remedy: problem.remedy.clone(),
+    }
+}
+
+fn loss(loss: &Loss) -> wire::Loss {
+    let outcome = match loss.outcome {
+        Outcome::Survives => wire::LossOutcome::Survives,
+        Outcome::Unknown => wire::LossOutcome::Unknown,
+        Outcome::AtRisk => wire::LossOutcome::AtRisk,
+        Outcome::Stops => wire::LossOutcome::Stops,
+    };
+    wire::Loss {
+        lost: loss.lost.clone(),
+        survived: loss.outcome == Outcome::Survives,
+        consequence: loss.consequence.clone(),
+        outcome: outcome.into(),
+    }
+}

@@ -1,0 +1,145 @@
+//! The part of `pgctl doctor` that comes from the agents: the problems that `pgctl status` shows, and advice on the
+//! timing profile (a preset of the lease and failover timeouts).
+
+use super::super::{CommandContext, safety};
+use crate::checks::{CheckArgs, Finding, Severity};
+use crate::failure::Failure;
+use agent_core::timing::TimingProfile;
+use proto::control::{Cluster, Member, ProblemSeverity};
+
+/// Returns the server's system identifier if pgctl manages it. The agent sets `pgctl.clients` on every such server.
+const MANAGED_SERVER: &str = "SELECT system_identifier::text FROM pg_control_system()
+     WHERE current_setting('pgctl.clients', true) IS NOT NULL";
+/// A shorter measurement of the delays between the agents says little about their worst case.
+const MIN_MEASUREMENT_MINUTES: u64 = 10;
+
+/// Asks the agents about the cluster of the server that is being checked. Returns `None` if it belongs to none, or if
+/// it was specified explicitly and the agents at hand are not its own.
+///
+/// # Errors
+/// Fails if the server is unreachable.
+pub(super) async fn status(
+    ctx: impl FnOnce() -> Result<CommandContext, Failure>,
+    args: &CheckArgs,
+) -> Result<Option<Result<Cluster, Failure>>, Failure> {
+    // The query fails if its function was revoked. Then nothing is known about the server's cluster.
+    let rows = args.connect().await?.rows(MANAGED_SERVER).await;
+    let system_id = match rows.map(|rows| rows.into_iter().flatten().flatten().next()) {
+        Ok(None) => return Ok(None),
+        Ok(system_id) => system_id,
+        Err(_) => None,
+    };
+    let status = async { safety::settled_cluster(&ctx()?.session).await }.await;
+    let is_local = !args.has_connection_string();
+    let is_relevant = match (&status, system_id) {
+        (Ok(cluster), Some(system_id)) => cluster.system_id == system_id,
+        (Ok(_), None) | (Err(_), Some(_)) => is_local,
+        (Err(_), None) => false,
+    };
+    Ok(is_relevant.then_some(status))
+}
+
+pub(super) fn findings(status: Option<&Result<Cluster, Failure>>) -> Vec<Finding> {
+    let finding = |severity, evidence: String, hint: &str| Finding {
+        id: "cluster",
+        severity,
+        database: None,
+        evidence: limits::one_line(&evidence),
+        mend: match hint {
+            "" => "Run \"pgctl status\".".to_owned(),
+            hint => limits::one_line(hint),
+        },
+    };
+    match status {
+        None => Vec::new(),
+        Some(Err(failure)) => {
+            // A user without credentials for the agents can still check the server.
+            let severity = match failure {
+                Failure::Unreachable { .. } => Severity::Warning,
+                _ => Severity::Note,
+            };
+            let evidence = format!("could not check the cluster: {}", failure.message());
+            vec![finding(severity, evidence, "")]
+        }
+        Some(Ok(cluster)) => {
+            let problems = cluster.safety.iter().flat_map(safety::problems);
+            let findings = problems.map(|problem| {
+                let severity = match problem.severity() {
+                    ProblemSeverity::Critical => Severity::Danger,
+                    _ => Severity::Warning,
+                };
+                finding(severity, safety::with_cause(&problem), &problem.remedy)
+            });
+            findings.collect()
+        }
+    }
+}
+
+/// Recommends a timing profile, given the longest time for which one agent received nothing from another. An agent's
+/// restart resets that measurement on all nodes.
+pub(super) fn timing_advice(members: &[Member]) -> String {
+    let minutes = |member: &Member| {
+        let is_measuring = member.state != "silent" && member.longest_silence_ms.is_some();
+        member
+            .uptime_s
+            .filter(|_| is_measuring)
+            .map(|seconds| seconds / 60)
+    };
+    // `None` is less than any number, so one member without a measurement is enough.
+    let minutes = members.iter().map(minutes).min().flatten();
+    let longest_ms = members
+        .iter()
+        .filter_map(|member| member.longest_silence_ms)
+        .max();
+    let Some((minutes, longest_ms)) = minutes
+        .filter(|it| *it >= MIN_MEASUREMENT_MINUTES)
+        .zip(longest_ms)
+    else {
+        return format!(
+            "timing: no advice until all agents have measured each other for {MIN_MEASUREMENT_MINUTES} minutes"
+        );
+    };
+    let fastest = TimingProfile::ALL
+        .into_iter()
+        .find(|profile| profile.tolerates(longest_ms));
+    format!(
+        "timing: the longest silence between agents was {longest_ms} ms, measured for at least {minutes} \
+         minutes; {}",
+        fastest.map_or_else(
+            || "no profile tolerates twice that, unless it was a planned outage".to_owned(),
+            |profile| format!(
+                "the fastest profile that tolerates twice that is \"{}\"",
+                profile.name()
+            )
+        )
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(longest_silence_ms: Option<u64>, uptime_s: u64) -> Member {
+        Member {
+            longest_silence_ms,
+            uptime_s: Some(uptime_s),
+            ..Member::default()
+        }
+    }
+
+    #[test]
+    fn timing_advice_needs_measurements_and_leaves_margin() {
+        for (ms, advice) in [
+            (158, "\"lan-fastest\""),
+            (233, "\"lan-fast\""),
+            (234, "\"default\""),
+            (584, "\"wan\""),
+            (2_400, "no profile"),
+        ] {
+            assert!(timing_advice(&[member(Some(ms), 3_600)]).contains(advice), "{ms}");
+        }
+        for unmeasured in [member(None, 3_600), member(Some(0), 5)] {
+            assert!(!timing_advice(&[member(Some(10), 3_600), unmeasured]).contains("profile"));
+        }
+    }
+}
