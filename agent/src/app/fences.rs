@@ -8,7 +8,7 @@
 //! `Stonith` powers off other nodes through fence devices. A *witness* is a node without PostgreSQL.
 
 use super::Agent;
-use crate::config::FencePolicy;
+use crate::config::{FencePolicy, edited_parameters};
 use crate::driver::node::FencingLayers;
 use crate::guard_command::GuardArguments;
 use crate::lease::{self, Fences, Lease};
@@ -39,7 +39,9 @@ impl Agent<'_> {
             .as_ref()
             .map(|postgres| self.open_server(postgres, kernel_lease.handle().cloned()))
             .transpose()?;
-        if let Some((instance, _)) = &server {
+        if let Some(((instance, _), postgres)) = server.as_ref().zip(self.config.postgres.as_ref()) {
+            let edits = edited_parameters(self.file.path.clone(), postgres.parameters.clone());
+            instance.observer().watch_node_file(edits);
             // This is the only initialization, so `set` cannot fail.
             let _ = stop_targets.server.set(instance.clone());
         }

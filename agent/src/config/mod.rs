@@ -10,6 +10,7 @@ mod ca_file;
 mod cross_checks;
 mod derived;
 mod dump;
+mod edits;
 mod entry;
 mod fencing;
 mod integrations;
@@ -32,6 +33,7 @@ pub use agent_fencing::{FenceDevice, FenceMethod, FencePolicy, HttpCall, is_secr
 pub use agent_ports::host_port::HostPort;
 pub use agent_ports::suggest::closest_match;
 pub use derived::with_changes;
+pub use edits::edited_parameters;
 pub use integrations::Hook;
 pub use model::{
     Cluster, ClusterMember, Fencing, Listener, Log, LogFormat, Node, NodeConfig, Postgres, Security,

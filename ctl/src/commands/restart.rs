@@ -81,7 +81,7 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     Err(Failure::Refused {
         id: "settings-not-applied".to_owned(),
         message: format!(
-            "could not determine whether a restart is pending on {}: the agent is silent, or could not inspect its server",
+            "could not determine whether a restart is pending on {}: the agent is silent, could not inspect its server, or has not read a changed node.toml",
             unconfirmed_nodes.join(", ")
         ),
         hint: "Check these nodes with \"pgctl explain\". Then repeat the command, or restart them by name without --pending.".to_owned(),

@@ -18,6 +18,8 @@ pub(crate) struct PendingRestart(Mutex<Cached>);
 struct Cached {
     settings: Option<Finding>,
     updates: Option<Finding>,
+    /// The parameters that were edited in `node.toml` after the agent read it. Whether they need a restart is unknown.
+    node_file_edits: Vec<String>,
     /// When a new query was last requested.
     invalidated: Option<Instant>,
 }
@@ -71,13 +73,26 @@ impl PendingRestart {
         });
     }
 
+    pub(crate) fn store_node_file_edits(&self, names: Vec<String>) {
+        self.lock().node_file_edits = names;
+    }
+
+    /// Appends the edits of `node.toml` to `ineffective`, the descriptions of settings that have no effect.
+    pub(crate) fn with_node_file_edits(&self, mut ineffective: Vec<String>) -> Vec<String> {
+        let describe = |name| format!("{name}: node.toml was edited after the agent started");
+        ineffective.extend(self.lock().node_file_edits.iter().map(describe));
+        ineffective
+    }
+
     /// Returns what is known to wait for a restart of `postmaster`, and the age of that list. The age is `None` if the
     /// list is incomplete.
     pub(crate) fn get(&self, postmaster: i32) -> (Vec<String>, Option<Duration>) {
         let cached = self.lock();
         let findings: Vec<&Finding> = cached.findings_for(postmaster).collect();
         let age = match findings[..] {
-            [settings, updates] if Some(settings.begun) > cached.invalidated => {
+            [settings, updates]
+                if Some(settings.begun) > cached.invalidated && cached.node_file_edits.is_empty() =>
+            {
                 Some(settings.begun.min(updates.begun).elapsed())
             }
             _ => None,

@@ -3,8 +3,8 @@
 //!
 //! The inspection runs on a blocking thread, so that no observation waits for it. If it fails, it stores no result.
 
-use crate::Instance;
 use crate::processes::binaries::Binaries;
+use crate::{Instance, Observer, lock};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -37,6 +37,8 @@ struct Inspector {
     postmaster: i32,
     /// The files that it has loaded, as they were when first seen. `None` if the file was already replaced then.
     loaded: BTreeMap<PathBuf, Option<FileStamp>>,
+    /// Lists the parameters that were edited in `node.toml` after the agent read it.
+    node_file_edits: Option<Box<dyn FnMut() -> Vec<String> + Send>>,
 }
 
 impl Inspector {
@@ -96,6 +98,14 @@ fn loaded_files<'a>(maps: &'a str, preloaded: &'a str) -> impl Iterator<Item = (
     })
 }
 
+impl Observer<'_> {
+    /// Makes each inspection call `list_edits`, which returns the parameters that were edited in `node.toml` after the
+    /// agent read it.
+    pub fn watch_node_file(self, list_edits: impl FnMut() -> Vec<String> + Send + 'static) {
+        lock(&self.memory.installed.0).node_file_edits = Some(Box::new(list_edits));
+    }
+}
+
 /// Starts an inspection, unless one is running. Its result is stored with the pending restarts.
 pub(crate) fn inspect_in_background(instance: &Instance, running: RunningCode) {
     let instance = instance.clone();
@@ -105,6 +115,8 @@ pub(crate) fn inspect_in_background(instance: &Instance, running: RunningCode) {
             return;
         };
         let begun = Instant::now();
+        let edits = inspector.node_file_edits.as_mut().map(|list_edits| list_edits());
+        memory.pending.store_node_file_edits(edits.unwrap_or_default());
         if let Some(updates) = inspector.updates(instance.binaries().dir(), &running) {
             memory.pending.store_updates(running.postmaster, begun, updates);
         }

@@ -243,12 +243,13 @@ impl Observer<'_> {
                 .or_else(|| self.login_error()),
             pending_restart,
             pending_restart_age_ms,
-            ineffective_settings: self
-                .memory
-                .ineffective_settings
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .clone(),
+            ineffective_settings: self.memory.pending.with_node_file_edits(
+                self.memory
+                    .ineffective_settings
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .clone(),
+            ),
             // The caller fills in the results of the health probes, and `wal_scan` below.
             probes: Default::default(),
             data: data_identity.id,
