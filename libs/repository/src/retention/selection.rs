@@ -338,7 +338,12 @@ impl Selector<'_> {
         let waiting = self.input.backups.iter().filter(|entry| {
             // The WAL is still expected if the backup is recent, or if no restorable backup is as new.
             let may_arrive = entry.ended_ms > since || newest.is_none_or(|newest| newest < entry.ended_ms);
-            may_arrive && !entry.missing_wal(self.input.inventory).is_empty()
+            may_arrive
+                && !entry.missing_wal(self.input.inventory).is_empty()
+                && !self
+                    .input
+                    .inventory
+                    .is_superseded_without_wal(entry, self.input.backups)
         });
         let waiting: Vec<String> = waiting.map(|entry| entry.id.clone()).collect();
         for id in waiting {

@@ -375,6 +375,18 @@ impl Repository {
         }
         Ok(FetchedWal { header, content })
     }
+
+    /// Returns whether a segment of this name is stored, without reading it.
+    ///
+    /// # Errors
+    /// Fails if the store is unavailable.
+    pub async fn has_segment(
+        &self,
+        incarnation: &IncarnationKey,
+        segment: crate::Segment,
+    ) -> Result<bool, Error> {
+        self.exists(&incarnation.segment(segment)).await
+    }
 }
 
 /// Lets a write use a file's buffer without copying it.

@@ -151,3 +151,25 @@ fn recovery_ranges_follow_timeline_history() {
         .expect("timeline 3 should be reachable");
     assert_eq!(with_gap.last_reachable_segment(&spans), Some((TimelineId(1), 5)));
 }
+
+#[test]
+fn a_backup_from_before_archiving_causes_no_gap_once_superseded() {
+    let backup = |id: &str, segment: u64, ended_ms: i64| {
+        let mut backup = crate::backup::backup_metadata::tests::entry(id, 5, 0, 0, ended_ms);
+        (backup.start, backup.stop) = (Lsn(segment * MIB), Lsn(segment * MIB + 1));
+        backup.begun_ms = ended_ms - 1;
+        backup
+    };
+    let backups = [backup("early", 3, 100), backup("complete", 8, 300)];
+    let mut inventory = inventory_with(&[(5, 7..=8), (5, 10..=10)], &[(5, &[(1, MIB)])]);
+    inventory.first_history_ms = Some(200);
+    assert_eq!(gap_sizes(&inventory.reportable_gaps(&backups)), [(5, 1)]);
+    assert_eq!(
+        gap_sizes(&inventory.reportable_gaps(&backups[..1])),
+        [(5, 6), (5, 1)]
+    );
+
+    // The archive existed when the backup was taken, so its oldest segments were lost.
+    inventory.first_history_ms = Some(50);
+    assert_eq!(gap_sizes(&inventory.reportable_gaps(&backups)), [(5, 6), (5, 1)]);
+}
