@@ -354,6 +354,7 @@ impl Agent<'_> {
             settings: config.bootstrap.clone(),
             refuses_clients: config.cluster.refuses_clients,
             awaits_data: config.cluster.awaits_data,
+            answers_udp_probes: true,
             join_only: config.cluster.join_only,
             follows: config.cluster.follows.clone(),
             timing: None,

@@ -29,6 +29,8 @@ pub struct StartConfig {
     pub awaits_data: bool,
     /// Whether this node may only join an existing cluster, and never bootstraps one.
     pub join_only: bool,
+    /// Whether this process answers reachability probes on the UDP port, which carries lease renewals.
+    pub answers_udp_probes: bool,
     /// The source cluster, if this node bootstraps a standby cluster.
     pub follows: Option<SourceSite>,
     /// Replaces the Raft timing that the cluster's lease timing implies. For tests.

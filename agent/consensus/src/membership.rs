@@ -208,7 +208,13 @@ async fn propose_bootstrap(node: &Node) -> Result<bool, ProposalFailure> {
 /// Makes a learner a voter, if it responds. Adding an unresponsive voter could cost the group its majority, and with it
 /// the ability to remove that voter.
 async fn promote(node: &Node, learner: NodeId, member: &Member) -> Result<bool, ProposalFailure> {
-    if !agent_responds(node, learner, member).await {
+    let Some(reply) = hello(node, member)
+        .await
+        .filter(|reply| reply.node_id == learner.0)
+    else {
+        return Ok(false);
+    };
+    if reply.answers_udp_probes && !is_reachable_by_udp(node, member).await? {
         return Ok(false);
     }
     let last_log_id = node.metrics().last_applied;
@@ -226,6 +232,33 @@ async fn promote(node: &Node, learner: NodeId, member: &Member) -> Result<bool, 
     )
     .await?;
     Ok(true)
+}
+
+/// Probes the port that carries lease renewals, and records a failure as an event, once. A voter that cannot renew the
+/// lease would enlarge the majority without ever being part of it.
+async fn is_reachable_by_udp(node: &Node, member: &Member) -> Result<bool, ProposalFailure> {
+    let peer = member.peer.clone();
+    let failures = tokio::task::spawn_blocking(move || proto::reachability::check(&[], &peer)).await;
+    if failures.is_ok_and(|failures| failures.is_empty()) {
+        return Ok(true);
+    }
+    let text = format!(
+        "node \"{}\" does not become a voter until {} is reachable by UDP",
+        member.name, member.peer
+    );
+    if node.view.state().events.iter().all(|event| event.text != text) {
+        let kind = "member-unreachable".to_owned();
+        node.propose_here(
+            Command::Note {
+                kind,
+                text,
+                at: wall_time(),
+            },
+            CHANGE_TIMEOUT,
+        )
+        .await?;
+    }
+    Ok(false)
 }
 
 /// Returns the voter other than `me` with the longest replicated log.
