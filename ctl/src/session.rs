@@ -8,6 +8,8 @@ use crate::request_error::RequestError;
 use proto::control::control_client::ControlClient;
 use proto::control::{Cluster, GetClusterRequest, Progress};
 use std::future::Future;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status, Streaming};
@@ -38,7 +40,10 @@ const KEEPALIVE: Duration = Duration::from_secs(30);
 /// Whether a request changes state. For a write, a lost response means that the outcome is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Intent {
+    /// Prefers an agent whose state is current, and otherwise warns.
     Read,
+    /// Accepts only an agent whose state is current, because the response decides the command's result.
+    Confirm,
     Write,
 }
 
@@ -48,6 +53,9 @@ pub struct Session {
     endpoints: Vec<String>,
     timeout: Duration,
     trust: Trust,
+    /// The index of the agent that accepted the last write. It is tried first, because it has seen that write.
+    first: Arc<AtomicUsize>,
+    has_warned_stale: Arc<AtomicBool>,
 }
 
 impl Session {
@@ -57,6 +65,8 @@ impl Session {
             endpoints,
             timeout,
             trust,
+            first: Arc::default(),
+            has_warned_stale: Arc::default(),
         }
     }
 
@@ -125,8 +135,12 @@ impl Session {
         intent: Intent,
         rpc: impl AsyncFn(Channel) -> Result<Response<T>, Status>,
     ) -> Result<T, Failure> {
-        let mut tried = Attempts::default();
-        for endpoint in &self.endpoints {
+        let (mut tried, mut stale) = (Attempts::default(), None);
+        let endpoints = self.endpoints.iter().enumerate().cycle();
+        for (index, endpoint) in endpoints
+            .skip(self.first.load(Ordering::Relaxed))
+            .take(self.endpoints.len())
+        {
             let answer = with_wait_notice(endpoint, async {
                 let channel = self.connect(endpoint).await.map_err(AttemptError::NotSent)?;
                 let answer = tokio::time::timeout(self.timeout, rpc(channel)).await;
@@ -135,11 +149,30 @@ impl Session {
                     .map_err(AttemptError::from_status)
             });
             match answer.await {
+                Ok(response) if intent == Intent::Write => {
+                    self.first.store(index, Ordering::Relaxed);
+                    return Ok(response.into_inner());
+                }
+                Ok(response) if response.metadata().contains_key(proto::STALE_METADATA) => {
+                    stale.get_or_insert((endpoint, response.into_inner()));
+                }
                 Ok(response) => return Ok(response.into_inner()),
                 Err(error) => tried.record(endpoint, error)?,
             }
         }
-        Err(tried.failure(intent))
+        let Some((endpoint, response)) = stale else {
+            return Err(tried.failure(intent));
+        };
+        let message = format!(
+            "the agent at {endpoint} has not caught up with a Raft leader, so its state may be outdated"
+        );
+        if intent == Intent::Confirm {
+            return Err(Failure::refused("state-outdated", message));
+        }
+        if !self.has_warned_stale.swap(true, Ordering::Relaxed) {
+            eprintln!("warning: {message}");
+        }
+        Ok(response)
     }
 
     /// Opens a progress stream and follows it to its outcome, switching to another agent if the stream breaks.

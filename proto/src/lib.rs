@@ -72,3 +72,6 @@ fn decode<M: prost::Message + FillEnums + Default + serde::Serialize>(
 }
 
 include!(concat!(env!("OUT_DIR"), "/requests.rs"));
+
+/// The response metadata that an agent sets if its copy of the cluster state may be outdated.
+pub const STALE_METADATA: &str = "pgctl-stale";

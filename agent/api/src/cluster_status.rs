@@ -245,6 +245,8 @@ impl StatusInputs<'_> {
             certified: pg.and_then(|pg| pg.certified),
             // Cluster-wide PostgreSQL settings for which the node's `node.toml` has another value.
             overridden_settings: pg.map(|pg| pg.overridden_settings.clone()).unwrap_or_default(),
+            effective_index: report.and_then(|report| Some(report.progress?.effective)),
+            ineffective_settings: pg.map(|pg| pg.ineffective_settings.clone()).unwrap_or_default(),
             // This is false without a report, and unknown if the agent does not report its progress. Otherwise a
             // witness always counts as up to date.
             settings_applied: report.map_or(Some(false), |report| {

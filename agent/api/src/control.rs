@@ -339,7 +339,7 @@ impl Control for ControlService {
         if previous_result(&state, &request)?.is_some() {
             return Ok(Response::new(wire::Change { changed: true }));
         }
-        super::visibility::wait_until_left_sync_set(self.consensus.as_ref(), member(&state, &name)?).await;
+        self.wait_until_left_sync_set(member(&state, &name)?).await;
         let node = check_removable(&self.consensus.state(), &name, self.overview.as_ref())?;
         self.consensus
             .remove_member(request, node)

@@ -75,6 +75,11 @@ impl ControlService {
         super::visibility::wait_until_visible(self.consensus.as_ref(), self.overview.as_ref()).await;
     }
 
+    pub(super) async fn wait_until_left_sync_set(&self, node: NodeId) {
+        super::visibility::wait_until_left_sync_set(self.consensus.as_ref(), self.overview.as_ref(), node)
+            .await;
+    }
+
     /// Records an event for a change that was made outside the Raft log, and waits until the node reports that follow
     /// it are visible.
     pub(super) async fn announce(&self, kind: &str, text: String) {

@@ -1,6 +1,7 @@
 //! A placeholder for a gRPC service that is not available yet. Until the node belongs to a cluster, only the `Peer`
 //! service, which other agents call, can serve requests.
 
+use crate::Freshness;
 use futures::future::BoxFuture;
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
@@ -15,6 +16,7 @@ use tonic::server::NamedService;
 pub struct DeferredService<S> {
     service: Arc<OnceLock<S>>,
     waiting_for: watch::Receiver<Vec<String>>,
+    freshness: Option<Freshness>,
 }
 
 impl<S> Clone for DeferredService<S> {
@@ -22,6 +24,7 @@ impl<S> Clone for DeferredService<S> {
         DeferredService {
             service: self.service.clone(),
             waiting_for: self.waiting_for.clone(),
+            freshness: self.freshness.clone(),
         }
     }
 }
@@ -33,7 +36,15 @@ impl<S> DeferredService<S> {
         DeferredService {
             service: Arc::default(),
             waiting_for,
+            freshness: None,
         }
+    }
+
+    /// Marks the responses that are based on an outdated copy of the replicated state.
+    #[must_use]
+    pub fn with_freshness(mut self, freshness: &Freshness) -> Self {
+        self.freshness = Some(freshness.clone());
+        self
     }
 
     /// Forwards all further requests to `service`. Later calls are ignored.
@@ -65,8 +76,19 @@ where
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         match self.service.get() {
             Some(service) => {
-                let mut service = service.clone();
-                Box::pin(async move { service.call(request).await })
+                let (mut service, freshness) = (service.clone(), self.freshness.clone());
+                Box::pin(async move {
+                    let is_stale = match freshness {
+                        Some(freshness) => !freshness.catch_up().await,
+                        None => false,
+                    };
+                    let mut response = service.call(request).await?;
+                    if is_stale {
+                        let value = http::HeaderValue::from_static("true");
+                        response.headers_mut().insert(proto::STALE_METADATA, value);
+                    }
+                    Ok(response)
+                })
             }
             None => {
                 let reasons = self.waiting_for.borrow().join("; ");

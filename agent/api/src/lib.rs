@@ -16,6 +16,7 @@ mod errors;
 mod explain;
 mod feature_level;
 mod fence;
+mod freshness;
 pub mod http;
 mod listen;
 mod local_server;
@@ -40,6 +41,7 @@ mod http_tests;
 
 pub use authorize::Authorized;
 pub use deferred_service::DeferredService;
+pub use freshness::Freshness;
 pub use listen::{BindError, listen, take_over};
 pub use procedures::ProcedureService;
 pub use request_state::RequestState;

@@ -24,9 +24,13 @@ use std::time::{Duration, Instant};
 use tonic::{Response, Status};
 
 /// How long the other site may take to receive the WAL that exists when `site follow` is requested.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long the other site's servers must stay stopped before a promotion considers them lost.
-const RESTART_GRACE: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+/// That wait ends early if the other site receives no WAL for this long.
+const CATCH_UP_STALL: Duration = Duration::from_secs(10);
+/// The default of `fencing.suspend_s`. A suspended primary refuses connections, but may resume.
+const DEFAULT_SUSPENSION: Duration = Duration::from_secs(10);
+/// How long a server may need beyond its suspension to accept connections again.
+const RESTART_GRACE: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(200);
 
 /// Handles one of three requests:
@@ -90,8 +94,9 @@ async fn check_promotion(service: &ControlService, state: &ClusterState) -> Resu
     let (Some(following), Some(system_id)) = (following, state.system_id) else {
         return Ok(());
     };
-    // Probe the other site's servers. If they may only be restarting, give them time to return.
-    let deadline = Instant::now() + RESTART_GRACE;
+    // Probe the other site's servers. If they may only be suspended or restarting, give them time to return. That
+    // site's `suspend_s` cannot be queried, so this node's stands in for it.
+    let deadline = Instant::now() + service.server.suspension_time().max(DEFAULT_SUSPENSION) + RESTART_GRACE;
     let remote_servers = loop {
         let remote_servers = service.server.probe_site(following.site.clone()).await;
         if !site_handover::may_be_restarting(&remote_servers) || Instant::now() >= deadline {
@@ -192,13 +197,21 @@ async fn check_other_site_keeps_up(
     ) else {
         return Ok(());
     };
-    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    let started = Instant::now();
+    let (mut received, mut advanced) = (None, started);
     loop {
         let remote_servers = service.server.probe_site(site.clone()).await;
-        match site_handover::has_received(system_id, ours, &remote_servers) {
+        let verdict = site_handover::has_received(system_id, ours, &remote_servers);
+        if let Err(Obstacle::SuccessorBehind { theirs, .. }) = &verdict
+            && Some(*theirs) > received
+        {
+            (received, advanced) = (Some(*theirs), Instant::now());
+        }
+        let may_catch_up = advanced.elapsed() < CATCH_UP_STALL && started.elapsed() < CATCH_UP_TIMEOUT;
+        match verdict {
             Ok(()) => return Ok(()),
             Err(_) if site_handover::has_primary(system_id, &remote_servers) => return Ok(()),
-            Err(_) if Instant::now() < deadline => tokio::time::sleep(POLL).await,
+            Err(_) if may_catch_up => tokio::time::sleep(POLL).await,
             Err(obstacle) => {
                 return Err(conflict(
                     "other-site-not-ready",

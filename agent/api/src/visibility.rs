@@ -1,6 +1,7 @@
 //! Delays the reply to a command until its effect is visible to the next command, at any agent.
 //!
-//! The waits are bounded and cannot fail: the change is committed, and a node that is down applies it when it returns.
+//! The waits are bounded and cannot fail, because the change is committed. `pgctl` then checks each node's progress, and
+//! reports the nodes on which the change is not in effect.
 
 use agent_core::ids::NodeId;
 use agent_core::view::{Progress, Server};
@@ -10,7 +11,7 @@ use std::time::Duration;
 /// The longest wait for visibility. Together with the time to commit, it stays below the default timeout of `pgctl`.
 const VISIBLE_TIMEOUT: Duration = Duration::from_secs(4);
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(10);
-const LEAVE_SYNC_SET_TIMEOUT: Duration = Duration::from_secs(8);
+const LEAVE_SYNC_SET_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Waits until every running node has acted on the entries that this node has applied, and has received the other
@@ -44,11 +45,18 @@ pub(super) async fn wait_until_settled(consensus: &dyn Consensus, overview: &dyn
 }
 
 /// Before a removal: waits until the primary has taken a standby in maintenance out of the synchronous set, which it
-/// does in the background.
-pub(super) async fn wait_until_left_sync_set(consensus: &dyn Consensus, node: NodeId) {
+/// does in the background. Returns at once if that cannot happen.
+pub(super) async fn wait_until_left_sync_set(
+    consensus: &dyn Consensus,
+    overview: &dyn Overview,
+    node: NodeId,
+) {
     poll_until(LEAVE_SYNC_SET_TIMEOUT, || {
         let state = consensus.state();
-        !state.maintenance.contains(&node) || state.sync.iter().all(|rule| !rule.members.contains(&node))
+        let is_leaving = state.maintenance.contains(&node)
+            && !state.strict_mode_needs(node)
+            && super::validate_request::lease_is_held(&state, overview);
+        !is_leaving || state.sync.iter().all(|rule| !rule.members.contains(&node))
     })
     .await;
 }

@@ -24,6 +24,7 @@ pub(super) fn schedule_reply(state: &ClusterState, now: WallTime) -> ScheduleRep
             next_due_unix_ms: next.and_then(|next| next.next_after(now.0)),
             running,
             last_done: state.jobs.last_done.get(&kind).map(to_work_record),
+            requested_unix_ms: state.jobs.requested.get(&kind).map(|request| request.at.0),
             full_every: match kind {
                 JobKind::Backup => state.settings.backup_full_every,
                 _ => 0,

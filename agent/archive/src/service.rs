@@ -4,7 +4,7 @@
 //! read the archive's status and schedule. Other agents call `switch_wal` and `fetch_wal`. A long operation runs in its
 //! own task and streams its progress to the client.
 
-use super::backup::backups;
+use super::backup::{archiving, backups};
 use super::drill::drill_target::DrillTarget;
 use super::drill::{self, DrillResult};
 use super::dump::dumps::{self, DumpOptions};
@@ -26,13 +26,15 @@ use proto::archive::{
 };
 use repository::WalName;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
 /// The size of the chunks in which WAL is sent to a peer.
 const WAL_CHUNK_BYTES: usize = 256 << 10;
+/// How long a status request waits for the server.
+const STATUS_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Implements the service. `archive` is `None` if no repository is configured.
 pub struct ArchiveService {
@@ -71,12 +73,12 @@ impl ArchiveService {
 
     fn archive(&self) -> Result<&Arc<Archive>, Status> {
         self.archive.as_ref().ok_or_else(|| {
+            let node = self.consensus.state().name_of(self.consensus.node_id());
             refuse(
                 Code::FailedPrecondition,
                 "no-repository",
-                "no repository is configured on this node, or it is a witness",
-                "Add [[archive.repositories]] to node.toml on every node, then restart the agent and \
-                 PostgreSQL.",
+                format!("node \"{node}\" has no repository"),
+                archiving::ADD_REPOSITORY,
             )
         })
     }
@@ -167,6 +169,10 @@ impl ArchiveRpc for ArchiveService {
             resume,
         } = request.into_inner();
         let archive = self.archive()?;
+        archiving::require_enabled(archive).await.map_err(|error| {
+            let message = format!("cannot take a backup: {error}");
+            refuse(Code::FailedPrecondition, "not-archiving", message, error.hint())
+        })?;
         if order {
             return self.request_backup().await;
         }
@@ -216,6 +222,7 @@ impl ArchiveRpc for ArchiveService {
             .await
             .map_err(|error| Status::internal(error.to_string()))?;
         let oldest = ready_queue::oldest(&waiting, now());
+        let archiving = tokio::time::timeout(STATUS_QUERY_TIMEOUT, archive.source.is_archiving()).await;
         let push_counters = archive.pusher.counters();
         let (last_archived, last_archived_at) = push_counters.last_archived.unzip();
         let (last_error, last_error_at) = push_counters.last_error.unzip();
@@ -250,6 +257,7 @@ impl ArchiveRpc for ArchiveService {
             last_fetched_at_unix_ms: last_fetched_at,
             fetch_error: fetch_counters.error,
             running_backup: archive.backups.running().unwrap_or_default(),
+            archiving: archiving.ok().and_then(Result::ok),
         }))
     }
 

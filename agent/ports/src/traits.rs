@@ -144,6 +144,10 @@ pub trait LocalServerControl: Send + Sync + 'static {
     /// Probes the servers of another site (a cluster that this one can replicate from) from every data node that is
     /// running. The result is empty if no node could do so.
     fn probe_site(&self, site: SourceSite) -> BoxFuture<'_, Vec<RemoteServer>>;
+    /// Returns how long this node suspends a primary whose lease has expired (`fencing.suspend_s`).
+    fn suspension_time(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
 /// The status of the cluster as this agent's control loop last saw it, for use by the API.
@@ -177,6 +181,15 @@ pub struct WalCommands {
 pub trait BackupSource: Send + Sync + 'static {
     /// Returns the properties of the server that a backup records.
     fn facts(&self) -> BoxFuture<'_, Result<SourceFacts, PortError>>;
+    /// Returns whether the running server passes each finished WAL segment to the agent.
+    fn is_archiving(&self) -> BoxFuture<'_, Result<bool, PortError>> {
+        Box::pin(async { Ok(true) })
+    }
+    /// On a standby whose last restartpoint precedes the server's start, returns the name of the WAL segment in which a
+    /// backup would begin. The server may not have been archiving when it received that segment.
+    fn segment_before_start(&self) -> BoxFuture<'_, Result<Option<String>, PortError>> {
+        Box::pin(async { Ok(None) })
+    }
     /// Streams a copy of the data directory as one tar archive that includes the server's backup manifest.
     fn stream(&self, max_rate_kb: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, PortError>>;
     /// Closes the current WAL segment. Works only on a primary.

@@ -11,7 +11,7 @@ use crate::driver::supervision::SupervisionService;
 use crate::driver::{DriverDevices, DriverOverview, DriverServer};
 use crate::upgrade::{UpgradeService, Upgrades};
 use agent_api::control::ControlService;
-use agent_api::{Authorized, DeferredService, ProcedureService, RequestState};
+use agent_api::{Authorized, DeferredService, Freshness, ProcedureService, RequestState};
 use agent_archive::{Archive, ArchiveService};
 use agent_consensus::{ConsensusStartup, peer_server};
 use agent_ports::{Consensus, Overview};
@@ -43,18 +43,21 @@ pub(super) struct Services {
     admission: DeferredService<ClientsServer<UpgradeService>>,
     /// The status and control of long operations.
     procedures: DeferredService<ProceduresServer<ProcedureService>>,
+    freshness: Freshness,
 }
 
 impl Services {
     pub(super) fn new(raft: &ConsensusStartup) -> Services {
+        let freshness = Freshness::default();
         Services {
             supervision: DeferredService::new(raft.waiting_for()),
-            control: DeferredService::new(raft.waiting_for()),
+            control: DeferredService::new(raft.waiting_for()).with_freshness(&freshness),
             archive: DeferredService::new(raft.waiting_for()),
             rollout: DeferredService::new(raft.waiting_for()),
-            upgrade: DeferredService::new(raft.waiting_for()),
+            upgrade: DeferredService::new(raft.waiting_for()).with_freshness(&freshness),
             admission: DeferredService::new(raft.waiting_for()),
-            procedures: DeferredService::new(raft.waiting_for()),
+            procedures: DeferredService::new(raft.waiting_for()).with_freshness(&freshness),
+            freshness,
         }
     }
 
@@ -105,6 +108,7 @@ impl Services {
         request_state: &Arc<RequestState>,
     ) {
         let overview: Arc<dyn Overview> = Arc::new(DriverOverview::new(node.clone(), coordinator.clone()));
+        self.freshness.start(node.consensus.clone(), overview.clone());
         let supervision = SupervisionService::new(node.clone(), coordinator.clone());
         self.supervision.install(SupervisionServer::new(supervision));
         self.procedures

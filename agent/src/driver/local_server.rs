@@ -149,6 +149,10 @@ async fn validate_locally(
 }
 
 impl LocalServerControl for DriverServer {
+    fn suspension_time(&self) -> Duration {
+        self.node.lease.suspension_time()
+    }
+
     fn probe_site(&self, site: SourceSite) -> BoxFuture<'_, Vec<RemoteServer>> {
         Box::pin(async move {
             // Probe from every data node, and combine the results of those that respond.

@@ -27,6 +27,12 @@ impl Lease {
         }
     }
 
+    /// Returns for how long an expired lease may freeze the server.
+    #[must_use]
+    pub fn suspension_time(&self) -> Duration {
+        self.shared.lock().suspension
+    }
+
     /// Prepares for the case that the restarted agent is too late to renew the lease: asks the guard to freeze the
     /// server rather than kill it, and the voters to wait. Does nothing without the kernel lease or a valid lease.
     pub async fn prepare_restart(&self) {

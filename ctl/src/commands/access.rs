@@ -5,6 +5,7 @@
 //! A credential is issued locally from the cluster secret, and is valid without the cluster knowing of it. Registering
 //! it with the agents makes it appear in `pgctl access list`.
 
+use super::effect;
 use crate::arg_error::ArgError;
 use crate::credentials;
 use crate::failure::Failure;
@@ -134,11 +135,16 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
                 request: Session::request_id(),
             };
             let rpc = async |mut client: Client| client.change_passwords(request.clone()).await;
-            globals.session()?.call(Intent::Write, rpc).await?;
-            output::step(
-                globals.output,
-                "rotating the passwords of the agents' roles; existing connections are not affected",
-            )?;
+            let session = globals.session()?;
+            session.call(Intent::Write, rpc).await?;
+            let cluster = effect::confirm(&session, |node| node.server()).await?;
+            let message = match cluster.writable {
+                true => "rotated the passwords of the agents' roles; existing connections are not affected",
+                false => {
+                    "the new passwords of the agents' roles take effect when the cluster has a writable primary"
+                }
+            };
+            output::step(globals.output, message)?;
             output::changed(globals.output, true)
         }
     }
@@ -154,6 +160,7 @@ async fn revoke(globals: &Globals, name: &str) -> Result<(), Failure> {
         .iter()
         .any(|credential| credential.name.eq_ignore_ascii_case(name) && !credential.role.is_empty());
     change(&session, name, None).await?;
+    effect::confirm(&session, |node| node.agent()).await?;
     if !registered {
         eprintln!("warning: no current credential is registered for user {name:?}");
         eprintln!("  next: Check the spelling with \"pgctl access list\".");

@@ -209,7 +209,7 @@ const CHECKS: &[Check] = &[
     server(
         "listens-everywhere",
         Severity::Note,
-        "SELECT format('the server listens on every address of its machine (%s)', setting), 'Set listen_addresses to the address that clients use.'
+        "SELECT format('the server listens on every address of its machine (%s)', setting), 'Listen only on the address that clients use: set postgres.listen in node.toml, or listen_addresses on a server without pgctl.'
          FROM pg_settings WHERE name = 'listen_addresses' AND setting ~ '(^|[ ,])([*]|0[.]0[.]0[.]0|::)($|[ ,])'",
     ),
     server(

@@ -5,7 +5,7 @@ mod drill;
 mod expire;
 mod list;
 mod pin;
-mod schedule;
+pub mod schedule;
 mod verify;
 
 use crate::failure::Failure;

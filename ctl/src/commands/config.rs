@@ -3,6 +3,7 @@
 mod check;
 mod edit;
 mod history;
+mod outcome;
 
 use super::CommandContext;
 use crate::failure::Failure;
@@ -40,7 +41,8 @@ enum Verb {
     /// Change one or more settings atomically
     #[command(after_help = "\
 Prefix PostgreSQL parameters with `postgres.`. They are validated with the PostgreSQL binaries before they take effect.
-Apply those that require a restart with `pgctl restart --pending`. Values in node.toml override them.
+Apply those that require a restart with `pgctl restart --pending`. Values in node.toml or from ALTER SYSTEM override
+them. The command exits with 1 if a server rejects a value, or if every node overrides it.
 postgres.hba and postgres.ident hold entries for pg_hba.conf and pg_ident.conf, and replace the entries set earlier.
 Use @FILE to read any value from a file.
 
@@ -121,8 +123,7 @@ pub async fn run(
             let assignments = parse(assignments)?;
             let ctx = ctx()?;
             let settings = read(&ctx).await?;
-            let changed = change(&ctx, settings.version, assignments).await?;
-            report(&ctx, &changed)
+            change(&ctx, settings.version, assignments).await
         }
         Verb::Unset { keys } => {
             let unset = |key: &String| Assignment {
@@ -132,8 +133,7 @@ pub async fn run(
             };
             let ctx = ctx()?;
             let settings = read(&ctx).await?;
-            let changed = change(&ctx, settings.version, keys.iter().map(unset).collect()).await?;
-            report(&ctx, &changed)
+            change(&ctx, settings.version, keys.iter().map(unset).collect()).await
         }
         Verb::History => history::history(&ctx()?).await,
         Verb::Diff { from, to } => history::diff(&ctx()?, *from, *to).await,
@@ -155,12 +155,8 @@ pub(super) async fn read(ctx: &CommandContext) -> Result<Settings, Failure> {
     ctx.session.call(Intent::Read, rpc).await
 }
 
-/// Applies the assignments to the settings of `version`, which the caller has just read, and returns the new settings.
-async fn change(
-    ctx: &CommandContext,
-    version: u64,
-    mut assignments: Vec<Assignment>,
-) -> Result<Settings, Failure> {
+/// Applies the assignments to the settings of `version`, which the caller has just read, and reports the effect.
+async fn change(ctx: &CommandContext, version: u64, mut assignments: Vec<Assignment>) -> Result<(), Failure> {
     // A value that was copied from redacted output contains placeholders. Ask the agent to keep the stored secrets.
     if assignments
         .iter()
@@ -178,17 +174,12 @@ async fn change(
         assignments,
     };
     let rpc = async |mut client: Client| client.change_settings(request.clone()).await;
-    ctx.session.call(Intent::Write, rpc).await
-}
-
-fn report(ctx: &CommandContext, changed: &Settings) -> Result<(), Failure> {
+    let changed = ctx.session.call(Intent::Write, rpc).await?;
     match ctx.format {
-        Format::Json => output::json(changed),
-        Format::Table => output::line(format!(
-            "settings saved as version {}\nRun `pgctl list` to see pending restarts.",
-            changed.version
-        )),
+        Format::Json => output::json(&changed)?,
+        Format::Table => output::line(format!("settings saved as version {}", changed.version))?,
     }
+    outcome::confirm(ctx, &request.assignments).await
 }
 
 async fn show(ctx: &CommandContext, doc: bool) -> Result<(), Failure> {

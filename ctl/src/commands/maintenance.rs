@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 /// Vacuum or analyze the tables that need it most, one at a time
 ///
 /// The command skips locked tables, throttles its I/O like autovacuum, and waits while a standby lags. It exits if the
-/// server stops being the primary. Run it again to continue with the remaining tables.
+/// server stops being the primary. Run it again to continue with the remaining tables. It exits with 1 if
+/// a table could not be processed for a reason other than a lock.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -70,6 +71,14 @@ const TO_ANALYZE: &str =
      WHERE c.relkind IN ('r', 'm') AND c.relpersistence <> 't' AND n.nspname NOT IN ('pg_catalog', 'pg_toast', 'information_schema')
        AND (coalesce(s.last_analyze, s.last_autoanalyze) IS NULL OR s.n_mod_since_analyze > 50 + 0.02 * greatest(c.reltuples, 0))
      ORDER BY c.relpages DESC";
+/// Returns why a table would be skipped, or NULL. The caller appends the table's OID. `MAINTAIN` is new in version 17.
+const OBSTACLES: &str = "SELECT CASE
+    WHEN NOT (pg_has_role(c.relowner, 'USAGE') OR NOT c.relisshared AND pg_has_role(d.datdba, 'USAGE')
+      OR CASE WHEN current_setting('server_version_num')::int >= 170000 THEN has_table_privilege(c.oid, 'MAINTAIN') ELSE false END)
+      THEN 'denied'
+    WHEN EXISTS (SELECT FROM pg_locks l WHERE l.relation = c.oid AND l.database IN (d.oid, 0)
+      AND l.mode NOT IN ('AccessShareLock', 'RowShareLock', 'RowExclusiveLock', 'SIReadLock')) THEN 'locked' END
+    FROM pg_class c, pg_database d WHERE d.datname = current_database() AND c.oid =";
 /// Returns true if the replay lag of every streaming standby is below 256 MB.
 const STANDBYS_CAUGHT_UP: &str = "SELECT coalesce(max(pg_wal_lsn_diff(pg_current_wal_lsn(), replay_lsn)), 0) < 256 * 1024 * 1024 \
                          FROM pg_stat_replication WHERE state = 'streaming'";
@@ -77,6 +86,7 @@ const IS_PRIMARY: &str = "SELECT NOT pg_is_in_recovery()";
 
 pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     let run_started = Instant::now();
+    let is_time_up = || args.lasts.is_some_and(|lasts| run_started.elapsed() >= lasts);
     let server = Server::parse(&args.string)?;
     let client = server.connect(None).await?;
     if !query_bool(&client, IS_PRIMARY).await? {
@@ -88,39 +98,44 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     }
     let mut databases = query_strings(&client, DATABASES).await?;
     databases.retain(|row| args.database.is_empty() || args.database.contains(&row[0]));
-    if databases.is_empty() {
-        return Err(Failure::usage(
-            "none of the specified databases exists and accepts connections",
-        ));
+    if let Some(missing) = args
+        .database
+        .iter()
+        .find(|name| databases.iter().all(|row| row[0] != **name))
+    {
+        return Err(Failure::usage(format!(
+            "database \"{missing}\" does not exist or does not accept connections"
+        )));
     }
     let (tables_query, command) = match args.what {
         Operation::Vacuum => (TO_VACUUM, "VACUUM (ANALYZE, SKIP_LOCKED)"),
         Operation::Analyze => (TO_ANALYZE, "ANALYZE (SKIP_LOCKED)"),
     };
-    let mut tables_done = 0;
-    for database in databases.iter().map(|row| &row[0]) {
+    let (mut tables_done, mut tables_failed) = (0, 0);
+    'databases: for database in databases.iter().map(|row| &row[0]) {
         let client = server.connect(Some(database)).await?;
         client
             .rows(THROTTLE_SQL)
             .await
             .map_err(|error| connection_error(tables_done, &error))?;
         for table in query_strings(&client, tables_query).await? {
-            if args.lasts.is_some_and(|lasts| run_started.elapsed() >= lasts) {
+            if is_time_up() {
                 eprintln!("time limit reached; run the command again to continue");
-                return Ok(());
+                break 'databases;
             }
             let quoted = format!("{}.{}", name(&table[0]), name(&table[1]));
             wait_for_standbys(&client, tables_done).await?;
             let started = Instant::now();
-            // Use the user's search path, because index expressions can depend on it. PostgreSQL evaluates them as the
-            // table's owner.
-            let outcome = client.rows_with_user_path(&format!("{command} {quoted}")).await;
+            let outcome = process(&client, command, &quoted)
+                .await
+                .map_err(|error| connection_error(tables_done, &error))?;
             let problem = match outcome {
-                Ok(_) => String::new(),
-                Err(error) if client.is_closed() || error.as_db_error().is_none() => {
-                    return Err(connection_error(tables_done, &error));
+                Outcome::Done => String::new(),
+                Outcome::Locked => "skipped: another session has locked the table".to_owned(),
+                Outcome::Failed(why) => {
+                    tables_failed += 1;
+                    why
                 }
-                Err(error) => cause(&error),
             };
             tables_done += 1;
             show(
@@ -134,10 +149,48 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
             )?;
         }
     }
-    if tables_done == 0 && format == Format::Table {
+    if tables_failed > 0 {
+        return Err(Failure::refused(
+            "maintenance-failed",
+            format!("could not process {tables_failed} of {tables_done} tables"),
+        ));
+    }
+    if tables_done == 0 && format == Format::Table && !is_time_up() {
         output::line("no table needs maintenance")?;
     }
     Ok(())
+}
+
+enum Outcome {
+    Done,
+    Locked,
+    Failed(String),
+}
+
+/// Runs `command` on one table. PostgreSQL skips a table that is locked or belongs to another role with a mere warning,
+/// so both are checked first. An error means that the connection is lost.
+async fn process(client: &Client, command: &str, table: &str) -> Result<Outcome, tokio_postgres::Error> {
+    let run = async {
+        let rows = client
+            .rows(&format!("{OBSTACLES} {}::regclass", pg_quote::literal(table)))
+            .await?;
+        match rows.concat().first().and_then(|obstacle| obstacle.as_deref()) {
+            Some("locked") => Ok(Outcome::Locked),
+            Some(_) => Ok(Outcome::Failed("permission denied".to_owned())),
+            // Use the user's search path, because index expressions can depend on it. PostgreSQL evaluates them as the
+            // table's owner.
+            None => client
+                .rows_with_user_path(&format!("{command} {table}"))
+                .await
+                .map(|_| Outcome::Done),
+        }
+    };
+    match run.await {
+        Err(error) if !client.is_closed() && error.as_db_error().is_some() => {
+            Ok(Outcome::Failed(cause(&error)))
+        }
+        outcome => outcome,
+    }
 }
 
 fn show(format: Format, table: TableResult) -> Result<(), Failure> {

@@ -1,6 +1,7 @@
 //! `pgctl member`: manages the cluster's membership.
 
 use super::CommandContext;
+use super::effect::{self, Effect};
 use super::pause::report;
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm, or_dash, text_or_dash};
@@ -11,7 +12,7 @@ use proto::control::{AddMemberRequest, MaintenanceRequest, Member, RemoveMemberR
 use std::time::Duration;
 
 /// The timeout for a removal request. It is longer than an agent takes to complete or abandon the removal.
-const REMOVAL_TIMEOUT: Duration = Duration::from_secs(40);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(100);
 
 /// Add, remove, list and tag members, or set maintenance mode
 #[derive(Debug, clap::Args)]
@@ -151,6 +152,13 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
             };
             let rpc = async |mut client: Client| client.tag_member(request.clone()).await;
             let change = ctx.session.call(Intent::Write, rpc).await?;
+            effect::confirm(&ctx.session, |node| {
+                match node.member.holder || node.member.name == *name {
+                    true => node.replication(),
+                    false => Effect::Observed,
+                }
+            })
+            .await?;
             report(
                 ctx,
                 &change,
@@ -168,6 +176,7 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
             };
             let rpc = async |mut client: Client| client.maintenance(request.clone()).await;
             let change = ctx.session.call(Intent::Write, rpc).await?;
+            effect::confirm(&ctx.session, |node| node.agent()).await?;
             let state = if on {
                 "in maintenance mode and excluded from automatic decisions"
             } else {
@@ -189,7 +198,7 @@ async fn add(ctx: &CommandContext, request: AddMemberRequest) -> Result<(), Fail
     match ctx.format {
         Format::Json => output::json(&added),
         Format::Table => output::line(format!(
-            "node \"{}\" added with ID {}; start its agent, which becomes a voter once it has caught up",
+            "node \"{}\" added with ID {}; start its agent, which becomes a voter once it has caught up and is reachable by UDP",
             request.name, added.id
         )),
     }

@@ -10,6 +10,7 @@ pub mod ddl;
 pub mod doctor;
 pub mod dsn;
 pub mod dump;
+mod effect;
 pub mod events;
 pub mod explain;
 pub mod failover;

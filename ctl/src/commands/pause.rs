@@ -1,6 +1,6 @@
 //! `pgctl pause`: disables automatic failover.
 
-use super::CommandContext;
+use super::{CommandContext, effect};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::session::{Intent, Session};
@@ -29,6 +29,7 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     };
     let rpc = async |mut client: crate::session::Client| client.pause(request.clone()).await;
     let change = ctx.session.call(Intent::Write, rpc).await?;
+    effect::confirm(&ctx.session, |node| node.agent()).await?;
     let until = match request.until_unix_ms {
         0 => "`pgctl resume`".to_owned(),
         until => format!("{}, or `pgctl resume`", utc(until)),

@@ -37,15 +37,22 @@ pub fn pg_ctl_hint(arguments: &[String]) -> Option<String> {
         return None;
     }
     let advice = match verb.map(String::as_str) {
-        Some("promote") => "change the primary with \"pgctl switchover --to NODE\".",
-        Some("reload") => "reload the configuration with \"pgctl reload\".",
-        Some("initdb" | "init") => "run \"pgctl init\" without pg_ctl's options on the first node.",
-        _ => "run \"pgctl member maintenance NODE on\" before working on a node.",
+        Some("promote") => {
+            "To change the primary, run \"pgctl switchover --to NODE\", or \"pgctl failover --to NODE\" if it is \
+             down. To promote a standby cluster, run \"pgctl site promote\". Never run pg_ctl promote on a node."
+        }
+        Some("reload") => "To reload the configuration, run \"pgctl reload\".",
+        Some("restart") => "To restart servers, run \"pgctl restart\" without pg_ctl's options.",
+        Some("initdb" | "init") => {
+            "To create a cluster, run \"pgctl init\" without pg_ctl's options on the first node."
+        }
+        _ => {
+            "The agent starts and stops PostgreSQL. To keep a server stopped, run \"pgctl fence NODE\". For a server \
+             outside a cluster, use pg_ctl."
+        }
     };
     Some(format!(
-        "pgctl manages a cluster; to control a single server, use PostgreSQL's pg_ctl: pg_ctl {}\n  \
-         The agent restarts a server that is stopped outside pgctl.\n  In a cluster, {advice}",
-        words.join(" ")
+        "pgctl manages a cluster, and is not PostgreSQL's pg_ctl\n  {advice}"
     ))
 }
 

@@ -132,7 +132,7 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
             })
             .await?;
             if !no_wait {
-                current = watch(session, by_id(found.id), |_| Ok(())).await?;
+                current = watch(session, by_id(found.id), print_error).await?;
                 expect_state(&current, State::Canceled)?;
             }
             current
@@ -266,8 +266,16 @@ pub(super) async fn watch(
     }
 }
 
+/// Shows why a watched procedure is not advancing.
+pub(super) fn print_error(procedure: &Procedure) -> Result<(), Failure> {
+    if procedure.ended_unix_ms.is_none() && procedure.error.is_some() {
+        eprintln!("{}", output::escape_control(&display::summary(procedure)));
+    }
+    Ok(())
+}
+
 /// Fails unless the procedure ended in the given state.
-fn expect_state(ended: &Procedure, state: State) -> Result<(), Failure> {
+pub(super) fn expect_state(ended: &Procedure, state: State) -> Result<(), Failure> {
     if ended.state() == state {
         return Ok(());
     }

@@ -51,10 +51,17 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
 async fn reinitialize(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     let cluster = ctx.session.cluster().await?;
     let name = &args.node;
-    let peer_address = select_data_nodes(&cluster, std::slice::from_ref(name))?
+    let member = select_data_nodes(&cluster, std::slice::from_ref(name))?
         .first()
-        .map(|member| member.peer.clone())
-        .unwrap_or_default();
+        .copied();
+    if member.is_some_and(|member| member.fenced.is_some()) {
+        return Err(Failure::Refused {
+            id: "not-copied".to_owned(),
+            message: format!("cannot reinitialize node \"{name}\": it is fenced"),
+            hint: format!("Run \"pgctl unfence {name}\" first."),
+        });
+    }
+    let peer_address = member.map(|member| member.peer.clone()).unwrap_or_default();
     let action = match args.delete_old_data {
         true => "permanently delete its old data directory",
         false => "move its old data directory aside",
@@ -85,7 +92,7 @@ async fn reinitialize(ctx: &CommandContext, args: &Args) -> Result<(), Failure> 
             id: 0,
             request: request.request,
         };
-        let finished_procedure = procedure::watch(&ctx.session, selector, |_| Ok(())).await?;
+        let finished_procedure = procedure::watch(&ctx.session, selector, procedure::print_error).await?;
         if finished_procedure.state() != State::Succeeded {
             let prefix = format!("{name}: ");
             return Err(reinit_failed(

@@ -96,7 +96,7 @@ fn reject_overridden_settings(plan: &RestartPlan) -> Result<(), Failure> {
         Some(name) => Err(Failure::Refused {
             id: "setting-overridden".to_owned(),
             message: format!(
-                "cannot apply setting \"postgres.{name}\": node.toml overrides it on every node"
+                "cannot apply setting \"postgres.{name}\": node.toml or ALTER SYSTEM overrides it on every node"
             ),
             hint: format!(
                 "Remove it from [postgres.parameters] and restart the agents, or run \"pgctl config unset postgres.{name}\"."

@@ -9,6 +9,7 @@
 
 mod account;
 mod in_place;
+mod launch;
 mod recovery_config;
 mod table;
 mod tablespaces;
@@ -22,6 +23,7 @@ use crate::wall_time::utc;
 use account::Account;
 use agent_core::pg::{Lsn, TimelineId};
 use clap::{ArgGroup, ValueEnum};
+use launch::shell_word;
 use repository::{
     BackupMetadata, Destination, Inventory, RecoverySetup, RecoveryTarget, RestoreEstimate, RestorePlan,
     RestoreRequest, Tablespace, TablespaceMapping, TablespaceRemap, chain, check_commit_after_target,
@@ -154,9 +156,9 @@ pub struct Args {
     /// User that owns the files and runs the server when root restores [default: postgres.os_user, or postgres]
     #[arg(long, value_name = "USER", conflicts_with_all = ["in_place", "step", "commit", "abort", "status"])]
     os_user: Option<String>,
-    /// Port of the restored server
-    #[arg(long, value_name = "PORT", default_value = "5432", value_parser = clap::value_parser!(u16).range(1..))]
-    port: u16,
+    /// Port of the restored server [default: 5432 if it is free, or else the first free port from 5499]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    port: Option<u16>,
     /// Unix socket directory of the restored server
     #[arg(long, value_name = "DIR", default_value = "/tmp")]
     socket_dir: PathBuf,
@@ -209,6 +211,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         (into, _) => return preview(format, planned, into.as_deref(), mappings),
     };
     tablespaces::check(args, into, &planned, &mappings)?;
+    let args = &launch::with_free_port(args);
     // `postgres` is the local `[postgres]` configuration. `account` is the operating system user that will own the
     // files when root runs the restore.
     let postgres = args.which.postgres()?;
@@ -231,7 +234,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let connect = format!(
         "{sudo}psql -h {} -p {} -U {} postgres",
         shell_word(&args.socket_dir),
-        args.port,
+        launch::port(args),
         shell_word(Path::new(postgres.superuser()))
     );
     if format == Format::Table {
@@ -253,19 +256,6 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             restored.unpacked.files,
             bytes(restored.unpacked.bytes)
         )),
-    }
-}
-
-/// Quotes `path` for a shell, if necessary.
-fn shell_word(path: &Path) -> String {
-    let text = path.display().to_string();
-    if text
-        .chars()
-        .all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c))
-    {
-        text
-    } else {
-        pg_quote::shell_word(&text)
     }
 }
 

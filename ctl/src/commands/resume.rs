@@ -1,7 +1,7 @@
 //! `pgctl resume`: enables automatic failover again.
 
-use super::CommandContext;
 use super::pause::report;
+use super::{CommandContext, effect};
 use crate::failure::Failure;
 use crate::session::{Intent, Session};
 use proto::control::ResumeRequest;
@@ -19,5 +19,6 @@ pub async fn run(ctx: &CommandContext, _: &Args) -> Result<(), Failure> {
     };
     let rpc = async |mut client: crate::session::Client| client.resume(request.clone()).await;
     let change = ctx.session.call(Intent::Write, rpc).await?;
+    effect::confirm(&ctx.session, |node| node.agent()).await?;
     report(ctx, &change, "resumed", "the cluster is not paused")
 }

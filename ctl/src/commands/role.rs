@@ -73,6 +73,11 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
         yes,
     } = &args.verb;
     let spec = RoleSpec::read(&read(file)?)?;
+    if spec.databases.is_empty() && !spec.logins.is_empty() {
+        return Err(Failure::usage(
+            "logins need at least one section [databases.NAME]",
+        ));
+    }
     let server = Server::parse(connection_string)?;
     let statements = apply_rules(&server, &spec, false).await?;
     if format == Format::Table {
@@ -125,6 +130,10 @@ async fn apply_rules(server: &Server, spec: &RoleSpec, commit: bool) -> Result<V
         for rule in server_rules.iter().chain(&database_rules) {
             if !is_satisfied(&client, rule).await? {
                 execute(&client, &rule.statement).await?;
+                // A GRANT or REVOKE without the right to it raises only a warning.
+                if !is_satisfied(&client, rule).await? {
+                    return Err(refusal(&rule.statement, "the statement had no effect"));
+                }
                 let display = rule.redacted.as_ref().unwrap_or(&rule.statement);
                 if !executed.contains(display) {
                     executed.push(display.clone());
@@ -150,13 +159,17 @@ async fn execute(client: &Client, statement: &str) -> Result<(), Failure> {
 }
 
 fn failed(statement: &str, error: &tokio_postgres::Error) -> Failure {
+    refusal(statement, &cause(error))
+}
+
+fn refusal(statement: &str, why: &str) -> Failure {
     let display = match statement.contains("PASSWORD") {
         true => "setting a password",
         false => statement,
     };
     Failure::Refused {
         id: "role-refused".to_owned(),
-        message: format!("{display}: {}", cause(error)),
+        message: format!("{display}: {why}"),
         hint: "This database was not changed. The command requires a superuser on the primary: sudo pgctl role apply ..."
             .to_owned(),
     }

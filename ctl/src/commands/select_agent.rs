@@ -1,8 +1,11 @@
 //! Selects the node that runs a backup, a dump or a restore drill (a test restore), and connects to its agent.
 
+use super::effect;
+use super::wal::status::fetch_archive_status;
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::request_error::RequestError;
+use crate::session::Session;
 use proto::archive::archive_client::ArchiveClient;
 use proto::control::{Cluster, Member};
 use tonic::transport::Channel;
@@ -10,7 +13,7 @@ use tonic::transport::Channel;
 /// Selects the node whose agent executes the command.
 #[derive(Debug, clap::Args)]
 pub struct NodeSelection {
-    /// Node to run the operation on (default: the standby with the least lag, or the primary if there is none)
+    /// Node to run the operation on (default: the archiving standby with the least lag, or else the primary)
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
 }
@@ -31,7 +34,7 @@ impl NodeSelection {
         let cluster = session.cluster().await?;
         let member = match &self.node {
             Some(name) => member_by_name(&cluster, name)?,
-            None => best_member(&cluster)?,
+            None => best_member(&session, &cluster).await?,
         };
         let unreachable = |error: RequestError| Failure::Unreachable {
             tried: vec![error.at_member(member)],
@@ -70,24 +73,71 @@ pub fn member_by_name<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a Member
     })
 }
 
-/// Returns the streaming standby with the least replay lag, or else the primary.
-fn best_member(cluster: &Cluster) -> Result<&Member, Failure> {
-    let standbys = cluster
-        .members
-        .iter()
-        .filter(|member| member.role == "standby" && member.state == "streaming" && !member.maintenance);
-    let standby = standbys.min_by_key(|member| (member.replay_lag_bytes.unwrap_or(u64::MAX), member.id));
-    // A former primary may still report that role, so also require `holder`: the node holds the lease to be primary.
-    let primary = cluster
-        .members
-        .iter()
-        .find(|member| member.holder && member.role == "primary");
-    standby.or(primary).ok_or_else(|| {
+/// Why a node cannot take a backup. The message follows the node's name.
+#[derive(Debug, thiserror::Error)]
+pub enum Unsuitable {
+    #[error("has no repository")]
+    NoRepository,
+    #[error("is not archiving WAL; see \"pgctl wal status\"")]
+    NotArchiving,
+    #[error("does not respond")]
+    Unreachable,
+}
+
+/// Asks the agent of `member` whether it has a repository, and whether its server archives WAL.
+pub async fn check_archiving(session: &Session, member: &Member) -> Result<(), Unsuitable> {
+    match fetch_archive_status(session, &member.peer).await {
+        Ok(status) if status.archiving == Some(false) => Err(Unsuitable::NotArchiving),
+        Ok(_) => Ok(()),
+        Err(RequestError::Status(status)) if status.code() == tonic::Code::FailedPrecondition => {
+            Err(Unsuitable::NoRepository)
+        }
+        Err(_) => Err(Unsuitable::Unreachable),
+    }
+}
+
+/// Returns the first of [`candidates`] that archives. If none does, prefers one with a repository, which suffices for a
+/// dump or a drill. Otherwise the selected agent explains the refusal.
+async fn best_member<'a>(session: &Session, cluster: &'a Cluster) -> Result<&'a Member, Failure> {
+    let candidates = candidates(cluster);
+    let (mut skipped, mut with_repository) = (Vec::new(), None);
+    for member in candidates.iter().copied() {
+        match check_archiving(session, member).await {
+            Ok(()) => {
+                skipped.iter().for_each(|text: &String| effect::warn(text));
+                return Ok(member);
+            }
+            Err(why) => {
+                with_repository =
+                    with_repository.or(matches!(why, Unsuitable::NotArchiving).then_some(member));
+                skipped.push(format!("node \"{}\" {why}", member.name));
+            }
+        }
+    }
+    with_repository.or(candidates.first().copied()).ok_or_else(|| {
         Failure::refused(
             "no-server",
             "no streaming standby or primary is available; see \"pgctl list\"",
         )
     })
+}
+
+/// Returns the streaming standbys by ascending replay lag, followed by the primary.
+fn candidates(cluster: &Cluster) -> Vec<&Member> {
+    let mut members: Vec<&Member> = cluster
+        .members
+        .iter()
+        .filter(|member| member.role == "standby" && member.state == "streaming" && !member.maintenance)
+        .collect();
+    members.sort_by_key(|member| (member.replay_lag_bytes.unwrap_or(u64::MAX), member.id));
+    // A former primary may still report that role, so also require `holder`: the node holds the lease to be primary.
+    members.extend(
+        cluster
+            .members
+            .iter()
+            .find(|member| member.holder && member.role == "primary"),
+    );
+    members
 }
 
 #[cfg(test)]
@@ -107,8 +157,8 @@ mod tests {
             members: vec![primary(1, false), primary(2, true)],
             ..Cluster::default()
         };
-        assert_eq!(best_member(&cluster).map(|member| member.id), Ok(2));
+        assert_eq!(candidates(&cluster), [&cluster.members[1]]);
         cluster.members.pop();
-        assert!(best_member(&cluster).is_err());
+        assert!(candidates(&cluster).is_empty());
     }
 }

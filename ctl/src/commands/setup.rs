@@ -374,6 +374,9 @@ async fn wait_until_ready(
             .and_then(|cluster| cluster.members.iter().find(|member| member.name == name));
         let (state, detail) = match (&cluster, member) {
             (Ok(cluster), Some(member)) if is_ready(cluster, member) => return Ok(()),
+            (_, Some(member)) if !member.voter && member.state == "streaming" => {
+                ("streaming", "it is not a voter; see \"pgctl events\"".to_owned())
+            }
             (_, Some(member)) => (member.state.as_str(), member.trouble.clone()),
             (Err(failure), _) => ("starting", failure.message()),
             (Ok(_), None) => ("joining", String::new()),

@@ -21,6 +21,8 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long to retry the verification that the other cluster has every commit. It requires the former primary to be
 /// running again.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout of a request, which may wait for the other site to catch up or to stay down.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// The IDs of refusals that a restart in progress can cause, and after which the request is therefore repeated.
 const TRANSIENT: [&str; 4] = [
     "other-site-serves",
@@ -229,7 +231,8 @@ async fn send_with_retries(
     let started = Instant::now();
     // `wait` is a timeout that is extended when `observe` sees a server that is stopping, starting or replaying WAL.
     let mut wait = RecoveryWait::new(timeout);
-    while let Err(failure) = ctx.session.call(Intent::Write, rpc).await {
+    let session = ctx.session.clone().with_min_timeout(REQUEST_TIMEOUT);
+    while let Err(failure) = session.call(Intent::Write, rpc).await {
         let transient = matches!(&failure, Failure::Refused { id, .. } if TRANSIENT.contains(&id.as_str()));
         if transient
             && let Some(name) = awaited
@@ -271,13 +274,10 @@ async fn run_procedure(
             return Ok(cluster);
         }
         if let Some(latest) = procedure::newest(&ctx.session, kind).await
-            && latest.state() == State::Canceled
+            && matches!(latest.state(), State::Canceled | State::Failed)
             && earlier.as_ref().is_none_or(|earlier| earlier.id < latest.id)
         {
-            return Err(Failure::refused(
-                "procedure-canceled",
-                format!("procedure {} was canceled", latest.id),
-            ));
+            procedure::expect_state(&latest, State::Succeeded)?;
         }
         if started.elapsed() > WAIT_NOTICE_DELAY && !notice_printed {
             notice_printed = true;

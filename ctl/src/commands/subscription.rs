@@ -10,6 +10,10 @@ use clap::Subcommand;
 use pg_client::Client;
 use pg_quote::{identifier as name, literal};
 use serde::Serialize;
+use std::time::{Duration, Instant};
+
+/// How long the apply worker of a new subscription may take to hear from the publisher.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Manage logical replication subscriptions
 #[derive(Debug, clap::Args)]
@@ -92,9 +96,11 @@ const STATES: &str = "SELECT s.subname, s.subenabled, w.pid IS NOT NULL, \
     WHERE s.subdbid = (SELECT oid FROM pg_database WHERE datname = current_database()) ORDER BY 1";
 /// Returns each row as JSON, because the view's columns differ between versions.
 const STATISTICS: &str = "SELECT subname, to_jsonb(s) FROM pg_stat_subscription_stats s";
-/// Lists the publisher's sequences, except those that were never used and so have no value.
+/// Lists the publisher's sequences, except those that were never used. The value is NULL if it may not be read.
 const SEQUENCES: &str = "SELECT format('%I.%I', schemaname, sequencename), last_value FROM pg_sequences \
-    WHERE last_value IS NOT NULL AND schemaname !~ '^pg_' AND schemaname <> 'pgctl'";
+    JOIN pg_namespace n ON n.nspname = schemaname JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = sequencename \
+    WHERE (last_value IS NOT NULL OR CASE WHEN c.relkind = 'S' THEN NOT has_sequence_privilege(c.oid, 'SELECT, USAGE') END) \
+    AND schemaname !~ '^pg_' AND schemaname <> 'pgctl'";
 
 pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     match &args.verb {
@@ -175,11 +181,34 @@ impl Create {
         );
         // This statement cannot run in a transaction block.
         rows_with_user_path(&subscriber, &sql).await?;
+        wait_for_apply_worker(&subscriber, &self.name).await?;
         output::line(format!(
             "subscription \"{}\" created; \"pgctl subscription show\" shows its progress",
             self.name
         ))
     }
+}
+
+/// Waits until the subscription's apply worker is connected to the publisher.
+async fn wait_for_apply_worker(subscriber: &Client, subscription: &str) -> Result<(), Failure> {
+    let sql = format!(
+        "SELECT 1 FROM pg_stat_subscription w JOIN pg_subscription s ON s.oid = w.subid \
+         JOIN pg_database d ON d.oid = s.subdbid \
+         WHERE d.datname = current_database() AND s.subname = {}::name AND w.received_lsn IS NOT NULL",
+        literal(subscription)
+    );
+    let started = Instant::now();
+    while rows(subscriber, &sql).await?.is_empty() {
+        if started.elapsed() >= START_TIMEOUT {
+            return Err(Failure::Unknown {
+                message: format!("subscription \"{subscription}\" was created, but is not receiving changes"),
+                hint: "Check the subscriber's log, max_logical_replication_workers and max_worker_processes."
+                    .to_owned(),
+            });
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    Ok(())
 }
 
 async fn show(format: Format, connection_string: &str) -> Result<(), Failure> {
@@ -288,14 +317,36 @@ async fn sequences(subscription: &str, connection_string: &str, ahead: u32) -> R
         hint: "List the subscriptions with \"pgctl subscription show\".".to_owned(),
     })?;
     let publisher = Server::parse(&conninfo)?.connect(None).await?;
-    let mut updated_count = 0;
+    let (mut updated_count, mut unreadable) = (0, Vec::new());
     for row in rows(&publisher, SEQUENCES).await? {
-        let (Some(sequence), Some(value)) = (&row[0], &row[1]) else {
-            continue;
-        };
-        updated_count += usize::from(advance(&subscriber, sequence, value, ahead).await?);
+        match (&row[0], &row[1]) {
+            (Some(sequence), Some(value)) => {
+                updated_count += usize::from(advance(&subscriber, sequence, value, ahead).await?)
+            }
+            (Some(sequence), None) => {
+                let exists = format!("SELECT 1 WHERE to_regclass({}) IS NOT NULL", literal(sequence));
+                unreadable.extend(
+                    rows(&subscriber, &exists)
+                        .await?
+                        .first()
+                        .map(|_| sequence.clone()),
+                );
+            }
+            (None, _) => {}
+        }
     }
-    output::line(format!("{updated_count} sequences were set"))
+    output::line(format!("{updated_count} sequences were set"))?;
+    if unreadable.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::Refused {
+        id: "sequences-unreadable".to_owned(),
+        message: format!(
+            "could not read sequences on the publisher: {}",
+            unreadable.join(", ")
+        ),
+        hint: "Grant SELECT on them to the subscription's role, and repeat the command.".to_owned(),
+    })
 }
 
 /// Sets a sequence on the subscriber to the publisher's `value` plus `ahead` increments. It never moves the sequence

@@ -1,6 +1,7 @@
 //! `pgctl unfence`: undoes `pgctl fence`, so that the node can run PostgreSQL and be promoted again.
 
 use super::CommandContext;
+use super::effect::{self, Effect, Evidence};
 use super::pause::report;
 use crate::failure::Failure;
 use crate::session::{Client, Intent, Session};
@@ -22,6 +23,36 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     };
     let rpc = async |mut client: Client| client.unfence_node(request.clone()).await;
     let change = ctx.session.call(Intent::Write, rpc).await?;
-    let message = format!("{} is unfenced and will start as a standby", args.node);
+    effect::confirm(&ctx.session, |node| {
+        match change.changed && node.member.name == args.node {
+            true => server_started(node),
+            false => Effect::Observed,
+        }
+    })
+    .await?;
+    let message = format!("{} is unfenced", args.node);
     report(ctx, &change, &message, "the node is not fenced")
+}
+
+/// Judges whether the agent has put the unfenced node's server back to work.
+fn server_started(node: Evidence<'_>) -> Effect {
+    let state = node.member.state.as_str();
+    match (node.agent(), state) {
+        (Effect::Observed, "down" | "no-data") if node.cluster.pause.is_some() => {
+            Effect::Deferred("starts PostgreSQL after \"pgctl resume\"".to_owned())
+        }
+        (Effect::Observed, "down" | "no-data") if !node.cluster.writable => {
+            Effect::Deferred("has not started PostgreSQL, and may need a primary first".to_owned())
+        }
+        (Effect::Observed, "busy") => {
+            Effect::Deferred("starts PostgreSQL after its rewind or copy; see \"pgctl list\"".to_owned())
+        }
+        (Effect::Observed, "starting") if node.member.trouble.is_empty() => {
+            Effect::Deferred("is still starting PostgreSQL; see \"pgctl list\"".to_owned())
+        }
+        (Effect::Observed, _) if !effect::is_running(node.member) => {
+            Effect::Pending(format!("is not running PostgreSQL (state: {state})"))
+        }
+        (effect, _) => effect,
+    }
 }

@@ -295,7 +295,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
                 execute_request(&session, answer.request("finish"), &["finished"], &["switched"]).await?;
             if state.replace {
                 // The upgrade was started with `--replace`, so wait for the new cluster to move to the original ports.
-                replacement::wait(&session, &old).await;
+                replacement::wait(&session, &old).await?;
             }
             if globals.output == Format::Json {
                 return output::json(&state);
@@ -322,9 +322,10 @@ async fn status(session: &Session) -> Result<Status, Failure> {
 /// Returns the status after a request was accepted, retrying while the agents are unavailable. A failure to read it
 /// does not mean that the request failed.
 async fn status_with_retries(session: &Session) -> Result<Status, Failure> {
+    let rpc = async |mut client: Client| client.get_status(StatusRequest {}).await;
     let begun = Instant::now();
     loop {
-        match status(session).await {
+        match call_upgrade(session, Intent::Confirm, rpc).await {
             Err(_) if begun.elapsed() < RECONNECT_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
             answer => return answer.map_err(|failure| unconfirmed_result(&failure.message())),
         }

@@ -368,7 +368,9 @@ fn invalid_command_line_exits_with_2() {
         let output = pgctl(&[unused_address()], &args);
         assert_eq!(code(&output), 2, "{args:?}: {}", err(&output));
     }
-    assert!(err(&pgctl(&[unused_address()], &["restart", "-m", "fast"])).contains("pg_ctl restart -m fast"));
+    assert!(
+        err(&pgctl(&[unused_address()], &["restart", "-m", "fast"])).contains("without pg_ctl's options")
+    );
 }
 
 #[test]

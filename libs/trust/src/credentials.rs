@@ -393,7 +393,8 @@ fn explain_tls_error(error: io::Error) -> io::Error {
         }
         Some(Error::InvalidMessage(_)) => (
             io::ErrorKind::Unsupported,
-            "agent does not accept TLS: it has no cluster secret yet",
+            "the port does not accept TLS: specify the agent's peer port (7432 by default), not its HTTP or \
+             PostgreSQL port; if this is the peer port, the agent has no cluster secret yet",
         ),
         _ => return error,
     };

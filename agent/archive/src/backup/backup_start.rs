@@ -37,8 +37,13 @@ impl BackupJob {
             !source.standby || from_other_nodes.all(|entry| entry.stop <= source.min_recovery)
         };
         // A standby's backup starts at its last restartpoint. Advance that if it is behind the chain, or precedes the
-        // creation of a tablespace: a recovery would create the tablespace again at its original location.
-        if source.standby && (source.new_tablespaces || !has_replayed_chain(&source, &chain)) {
+        // creation of a tablespace: a recovery would create the tablespace again at its original location. It must not
+        // precede the archive either.
+        if source.standby
+            && (source.new_tablespaces
+                || !has_replayed_chain(&source, &chain)
+                || self.may_start_before_archive(repositories, incarnation).await?)
+        {
             self.advance_restartpoint().await?;
             source = self.archive.source.facts().await?;
         }
@@ -88,6 +93,24 @@ impl BackupJob {
         }?;
         let stream = self.archive.source.stream(max_rate_kb).await?;
         Ok(StartedBackup { writer, stream })
+    }
+
+    /// Returns whether this standby's backup would need WAL from before archiving was enabled.
+    async fn may_start_before_archive(
+        &self,
+        repositories: &[Repository],
+        incarnation: &IncarnationKey,
+    ) -> Result<bool, BackupError> {
+        let name = self.archive.source.segment_before_start().await?;
+        let Some(segment) = name.and_then(|name| repository::Segment::parse(&name)) else {
+            return Ok(false);
+        };
+        for repository in repositories {
+            if !repository.has_segment(incarnation, segment).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns the parent with its ancestors, oldest first. Empty for a full backup.

@@ -8,6 +8,7 @@
 //! is the part of a repository that belongs to one cluster name and system identifier.
 
 use crate::Archive;
+use crate::backup::archiving::{self, StallTimer};
 use crate::backup::backup_wal_wait::{self, BackupWalStatus};
 use crate::backup::damaged_pages;
 use crate::backup::error::{BackupError, Busy, SwitchWalError};
@@ -27,10 +28,10 @@ use tonic::transport::Endpoint;
 
 /// How often progress is reported.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
-/// A finished backup is reported as incomplete if archiving gets no closer to its end for this long.
-const WAL_STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// After this long, a WAL switch is requested to close the segment that contains the backup's end.
 const SWITCH_AFTER: Duration = Duration::from_secs(1);
+/// After this long, the archivers are asked why the WAL has not arrived.
+const DIAGNOSE_AFTER: Duration = Duration::from_secs(3);
 const MIN_POLL_DELAY: Duration = Duration::from_millis(200);
 /// Each poll lists the repository, so the interval grows by this step, up to the maximum.
 const POLL_INTERVAL_STEP: Duration = Duration::from_secs(1);
@@ -113,6 +114,7 @@ pub(crate) async fn run_scheduled(
     max_rate_kb: Option<u32>,
     scheduled: ScheduledBackup,
 ) -> Result<(String, String), BackupError> {
+    archiving::require_enabled(&archive).await?;
     let (progress_sender, receiver) = watch::channel(BackupProgress {
         phase: "copying".to_owned(),
         ..BackupProgress::default()
@@ -399,18 +401,19 @@ impl BackupJob {
     ) -> Result<(), BackupError> {
         let begun = Instant::now();
         // Archiving has advanced if the repository has more of the backup's WAL (`stored`), or if this node has
-        // archived any file (`archived` counts them). `last_advance` is when that last happened.
-        let (mut last_stored, mut last_advance) = (None, begun);
-        let mut switch_requested = false;
+        // archived any file (`archived` counts them). Either restarts `timer`.
+        let (mut last_stored, mut timer) = (None, StallTimer::start(begun));
+        let (mut is_switched, mut switch_error) = (false, None);
         let mut poll_interval = POLL_INTERVAL_STEP;
         let mut archived_files = self.archive.pusher.archived();
         let mut archived_count = *archived_files.borrow();
         loop {
             // Archiving an earlier backlog also counts as progress, although those segments are not listed.
             if *archived_files.borrow() != archived_count {
-                last_advance = Instant::now();
+                timer = StallTimer::start(Instant::now());
             }
             archived_count = *archived_files.borrow_and_update();
+            let checked_at = Instant::now();
             // `gap` is a range of needed segments that `repository` still lacks.
             let (repository, gap) = match self.check_wal(repositories, incarnation, entry).await? {
                 BackupWalStatus::Archived => return Ok(()),
@@ -420,7 +423,7 @@ impl BackupJob {
                     stored,
                 } => {
                     if last_stored.replace(stored) != Some(stored) {
-                        last_advance = Instant::now();
+                        timer = StallTimer::start(Instant::now());
                     }
                     (repository, gap)
                 }
@@ -433,26 +436,38 @@ impl BackupJob {
                     });
                 }
             };
-            // A scheduled backup keeps waiting, because another attempt would copy everything again.
-            if last_advance.elapsed() >= WAL_STALL_TIMEOUT && self.scheduled.is_none() {
+            // A slow check has waited out an outage of the store, from which the archivers need time to recover.
+            if checked_at.elapsed() >= MAX_POLL_INTERVAL {
+                timer = StallTimer::start(Instant::now());
+            }
+            // Ask the primary, without a checkpoint, to close the segment that contains the backup's end.
+            if !is_switched && begun.elapsed() >= SWITCH_AFTER {
+                switch_error = self.switch_wal(false).await.err();
+                is_switched = switch_error.is_none();
+            }
+            let obstacle = match begun.elapsed() >= DIAGNOSE_AFTER {
+                true => archiving::obstacle(&self.archive).await,
+                false => None,
+            };
+            let cause = match (&obstacle, &switch_error) {
+                (Some(obstacle), _) => obstacle.to_string(),
+                (None, Some(error)) => format!("could not switch WAL on the primary: {error}"),
+                (None, None) => "no archiver reports an error".to_owned(),
+            };
+            // The next attempt of a scheduled backup reuses the stored data.
+            if timer.has_expired(obstacle.is_some(), Instant::now()) {
                 return Err(BackupError::WalNotArchived {
                     repository,
                     first: gap.first,
                     last: gap.last,
+                    cause,
                 });
             }
-            // Ask the primary once, without a checkpoint, to close the segment that contains the backup's end.
-            if !switch_requested && begun.elapsed() >= SWITCH_AFTER {
-                switch_requested = true;
-                if let Err(error) = self.switch_wal(false).await {
-                    tracing::info!(
-                        %error,
-                        "could not switch WAL on the primary; waiting for the segment to be archived"
-                    );
-                }
-            }
             self.update_progress(|progress| {
-                progress.message = format!("{} to {} in {repository}", gap.first, gap.last)
+                progress.message = format!("{} to {} in {repository}", gap.first, gap.last);
+                if obstacle.is_some() || switch_error.is_some() {
+                    progress.message += &format!(" ({cause})");
+                }
             });
             // Each poll lists the repository, so poll early only when this node has archived a file.
             tokio::time::sleep(MIN_POLL_DELAY).await;

@@ -1,6 +1,7 @@
 //! The errors of a base backup. A node never retries a failed backup on its own: the Raft leader schedules the next
 //! attempt of a scheduled one, whatever the cause.
 
+use crate::backup::archiving::ArchivingError;
 use agent_core::cluster::Rejected;
 use agent_ports::PortError;
 
@@ -9,6 +10,8 @@ use agent_ports::PortError;
 pub(crate) enum BackupError {
     #[error(transparent)]
     Busy(#[from] Busy),
+    #[error("cannot take a backup: {0}. {hint}", hint = .0.hint())]
+    NotArchiving(#[from] ArchivingError),
     #[error(transparent)]
     Server(#[from] PortError),
     #[error(transparent)]
@@ -33,12 +36,13 @@ pub(crate) enum BackupError {
     /// WAL that the backup needs is missing, and archiving has stalled.
     #[error(
         "backup data is stored, but required WAL segments {first} to {last} are not archived in repository \
-         \"{repository}\". The backup becomes complete when they are archived. See \"pgctl wal status\"."
+         \"{repository}\": {cause}. The backup becomes complete when they are archived. See \"pgctl wal status\"."
     )]
     WalNotArchived {
         repository: String,
         first: String,
         last: String,
+        cause: String,
     },
 }
 

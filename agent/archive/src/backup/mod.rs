@@ -1,5 +1,6 @@
 //! Takes base backups.
 
+pub(super) mod archiving;
 pub(super) mod backup_start;
 pub(super) mod backup_wal_wait;
 pub(super) mod backups;

@@ -5,7 +5,7 @@ use agent_core::pg::SystemId;
 use agent_core::units::Size;
 use agent_ports::connections::Connector;
 use proto::archive::archive_client::ArchiveClient;
-use proto::archive::{FetchWalRequest, StatusRequest};
+use proto::archive::{ArchiveStatus, FetchWalRequest, StatusRequest};
 use repository::{WalFileContent, WalName};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -78,13 +78,19 @@ impl Peers {
 
     /// Returns whether a reachable peer is writing backup `id`.
     pub(crate) async fn is_writing(&self, view: &ArchiveView, id: &str) -> bool {
-        let request = view.peers.iter().map(|peer| async move {
-            let mut client = ArchiveClient::new(self.channel(peer).ok()?);
-            let status = tokio::time::timeout(REQUEST_TIMEOUT, client.status(StatusRequest {})).await;
-            Some(status.ok()?.ok()?.into_inner().running_backup)
-        });
-        let running = futures::future::join_all(request).await;
-        running.into_iter().flatten().any(|running| running == id)
+        let statuses = futures::future::join_all(view.peers.iter().map(|peer| self.status(peer))).await;
+        statuses
+            .into_iter()
+            .flatten()
+            .flatten()
+            .any(|status| status.running_backup == id)
+    }
+
+    /// Returns a peer's reply to a status request, or `None` if there is none in time.
+    pub(crate) async fn status(&self, peer: &str) -> Option<Result<ArchiveStatus, tonic::Status>> {
+        let mut client = ArchiveClient::new(self.channel(peer).ok()?);
+        let reply = tokio::time::timeout(REQUEST_TIMEOUT, client.status(StatusRequest {})).await;
+        Some(reply.ok()?.map(tonic::Response::into_inner))
     }
 
     async fn fetch_from(

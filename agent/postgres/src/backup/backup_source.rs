@@ -1,6 +1,7 @@
 //! Implements [`BackupSource`] for the local server, which streams its data directory as one archive.
 
 use crate::backup::base_backup_stream::{BaseBackupOptions, BaseBackupStream};
+use crate::configuration::conf_text::sql_literal;
 use crate::processes::postmaster::set_oom_score;
 use crate::{Backups, Instance, PgError};
 use agent_core::pg::{ControlState, Lsn, SystemId, TimelineHistory, TimelineId};
@@ -44,6 +45,29 @@ impl Backups<'_> {
             server_version: self.instance.version_num(),
             standby: standby.as_deref() != Some("f"),
         })
+    }
+
+    async fn query(self, action: &'static str, sql: &str) -> Result<Option<String>, PgError> {
+        let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
+        session.text(action, sql, SQL_TIMEOUT).await
+    }
+
+    /// Checks the values in effect, which differ from the agent's until a restart, or after `ALTER SYSTEM`.
+    async fn archives_wal(self) -> Result<bool, PgError> {
+        let Some(commands) = &self.config.wal_commands else {
+            return Ok(false);
+        };
+        let sql = format!(
+            "SELECT current_setting('archive_mode') IN ('always', CASE WHEN pg_is_in_recovery() THEN '' ELSE 'on' END) \
+             AND strpos(current_setting('archive_command'), {}) > 0 \
+             AND coalesce(current_setting('archive_library', true), '') = ''",
+            sql_literal(&commands.push)
+        );
+        Ok(self
+            .query("check whether WAL is archived", &sql)
+            .await?
+            .as_deref()
+            == Some("t"))
     }
 
     /// Returns whether a backup includes its WAL.
@@ -144,6 +168,19 @@ impl BackupSource for Instance {
 
     fn facts(&self) -> BoxFuture<'_, Result<SourceFacts, PortError>> {
         Box::pin(async move { self.backups().source_facts().await.map_err(PortError::retry) })
+    }
+
+    fn is_archiving(&self) -> BoxFuture<'_, Result<bool, PortError>> {
+        Box::pin(async move { self.backups().archives_wal().await.map_err(PortError::retry) })
+    }
+
+    fn segment_before_start(&self) -> BoxFuture<'_, Result<Option<String>, PortError>> {
+        const SQL: &str = "SELECT CASE WHEN pg_is_in_recovery() AND checkpoint_time <= pg_postmaster_start_time() \
+                           THEN redo_wal_file END FROM pg_control_checkpoint()";
+        Box::pin(async move {
+            let segment = self.backups().query("find the last restartpoint", SQL).await;
+            segment.map_err(PortError::retry)
+        })
     }
 
     fn stream(&self, max_rate_kb: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, PortError>> {

@@ -402,7 +402,7 @@ fn append_section<'a>(text: &mut String, title: &str, settings: impl Iterator<It
     let _ = write!(text, "\n# {title}\n{lines}");
 }
 
-fn settings_in(path: &Path) -> BTreeMap<String, String> {
+pub(super) fn settings_in(path: &Path) -> BTreeMap<String, String> {
     let content = os_account::read(path).unwrap_or_default();
     parse_settings(&String::from_utf8_lossy(&content))
 }

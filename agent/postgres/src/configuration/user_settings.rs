@@ -125,20 +125,25 @@ impl UserSettings<'_> {
         }
     }
 
-    /// The names of the cluster's settings for which `node.toml` has another value.
-    pub(crate) fn overridden_by_node_file(self) -> Vec<String> {
+    /// Reads the values that were set with `ALTER SYSTEM`, except those that the next start moves to `postgresql.conf`.
+    pub(crate) fn alter_system_values(self) -> BTreeMap<String, String> {
+        let mut values = super::conf::settings_in(&self.config.data_dir.join("postgresql.auto.conf"));
+        values.retain(|name, _| !super::owned_settings::RESPECTED_PARAMETERS.contains(&name.as_str()));
+        values
+    }
+
+    /// The names of the cluster's settings for which `alter_system`, or else `node.toml`, has another value.
+    pub(crate) fn overridden_locally(self, alter_system: &BTreeMap<String, String>) -> Vec<String> {
         let Some(conf) = self.instance.conf_state().last_conf() else {
             return Vec::new();
         };
-        let differing = self.config.parameters.iter().filter_map(|(name, node_value)| {
-            let (name, cluster_value) = conf
-                .settings
-                .parameters
-                .get_key_value(&name.to_ascii_lowercase())?;
-            (!crate::configuration::owned_settings::same_value(node_value, cluster_value))
-                .then(|| name.clone())
+        let differing = conf.settings.parameters.iter().filter(|(name, cluster_value)| {
+            let mut local_values = alter_system.iter().chain(&self.config.parameters);
+            local_values
+                .find(|(local_name, _)| local_name.eq_ignore_ascii_case(name))
+                .is_some_and(|(_, value)| !super::owned_settings::same_value(value, cluster_value))
         });
-        differing.collect()
+        differing.map(|(name, _)| name.clone()).collect()
     }
 
     /// Records that the cause of the last failed start was found and disabled, so that the other settings are not

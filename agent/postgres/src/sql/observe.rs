@@ -94,6 +94,8 @@ struct DiskObservation {
     postmaster_status: Option<PostmasterStatus>,
     /// Whether the files of the running server were deleted.
     files_deleted: bool,
+    /// The values that were set with `ALTER SYSTEM`, if a server is running.
+    alter_system: std::collections::BTreeMap<String, String>,
 }
 
 impl ObservationCache {
@@ -173,6 +175,7 @@ impl Observer<'_> {
             slot_names,
             postmaster_status,
             files_deleted,
+            alter_system,
         } = disk;
         let standby_status = match &server {
             Some(Ok(status)) => StandbyStatus::from_row(status, control.as_ref()),
@@ -259,8 +262,7 @@ impl Observer<'_> {
             slot_names,
             not_streaming,
             missing_slots,
-            // The cluster-wide settings for which this node's `node.toml` has another value.
-            overridden_settings: self.instance.user_settings().overridden_by_node_file(),
+            overridden_settings: self.instance.user_settings().overridden_locally(&alter_system),
             external_slots: self.instance.slots().external_slots(),
             lowered,
             certified,
@@ -454,6 +456,7 @@ impl Observer<'_> {
                         external_standby,
                         slot_names,
                         postmaster_status,
+                        alter_system: instance.user_settings().alter_system_values(),
                         files_deleted: control.is_none() && phase::files_are_deleted(pid),
                         ..DiskObservation::default()
                     };

@@ -68,6 +68,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     if !args.order {
         eprintln!("backing up node \"{}\" ({})", member.name, member.role);
     }
+    let mut logged = String::new();
     while let Some(progress) = stream.message().await.map_err(to_failure)? {
         if progress.phase == "ordered" {
             return match globals.output {
@@ -77,7 +78,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
                 ),
             };
         }
-        print_progress(&progress);
+        print_progress(&progress, &mut logged);
         if let Some(outcome) = &progress.outcome {
             return print_outcome(globals.output, &progress, outcome);
         }
@@ -97,8 +98,20 @@ pub fn new_backup_id() -> String {
     format!("{date}T{clock}Z-{}", &random[..4])
 }
 
-fn print_progress(progress: &BackupProgress) {
-    if !std::io::stderr().is_terminal() || progress.outcome.is_some() {
+/// Redraws the progress line. Without a terminal, prints each message that differs from the last one, `logged`.
+fn print_progress(progress: &BackupProgress, logged: &mut String) {
+    if progress.outcome.is_some() {
+        return;
+    }
+    if !std::io::stderr().is_terminal() {
+        if progress.message != *logged && !progress.message.is_empty() {
+            eprintln!(
+                "{}: {}",
+                progress.phase,
+                output::escape_control(&progress.message)
+            );
+            logged.clone_from(&progress.message);
+        }
         return;
     }
     eprint!(

@@ -25,6 +25,19 @@ pub async fn running_job_ids(globals: &Globals) -> Result<Vec<String>, Failure> 
     Ok(work.filter_map(|work| Some(work.running?.id)).collect())
 }
 
+/// Returns whether a backup is queued or running, or has succeeded since `since_unix_ms`.
+pub async fn has_backup_since(globals: &Globals, since_unix_ms: u64) -> Result<bool, Failure> {
+    let work = fetch_schedule(globals).await?.work;
+    Ok(work.iter().filter(|work| work.kind == "backup").any(|work| {
+        work.requested_unix_ms.is_some()
+            || work.running.is_some()
+            || work
+                .last_done
+                .as_ref()
+                .is_some_and(|done| done.began_unix_ms >= since_unix_ms)
+    }))
+}
+
 async fn fetch_schedule(globals: &Globals) -> Result<ScheduleReply, Failure> {
     let session = globals.session()?;
     let cluster = session.cluster().await?;
@@ -77,7 +90,10 @@ fn job_row(work: &ScheduledWork) -> Vec<String> {
             2.. if !work.schedule.is_empty() => format!("{}, 1 in {} full", work.schedule, work.full_every),
             _ => text_or_dash(&work.schedule),
         },
-        or_dash(work.next_due_unix_ms.map(utc)),
+        match (work.requested_unix_ms, &work.running) {
+            (Some(since), None) => format!("queued since {}", utc(since)),
+            _ => or_dash(work.next_due_unix_ms.map(utc)),
+        },
         or_dash(running),
         or_dash(last_success.map(|last_success| utc(last_success.ended_unix_ms))),
         or_dash(last_success.map(|last_success| last_success.node.clone())),

@@ -1,7 +1,7 @@
 //! `pgctl config edit`: edits the cluster settings in a text editor.
 
 use super::super::CommandContext;
-use super::{change, read, report};
+use super::{change, read};
 use crate::failure::Failure;
 use crate::output::{self, confirm};
 use agent_core::redact;
@@ -34,8 +34,7 @@ pub async fn run(ctx: &CommandContext, yes: bool) -> Result<(), Failure> {
         eprintln!("{key}: {} -> {value}", old.unwrap_or("-"));
     }
     confirm("Apply these changes?", yes)?;
-    let changed = change(ctx, before.version, assignments).await?;
-    report(ctx, &changed)
+    change(ctx, before.version, assignments).await
 }
 
 /// Formats the settings as `key = value` lines, each preceded by its description.

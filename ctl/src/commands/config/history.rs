@@ -1,7 +1,7 @@
 //! `pgctl config history`, `diff` and `rollback`: work with earlier versions of the settings.
 
 use super::super::CommandContext;
-use super::{change, read, report};
+use super::{change, read};
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm, text_or_dash};
 use crate::session::{Client, Intent};
@@ -103,8 +103,7 @@ pub async fn rollback(ctx: &CommandContext, to: u64, yes: bool) -> Result<(), Fa
         value: difference.after.unwrap_or_default(),
         key: difference.key,
     });
-    let changed = change(ctx, latest.version, assignments.collect()).await?;
-    report(ctx, &changed)
+    change(ctx, latest.version, assignments.collect()).await
 }
 
 /// Returns whether `key` is a PostgreSQL parameter. Unlike pgctl's own settings, it may be absent from a version.

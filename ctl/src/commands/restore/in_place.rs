@@ -7,6 +7,7 @@
 //! progress.
 
 use super::{Args, target};
+use crate::commands::backup::schedule;
 use crate::commands::select_agent;
 use crate::failure::Failure;
 use crate::globals::Globals;
@@ -83,7 +84,15 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     };
     send_to_any(&session, &cluster, commit).await?;
     wait_until_writable(globals, &session).await?;
-    eprintln!("queued a full backup of the restored cluster: see `pgctl backup schedule show`");
+    match schedule::has_backup_since(globals, status.since_unix_ms).await {
+        Ok(true) => {
+            eprintln!("queued a full backup of the restored cluster: see `pgctl backup schedule show`")
+        }
+        Ok(false) | Err(_) => eprintln!(
+            "warning: could not confirm that a backup of the restored cluster is queued: check \
+             `pgctl backup schedule show`"
+        ),
+    }
     Ok(())
 }
 
@@ -257,6 +266,13 @@ async fn follow(globals: &Globals, session: &Session, cluster: &Cluster) -> Resu
                     eprintln!("{}", line.trim_end());
                     last_printed = line;
                 }
+                if status.phase.is_empty() {
+                    let message = format!(
+                        "the restore ended before its target could be inspected: {}",
+                        status.last
+                    );
+                    return Err(Failure::refused("restore-ended", message));
+                }
                 if !matches!(status.phase.as_str(), "stopping" | "restoring") {
                     return show(globals.output, &status);
                 }
@@ -274,7 +290,7 @@ async fn wait_until_writable(globals: &Globals, session: &Session) -> Result<(),
     let mut wait = RecoveryWait::new(WRITABLE_TIMEOUT);
     loop {
         if let Ok(cluster) = session.cluster().await {
-            if cluster.writable {
+            if cluster.writable && cluster.restore.is_empty() {
                 return match globals.output {
                     Format::Json => output::json(&cluster),
                     Format::Table => output::line(format!(

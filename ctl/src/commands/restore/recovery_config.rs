@@ -39,7 +39,7 @@ fn settings(setup: &RecoverySetup<'_>, args: &Args) -> Vec<(&'static str, String
     let mut all = vec![
         ("cluster_name", "restored".to_owned()),
         ("listen_addresses", "localhost".to_owned()),
-        ("port", args.port.to_string()),
+        ("port", super::launch::port(args).to_string()),
         ("unix_socket_directories", args.socket_dir.display().to_string()),
     ];
     if setup.plan.target != RecoveryTarget::Latest {

@@ -93,7 +93,7 @@ impl RestoredServer {
         }
         // Run an ordinary restore, configured so that the server uses the private socket and is promoted at the target.
         let temp_args = Args {
-            port: PORT,
+            port: Some(PORT),
             socket_dir: dir.clone(),
             action: super::Action::Promote,
             ..args.clone()

@@ -3,6 +3,7 @@
 //! An upgrade builds the new cluster on other ports of the same machines. If it was started with `--replace`, `pgctl
 //! upgrade finish` moves the new servers and agents to the old cluster's ports.
 
+use crate::failure::Failure;
 use crate::output::escape_control;
 use crate::session::Session;
 use proto::control::Cluster;
@@ -40,8 +41,21 @@ fn is_settled(cluster: &Cluster) -> bool {
     cluster.members.iter().any(|it| it.holder) && cluster.members.iter().all(is_ready)
 }
 
+/// Fails unless the cluster accepts writes, in which case only a standby is late.
+fn report_unsettled(cluster: Option<&Cluster>) -> Result<(), Failure> {
+    if cluster.is_some_and(|cluster| cluster.writable) {
+        eprintln!("warning: not every standby is streaming yet; see \"pgctl list\"");
+        return Ok(());
+    }
+    Err(Failure::Unknown {
+        message: "the upgrade is finished, but the cluster does not accept writes on its original ports yet"
+            .to_owned(),
+        hint: "Check \"pgctl status\" and \"pgctl explain\".".to_owned(),
+    })
+}
+
 /// Waits until all nodes have moved and the cluster has settled. `old` is the cluster before the upgrade was finished.
-pub(super) async fn wait(session: &Session, old: &Cluster) {
+pub(super) async fn wait(session: &Session, old: &Cluster) -> Result<(), Failure> {
     let (mut last_report, mut moved_at) = (Instant::now(), None);
     loop {
         // Each agent is unavailable for a moment.
@@ -49,8 +63,11 @@ pub(super) async fn wait(session: &Session, old: &Cluster) {
         let waiting = pending_nodes(old, current.as_ref());
         if waiting.is_empty() {
             let since = *moved_at.get_or_insert_with(Instant::now);
-            if current.as_ref().is_some_and(is_settled) || since.elapsed() > SETTLE_WITHIN {
-                return;
+            if current.as_ref().is_some_and(is_settled) {
+                return Ok(());
+            }
+            if since.elapsed() > SETTLE_WITHIN {
+                return report_unsettled(current.as_ref());
             }
         } else if last_report.elapsed() > REPORT_EVERY {
             last_report = Instant::now();

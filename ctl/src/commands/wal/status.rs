@@ -48,13 +48,25 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
     ];
     output::table(&headings, answers.iter().map(row))?;
     for status in &answers {
+        if status.archiving == Some(false) {
+            output::line(format!(
+                "{}: archiving is not in effect; run \"pgctl restart --pending\", or remove the archive settings made \
+                 with ALTER SYSTEM",
+                status.node
+            ))?;
+        }
         for repository in status.repositories.iter().filter(|it| !it.trouble.is_empty()) {
             output::line(format!(
                 "{}: repository {}: {}",
                 status.node, repository.name, repository.trouble
             ))?;
         }
-        if status.ready > 0 && !status.last_error.is_empty() {
+        // The archiver's error is often that of a repository, which was just printed.
+        let is_repeated = status
+            .repositories
+            .iter()
+            .any(|it| !it.trouble.is_empty() && status.last_error.ends_with(&it.trouble));
+        if status.ready > 0 && !status.last_error.is_empty() && !is_repeated {
             output::line(format!("{}: {}", status.node, status.last_error))?;
         }
     }

@@ -21,6 +21,7 @@ mod damage;
 mod disks;
 mod drivers;
 mod dumps;
+mod effects;
 mod encryption;
 mod exit_codes;
 mod expansions;

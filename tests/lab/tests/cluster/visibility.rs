@@ -56,10 +56,9 @@ async fn a_script_needs_no_wait_between_commands() -> Result<()> {
     cluster.pgctl_ok(&RESTART_PENDING).await?;
     every_server_has(&cluster, "wal_buffers", "2MB").await?;
 
-    // The lab sets this parameter in every `node.toml`, which overrides the cluster's value. The restart reports that.
-    cluster
-        .pgctl_ok(&["config", "set", "postgres.shared_buffers=48MB"])
-        .await?;
+    // The lab sets this parameter in every `node.toml`, which overrides the cluster's value. Both commands report that.
+    let set = ["config", "set", "postgres.shared_buffers=48MB"];
+    expect_error_id(&cluster, &set, "setting-overridden", &[]).await?;
     expect_error_id(&cluster, &RESTART_PENDING, "setting-overridden", &[]).await?;
 
     // After each switchover, the new primary is writable at once.

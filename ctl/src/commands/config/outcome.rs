@@ -1,0 +1,190 @@
+//! Reports what a stored change of the settings has achieved on each node.
+
+use crate::commands::CommandContext;
+use crate::commands::effect::{self, Effect, Evidence};
+use crate::commands::select_agent::{Unsuitable, check_archiving};
+use crate::failure::Failure;
+use crate::output;
+use agent_core::redact;
+use proto::control::{Assignment, Cluster, Member};
+
+/// The schedules of the jobs that need a repository.
+const JOB_SCHEDULES: [&str; 5] = [
+    "backup_schedule",
+    "drill_schedule",
+    "dump_schedule",
+    "expire_schedule",
+    "verify_schedule",
+];
+
+/// Waits until the running nodes have applied `assignments`. Fails if a value cannot take effect.
+pub(super) async fn confirm(ctx: &CommandContext, assignments: &[Assignment]) -> Result<(), Failure> {
+    let changes_postgres = assignments.iter().any(|it| it.key.starts_with("postgres."));
+    let cluster = effect::confirm(&ctx.session, |node| match changes_postgres {
+        true => applied_to_server(node),
+        false if node.member.holder => node.replication(),
+        false => node.agent(),
+    })
+    .await?;
+    let assigned: Vec<&Assignment> = assignments.iter().filter(|it| !it.unset).collect();
+    if let Some(schedule) = assigned
+        .iter()
+        .find(|it| JOB_SCHEDULES.contains(&it.key.as_str()) && !it.value.is_empty())
+    {
+        warn_about_archiving(ctx, &cluster, &schedule.key).await;
+    }
+    if !changes_postgres {
+        return Ok(());
+    }
+    let servers: Vec<&Member> = cluster
+        .members
+        .iter()
+        .filter(|it| it.kind == "data" && effect::is_reporting(it) && effect::is_running(it))
+        .collect();
+    print_pending_restarts(ctx, &servers)?;
+    let results: Vec<_> = assigned
+        .iter()
+        .map(|assignment| check_value(assignment, &servers))
+        .collect();
+    results.into_iter().collect()
+}
+
+fn applied_to_server(node: Evidence<'_>) -> Effect {
+    match node.server() {
+        Effect::Observed if node.member.settings_applied == Some(false) => {
+            Effect::Pending("has not reloaded PostgreSQL".to_owned())
+        }
+        effect => effect,
+    }
+}
+
+fn print_pending_restarts(ctx: &CommandContext, servers: &[&Member]) -> Result<(), Failure> {
+    let pending = servers.iter().filter(|server| !server.pending_restart.is_empty());
+    let pending: Vec<String> = pending
+        .map(|server| format!("{} ({})", server.name, server.pending_restart.join(", ")))
+        .collect();
+    if pending.is_empty() {
+        return Ok(());
+    }
+    output::step(
+        ctx.format,
+        format!(
+            "restart pending on {}; run \"pgctl restart --pending\"",
+            pending.join(", ")
+        ),
+    )
+}
+
+/// Fails if one of `servers` rejects the value, or all override it. Warns if only some override it.
+fn check_value(assignment: &Assignment, servers: &[&Member]) -> Result<(), Failure> {
+    let key = assignment.key.to_ascii_lowercase();
+    let Some(name) = key.strip_prefix("postgres.") else {
+        return Ok(());
+    };
+    // An entry of `ineffective_settings` begins with its subject.
+    let subjects: Vec<String> = match name {
+        "hba" => assignment
+            .value
+            .lines()
+            .map(|line| format!("\"{}\" ", redact::text(line.trim())))
+            .collect(),
+        name => vec![format!("{name} ")],
+    };
+    for server in servers {
+        let mut entries = server.ineffective_settings.iter();
+        if let Some(entry) = entries.find(|entry| subjects.iter().any(|subject| entry.starts_with(subject))) {
+            return Err(Failure::Refused {
+                id: "setting-not-in-effect".to_owned(),
+                message: format!(
+                    "setting \"{key}\" is stored, but has no effect on node \"{}\": {entry}",
+                    server.name
+                ),
+                hint: "Correct the value or the node, or undo the change with \"pgctl config rollback\"."
+                    .to_owned(),
+            });
+        }
+    }
+    let overriding = servers
+        .iter()
+        .filter(|server| server.overridden_settings.iter().any(|it| it == name));
+    let overriding: Vec<&str> = overriding.map(|server| server.name.as_str()).collect();
+    if overriding.is_empty() {
+        return Ok(());
+    }
+    let message = format!(
+        "setting \"{key}\" is stored, but node.toml or ALTER SYSTEM overrides it on {}",
+        overriding.join(", ")
+    );
+    if overriding.len() < servers.len() {
+        effect::warn(&message);
+        return Ok(());
+    }
+    Err(Failure::Refused {
+        id: "setting-overridden".to_owned(),
+        message,
+        hint: format!(
+            "On each node, remove it from node.toml and restart the agent, or run ALTER SYSTEM RESET {name} and \
+             \"pgctl reload\"."
+        ),
+    })
+}
+
+/// Warns about the nodes on which a scheduled job would fail.
+async fn warn_about_archiving(ctx: &CommandContext, cluster: &Cluster, key: &str) {
+    for member in cluster
+        .members
+        .iter()
+        .filter(|it| it.kind == "data" && effect::is_reporting(it))
+    {
+        match check_archiving(&ctx.session, member).await {
+            Ok(()) | Err(Unsuitable::Unreachable) => {}
+            Err(why) => effect::warn(&format!(
+                "\"{key}\" needs WAL archiving, but node \"{}\" {why}",
+                member.name
+            )),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn error_id(key: &str, value: &str, servers: &[&Member]) -> Option<String> {
+        let assignment = Assignment {
+            key: key.to_owned(),
+            value: value.to_owned(),
+            unset: false,
+        };
+        match check_value(&assignment, servers) {
+            Err(Failure::Refused { id, .. }) => Some(id),
+            _ => None,
+        }
+    }
+
+    #[test]
+    fn a_value_fails_if_one_server_rejects_it_or_all_override_it() {
+        let plain = Member::default();
+        let odd = Member {
+            overridden_settings: vec!["work_mem".to_owned()],
+            ineffective_settings: vec![
+                "ssl_ca_file of postgres.parameters: not found".to_owned(),
+                "\"host all\" of postgres.hba: end of line".to_owned(),
+            ],
+            ..Member::default()
+        };
+        assert_eq!(error_id("postgres.work_mem", "1MB", &[&plain, &odd]), None);
+        assert_eq!(error_id("postgres.work_mem", "1MB", &[]), None);
+        assert_eq!(error_id("postgres.ssl", "on", &[&odd]), None);
+        assert_eq!(
+            error_id("postgres.Work_Mem", "1MB", &[&odd]).unwrap(),
+            "setting-overridden"
+        );
+        for (key, value) in [("postgres.ssl_ca_file", "x"), ("postgres.hba", "host all")] {
+            assert_eq!(
+                error_id(key, value, &[&plain, &odd]).unwrap(),
+                "setting-not-in-effect"
+            );
+        }
+    }
+}

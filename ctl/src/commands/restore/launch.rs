@@ -1,0 +1,44 @@
+//! The port of a restored server, and the quoting for the printed commands that start it.
+
+use super::Args;
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, TcpListener};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+
+const DEFAULT_PORT: u16 = 5432;
+/// The ports that are tried next. Those just above the default belong to other clusters and to major upgrades.
+const OTHER_PORTS: std::ops::Range<u16> = 5499..5599;
+
+pub(super) fn port(args: &Args) -> u16 {
+    args.port.unwrap_or(DEFAULT_PORT)
+}
+
+/// Returns `args` with a free port, unless they specify one. On a node, the cluster's own server has the default port.
+pub(super) fn with_free_port(args: &Args) -> Args {
+    let is_free = |port: &u16| {
+        let bound = TcpListener::bind((Ipv4Addr::UNSPECIFIED, *port));
+        !bound.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+            && UnixStream::connect(args.socket_dir.join(format!(".s.PGSQL.{port}"))).is_err()
+    };
+    if let Some(port) = args.port.filter(|port| !is_free(port)) {
+        eprintln!("warning: port {port} is in use on this machine, so the restored server may not start");
+    }
+    let port = args
+        .port
+        .or_else(|| [DEFAULT_PORT].into_iter().chain(OTHER_PORTS).find(is_free));
+    Args { port, ..args.clone() }
+}
+
+/// Quotes `path` for a shell, if necessary.
+pub(super) fn shell_word(path: &Path) -> String {
+    let text = path.display().to_string();
+    if text
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c))
+    {
+        text
+    } else {
+        pg_quote::shell_word(&text)
+    }
+}
