@@ -12,6 +12,7 @@ pub mod integrations;
 pub mod lease;
 pub mod notify;
 pub mod probes;
+pub mod readiness;
 pub mod server_config;
 pub mod shutdown;
 pub mod telemetry;

@@ -1,20 +1,20 @@
 //! Starts the tasks that tell the outside world about a change of primary: the operator's hook scripts, the virtual IP,
 //! and PgBouncer (the *poolers*).
 //!
-//! Each task reports its current error, or that it has none, as an `Effect` of the node, so that failures appear in the
-//! node's status.
+//! Each task reports its current error, or that it has none, to the node's takeover checks, so that failures appear in
+//! the node's status.
 
 use super::{Agent, major_upgrade, run_task};
 use crate::driver::node::Node;
 use crate::driver::record_event;
 use crate::integrations::{HookFiles, Hooks, PoolerEvent, Poolers};
-use agent_core::decide::node::Effect;
+use agent_core::readiness::Check;
 use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 impl Agent<'_> {
-    /// Starts the hooks, port forwarding, and the virtual IP and PgBouncer tasks.
+    /// Starts the hooks, port forwarding, the virtual IP and PgBouncer tasks, and the takeover checks.
     pub(super) fn start_integrations(
         &self,
         node: &Arc<Node>,
@@ -25,7 +25,7 @@ impl Agent<'_> {
         let report = move |error| {
             drop(
                 weak.upgrade()
-                    .inspect(|node| node.report_effect(Effect::Hooks, error)),
+                    .inspect(|node| node.readiness.report_error(Check::Hooks, error)),
             )
         };
         let files = HookFiles::new(&self.config.node.state_dir, self.file.predecessor.is_some());
@@ -40,7 +40,7 @@ impl Agent<'_> {
             .filter(|_| !self.config.is_witness())
         {
             let (serving_node, reporting_node) = (node.clone(), node.clone());
-            let report = move |error| reporting_node.report_effect(Effect::VirtualIp, error);
+            let report = move |error| reporting_node.readiness.report_error(Check::VirtualIp, error);
             run_task(
                 tasks,
                 addresses.run(move || serving_node.accepts_clients(), report, stop.clone()),
@@ -54,7 +54,9 @@ impl Agent<'_> {
                     // This released event ID means that PgBouncer has resumed.
                     record_event(&node, "pgbouncer-goes-on", text);
                 }
-                (Some(node), PoolerEvent::Health(error)) => node.report_effect(Effect::Poolers, error),
+                (Some(node), PoolerEvent::Health(error)) => {
+                    node.readiness.report_error(Check::Poolers, error)
+                }
                 (None, _) => {}
             };
             let poolers = Arc::new(Poolers::new(
@@ -66,5 +68,6 @@ impl Agent<'_> {
             let _ = node.poolers.set(poolers.clone());
             run_task(tasks, poolers.run(stop.clone()));
         }
+        crate::readiness::start(node, self.file, stop);
     }
 }

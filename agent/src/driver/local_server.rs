@@ -35,6 +35,8 @@ enum RequestError {
     IsPrimary,
     #[error("there is no primary to copy from yet")]
     NoPrimary,
+    #[error("the configuration was reloaded, but {0}")]
+    ReloadedWithDefect(String),
     #[error(transparent)]
     Blocked(#[from] Rejected),
     #[error("{0} is in progress; wait until \"pgctl list\" shows that it has finished")]
@@ -53,7 +55,9 @@ enum RequestError {
 impl From<RequestError> for PortError {
     fn from(error: RequestError) -> PortError {
         match error {
-            RequestError::Witness | RequestError::Json(_) => PortError::needs_operator(error),
+            RequestError::Witness | RequestError::Json(_) | RequestError::ReloadedWithDefect(_) => {
+                PortError::needs_operator(error)
+            }
             RequestError::IsPrimary
             | RequestError::NoPrimary
             | RequestError::Blocked(_)
@@ -186,9 +190,16 @@ impl LocalServerControl for DriverServer {
     fn reload(&self) -> BoxFuture<'_, Result<(), PortError>> {
         Box::pin(async move {
             let server = self.node.server.as_ref().ok_or(RequestError::Witness)?;
+            self.node.readiness.recheck();
+            // PostgreSQL only logs what it rejects in a reload, so the files are verified first.
+            let reloader = server.instance.reloader();
+            let defect = reloader.verify_files().await.map_err(RequestError::Postgres)?;
             let _operation_guard = server.operation_lock.lock().await;
-            let result = server.instance.reloader().reload_configuration().await;
-            Ok(result.map_err(RequestError::Postgres)?)
+            let result = reloader.reload_configuration().await;
+            result.map_err(RequestError::Postgres)?;
+            defect.map_or(Ok(()), |defect| {
+                Err(RequestError::ReloadedWithDefect(defect).into())
+            })
         })
     }
 

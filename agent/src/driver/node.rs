@@ -13,6 +13,7 @@ use super::state::DriverState;
 use super::{Clock, Reports};
 use crate::integrations::{HookEvent, Hooks, Poolers};
 use crate::lease::Lease;
+use crate::readiness::Results;
 use agent_core::cluster::Release;
 use agent_core::decide::node::{Conf, Effect};
 use agent_core::ids::{Epoch, NodeId};
@@ -62,6 +63,8 @@ pub struct Node {
     pub hooks: OnceLock<Hooks>,
     /// The PgBouncer instances in front of the cluster.
     pub poolers: OnceLock<Arc<Poolers>>,
+    /// The latest results of the takeover checks.
+    pub readiness: Results,
     /// The latest observation of the server, and when it began.
     pub observed: watch::Sender<Option<(MonoTime, Arc<PgObservation>)>>,
     /// When the node loop last started an iteration.
@@ -159,6 +162,7 @@ impl Node {
             lease,
             reports: Reports::new(clock),
             meters: Default::default(),
+            readiness: Results::new(clock, server.is_some()),
             server: server.map(|(instance, fencer)| ManagedServer {
                 instance,
                 fencer,
@@ -249,7 +253,7 @@ impl Node {
         self.gate_changed.notify_one();
     }
 
-    /// Raises the alert for `effect`, a side task such as running hooks or setting the virtual IP, or clears it if
+    /// Raises the alert for `effect`, a side task such as applying changed passwords, or clears it if
     /// `error` is `None`. Only the first error of a series is logged.
     pub fn report_effect(&self, effect: Effect, error: Option<String>) {
         let previous_error = match error.clone() {
@@ -264,10 +268,12 @@ impl Node {
         }
     }
 
-    /// Returns the reasons for this node's last decision.
+    /// Returns the reasons for this node's last decision, and its failed takeover checks.
     #[must_use]
     pub fn explain(&self) -> Vec<Reason> {
-        self.lock_state().explanation.reasons().to_vec()
+        let mut reasons = self.lock_state().explanation.reasons().to_vec();
+        self.readiness.current().explain(&mut reasons);
+        reasons
     }
 
     /// Returns the other nodes' reports that are no older than `max_age`.

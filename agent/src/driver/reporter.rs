@@ -31,7 +31,10 @@ pub fn report(node: &Node) -> NodeReport {
     let lease = node.lease.status();
     let observed_at = node.observed.borrow().as_ref().map(|(at, _)| *at);
     let pg = observation(node);
+    let readiness = node.readiness.current();
     let driver_state = node.lock_state();
+    let mut explain = driver_state.explanation.reasons().to_vec();
+    readiness.explain(&mut explain);
     // Report the restart only once the new server responds or has failed. The last observation may still be of the old
     // one.
     let failure = pg
@@ -77,7 +80,7 @@ pub fn report(node: &Node) -> NodeReport {
                 .as_ref()
                 .and_then(|server| server.instance.user_settings().withheld_settings()),
         }),
-        explain: driver_state.explanation.reasons().to_vec(),
+        explain,
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
         uptime_s: Some(node.clock.uptime().as_secs()),
         observation_age_ms: observed_at.map(|at| node.clock.now().0.saturating_sub(at.0)),
@@ -87,7 +90,8 @@ pub fn report(node: &Node) -> NodeReport {
         level: FEATURE_LEVEL,
         open_port: Some(node.connector.trust.accepts_unauthenticated()),
         silences_ms: node.lease.longest_silences_ms(&incarnations(node)),
-        readiness: None,
+        readiness: Some(readiness),
+        profile: node.readiness.profile(),
         progress: Some(progress),
         work: node.meters.report(),
     }
@@ -131,7 +135,7 @@ fn progress(node: &Node) -> Progress {
 
 /// Returns the state of the two mechanisms that stop writes when the lease expires: the guard, a separate process that
 /// kills the server, and the kernel lease, a packet filter that blocks its traffic.
-fn fencing_report(node: &Node) -> FencingReport {
+pub(crate) fn fencing_report(node: &Node) -> FencingReport {
     let guard_error = node.lease.guard_error();
     FencingReport {
         guard: FenceLayer {

@@ -7,5 +7,5 @@ mod pgbouncer;
 mod vip;
 
 pub use hooks::{HookEvent, HookFiles, Hooks};
-pub use pgbouncer::{PauseError, PoolerEvent, Poolers};
+pub use pgbouncer::{PauseError, PoolerEvent, PoolerProbe, Poolers};
 pub use vip::{Addresses, IpNet};

@@ -6,6 +6,18 @@
 //!
 //! The results affect only what is reported and which safe candidate is preferred. They never block a failover.
 
+mod clients;
+mod rules;
+mod settling;
+
+pub use clients::{ClientRules, EntryDigest, HbaEntry, IdentEntry, ServerProfile};
+pub use rules::{
+    ReplayWait, VolumeSpace, check_fencing, check_integration, check_slots, check_stalled_replay,
+    check_state_volume, is_compared_with,
+};
+pub use settling::Settling;
+
+use crate::reason::Reason;
 use serde::{Deserialize, Serialize};
 
 /// One requirement for taking over.
@@ -58,7 +70,7 @@ impl Check {
     pub fn failure_summary(self) -> &'static str {
         match self {
             Check::Binaries => "cannot run its PostgreSQL binaries",
-            Check::Configuration => "would not start with its PostgreSQL configuration",
+            Check::Configuration => "would not start with its configuration files",
             Check::Libraries => "cannot load a required library",
             Check::Tls => "cannot load its TLS key or certificate",
             Check::DataDirectory => "would not start from its data directory",
@@ -92,6 +104,51 @@ pub enum CheckOutcome {
     },
 }
 
+/// Why a check did not pass.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Problem {
+    Failed { cause: String, remedy: String },
+    Unknown { why: String },
+}
+
+impl Problem {
+    #[must_use]
+    pub fn failed(cause: impl Into<String>, remedy: impl Into<String>) -> Problem {
+        Problem::Failed {
+            cause: cause.into(),
+            remedy: remedy.into(),
+        }
+    }
+
+    #[must_use]
+    pub fn unknown(why: impl Into<String>) -> Problem {
+        Problem::Unknown { why: why.into() }
+    }
+}
+
+/// The result of one part of a check.
+pub type Verdict = Result<(), Problem>;
+
+impl From<Verdict> for CheckOutcome {
+    fn from(verdict: Verdict) -> CheckOutcome {
+        match verdict {
+            Ok(()) => CheckOutcome::Passed,
+            Err(Problem::Failed { cause, remedy }) => CheckOutcome::Failed { cause, remedy },
+            Err(Problem::Unknown { why }) => CheckOutcome::Unknown { why },
+        }
+    }
+}
+
+impl CheckOutcome {
+    fn severity(&self) -> u8 {
+        match self {
+            CheckOutcome::Passed => 0,
+            CheckOutcome::Unknown { .. } => 1,
+            CheckOutcome::Failed { .. } => 2,
+        }
+    }
+}
+
 /// A check and its latest outcome.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckResult {
@@ -106,6 +163,25 @@ pub struct Readiness {
 }
 
 impl Readiness {
+    /// Adds the outcome of one part of `check`. The first of the worst outcomes counts.
+    pub fn record(&mut self, check: Check, outcome: impl Into<CheckOutcome>) {
+        let outcome = outcome.into();
+        match self.results.iter_mut().find(|result| result.check == check) {
+            Some(result) if outcome.severity() > result.outcome.severity() => result.outcome = outcome,
+            Some(_) => {}
+            None => self.results.push(CheckResult { check, outcome }),
+        }
+    }
+
+    /// Appends the failed checks to the `reasons` that `pgctl explain` shows, unless their IDs are blocked already.
+    pub fn explain(&self, reasons: &mut Vec<Reason>) {
+        for (check, cause, remedy) in self.failures() {
+            let is_new = |new: &Reason| reasons.iter().all(|reason| reason.open || reason.id != new.id);
+            let reason = reason(check, cause, remedy).filter(is_new);
+            reasons.extend(reason);
+        }
+    }
+
     /// Returns each failed check with its cause and remedy.
     pub fn failures(&self) -> impl Iterator<Item = (Check, &str, &str)> {
         self.results.iter().filter_map(|result| match &result.outcome {
@@ -121,4 +197,23 @@ impl Readiness {
             CheckOutcome::Passed | CheckOutcome::Failed { .. } => None,
         })
     }
+}
+
+fn reason(check: Check, cause: &str, remedy: &str) -> Option<Reason> {
+    Some(match check {
+        Check::Binaries => Reason::blocked("binaries-run", cause, remedy),
+        Check::Configuration => Reason::blocked("configuration-is-valid", cause, remedy),
+        Check::Libraries => Reason::blocked("libraries-load", cause, remedy),
+        Check::Tls => Reason::blocked("tls-files-load", cause, remedy),
+        Check::DataDirectory => Reason::blocked("data-directory-usable", cause, remedy),
+        Check::Replay => Reason::blocked("replay-goes-on", cause, remedy),
+        Check::Slots => Reason::blocked("logical-slots-are-kept", cause, remedy),
+        Check::Clients => Reason::blocked("clients-are-accepted", cause, remedy),
+        Check::StateVolume => Reason::blocked("state-volume-usable", cause, remedy),
+        Check::Poolers => Reason::blocked("poolers-respond", cause, remedy),
+        Check::Hooks => Reason::blocked("hooks-succeed", cause, remedy),
+        Check::Fencing => Reason::blocked("fencing-works", cause, remedy),
+        Check::VirtualIp => Reason::blocked("virtual-ip-works", cause, remedy),
+        Check::Other => return None,
+    })
 }

@@ -292,6 +292,9 @@ pub struct NodeReport {
     /// The results of the node's takeover checks; `None` from agents that do not report them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub readiness: Option<crate::readiness::Readiness>,
+    /// What a successor of this node must provide; `None` on a witness, and until the server has responded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub profile: Option<Shared<crate::readiness::ServerProfile>>,
 }
 
 /// A primary's work before a switchover. While it reports this, the primary enforces the deadline itself.

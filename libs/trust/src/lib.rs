@@ -25,6 +25,7 @@ pub use connector::{Connector, Dial, SystemResolver};
 pub use credentials::{Credentials, PkiFiles, Principal, first_secret, server_ca_pem};
 pub use issue_credential::{is_credential_name, issue_credential};
 pub use malformed::MalformedFile;
+pub use not_before::{OutsideValidity, check_validity};
 pub use secret::Secret;
 pub use server_certificates::ServerCertificate;
 pub use stream::Stream;

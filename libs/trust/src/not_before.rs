@@ -1,6 +1,44 @@
-//! Reads `notBefore` from an X.509 version 3 certificate (RFC 5280, section 4.1). webpki does not expose it.
+//! Reads the validity period of an X.509 certificate (RFC 5280, section 4.1). webpki does not expose it.
 
+use jiff::Timestamp;
 use jiff::civil::{DateTime, date};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+
+/// The tag of the version field, which a version 1 certificate omits.
+const VERSION_TAG: u8 = 0xa0;
+
+/// Why a certificate is not valid at some time.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OutsideValidity {
+    #[error("expired at {0}")]
+    Expired(Timestamp),
+    #[error("is not valid before {0}")]
+    NotYetValid(Timestamp),
+}
+
+/// Checks that the first certificate in `pem` is valid at `now_ms`, in milliseconds since 1970. A certificate that
+/// cannot be parsed is left for its user to reject.
+///
+/// # Errors
+/// `now_ms` is outside the validity period.
+pub fn check_validity(pem: &[u8], now_ms: u64) -> Result<(), OutsideValidity> {
+    let Ok(certificate) = CertificateDer::from_pem_slice(pem) else {
+        return Ok(());
+    };
+    let timestamp = |ms: u64| Timestamp::from_millisecond(i64::try_from(ms).ok()?).ok();
+    let not_after = validity(&certificate).and_then(|period| first_time(element(period)?.1));
+    if let Some(end) = not_after.filter(|end| *end < now_ms).and_then(timestamp) {
+        return Err(OutsideValidity::Expired(end));
+    }
+    match unix_ms(&certificate)
+        .filter(|start| *start > now_ms)
+        .and_then(timestamp)
+    {
+        Some(start) => Err(OutsideValidity::NotYetValid(start)),
+        None => Ok(()),
+    }
+}
 
 /// Splits off the first DER element. Returns its content and the remaining bytes.
 fn element(der: &[u8]) -> Option<(&[u8], &[u8])> {
@@ -18,12 +56,23 @@ fn element(der: &[u8]) -> Option<(&[u8], &[u8])> {
 
 /// The start of the validity period, in milliseconds since 1970.
 pub(crate) fn unix_ms(certificate: &[u8]) -> Option<u64> {
+    first_time(validity(certificate)?)
+}
+
+/// Returns the elements `notBefore` and `notAfter`.
+fn validity(certificate: &[u8]) -> Option<&[u8]> {
     let mut fields = element(element(certificate)?.0)?.0;
     // Skip the version, serial number, signature algorithm and issuer.
-    for _ in 0..4 {
+    let has_version = fields.first() == Some(&VERSION_TAG);
+    for _ in 0..3 + usize::from(has_version) {
         fields = element(fields)?.1;
     }
-    let time = std::str::from_utf8(element(element(fields)?.0)?.0).ok()?;
+    Some(element(fields)?.0)
+}
+
+/// Parses the first element of `der` as a time, in milliseconds since 1970.
+fn first_time(der: &[u8]) -> Option<u64> {
+    let time = std::str::from_utf8(element(der)?.0).ok()?;
     // The year is followed by MMDDHHMMSSZ.
     let (year, rest) = time.split_at_checked(time.len().checked_sub(11)?)?;
     let year = match (year.len(), year.parse::<i16>().ok()?) {
@@ -41,6 +90,18 @@ mod tests {
     use super::*;
     use rcgen::{CertificateParams, KeyPair, date_time_ymd};
     use std::time::Duration;
+
+    #[test]
+    fn a_certificate_is_valid_only_within_its_period() {
+        let key = KeyPair::generate().expect("the key should be generated");
+        let mut params = CertificateParams::default();
+        (params.not_before, params.not_after) = (date_time_ymd(2000, 1, 1), date_time_ymd(2010, 1, 1));
+        let pem = params.self_signed(&key).expect("a certificate").pem();
+        let in_year = |year: u64| check_validity(pem.as_bytes(), (year - 1970) * 366 * 86_400_000);
+        assert!(matches!(in_year(1990), Err(OutsideValidity::NotYetValid(_))));
+        assert_eq!(in_year(2005), Ok(()));
+        assert!(matches!(in_year(2020), Err(OutsideValidity::Expired(_))));
+    }
 
     #[test]
     fn both_time_formats_are_read() {

@@ -25,7 +25,7 @@ pub fn rejected_settings(config: &InstanceConfig) -> Result<Vec<String>, PgError
     let account = Account::resolve(config)?;
     // `Binaries::find` runs a program as the server's OS user, so the account must be resolved first.
     let binaries = Binaries::find(config.bin_dir.as_deref(), &config.data_dir)?;
-    let dir = ScratchDir::create()?;
+    let dir = ScratchDir::create_in(&std::env::temp_dir())?;
     let mut rejected = rejected_parameters(config, &binaries, &account, &dir.0)?;
     if !config.hba.is_empty() {
         rejected.extend(rejected_hba_entries(config, &binaries, &account, &dir.0)?);
@@ -83,11 +83,12 @@ impl ConfigFiles<'_> {
     }
 }
 
-struct ScratchDir(std::path::PathBuf);
+/// A temporary directory of the server's account, which is removed on drop.
+pub(crate) struct ScratchDir(pub std::path::PathBuf);
 
 impl ScratchDir {
-    fn create() -> Result<ScratchDir, PgError> {
-        let path = std::env::temp_dir().join(format!("pgctl-check-{}", uuid::Uuid::new_v4()));
+    pub(crate) fn create_in(parent: &Path) -> Result<ScratchDir, PgError> {
+        let path = parent.join(format!("pgctl-check-{}", uuid::Uuid::new_v4()));
         os_account::managed::create_dir(&path, 0o700).map_err(PgError::file("create", &path))?;
         Ok(ScratchDir(path))
     }

@@ -164,6 +164,16 @@ pub fn begins_with_block(content: &[u8]) -> bool {
         && lines.next().is_some_and(|line| !line.starts_with(b"#"))
 }
 
+/// Returns the number of lines up to the last entry that rejects clients on the agent's behalf. The operator's entries
+/// follow.
+pub fn agent_line_count(content: &[u8]) -> usize {
+    let last = format!("host @{REFUSED_FILE} all all reject");
+    let mut lines = content.split(|byte| *byte == b'\n');
+    lines
+        .position(|line| line == last.as_bytes())
+        .map_or(0, |at| at + 1)
+}
+
 /// Returns the number of lines up to the end of the agent's block.
 pub fn block_line_count(content: &[u8]) -> usize {
     let mut lines = content.split(|byte| *byte == b'\n');

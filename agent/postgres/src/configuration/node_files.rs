@@ -192,12 +192,14 @@ impl Collector<'_> {
             "include_dir" => {
                 let (actual, name) = self.resolve(&included, MAX_LINKS);
                 self.files.include_dirs.extend(name);
+                self.visited.insert(actual.clone());
                 for file in list_matching(&actual, is_included)? {
                     self.add(&included.join(file), syntax, false)?;
                 }
             }
             "ssl_crl_dir" => {
                 let (actual, _) = self.resolve(&configured, MAX_LINKS);
+                self.visited.insert(actual.clone());
                 for file in list_matching(&actual, is_hashed_crl)? {
                     self.add(&configured.join(file), Syntax::Opaque, false)?;
                 }
@@ -214,6 +216,25 @@ impl Collector<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns the files and directories that the configuration in `data_dir` consists of or refers to, including those
+/// that are missing or unreadable.
+pub(crate) fn referenced_paths(data_dir: &Path) -> Vec<PathBuf> {
+    let mut collector = Collector {
+        data_dir,
+        root: data_dir,
+        visited: BTreeSet::new(),
+        files: NodeFiles::default(),
+    };
+    for (name, syntax) in STANDARD_FILES {
+        // A file that cannot be read has been recorded as visited.
+        let _ = os_account::scope(|| Ok(collector.add(&data_dir.join(name), syntax, false)));
+    }
+    let entries = collector.files.entries.iter();
+    let links = entries.filter(|(_, entry)| matches!(entry, Entry::Link(_)));
+    let links = links.map(|(name, _)| data_dir.join(name));
+    links.chain(collector.visited).collect()
 }
 
 /// The longest chain of symbolic links that is followed.

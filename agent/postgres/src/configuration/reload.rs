@@ -14,9 +14,10 @@ use crate::configuration::conf_text::{quote_name, sql_literal};
 use crate::configuration::owned_settings::{CLIENTS_PARAMETER, same_value};
 use crate::processes::postmaster::Postmaster;
 use crate::sql::session::Session;
-use crate::{Instance, PgError, Reloader, SLOT_PREFIX, ServerConf};
+use crate::{Instance, PgError, Reloader, SLOT_PREFIX, ServerChecks, ServerConf};
 use agent_core::cluster::SyncRule;
 use agent_core::pg::Lsn;
+use agent_core::readiness::Problem;
 use nix::sys::signal::Signal;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -31,6 +32,7 @@ const WAL_SENDER_TIMEOUT: Duration = Duration::from_millis(300);
 const CHECK_CONFIG_AFTER: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(2);
 const SQL_TIMEOUT: Duration = Duration::from_secs(5);
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
 const POSTMASTER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Selects the processes that must reload first: the control session's backend and, in recovery, the startup process.
 const RELOAD_FIRST: &str = "SELECT pg_backend_pid() UNION ALL \
@@ -321,6 +323,33 @@ impl Reloader<'_> {
                 .await?;
         }
         self.signal_reload()
+    }
+
+    /// Checks that the server would accept its settings, authentication files and TLS files as they are on disk. Returns
+    /// a defect that the server accepts but its clients may not, such as an expired certificate.
+    ///
+    /// # Errors
+    ///
+    /// Fails if PostgreSQL rejects a file, or if the files could not be checked.
+    pub async fn verify_files(self) -> Result<Option<String>, PgError> {
+        const ACTION: &str = "reload the configuration";
+        if self.instance.process().pid().is_none() {
+            return Err(PgError::NotRunning { action: ACTION });
+        }
+        let runtime = tokio::runtime::Handle::current();
+        let verify = self.instance.run_blocking(move |instance| {
+            let mut checks = ServerChecks::new(instance.clone(), runtime);
+            checks.verify_reload().map_err(|problem| match problem {
+                Problem::Failed { cause, .. } => PgError::unexpected(ACTION, cause),
+                Problem::Unknown { why } => PgError::unexpected("verify the configuration files", why),
+            })
+        });
+        let verified = tokio::time::timeout(VERIFY_TIMEOUT, verify).await;
+        verified.map_err(|_| PgError::Deadline {
+            action: "verify the configuration files",
+            after: VERIFY_TIMEOUT,
+            why: "the server or its disk did not respond".to_owned(),
+        })?
     }
 
     /// Reloads the configuration files, including changes made outside pgctl.

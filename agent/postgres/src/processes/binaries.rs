@@ -153,7 +153,7 @@ fn real_bin_dir(dir: &Path) -> Option<PathBuf> {
 }
 
 /// Parses `postgres (PostgreSQL) 15.18 (Debian 15.18-1)`. A prerelease such as `19rc1` has minor version 0.
-fn parse_version(output: &str) -> Option<u32> {
+pub(crate) fn parse_version(output: &str) -> Option<u32> {
     let number = output
         .strip_prefix("postgres (PostgreSQL) ")?
         .split_whitespace()

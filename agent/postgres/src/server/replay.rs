@@ -126,7 +126,7 @@ impl Standby<'_> {
     }
 
     /// Whether the WAL from `start` to `end` is only the beginning of a record, which can never be replayed.
-    fn is_partial_record(self, start: Lsn, end: Position) -> bool {
+    pub(crate) fn is_partial_record(self, start: Lsn, end: Position) -> bool {
         self.instance
             .data_directory()
             .existing_control()

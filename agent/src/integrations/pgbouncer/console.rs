@@ -2,11 +2,14 @@
 
 use super::selection::Snapshot;
 use agent_core::units::HumanDuration;
-use pg_client::{Error, Record, Target};
+use pg_client::{Connection, Error, Record, Target};
 use std::net::IpAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a [`PoolerProbe`] keeps its session. A new login notices a changed password, and a pooler that is waiting
+/// for its clients to leave can then shut down.
+const PROBE_SESSION_LIFETIME: Duration = Duration::from_secs(20);
 
 /// Used instead of a database name to mean all databases of the pooler.
 pub(super) const WHOLE_POOLER: &str = "";
@@ -120,40 +123,116 @@ impl Console {
     }
 
     async fn run(&self, command: &str, timeout: Duration) -> Result<Vec<Record>, ConsoleError> {
-        let address = || self.address.clone();
-        let unreachable = |cause: String| ConsoleError::Unreachable {
-            address: address(),
-            cause,
-        };
-        let failed = |error: Error| match error {
-            Error::Unreachable(error) | Error::Io(error) => unreachable(error.to_string()),
-            other => {
-                let cause = match other {
-                    Error::Server(error) => error.message,
-                    other => other.to_string(),
-                };
-                ConsoleError::Refused {
-                    address: address(),
-                    command: command.to_owned(),
-                    kind: Refusal::classify(&cause),
-                    cause,
-                }
-            }
-        };
+        let mut connection = self.connect(command).await?;
+        let result = self.run_on(&mut connection, command, timeout).await;
+        if !matches!(result, Err(ConsoleError::Timeout { .. })) {
+            connection.close().await;
+        }
+        result
+    }
+
+    /// Logs in, in order to run `command`.
+    async fn connect(&self, command: &str) -> Result<Connection, ConsoleError> {
         let connected = tokio::time::timeout(RESPONSE_TIMEOUT, Box::pin(self.target.connect())).await;
-        let mut connection = connected
-            .map_err(|_| unreachable(format!("no response within {}", HumanDuration(RESPONSE_TIMEOUT))))?
-            .map_err(|error| failed(error.last))?;
-        let Ok(result) = tokio::time::timeout(timeout, connection.records(command)).await else {
-            return Err(ConsoleError::Timeout {
-                address: address(),
+        connected
+            .map_err(|_| self.unreachable(format!("no response within {}", HumanDuration(RESPONSE_TIMEOUT))))?
+            .map_err(|error| self.failed(command, error.last))
+    }
+
+    async fn run_on(
+        &self,
+        connection: &mut Connection,
+        command: &str,
+        timeout: Duration,
+    ) -> Result<Vec<Record>, ConsoleError> {
+        match tokio::time::timeout(timeout, connection.records(command)).await {
+            Ok(result) => result.map_err(|error| self.failed(command, error)),
+            Err(_) => Err(ConsoleError::Timeout {
+                address: self.address.clone(),
                 command: command.to_owned(),
                 timeout,
-            });
-        };
-        connection.close().await;
-        result.map_err(failed)
+            }),
+        }
     }
+
+    fn unreachable(&self, cause: String) -> ConsoleError {
+        ConsoleError::Unreachable {
+            address: self.address.clone(),
+            cause,
+        }
+    }
+
+    fn failed(&self, command: &str, error: Error) -> ConsoleError {
+        let cause = match error {
+            Error::Unreachable(error) | Error::Io(error) => return self.unreachable(error.to_string()),
+            Error::Server(error) => error.message,
+            other => other.to_string(),
+        };
+        ConsoleError::Refused {
+            address: self.address.clone(),
+            command: command.to_owned(),
+            kind: Refusal::classify(&cause),
+            cause,
+        }
+    }
+}
+
+/// Checks repeatedly that a pooler could be paused, without changing anything. PgBouncer logs each login, so the probe
+/// reuses its session.
+pub struct PoolerProbe {
+    console: Console,
+    /// The open session, and when it began.
+    session: Option<(Connection, Instant)>,
+}
+
+impl PoolerProbe {
+    #[must_use]
+    pub fn new(target: Target) -> PoolerProbe {
+        PoolerProbe {
+            console: Console::new(target),
+            session: None,
+        }
+    }
+
+    /// # Errors
+    /// The pooler is unreachable, rejects the login, or does not list the user as an administrator.
+    pub async fn probe(&mut self) -> Result<(), ConsoleError> {
+        const COMMAND: &str = "SHOW CONFIG";
+        let console = &self.console;
+        let (mut connection, began) = match self.session.take() {
+            Some(session) => session,
+            None => (console.connect(COMMAND).await?, Instant::now()),
+        };
+        let settings = console.run_on(&mut connection, COMMAND, RESPONSE_TIMEOUT).await?;
+        if began.elapsed() < PROBE_SESSION_LIFETIME {
+            self.session = Some((connection, began));
+        } else {
+            connection.close().await;
+        }
+        match console.target.get("user") {
+            Some(user) if !is_admin(user, &settings) => Err(ConsoleError::Refused {
+                address: console.address.clone(),
+                command: "PAUSE".to_owned(),
+                kind: Refusal::NotAdmin,
+                cause: format!("user \"{user}\" is not an administrator"),
+            }),
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+/// Returns whether `user`, who has logged in to the console, is an administrator under `settings`.
+fn is_admin(user: &str, settings: &[Record]) -> bool {
+    let value = |key: &str| {
+        let row = settings
+            .iter()
+            .find(|row| row.get("key").is_some_and(|found| found == key));
+        row.and_then(|row| row.get("value")).map_or("", String::as_str)
+    };
+    // The built-in user needs no entry, and no user does without authentication.
+    user == "pgbouncer"
+        || value("auth_type") == "any"
+        || value("admin_users").split([',', ' ']).any(|admin| admin == user)
 }
 
 fn command(verb: &str, database: &str) -> String {

@@ -15,6 +15,8 @@
 mod console;
 mod selection;
 
+pub use console::PoolerProbe;
+
 use crate::lease::Lease;
 use agent_core::cluster::{ClusterState, Command, POOLER_PAUSE_LEVEL, PoolerDatabases, PoolerPause};
 use agent_core::ids::{Epoch, NodeId};

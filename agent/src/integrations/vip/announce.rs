@@ -18,7 +18,7 @@ pub(super) fn announce_address(interface: &str, interface_index: u32, address: &
     }
 }
 
-fn mac_address(interface: &str) -> io::Result<MacAddress> {
+pub(super) fn mac_address(interface: &str) -> io::Result<MacAddress> {
     let text = std::fs::read_to_string(format!("/sys/class/net/{interface}/address"))?;
     let digits = text.trim().split(':').map(|octet| u8::from_str_radix(octet, 16));
     let bytes: Vec<u8> = digits.collect::<Result<_, _>>().map_err(io::Error::other)?;

@@ -48,7 +48,6 @@ impl Addresses {
         mut stop: watch::Receiver<bool>,
     ) {
         let mut assignment = Assignment::default();
-        let mut interface_checked_at: Option<Instant> = None;
         let failure = |error: io::Error| format!("could not update the virtual IP {self}: {error}");
         loop {
             tokio::select! {
@@ -59,11 +58,6 @@ impl Addresses {
             }
             let wanted = accepts_clients();
             if !assignment.is_due(wanted) {
-                // A standby reports a missing interface before a failover depends on it.
-                if !wanted && interface_checked_at.is_none_or(|at| at.elapsed() >= ADDRESS_LIFETIME) {
-                    interface_checked_at = Some(Instant::now());
-                    report(interface_index(&self.interface).err().map(failure));
-                }
                 continue;
             }
             let addresses = self.clone();
@@ -80,29 +74,63 @@ impl Addresses {
                 }
                 Ok(()) | Err(_) => {}
             }
+            assignment.record_attempt(wanted, result.is_ok());
             report(result.err().map(failure));
-            assignment.record_attempt(wanted);
+        }
+    }
+
+    /// Checks that this node could take the addresses, without changing anything.
+    ///
+    /// # Errors
+    /// The interface is missing, down or not an Ethernet interface, or the agent lacks a capability.
+    pub fn check(&self) -> io::Result<()> {
+        let interface = &self.interface;
+        interface_index(interface)?;
+        announce::mac_address(interface)?;
+        let state = std::fs::read_to_string(format!("/sys/class/net/{interface}/operstate"))?;
+        // Interfaces without a carrier signal report "unknown".
+        if !matches!(state.trim(), "up" | "unknown") {
+            return Err(io::Error::other(format!(
+                "network interface \"{interface}\" is down"
+            )));
+        }
+        match missing_capability(&std::fs::read_to_string("/proc/self/status")?) {
+            Some(name) => Err(io::Error::other(format!("the agent lacks the capability {name}"))),
+            None => Ok(()),
         }
     }
 
     /// Adds or removes the addresses. `announcements` is the number of announcements so far.
     fn apply(&self, wanted: bool, announcements: usize) -> io::Result<()> {
+        if !wanted {
+            return self.remove();
+        }
         let if_index = interface_index(&self.interface)?;
         for address in &self.all {
-            let operation = match wanted {
-                true => Change::Add(ADDRESS_LIFETIME),
-                false => Change::Remove,
-            };
-            match change_address(if_index, address, operation) {
-                // The address has already expired.
-                Err(Errno::EADDRNOTAVAIL) if !wanted => {}
-                done => done?,
-            }
-            if wanted && announcements < ANNOUNCE_SCHEDULE.len() {
+            change_address(if_index, address, Change::Add(ADDRESS_LIFETIME))?;
+            if announcements < ANNOUNCE_SCHEDULE.len() {
                 announce::announce_address(&self.interface, if_index, address)?;
             }
         }
         Ok(())
+    }
+
+    /// Removes every address that can be removed, and returns the last error.
+    fn remove(&self) -> io::Result<()> {
+        let if_index = match interface_index(&self.interface) {
+            // The addresses have disappeared with the interface.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            found => found?,
+        };
+        let mut result = Ok(());
+        for address in &self.all {
+            match change_address(if_index, address, Change::Remove) {
+                // The address may have expired already.
+                Ok(()) | Err(Errno::EADDRNOTAVAIL) => {}
+                Err(error) => result = Err(error.into()),
+            }
+        }
+        result
     }
 }
 
@@ -120,6 +148,8 @@ struct Assignment {
     /// When the address was last added or renewed.
     last: Option<Instant>,
     announcements: usize,
+    /// When the last attempt to remove the address failed.
+    removal_failed: Option<Instant>,
 }
 
 impl Assignment {
@@ -127,7 +157,10 @@ impl Assignment {
     /// should have it.
     fn is_due(&self, wanted: bool) -> bool {
         match (wanted, self.since, self.last) {
-            (false, assigned_at, _) => assigned_at.is_some(),
+            (false, Some(_), _) => true,
+            (false, None, _) => self
+                .removal_failed
+                .is_some_and(|at| at.elapsed() >= RENEW_INTERVAL),
             (true, None, _) | (true, _, None) => true,
             (true, Some(since), Some(last)) => {
                 let announcement_is_due = ANNOUNCE_SCHEDULE
@@ -138,9 +171,12 @@ impl Assignment {
         }
     }
 
-    fn record_attempt(&mut self, wanted: bool) {
+    fn record_attempt(&mut self, wanted: bool, succeeded: bool) {
         if !wanted {
-            *self = Assignment::default();
+            *self = Assignment {
+                removal_failed: (!succeeded).then(Instant::now),
+                ..Assignment::default()
+            };
             return;
         }
         let now = Instant::now();
@@ -165,4 +201,44 @@ fn interface_index(interface: &str) -> io::Result<u32> {
         )
     })?;
     text.trim().parse().map_err(io::Error::other)
+}
+
+/// Returns a capability that adding or announcing an address needs, and that `status`, the text of `/proc/self/status`,
+/// does not list.
+fn missing_capability(status: &str) -> Option<&'static str> {
+    let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"))?;
+    let effective = u64::from_str_radix(effective.trim(), 16).ok()?;
+    let needed = [(12, "CAP_NET_ADMIN"), (13, "CAP_NET_RAW")];
+    let missing = needed.into_iter().find(|(bit, _)| effective & (1 << bit) == 0);
+    missing.map(|(_, name)| name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_removal_is_retried_until_it_succeeds() {
+        let mut assignment = Assignment::default();
+        assignment.record_attempt(true, true);
+        assignment.record_attempt(false, false);
+        assert!(assignment.removal_failed.is_some());
+        assignment.removal_failed = Instant::now().checked_sub(RENEW_INTERVAL);
+        assert!(assignment.is_due(false));
+        assignment.record_attempt(false, true);
+        assert!(assignment.removal_failed.is_none() && !assignment.is_due(false));
+    }
+
+    #[test]
+    fn both_network_capabilities_are_needed() {
+        assert_eq!(missing_capability("CapEff:\t0000000000003000\n"), None);
+        assert_eq!(
+            missing_capability("CapEff:\t0000000000001000\n"),
+            Some("CAP_NET_RAW")
+        );
+        assert_eq!(
+            missing_capability("CapEff:\t0000000000000000\n"),
+            Some("CAP_NET_ADMIN")
+        );
+    }
 }

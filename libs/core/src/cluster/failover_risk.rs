@@ -196,6 +196,7 @@ mod tests {
             open_port: None,
             silences_ms: Vec::new(),
             readiness: None,
+            profile: None,
             progress: None,
             work: Vec::new(),
         }

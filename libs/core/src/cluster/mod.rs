@@ -89,6 +89,7 @@ pub use state::{
     ClusterState, EpochRecord, Event, ManualFailoverRequest, Member, MemberKind, Pause, Promotion, Secrets,
     Switchover, SwitchoverOutcome, SwitchoverPhase,
 };
+pub(crate) use switchover_target::missing_slots;
 pub use switchover_target::{
     TARGET_MAX_AGE, TargetError, check_logical_slots, check_switchover_target, choose_target,
     standbys_are_cut_off,

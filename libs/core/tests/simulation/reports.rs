@@ -73,6 +73,7 @@ impl World {
             open_port: None,
             silences_ms: Vec::new(),
             readiness: None,
+            profile: None,
             progress: self.rotation_progress(node),
             work: Vec::new(),
         }

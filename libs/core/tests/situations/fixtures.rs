@@ -302,6 +302,7 @@ pub fn report(node: NodeId, pg: PgObservation) -> NodeReport {
         open_port: None,
         silences_ms: Vec::new(),
         readiness: Some(agent_core::readiness::Readiness::default()),
+        profile: None,
         progress: None,
         work: Vec::new(),
     }

@@ -1,5 +1,5 @@
-//! Alerts in `pgctl explain` for configured behavior that is not in effect, such as a virtual IP that cannot be
-//! assigned.
+//! Alerts in `pgctl explain` for configured behavior that is not in effect, such as changed passwords that cannot be
+//! applied. Whatever a takeover needs is reported by [`crate::readiness`] instead.
 
 use super::NodeView;
 use crate::reason::Reason;
@@ -7,15 +7,10 @@ use crate::reason::Reason;
 /// A configured behavior that the agent derives from the cluster state and keeps applying until it succeeds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Effect {
-    /// Controlling PgBouncer.
-    Poolers,
-    VirtualIp,
     /// Applying changed passwords of the agents' database roles.
     Passwords,
     /// Forwarding the old ports to the new cluster of a major upgrade.
     ForwardedPorts,
-    /// Running the operator's hook programs.
-    Hooks,
 }
 
 pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
@@ -33,25 +28,10 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
 
 fn reason(effect: Effect, error: &str) -> Reason {
     match effect {
-        Effect::Poolers => Reason::blocked(
-            "poolers-respond",
-            error,
-            "Start PgBouncer, or correct \"poolers.pgbouncer\" in node.toml.",
-        ),
-        Effect::VirtualIp => Reason::blocked(
-            "virtual-ip-works",
-            error,
-            "Correct the [address] section of node.toml, and restart the agent.",
-        ),
         Effect::ForwardedPorts => Reason::blocked(
             "ports-are-forwarded",
             error,
             "Give the agent CAP_NET_ADMIN and load the nft_nat module. Clients can use the new ports meanwhile.",
-        ),
-        Effect::Hooks => Reason::blocked(
-            "hooks-succeed",
-            error,
-            "Fix the program, and run it by hand. The next event or a restart of the agent clears this.",
         ),
         Effect::Passwords => Reason::blocked(
             "passwords-applied",

@@ -173,7 +173,7 @@ pub struct NodeMemory {
     pub stopped_by_agent: bool,
     /// Another agent has reported that this node was removed from the cluster.
     pub removed: bool,
-    /// The last error of each integration that is failing, such as PgBouncer or the virtual IP.
+    /// The last error of each side task that is failing, such as applying passwords.
     pub failing_effects: BTreeMap<Effect, String>,
 }
 
@@ -345,7 +345,6 @@ pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
     decision.reasons.extend(tenure.map(|tenure| tenure.reason()));
     decision.reasons.extend(unhealthy::reasons(view));
     decision.reasons.extend(config_alerts::reasons(view));
-    decision.reasons.extend(slots::not_ready(view));
     decision
 }
 

@@ -9,24 +9,6 @@ use crate::decide::Decision;
 use crate::reason::Reason;
 use crate::view::{NodeReport, Server};
 
-/// Reports missing slots that cannot be copied yet, because the standby lacks WAL that the copies need.
-pub(super) fn not_ready(view: &NodeView<'_>) -> Option<Reason> {
-    let missing = &view.pg.missing_slots;
-    let copies_not_ready = !missing.is_none() && !missing.at_start;
-    copies_not_ready.then(|| {
-        Reason::blocked(
-            "logical-slots-are-kept",
-            format!(
-                "this standby lacks logical replication slots of the primary ({}): promoting it would \
-                 lose their positions",
-                missing.names.join(", ")
-            ),
-            "Wait for the consumers to advance. A slot can be copied only after it reaches WAL written \
-             since this standby was created.",
-        )
-    })
-}
-
 /// Restarts the standby if copies are ready. Standbys restart one at a time, and only while commits do not depend on
 /// them, unless no other standby could replace them.
 pub(super) fn restart_to_load_slots(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {

@@ -144,6 +144,7 @@ pub(super) fn report(node: NodeId, server: Server) -> NodeReport {
         open_port: None,
         silences_ms: Vec::new(),
         readiness: Some(crate::readiness::Readiness::default()),
+        profile: None,
         progress: None,
         work: Vec::new(),
     }

@@ -1,0 +1,346 @@
+//! The takeover checks that concern the local server: whether it would start again, and which clients it accepts.
+//!
+//! * `trial_start`: PostgreSQL judges its settings and TLS files.
+//! * `libraries`, `extensions`: the dynamic loader judges the binaries and libraries.
+//! * `running_server`: the running server judges `pg_hba.conf` and `pg_ident.conf`.
+//! * `directories`, `replay`: file permissions, and the progress of WAL replay.
+//!
+//! Invariants:
+//! * Everything here blocks, and must not run on a worker thread of the async runtime.
+//! * Nothing here changes the server or its files.
+
+mod cache;
+mod directories;
+mod extensions;
+mod libraries;
+mod replay;
+mod running_server;
+mod trial_start;
+
+pub use cache::Cached;
+pub use replay::ReplayMonitor;
+
+use crate::Instance;
+use crate::configuration::conf::setting_lines;
+use crate::configuration::node_files::referenced_paths;
+use crate::configuration::owned_settings::same_value;
+use crate::configuration::user_settings::OperatorSettings;
+use agent_core::readiness::{Check, ClientRules, Problem, Readiness, ServerProfile, Verdict};
+use agent_core::view::Server;
+use extensions::ExtensionScan;
+use libraries::{LIBRARY_PARAMETERS, Library, Loader};
+use running_server::ServerFacts;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+use std::time::{Duration, Instant};
+use tokio::runtime::Handle;
+use trial_start::Trial;
+
+/// How often a check is repeated although none of its files has changed.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(300);
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(8);
+const PROGRAM_POLL: Duration = Duration::from_millis(5);
+
+/// The settings in the configuration files, by lowercase name.
+#[derive(Debug, Clone, Default)]
+struct Settings(BTreeMap<String, String>);
+
+impl Settings {
+    fn read(data_dir: &Path) -> Settings {
+        let files = ["postgresql.conf", "postgresql.auto.conf"];
+        let lines = files
+            .into_iter()
+            .flat_map(|name| setting_lines(&data_dir.join(name)));
+        Settings(lines.map(|line| (line.name, line.value)).collect())
+    }
+
+    /// Returns the value of `name`, unless it is unset or empty.
+    fn get(&self, name: &str) -> Option<&str> {
+        self.0
+            .get(name)
+            .map(String::as_str)
+            .filter(|value| !value.is_empty())
+    }
+
+    fn is_on(&self, name: &str) -> bool {
+        self.get(name).is_some_and(|value| same_value("on", value))
+    }
+}
+
+/// The results of one round of [`ServerChecks`].
+#[derive(Debug, Default)]
+pub struct ServerFindings {
+    pub readiness: Readiness,
+    /// `None` while the server has not been queried with its current files.
+    pub clients: Option<ClientRules>,
+    /// See the fields of [`ServerProfile`].
+    pub preloaded: Vec<String>,
+    pub libraries: Vec<String>,
+}
+
+/// The checks of one server, with their cached results.
+pub struct ServerChecks {
+    instance: Instance,
+    runtime: Handle,
+    settings: Cached<Settings>,
+    binaries: Cached<()>,
+    trial: Cached<Trial>,
+    certificate: Cached<()>,
+    facts: Cached<ServerFacts>,
+    libraries: Cached<()>,
+    extensions: ExtensionScan,
+    /// The value of `$libdir`, once a running server has reported it.
+    library_dir: Option<PathBuf>,
+}
+
+impl ServerChecks {
+    /// The checks that [`ServerChecks::run`] always has a result for.
+    pub const CHECKS: [Check; 5] = [
+        Check::Binaries,
+        Check::Configuration,
+        Check::Libraries,
+        Check::Tls,
+        Check::DataDirectory,
+    ];
+
+    /// Queries are executed on `runtime`.
+    #[must_use]
+    pub fn new(instance: Instance, runtime: Handle) -> ServerChecks {
+        ServerChecks {
+            instance,
+            runtime,
+            settings: Cached::new(RECHECK_INTERVAL),
+            binaries: Cached::new(RECHECK_INTERVAL),
+            trial: Cached::new(RECHECK_INTERVAL),
+            certificate: Cached::new(RECHECK_INTERVAL / 10),
+            facts: Cached::new(RECHECK_INTERVAL),
+            libraries: Cached::new(RECHECK_INTERVAL),
+            extensions: ExtensionScan::default(),
+            library_dir: None,
+        }
+    }
+
+    /// Makes the next round repeat every check.
+    pub fn clear(&mut self) {
+        self.settings.clear();
+        self.binaries.clear();
+        self.trial.clear();
+        self.certificate.clear();
+        self.facts.clear();
+        self.libraries.clear();
+        self.extensions.restart();
+    }
+
+    /// Runs the checks whose inputs have changed. `server` is the observed state of the server, and `primary` lists the
+    /// libraries that it must be able to load in addition to its own.
+    pub fn run(&mut self, server: &Server, primary: Option<&ServerProfile>) -> ServerFindings {
+        let mut findings = ServerFindings::default();
+        let readiness = &mut findings.readiness;
+        readiness.record(Check::Binaries, self.check_binaries());
+        if matches!(server, Server::NoData | Server::Busy { .. }) {
+            for check in &Self::CHECKS[1..] {
+                readiness.record(
+                    *check,
+                    Err(Problem::unknown("the data directory is not complete yet")),
+                );
+            }
+            return findings;
+        }
+        let settings = self.read_settings();
+        readiness.record(
+            Check::DataDirectory,
+            directories::check(&self.instance, &settings),
+        );
+        let trial = self.trial_start(&settings);
+        let tls = match &trial {
+            Ok(trial) => trial.tls.clone(),
+            Err(_) => Err(Problem::unknown(
+                "the configuration files have not passed their check",
+            )),
+        };
+        readiness.record(Check::Tls, tls);
+        readiness.record(Check::Tls, self.check_certificate(&settings));
+        readiness.record(
+            Check::Configuration,
+            trial.and_then(|trial| trial.check_memory(&settings)),
+        );
+        let (wanted, withheld) = self.with_withheld_settings(&settings);
+        readiness.record(Check::Configuration, withheld);
+        let facts = self.query_server(matches!(server, Server::Standby(_) | Server::Primary(_)));
+        readiness.record(Check::Configuration, facts.clone().map(drop));
+        let mut needed = Library::configured(&wanted);
+        needed.extend(primary.map(Library::of_primary).unwrap_or_default());
+        readiness.record(Check::Libraries, self.check_libraries(&wanted, &needed));
+        if let Ok(facts) = facts {
+            if let (Server::Primary(_), Ok(loader)) = (server, self.loader(&settings)) {
+                self.extensions.advance(&self.runtime, &loader, &facts.preloaded);
+            }
+            findings.libraries = self.extensions.libraries();
+            findings.preloaded = facts.preloaded;
+            findings.clients = Some(ClientRules {
+                tls: settings.is_on("ssl"),
+                verifies_clients: settings.is_on("ssl") && settings.get("ssl_ca_file").is_some(),
+                ..facts.clients
+            });
+        }
+        findings
+    }
+
+    /// Checks everything that a reload applies. Returns the cause if the certificate is outside its validity period,
+    /// which PostgreSQL accepts.
+    pub(crate) fn verify_reload(&mut self) -> Result<Option<String>, Problem> {
+        let settings = self.read_settings();
+        self.trial_start(&settings)?.tls?;
+        self.query_server(true)?;
+        // A session that cannot load one of these libraries is refused.
+        self.check_libraries(&settings, &Library::of_sessions(&settings))?;
+        Ok(match self.check_certificate(&settings) {
+            Err(Problem::Failed { cause, .. }) => Some(cause),
+            Ok(()) | Err(Problem::Unknown { .. }) => None,
+        })
+    }
+
+    fn read_settings(&mut self) -> Settings {
+        let data_dir = self.instance.data_dir();
+        let settings = self
+            .settings
+            .get((), || referenced_paths(data_dir), || Ok(Settings::read(data_dir)));
+        settings.cloned().unwrap_or_default()
+    }
+
+    fn check_binaries(&mut self) -> Verdict {
+        let instance = &self.instance;
+        let paths = || libraries::binary_paths(instance);
+        self.binaries
+            .get((), paths, || libraries::check_binaries(instance))
+            .copied()
+    }
+
+    fn trial_start(&mut self, settings: &Settings) -> Result<Trial, Problem> {
+        let instance = &self.instance;
+        let key = (self.settings.fingerprint(), self.binaries.fingerprint());
+        self.trial
+            .get(key, Vec::new, || trial_start::run(instance, settings))
+            .cloned()
+    }
+
+    fn check_certificate(&mut self, settings: &Settings) -> Verdict {
+        let check = || trial_start::check_certificate(self.instance.data_dir(), settings);
+        self.certificate
+            .get(self.settings.fingerprint(), Vec::new, check)
+            .copied()
+    }
+
+    /// Returns what the running server reports. A server that does not `respond` is not queried.
+    fn query_server(&mut self, responds: bool) -> Result<ServerFacts, Problem> {
+        if !responds {
+            return Err(Problem::unknown("the server does not respond to queries"));
+        }
+        let key = (self.settings.fingerprint(), self.instance.process().pid());
+        let query = || running_server::query(&self.instance, &self.runtime);
+        let facts = self.facts.get(key, Vec::new, query)?;
+        self.library_dir = Some(facts.library_dir.clone());
+        facts.authentication.clone().map(|()| facts.clone())
+    }
+
+    fn loader(&self, settings: &Settings) -> Result<Loader, Problem> {
+        let library_dir = self.library_dir.as_deref();
+        let library_dir = library_dir.ok_or_else(|| Problem::unknown("the server has not responded yet"))?;
+        Ok(Loader::new(&self.instance, library_dir, settings))
+    }
+
+    fn check_libraries(&mut self, settings: &Settings, needed: &[Library]) -> Verdict {
+        let loader = self.loader(settings)?;
+        let key = (
+            needed,
+            settings.get("dynamic_library_path"),
+            self.binaries.fingerprint(),
+        );
+        self.libraries
+            .get(key, || loader.paths(needed), || loader.check(needed))
+            .copied()
+    }
+
+    /// If the server failed to start with the operator's settings and runs with earlier ones, returns `settings` with
+    /// the wanted libraries, and a failure if other wanted settings are withheld.
+    fn with_withheld_settings(&self, settings: &Settings) -> (Settings, Verdict) {
+        let (mut settings, mut verdict) = (settings.clone(), Ok(()));
+        let user_settings = self.instance.user_settings();
+        let Some((why, conf)) = user_settings
+            .withheld_settings()
+            .zip(self.instance.conf_state().last_conf())
+        else {
+            return (settings, verdict);
+        };
+        let (config, applied) = (
+            self.instance.config(),
+            user_settings.operator_settings(&conf).parameters,
+        );
+        for (name, value) in
+            OperatorSettings::merged(&conf.settings, &config.parameters, &config.hba).parameters
+        {
+            if applied.get(&name) == Some(&value) {
+                continue;
+            }
+            let name = name.to_ascii_lowercase();
+            if name == "dynamic_library_path" || LIBRARY_PARAMETERS.contains(&name.as_str()) {
+                settings.0.insert(name, value);
+            } else {
+                let remedy = "Fix the cause or change the settings, then run \"pgctl restart --pending\".";
+                verdict = Err(Problem::failed(why.clone(), remedy));
+            }
+        }
+        (settings, verdict)
+    }
+}
+
+/// Runs `work` on `runtime` and blocks until it is done. Sessions that it opens therefore never depend on the calling
+/// thread, which may hang on a disk.
+///
+/// # Errors
+/// The runtime is shutting down.
+pub fn wait_for<T: Send + 'static>(
+    runtime: &Handle,
+    work: impl Future<Output = T> + Send + 'static,
+) -> Result<T, Problem> {
+    futures::executor::block_on(runtime.spawn(work))
+        .map_err(|_| Problem::unknown("the agent is shutting down"))
+}
+
+/// Why a program has produced no result.
+#[derive(Debug, thiserror::Error)]
+enum NotRun {
+    #[error("could not start a PostgreSQL program: {0}")]
+    Spawn(std::io::Error),
+    #[error("could not wait for a PostgreSQL program: {0}")]
+    Wait(#[from] std::io::Error),
+    #[error("a PostgreSQL program did not finish in time")]
+    TimedOut,
+}
+
+impl From<NotRun> for Problem {
+    fn from(error: NotRun) -> Problem {
+        Problem::unknown(error.to_string())
+    }
+}
+
+/// Runs a program with untranslated messages, and kills it if it takes too long.
+fn run_program(command: &mut Command) -> Result<Output, NotRun> {
+    command
+        .env("LC_ALL", "C")
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let mut child = command.spawn().map_err(NotRun::Spawn)?;
+    let begun = Instant::now();
+    while child.try_wait()?.is_none() {
+        if begun.elapsed() >= PROGRAM_TIMEOUT {
+            child.kill()?;
+            child.wait()?;
+            return Err(NotRun::TimedOut);
+        }
+        std::thread::sleep(PROGRAM_POLL);
+    }
+    Ok(child.wait_with_output()?)
+}

@@ -1,0 +1,136 @@
+//! The takeover checks of other systems: poolers and fence devices. They only ever query a status.
+
+use super::Group;
+use super::results::remedy;
+use crate::driver::node::Node;
+use crate::integrations::PoolerProbe;
+use agent_core::cluster::StonithMode;
+use agent_core::readiness::{Check, Problem, Readiness, Verdict};
+use agent_fencing::{FenceDevice, FenceMethod};
+use agent_postgres::{Cached, wait_for};
+use futures::future::join_all;
+use pg_client::Target;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::Handle;
+
+/// How often a working fence device is queried. Management controllers are slow and have few sessions.
+const DEVICE_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a round may wait for fence devices. It must end before its results count as stale.
+const DEVICE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A primary that has not reported for this long may be about to be powered off.
+const PRIMARY_MAX_AGE: Duration = Duration::from_secs(1);
+
+pub(super) struct PoolerChecks {
+    runtime: Handle,
+    probes: Vec<PoolerProbe>,
+}
+
+impl PoolerChecks {
+    pub(super) fn new(consoles: &[Target]) -> PoolerChecks {
+        PoolerChecks {
+            runtime: Handle::current(),
+            probes: consoles.iter().cloned().map(PoolerProbe::new).collect(),
+        }
+    }
+
+    fn check(&mut self) -> Verdict {
+        let mut probes = std::mem::take(&mut self.probes);
+        let (probes, results) = wait_for(&self.runtime, async move {
+            let results = join_all(probes.iter_mut().map(PoolerProbe::probe)).await;
+            (probes, results)
+        })?;
+        self.probes = probes;
+        let errors: Vec<String> = results
+            .into_iter()
+            .filter_map(|result| Some(result.err()?.to_string()))
+            .collect();
+        match errors.is_empty() {
+            true => Ok(()),
+            false => Err(Problem::failed(errors.join("; "), remedy(Check::Poolers))),
+        }
+    }
+}
+
+impl Group for PoolerChecks {
+    fn name(&self) -> &'static str {
+        "ready-poolers"
+    }
+
+    fn run(&mut self, _: &Arc<Node>, _: bool) -> Readiness {
+        let mut readiness = Readiness::default();
+        readiness.record(Check::Poolers, self.check());
+        readiness
+    }
+}
+
+/// Checks that this node could power off every other data node. Any node, even a witness, may coordinate a failover.
+pub(super) struct DeviceChecks {
+    runtime: Handle,
+    programs: Vec<PathBuf>,
+    status: Cached<()>,
+    last: Readiness,
+}
+
+impl DeviceChecks {
+    pub(super) fn new(devices: &[FenceDevice]) -> DeviceChecks {
+        let program = |device: &FenceDevice| match &device.method {
+            FenceMethod::Agent { program, .. } | FenceMethod::Command { program, .. } => {
+                Some(program.clone())
+            }
+            FenceMethod::Http(call) => call.ca_file.clone(),
+        };
+        DeviceChecks {
+            runtime: Handle::current(),
+            programs: devices.iter().filter_map(program).collect(),
+            status: Cached::new(DEVICE_INTERVAL),
+            last: Readiness::default(),
+        }
+    }
+}
+
+impl Group for DeviceChecks {
+    fn name(&self) -> &'static str {
+        "ready-devices"
+    }
+
+    fn run(&mut self, node: &Arc<Node>, afresh: bool) -> Readiness {
+        if afresh {
+            self.status.clear();
+        }
+        let state = node.consensus.state();
+        if state.settings.stonith == StonithMode::None {
+            self.last = Readiness::default();
+            return Readiness::default();
+        }
+        // Leave the devices to a failover that may need them.
+        let primary_age = state.holder.and_then(|holder| node.reports.age(holder));
+        if primary_age.is_none_or(|age| age > PRIMARY_MAX_AGE) {
+            return self.last.clone();
+        }
+        let others = state.data_members().filter(|(id, _)| *id != node.id());
+        let names: Vec<String> = others.map(|(_, member)| member.name.clone()).collect();
+        let timeout = Duration::from_millis(state.settings.stonith_deadline_ms).min(DEVICE_TIMEOUT);
+        let query = || wait_for(&self.runtime, query_devices(node.clone(), names.clone(), timeout))?;
+        let verdict = self.status.get(&names, || self.programs.clone(), query).copied();
+        self.last = Readiness::default();
+        self.last.record(Check::Fencing, verdict);
+        self.last.clone()
+    }
+}
+
+async fn query_devices(node: Arc<Node>, names: Vec<String>, timeout: Duration) -> Verdict {
+    // One at a time, because nodes may share a device that has a single session.
+    for name in names {
+        node.stonith.status(&name, timeout).await.map_err(|error| {
+            Problem::failed(
+                format!("could not query the power state of node \"{name}\": {error}"),
+                format!(
+                    "Fix the device or \"fencing.devices\" in node.toml, and run \"pgctl fence test {name}\"."
+                ),
+            )
+        })?;
+    }
+    Ok(())
+}

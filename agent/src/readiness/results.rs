@@ -1,0 +1,178 @@
+//! Combines the latest results of all groups of checks into those that the node reports.
+
+use super::{local, server};
+use crate::driver::Clock;
+use agent_core::readiness::{Check, Problem, Readiness, ServerProfile, Settling};
+use agent_core::shared::Shared;
+use agent_core::time::MonoTime;
+use agent_postgres::ServerChecks;
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// The age at which a group's results become unknown.
+const MAX_AGE: Duration = Duration::from_secs(12);
+
+/// The results of the local node's takeover checks. No method blocks.
+pub struct Results {
+    clock: Clock,
+    inner: Mutex<Inner>,
+}
+
+#[derive(Default)]
+struct Inner {
+    /// The latest results of each group, and when they were published.
+    groups: BTreeMap<&'static str, (MonoTime, Readiness)>,
+    /// The errors that occurred in actual use.
+    errors: BTreeMap<Check, String>,
+    settling: Settling,
+    /// The checks whose failure has been logged.
+    logged: Vec<Check>,
+    profile: Option<Shared<ServerProfile>>,
+    recheck_requests: u64,
+}
+
+impl Results {
+    /// Creates results in which the checks that apply to every witness or data node are unknown.
+    #[must_use]
+    pub fn new(clock: Clock, has_server: bool) -> Results {
+        let results = Results {
+            clock,
+            inner: Mutex::default(),
+        };
+        let not_run = |checks: &[Check]| all_unknown(checks.iter().copied(), "the check has not run yet");
+        results.publish(local::NAME, not_run(&[Check::StateVolume]));
+        if has_server {
+            results.publish(server::NAME, not_run(&ServerChecks::CHECKS));
+        }
+        results
+    }
+
+    /// Returns the results to report, and logs the checks that have begun or ceased to fail.
+    #[must_use]
+    pub fn current(&self) -> Readiness {
+        let (mut inner, now) = (self.lock(), self.clock.now());
+        let latest = inner.combined(now);
+        let current = inner.settling.update(now, latest);
+        let logged = std::mem::replace(
+            &mut inner.logged,
+            current.failures().map(|(check, ..)| check).collect(),
+        );
+        drop(inner);
+        for (check, cause, remedy) in current.failures().filter(|(check, ..)| !logged.contains(check)) {
+            tracing::warn!(check = check.name(), cause, remedy, "a takeover check failed");
+        }
+        for check in logged
+            .iter()
+            .filter(|check| current.failures().all(|(failed, ..)| failed != **check))
+        {
+            tracing::info!(check = check.name(), "a takeover check no longer fails");
+        }
+        current
+    }
+
+    /// Makes `check` fail because of an `error` in actual use, until this is called with `None`.
+    pub fn report_error(&self, check: Check, error: Option<String>) {
+        let Some(error) = error else {
+            self.lock().errors.remove(&check);
+            return;
+        };
+        let is_first = self.lock().errors.insert(check, error.clone()).is_none();
+        if is_first {
+            tracing::warn!("{error}");
+        }
+    }
+
+    /// Makes every group repeat its checks in its next round, whatever it has cached.
+    pub fn recheck(&self) {
+        self.lock().recheck_requests += 1;
+    }
+
+    /// Returns the last known profile of the local server.
+    #[must_use]
+    pub fn profile(&self) -> Option<Shared<ServerProfile>> {
+        self.lock().profile.clone()
+    }
+
+    pub(super) fn set_profile(&self, profile: ServerProfile) {
+        self.lock().profile = Some(profile.into());
+    }
+
+    pub(super) fn recheck_requests(&self) -> u64 {
+        self.lock().recheck_requests
+    }
+
+    /// Replaces the results of `group`, and returns whether they have changed.
+    pub(super) fn publish(&self, group: &'static str, results: Readiness) -> bool {
+        let previous = self
+            .lock()
+            .groups
+            .insert(group, (self.clock.now(), results.clone()));
+        previous.is_none_or(|(_, previous)| previous != results)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Inner {
+    fn combined(&self, now: MonoTime) -> Readiness {
+        let mut combined = Readiness::default();
+        for (published, group) in self.groups.values() {
+            let checks = group.results.iter().map(|result| result.check);
+            let group = match now.since(*published) > MAX_AGE {
+                true => all_unknown(
+                    checks,
+                    "the check does not finish; a disk or a device may be hung",
+                ),
+                false => group.clone(),
+            };
+            for result in group.results {
+                combined.record(result.check, result.outcome);
+            }
+        }
+        for (check, error) in &self.errors {
+            combined.record(*check, Err(Problem::failed(error, remedy(*check))));
+        }
+        combined
+    }
+}
+
+fn all_unknown(checks: impl Iterator<Item = Check>, why: &str) -> Readiness {
+    let mut readiness = Readiness::default();
+    checks.for_each(|check| readiness.record(check, Err(Problem::unknown(why))));
+    readiness
+}
+
+/// Returns the remedy for an error in the use of what `check` covers.
+pub(super) fn remedy(check: Check) -> &'static str {
+    match check {
+        Check::Poolers => "Start PgBouncer, or correct \"poolers.pgbouncer\" in node.toml.",
+        Check::VirtualIp => {
+            "Fix the cause, or correct the [address] section of node.toml and restart the agent."
+        }
+        Check::Hooks => {
+            "Fix the program, and run it manually. The next event or a restart of the agent clears this."
+        }
+        Check::StateVolume => {
+            "Check that the volume has free space, and that the agent may write to the directory."
+        }
+        _ => "Check the agent's log.",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stale_results_are_unknown() {
+        let mut passed = Readiness::default();
+        passed.record(Check::Tls, Ok(()));
+        let mut inner = Inner::default();
+        inner.groups.insert("group", (MonoTime(0), passed.clone()));
+        assert_eq!(inner.combined(MonoTime(5_000)), passed);
+        assert_eq!(inner.combined(MonoTime(60_000)).unknowns().count(), 1);
+    }
+}

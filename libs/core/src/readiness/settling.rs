@@ -1,0 +1,71 @@
+//! Hides problems that disappear within moments.
+//!
+//! A renewal job replaces a key before its certificate, and nodes apply a new `pg_hba.conf` entry at slightly different
+//! times. Neither is a fault, so a problem is reported only once it has lasted. A repair is reported immediately.
+
+use super::{Check, CheckOutcome, Readiness};
+use crate::time::MonoTime;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+const SETTLE_TIME: Duration = Duration::from_secs(3);
+
+/// The reported outcome of each check, and since when its actual outcome has been worse.
+#[derive(Debug, Default)]
+pub struct Settling(BTreeMap<Check, (CheckOutcome, Option<MonoTime>)>);
+
+impl Settling {
+    /// Returns the results to report, given the `latest` ones.
+    pub fn update(&mut self, now: MonoTime, latest: Readiness) -> Readiness {
+        let mut previous = std::mem::take(&mut self.0);
+        for result in latest.results {
+            let (reported, worse_since) = previous.remove(&result.check).unwrap_or_else(|| {
+                let why = "the check has not finished yet".to_owned();
+                (CheckOutcome::Unknown { why }, None)
+            });
+            let since = worse_since.unwrap_or(now);
+            let entry = if result.outcome.severity() > reported.severity() && now.since(since) < SETTLE_TIME {
+                (reported, Some(since))
+            } else {
+                (result.outcome, None)
+            };
+            self.0.insert(result.check, entry);
+        }
+        let mut settled = Readiness::default();
+        for (check, (outcome, _)) in &self.0 {
+            settled.record(*check, outcome.clone());
+        }
+        settled
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::readiness::Problem;
+
+    #[test]
+    fn only_a_lasting_problem_is_reported() {
+        let mut settling = Settling::default();
+        let mut fails_at = |ms, is_broken: bool| {
+            let mut latest = Readiness::default();
+            latest.record(Check::Tls, Ok(()));
+            if is_broken {
+                latest.record(Check::Tls, Err(Problem::failed("cause", "remedy")));
+            }
+            settling.update(MonoTime(ms), latest).failures().count() == 1
+        };
+        assert!(!fails_at(0, false) && !fails_at(1_000, true) && !fails_at(2_000, false));
+        assert!(!fails_at(3_000, true) && !fails_at(5_000, true));
+        assert!(fails_at(6_000, true) && fails_at(6_100, true));
+        assert!(!fails_at(6_200, false));
+    }
+
+    #[test]
+    fn an_unconfirmed_first_failure_is_unknown() {
+        let mut latest = Readiness::default();
+        latest.record(Check::Tls, Err(Problem::failed("cause", "remedy")));
+        let settled = Settling::default().update(MonoTime(0), latest);
+        assert_eq!(settled.unknowns().count(), 1);
+    }
+}
