@@ -265,10 +265,12 @@ fn standby_restarts_in_every_state() {
             postmaster_pid: Some(7),
             ..standby(at(2, 300), false)
         };
-        assert_eq!(
-            node::decide(&node_view(N2, &state, pg)).actions,
-            [NodeAction::Restart]
-        );
+        // A shutdown in progress is completed instead. The start after it counts as the restart.
+        let expected = match pg.server.phase() {
+            Some(ServerPhase::Stopping) => NodeAction::HastenShutdown,
+            _ => NodeAction::Restart,
+        };
+        assert_eq!(node::decide(&node_view(N2, &state, pg)).actions, [expected]);
     }
 }
 
