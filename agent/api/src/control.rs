@@ -477,25 +477,7 @@ impl Control for ControlService {
         &self,
         request: Request<wire::FenceNodeRequest>,
     ) -> Result<Response<wire::Change>, Status> {
-        let wire::FenceNodeRequest {
-            request,
-            name,
-            reason,
-            even_primary,
-        } = request.into_inner();
-        let request = request_id(request)?;
-        let state = self.consensus.state();
-        if previous_result(&state, &request)?.is_some() {
-            return Ok(Response::new(wire::Change { changed: true }));
-        }
-        let node = fence::target(&state, &name, even_primary, "fence")?;
-        self.change(Command::FenceNode {
-            request,
-            node,
-            reason: fence::reason(&reason),
-            at: now(),
-        })
-        .await
+        fence::fence_node(self, request.into_inner()).await
     }
 
     async fn unfence_node(

@@ -1,18 +1,24 @@
 //! Handlers for manual fencing, which keeps a node's server stopped, and for tests of the fence devices that power off
 //! a machine.
 
-use super::validate_request::member;
+use super::control_service::ControlService;
+use super::validate_request::{member, previous_result};
 use super::{errors, milliseconds};
-use agent_core::cluster::{ClusterState, StonithProof};
+use agent_core::cluster::{ClusterState, Command, MemberKind, StonithProof};
 use agent_core::ids::NodeId;
 use agent_core::time::WallTime;
-use agent_ports::{DeviceTest, FenceDevices, Overview};
+use agent_core::view::{NodeReport, Server};
+use agent_ports::grpc_error::request_id;
+use agent_ports::{Consensus, DeviceTest, FenceDevices, Overview};
 use proto::control as wire;
 use std::time::Duration;
-use tonic::Status;
+use tonic::{Response, Status};
 
 /// A node that has reported within this time is considered powered on.
 const ALIVE_WITHIN: Duration = Duration::from_secs(5);
+/// How long a fenced node may take to stop its server. `pgctl fence` waits longer than this.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The maximum length of a stored reason, in characters.
 const REASON_MAX: usize = 200;
 
@@ -32,6 +38,87 @@ pub(super) fn target(
         ));
     }
     Ok(node)
+}
+
+/// Fences a node, and replies once its server has stopped. A repeated request waits for that again.
+pub(super) async fn fence_node(
+    service: &ControlService,
+    fence: wire::FenceNodeRequest,
+) -> Result<Response<wire::Change>, Status> {
+    let request = request_id(fence.request)?;
+    let state = service.consensus.state();
+    let node = member(&state, &fence.name)?;
+    let response = if previous_result(&state, &request)?.is_some() {
+        Response::new(wire::Change { changed: true })
+    } else {
+        target(&state, &fence.name, fence.even_primary, "fence")?;
+        let command = Command::FenceNode {
+            request,
+            node,
+            reason: reason(&fence.reason),
+            at: agent_ports::wall_time::stamp(),
+        };
+        service.change(command).await?
+    };
+    wait_until_stopped(service.consensus.as_ref(), service.overview.as_ref(), node).await?;
+    Ok(response)
+}
+
+/// Waits until the fenced `node` reports that no server is running. Fails at once if its agent is silent.
+async fn wait_until_stopped(
+    consensus: &dyn Consensus,
+    overview: &dyn Overview,
+    node: NodeId,
+) -> Result<(), Status> {
+    let (state, index) = (consensus.state(), consensus.applied_index());
+    let member = state.members.get(&node);
+    if member.is_none_or(|member| member.kind == MemberKind::Witness) {
+        return Ok(());
+    }
+    let deadline = tokio::time::Instant::now() + STOP_TIMEOUT;
+    let (cause, hint) = loop {
+        if overview.report_age(node).is_none_or(|age| age >= ALIVE_WITHIN) {
+            break (
+                "its agent is not reporting".to_owned(),
+                "The node cannot be promoted, and its agent stops PostgreSQL when it returns. If the machine is \
+                 running, stop PostgreSQL there.",
+            );
+        }
+        let view = overview.view();
+        let report = view.reports.get(&node);
+        if report.is_some_and(|(_, report)| has_stopped(report, index)) {
+            return Ok(());
+        }
+        if tokio::time::Instant::now() >= deadline {
+            break (
+                format!("the server is still running after {} s", STOP_TIMEOUT.as_secs()),
+                "The node cannot be promoted, and its agent keeps trying. Check \"pgctl explain\" and the agent log.",
+            );
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    let message = format!(
+        "node \"{}\" is fenced, but PostgreSQL is not confirmed to have stopped: {cause}",
+        state.name_of(node)
+    );
+    Err(errors::conflict("fence-not-confirmed", message, hint))
+}
+
+/// Returns whether a report shows no server on a node that has applied the log up to `index`, and so starts none.
+fn has_stopped(report: &NodeReport, index: u64) -> bool {
+    let is_down = report.pg.as_ref().is_some_and(|pg| {
+        let is_idle = matches!(
+            pg.server,
+            Server::Down | Server::NoData | Server::Unusable { .. } | Server::Busy { .. }
+        );
+        is_idle && pg.postmaster_pid.is_none()
+    });
+    // While a server is being started, the report still shows it as down, but `effective` does not advance.
+    is_down
+        && report
+            .progress
+            .map_or(report.applied, |progress| progress.effective)
+            >= index
 }
 
 /// Normalizes a fence reason for storage: a single line of limited length.

@@ -16,7 +16,13 @@ use proto::control::{
 };
 use std::time::Duration;
 
+/// The agent replies only after the server has stopped, and waits up to a minute for that.
+const FENCE_TIMEOUT: Duration = Duration::from_secs(75);
+
 /// Stop PostgreSQL on a node and prevent its restart and promotion until `pgctl unfence`
+///
+/// The command succeeds once the node reports that PostgreSQL has stopped. If it does not, the exit code is 1, and the
+/// node stays fenced.
 #[derive(Debug, clap::Args)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -156,7 +162,8 @@ async fn fence(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
         even_primary: args.yes_fence_primary,
     };
     let rpc = async |mut client: Client| client.fence_node(request.clone()).await;
-    let change = ctx.session.call(Intent::Write, rpc).await?;
+    let session = ctx.session.clone().with_min_timeout(FENCE_TIMEOUT);
+    let change = session.call(Intent::Write, rpc).await?;
     let message =
         format!("{node} is fenced: it cannot run PostgreSQL or be promoted until \"pgctl unfence {node}\"");
     report(ctx, &change, &message, "the node is already fenced")

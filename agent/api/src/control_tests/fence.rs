@@ -3,8 +3,9 @@
 //! Fencing keeps a server from acknowledging writes, and a fence device powers off its machine. In the fixture, n1 is
 //! the primary, and only n2 can reach the fence devices.
 
-use super::fixture::{N1, N2, assert_rejected, control_fixture};
-use agent_core::view::{WatchdogReport, WatchdogState};
+use super::fixture::{ControlFixture, N1, N2, assert_rejected, control_fixture, report};
+use agent_core::ids::NodeId;
+use agent_core::view::{Server, WatchdogReport, WatchdogState};
 use agent_ports::Consensus;
 use proto::control as wire;
 use proto::control::control_server::Control;
@@ -20,9 +21,34 @@ fn fence(name: &str, even_primary: bool) -> Request<wire::FenceNodeRequest> {
     })
 }
 
+/// Makes `node` report that it has applied the fence and stopped its server.
+fn report_stopped(rig: &ControlFixture, node: NodeId) {
+    let mut stopped = report(node, Server::Down);
+    stopped.applied = rig.consensus.applied_index();
+    let mut reports = rig.overview.reports.lock().expect("no panic");
+    reports.insert(node, (std::time::Duration::ZERO, stopped));
+}
+
+#[tokio::test(start_paused = true)]
+async fn fence_fails_until_the_server_is_seen_to_stop() {
+    let rig = control_fixture();
+    let still_running = rig.service.fence_node(fence("n2", false)).await;
+    assert_rejected(still_running, Code::FailedPrecondition, "fence-not-confirmed");
+    assert!(rig.consensus.state().fenced.contains_key(&N2));
+    report_stopped(&rig, N2);
+    rig.service
+        .fence_node(fence("n2", false))
+        .await
+        .expect("confirmed");
+    rig.make_report_stale(N2);
+    let silent = rig.service.fence_node(fence("n2", false)).await;
+    assert_rejected(silent, Code::FailedPrecondition, "fence-not-confirmed");
+}
+
 #[tokio::test]
 async fn fences_and_unfences_a_standby() {
     let rig = control_fixture();
+    report_stopped(&rig, N2);
     let changed = rig.service.fence_node(fence("n2", false)).await.expect("fenced");
     assert!(changed.into_inner().changed);
     assert_eq!(rig.consensus.state().fenced[&N2].reason, "memory errors");
@@ -59,6 +85,7 @@ async fn fencing_primary_requires_confirmation() {
     // n1 is the primary, so the request fails until it is confirmed.
     let unconfirmed = rig.service.fence_node(fence("n1", false)).await;
     assert_rejected(unconfirmed, Code::FailedPrecondition, "is-the-primary");
+    report_stopped(&rig, N1);
     rig.service
         .fence_node(fence("n1", true))
         .await
