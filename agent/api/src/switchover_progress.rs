@@ -128,7 +128,13 @@ pub(super) fn stream_progress(service: &ControlService, watched: WatchedRequest)
                                 && in_recovery
                                 && report.holder.is_some_and(|lease| !lease.left.is_zero()))
                     });
-                idle = if working { Duration::ZERO } else { idle + POLL };
+                let catching_up =
+                    state.epoch == watched.epoch && is_catching_up(overview.as_ref(), watched.to);
+                idle = if working || catching_up {
+                    Duration::ZERO
+                } else {
+                    idle + POLL
+                };
             }
         };
         // Send the stages until the client leaves, the request finishes, or the idle timeout expires.
@@ -146,6 +152,14 @@ pub(super) fn stream_progress(service: &ControlService, watched: WatchedRequest)
         }
     });
     ReceiverStream::new(receiver)
+}
+
+/// Returns whether `node` has recently reported that it is fetching WAL from another node before the grant.
+fn is_catching_up(overview: &dyn Overview, node: NodeId) -> bool {
+    let view = overview.view();
+    let pg = view.reports.get(&node).and_then(|(_, report)| report.pg.as_ref());
+    overview.report_age(node).is_some_and(|age| age < GRACE_PERIOD)
+        && pg.is_some_and(|pg| matches!(&pg.server, Server::Standby(standby) if standby.is_catching_up()))
 }
 
 /// Sends a message for each change of stage. Success is reported only after waiting for the other nodes to see it.

@@ -15,15 +15,16 @@
 use super::node::Node;
 use super::peers::{PeerError, Peers, call_with_timeout, envelope};
 use super::retry_log::warn_if;
-use super::supervision::release::{ReleaseError, ReleaseOutcome, release};
+use super::supervision::release::{PledgeRequest, ReleaseError, ReleaseOutcome, release};
 use agent_core::cluster::{Cause, ClusterState, Release, SwitchoverPhase};
 use agent_core::decide::cluster::{
-    ClusterAction, CoordinatorMemory, CoordinatorView, PRIMARY_HEALTHY_RULE, REPORT_MAX_AGE, ReleaseRound,
-    decide, is_reported,
+    Blocker, CatchUpProgress, ClusterAction, CoordinatorMemory, CoordinatorView, OutageLog,
+    PRIMARY_HEALTHY_RULE, PrimaryWalReport, REPORT_MAX_AGE, ReleaseRound, blocker, decide, is_reported,
 };
 use agent_core::ids::{DataId, Epoch, NodeId, RequestId};
 use agent_core::pg::{Lsn, Position, TimelineId};
 use agent_core::reason::Reason;
+use agent_core::units::HumanDuration;
 use agent_core::view::FenceReceipt;
 use agent_ports::wall_time::stamp as wall;
 use agent_ports::{Consensus, ProposeError};
@@ -47,6 +48,8 @@ const BOUND_TIMEOUT: Duration = Duration::from_millis(300);
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(3_000);
 /// The timeout of one Raft proposal.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Without a primary for this long, the blocking check is logged as a warning.
+const LONG_OUTAGE: Duration = Duration::from_secs(5);
 
 /// Runs `decide::cluster` and executes its actions.
 pub struct Coordinator {
@@ -68,6 +71,7 @@ pub(super) struct CoordinatorState {
     reasons: Vec<Reason>,
     /// The ID of the rule that made the last decision.
     rule: String,
+    outage_log: OutageLog,
 }
 
 impl Coordinator {
@@ -84,6 +88,12 @@ impl Coordinator {
     #[must_use]
     pub fn reasons(&self) -> Vec<Reason> {
         self.lock_inner().reasons.clone()
+    }
+
+    /// Returns what this node knows about the WAL of the primary that `epoch` replaces.
+    pub(super) fn primary_wal_before(&self, epoch: Epoch) -> Option<PrimaryWalReport> {
+        let inner = self.lock_inner();
+        (inner.epoch.next() == epoch).then(|| inner.memory.primary_wal.report(self.node.clock.now()))
     }
 
     pub(super) fn lock_inner(&self) -> MutexGuard<'_, CoordinatorState> {
@@ -120,6 +130,7 @@ impl Coordinator {
                     .filter(|node| *node != me)
                     .or(last_known_leader);
                 self.discard_failover_progress();
+                self.log_outage(self.blocker_on_follower(&current));
             }
             was_leader = is_leader;
             tokio::select! {
@@ -226,15 +237,48 @@ impl Coordinator {
     fn discard_failover_progress(&self) {
         let mut inner = self.lock_inner();
         inner.memory.round = None;
+        inner.memory.catch_up = CatchUpProgress::default();
         inner.memory.stonith = None;
         inner.memory.bound.clear();
         inner.reasons.clear();
     }
 
+    /// Returns why there is no primary, if no Raft leader can log that.
+    fn blocker_on_follower(&self, state: &ClusterState) -> Option<Blocker> {
+        let has_leader = self
+            .consensus()
+            .raft_leader()
+            .is_some_and(|leader| leader != self.node.id());
+        let is_bound = !self.node.lease.bound_for(state.epoch.next(), None).is_zero();
+        let expects_primary = state.holder.is_some() && state.voters.votes(self.node.id());
+        (expects_primary && !has_leader && !is_bound).then(Blocker::no_raft_leader)
+    }
+
+    /// Logs the check that keeps the cluster from having a primary, when it changes and periodically.
+    fn log_outage(&self, blocker: Option<Blocker>) {
+        let now = self.node.clock.now();
+        let outage = self.lock_inner().outage_log.record(blocker.as_ref(), now);
+        let Some((outage, Blocker { check, remaining })) = outage.zip(blocker) else {
+            return;
+        };
+        let until = remaining.map_or_else(
+            || "until its cause is resolved".to_owned(),
+            |remaining| format!("for another {}", HumanDuration(remaining)),
+        );
+        warn_if!(
+            outage >= LONG_OUTAGE,
+            hint = check.next,
+            "no primary for {} s: check \"{}\" blocks {until}: {}",
+            outage.as_secs(),
+            check.id,
+            check.found
+        );
+    }
+
     async fn decide_and_execute(self: &Arc<Self>, state: &ClusterState) {
         // Refresh the local report, so that the decision does not use an outdated one.
         self.node.reports.record_own(super::reporter::report(&self.node));
-        let decision = {
+        let (decision, blocker) = {
             let view = CoordinatorView {
                 me: self.node.id(),
                 state: Cow::Borrowed(state),
@@ -243,8 +287,11 @@ impl Coordinator {
                 wall: wall(),
                 memory: self.lock_inner().memory.clone(),
             };
-            decide(&view)
+            let decision = decide(&view);
+            let blocker = blocker(&view, &decision);
+            (decision, blocker)
         };
+        self.log_outage(blocker);
         {
             let mut inner = self.lock_inner();
             inner.reasons.clone_from(&decision.reasons);
@@ -271,8 +318,15 @@ impl Coordinator {
                     epoch,
                     receipt,
                     wait_for,
+                    catch_up,
                 } => {
-                    self.request_releases(state, epoch, receipt, wait_for);
+                    let request = PledgeRequest {
+                        epoch,
+                        receipt,
+                        wait_for,
+                        catch_up,
+                    };
+                    self.request_releases(state, request);
                 }
                 ClusterAction::TurnOff { node, epoch } => self.power_off(state, node, epoch),
             }
@@ -324,7 +378,7 @@ impl Coordinator {
         let request = BoundRequest {
             envelope: Some(envelope(state, self.node.id(), node)),
             next_epoch: next.0,
-            receipt: encode_receipt(receipt),
+            receipt: encode_json(receipt),
         };
         let reply = call_with_timeout(BOUND_TIMEOUT, client.bound(request)).await;
         let reply = reply.inspect_err(|error| {
@@ -344,47 +398,38 @@ impl Coordinator {
         }
     }
 
-    /// Asks every member to release the old epoch, by pledging to the new `epoch`. With `wait_for`, a standby first
-    /// waits briefly to receive the WAL up to that LSN.
+    /// Asks every member to release the old epoch, by pledging to the new one.
     ///
-    /// Replies are recorded asynchronously. A repeated request for the same `epoch` continues the round, and keeps the
+    /// Replies are recorded asynchronously. A repeated request for the same epoch continues the round, and keeps the
     /// releases received so far.
-    fn request_releases(
-        self: &Arc<Self>,
-        state: &ClusterState,
-        epoch: Epoch,
-        receipt: Option<FenceReceipt>,
-        wait_for: Option<Lsn>,
-    ) {
+    fn request_releases(self: &Arc<Self>, state: &ClusterState, request: PledgeRequest) {
+        let epoch = request.epoch;
         let now = self.node.clock.now();
         let members: Vec<NodeId> = state.members.keys().copied().collect();
         {
             let mut inner = self.lock_inner();
-            let new_round = ReleaseRound {
-                epoch,
-                started: now,
-                asked: now,
-                released: Default::default(),
-                pending: Default::default(),
-            };
-            let mut round = inner
-                .memory
-                .round
-                .take()
-                .filter(|round| round.epoch == epoch)
-                .unwrap_or(new_round);
+            let earlier = inner.memory.round.take().filter(|round| round.epoch == epoch);
+            let mut round = earlier.unwrap_or_else(|| {
+                let receipt = request.receipt.is_some();
+                tracing::info!(%epoch, receipt, "asking the members to release the old epoch");
+                ReleaseRound {
+                    epoch,
+                    started: now,
+                    asked: now,
+                    released: Default::default(),
+                    pending: Default::default(),
+                }
+            });
             round.asked = now;
             round.pending = members.iter().copied().collect();
             inner.memory.round = Some(round);
+            inner.memory.catch_up.record_request(request.catch_up, now);
         }
-        tracing::info!(%epoch, receipt = receipt.is_some(), "asking the members to release the old epoch");
         for member in members {
             let coordinator = self.clone();
             let state = state.clone();
             tokio::spawn(async move {
-                let answer = coordinator
-                    .request_release(&state, member, epoch, receipt, wait_for)
-                    .await;
+                let answer = coordinator.request_release(&state, member, request).await;
                 coordinator.record_release(member, epoch, answer);
             });
         }
@@ -395,24 +440,33 @@ impl Coordinator {
         &self,
         state: &ClusterState,
         node: NodeId,
-        epoch: Epoch,
-        receipt: Option<FenceReceipt>,
-        wait_for: Option<Lsn>,
+        request: PledgeRequest,
     ) -> Result<ReleaseOutcome, ReleaseError> {
         if node == self.node.id() {
-            return release(&self.node, epoch, receipt, wait_for).await;
+            return release(&self.node, request).await;
         }
+        let PledgeRequest {
+            epoch,
+            receipt,
+            wait_for,
+            catch_up,
+        } = request;
         let mut client = self.peers.client(state, node).ok_or(PeerError::UnknownAddress)?;
         let request = ReleaseRequest {
             envelope: Some(envelope(state, self.node.id(), node)),
             epoch: epoch.0,
-            receipt: encode_receipt(receipt),
+            receipt: encode_json(receipt),
             // On the wire, 0 means that there is no LSN to wait for.
             wait_for_lsn: wait_for.map_or(0, |lsn| lsn.0),
+            catch_up: encode_json(catch_up.filter(|catch_up| catch_up.target == node)),
         };
         let reply = call_with_timeout(RELEASE_TIMEOUT, client.release(request)).await?;
         match reply.answer {
             Some(release_reply::Answer::Pledged(pledged)) => {
+                // Older agents send no bytes.
+                if let Ok(primary_wal) = serde_json::from_slice(&pledged.primary_wal) {
+                    self.record_primary_wal(epoch, primary_wal);
+                }
                 let position = pledged.position.map(|position| Position {
                     timeline: TimelineId(position.timeline),
                     lsn: Lsn(position.lsn),
@@ -430,6 +484,14 @@ impl Coordinator {
             }
             Some(release_reply::Answer::Failed(message)) => Err(PeerError::Reported(message).into()),
             None => Err(PeerError::EmptyReply.into()),
+        }
+    }
+
+    /// Adds what a pledged node knows about the old primary's WAL, unless the epoch has changed since the request.
+    fn record_primary_wal(&self, next: Epoch, report: PrimaryWalReport) {
+        let mut inner = self.lock_inner();
+        if inner.epoch.next() == next {
+            inner.memory.primary_wal.merge(report, self.node.clock.now());
         }
     }
 
@@ -455,9 +517,9 @@ impl Coordinator {
     }
 }
 
-/// Encodes the receipt as JSON, or as no bytes if there is none.
-fn encode_receipt(receipt: Option<FenceReceipt>) -> Vec<u8> {
-    receipt
-        .and_then(|receipt| serde_json::to_vec(&receipt).ok())
+/// Encodes a value as JSON, or as no bytes if there is none.
+pub(super) fn encode_json(value: Option<impl serde::Serialize>) -> Vec<u8> {
+    value
+        .and_then(|value| serde_json::to_vec(&value).ok())
         .unwrap_or_default()
 }

@@ -114,6 +114,8 @@ pub struct ManagedServer {
     /// Lets concurrent requests for the same pledge share one disconnection of the standby from its upstream, and its
     /// result.
     pub(super) pledging: SingleFlight<Epoch, Release>,
+    /// The catch-up that the latest release request asked for.
+    pub(super) catch_up: super::supervision::catch_up::Requested,
     /// Held while the agent archives or removes WAL for the server.
     pub(super) wal_backlog: tokio::sync::Mutex<()>,
 }
@@ -169,6 +171,7 @@ impl Node {
                 probe_results: watch::channel(ProbeResults::default()).0,
                 operation_lock: Default::default(),
                 pledging: Default::default(),
+                catch_up: Default::default(),
                 wal_backlog: Default::default(),
             }),
             kernel_lease: layers.kernel_lease,

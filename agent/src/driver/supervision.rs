@@ -10,9 +10,10 @@
 //!
 //! See sections 2 and 3 of `docs/safety.md`.
 
+pub(super) mod catch_up;
 pub(super) mod release;
 
-use super::coordinator::Coordinator;
+use super::coordinator::{Coordinator, encode_json};
 use super::local_server::try_settings;
 use super::node::Node;
 use super::stonith::run_device_request;
@@ -25,7 +26,7 @@ use proto::supervision::{
     Pledged, ProbeSiteReply, ProbeSiteRequest, ReleaseReply, ReleaseRequest, ReportReply, ReportRequest,
     TrySettingsReply, TrySettingsRequest, release_reply,
 };
-use release::{ReleaseOutcome, release};
+use release::{PledgeRequest, ReleaseOutcome, release};
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
@@ -60,7 +61,8 @@ impl SupervisionService {
     }
 }
 
-fn decode_receipt(bytes: &[u8]) -> Result<Option<FenceReceipt>, Status> {
+/// Decodes an optional value that is sent as JSON, or as no bytes.
+fn decode_json<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<Option<T>, Status> {
     if bytes.is_empty() {
         return Ok(None);
     }
@@ -111,7 +113,7 @@ impl Supervision for SupervisionService {
     async fn bound(&self, request: Request<BoundRequest>) -> Result<Response<BoundReply>, Status> {
         let request = request.into_inner();
         self.check_envelope(request.envelope.as_ref())?;
-        let receipt = decode_receipt(&request.receipt)?;
+        let receipt: Option<FenceReceipt> = decode_json(&request.receipt)?;
         let bound = self
             .node
             .lease
@@ -124,9 +126,13 @@ impl Supervision for SupervisionService {
     async fn release(&self, request: Request<ReleaseRequest>) -> Result<Response<ReleaseReply>, Status> {
         let request = request.into_inner();
         self.check_envelope(request.envelope.as_ref())?;
-        let receipt = decode_receipt(&request.receipt)?;
-        let wait_for = (request.wait_for_lsn > 0).then_some(Lsn(request.wait_for_lsn));
-        let answer = match release(&self.node, Epoch(request.epoch), receipt, wait_for).await {
+        let request = PledgeRequest {
+            epoch: Epoch(request.epoch),
+            receipt: decode_json(&request.receipt)?,
+            wait_for: (request.wait_for_lsn > 0).then_some(Lsn(request.wait_for_lsn)),
+            catch_up: decode_json(&request.catch_up)?,
+        };
+        let answer = match release(&self.node, request).await {
             Ok(ReleaseOutcome::Pledged(pledged_release)) => release_reply::Answer::Pledged(Pledged {
                 position: pledged_release
                     .position
@@ -136,6 +142,7 @@ impl Supervision for SupervisionService {
                     }),
                 data: pledged_release.data.map(|data| data.0),
                 newest_timeline: pledged_release.newest_timeline.map(|timeline| timeline.0),
+                primary_wal: encode_json(self.coordinator.primary_wal_before(request.epoch)),
             }),
             Ok(ReleaseOutcome::Bound(bound)) => {
                 release_reply::Answer::BoundNs(u64::try_from(bound.as_nanos()).unwrap_or(u64::MAX))

@@ -98,6 +98,7 @@ pub async fn assert_fuzzing_is_harmless(nodes: &Nodes) {
                         epoch: past_epoch,
                         receipt: bytes,
                         wait_for_lsn: 0,
+                        catch_up: Vec::new(),
                     };
                     client.release(request).await.map(drop)
                 }

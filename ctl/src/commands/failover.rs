@@ -11,7 +11,8 @@ use proto::control::{FailoverRequest, FailoverRisk, PreviewFailoverRequest};
 /// Promote a standby manually, after showing the possible data loss
 ///
 /// Use this command when the primary has failed and automatic failover is blocked (see `pgctl explain`). If the primary
-/// is healthy, use `pgctl switchover`, which loses no data.
+/// is healthy, use `pgctl switchover`, which shuts it down cleanly. A target that is behind first fetches the
+/// missing WAL from another node.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:

@@ -5,15 +5,17 @@
 //!   fixed time. A *fence receipt*, which confirms that the primary has stopped, ends that time early.
 //! * It *pledges*: it records on disk that it will never support the old epoch again.
 //! * It disconnects its standby and reports its end of WAL in a `Release`. `Release::default()` has no position.
+//! * If the coordinator asks for it, the standby first catches up from another pledged node, and disconnects again.
 //!
 //! The coordinator chooses the new primary from these positions. Invariant: a position is reported only after the
 //! pledge is on disk.
 
-use crate::driver::node::{ManagedServer, Node, server_conf};
+use super::catch_up;
+use crate::driver::node::{AppliedConf, ManagedServer, Node, server_conf};
 use crate::driver::peers::PeerError;
 use crate::driver::restore::may_report_position;
 use crate::lease::{PledgeError, ReleaseAnswer};
-use agent_core::cluster::Release;
+use agent_core::cluster::{CatchUp, Release};
 use agent_core::decide::node::Conf;
 use agent_core::ids::Epoch;
 use agent_core::pg::{Lsn, Position};
@@ -26,6 +28,17 @@ use std::time::{Duration, Instant};
 const WAL_WAIT_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// How long a release waits for the server's operation lock.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(2_000);
+
+/// The coordinator's request to pledge to `epoch`.
+#[derive(Clone, Copy)]
+pub struct PledgeRequest {
+    pub epoch: Epoch,
+    pub receipt: Option<FenceReceipt>,
+    /// A standby first gets a short time to receive the WAL up to this LSN.
+    pub wait_for: Option<Lsn>,
+    /// Applies only to its target.
+    pub catch_up: Option<CatchUp>,
+}
 
 /// A node's reply to a release request.
 pub enum ReleaseOutcome {
@@ -47,14 +60,20 @@ pub enum ReleaseError {
     Peer(#[from] PeerError),
 }
 
-/// Pledges to the new `epoch` and disconnects the standby from its upstream, unless this node is still bound by a
-/// promise. With `wait_for`, the standby first gets a short time to receive the WAL up to that LSN.
-pub async fn release(
-    node: &Arc<Node>,
-    epoch: Epoch,
-    receipt: Option<FenceReceipt>,
-    wait_for: Option<Lsn>,
-) -> Result<ReleaseOutcome, ReleaseError> {
+/// Pledges to the new epoch and disconnects the standby from its upstream, unless this node is still bound by a
+/// promise.
+pub async fn release(node: &Arc<Node>, request: PledgeRequest) -> Result<ReleaseOutcome, ReleaseError> {
+    let PledgeRequest {
+        epoch,
+        receipt,
+        wait_for,
+        catch_up,
+    } = request;
+    if let Some(server) = &node.server {
+        server
+            .catch_up
+            .set(epoch, catch_up.filter(|it| it.target == node.id()));
+    }
     let bound_for = node.lease.bound_for(epoch, receipt.as_ref());
     if !bound_for.is_zero() {
         return Ok(ReleaseOutcome::Bound(bound_for));
@@ -158,22 +177,29 @@ async fn disconnect_standby(node: &Arc<Node>, server: &ManagedServer, epoch: Epo
     if Rule::PledgedStandbyDisconnects.is_off() {
         return release_at(observation.position());
     }
+    let mut position = disconnect(node, server, &mut applied).await;
+    if let Some(start) = position.filter(|_| observation.diverged.is_none())
+        && Box::pin(catch_up::stream(node, server, &mut applied, epoch, start)).await
+    {
+        position = disconnect(node, server, &mut applied).await;
+        catch_up::outlast_observation(node, epoch).await;
+    }
+    position.map_or_else(Release::default, |position| release_at(Some(position)))
+}
+
+/// Removes the standby's upstream, waits until its WAL receiver has exited, and returns its end of WAL.
+async fn disconnect(node: &Node, server: &ManagedServer, applied: &mut AppliedConf) -> Option<Position> {
     let conf = Conf::without_upstream(&node.consensus.state(), node.id());
     // Mark the server's configuration as unknown until the change has succeeded.
     applied.conf = None;
-    match server
+    let result = server
         .instance
         .standby()
         .disconnect_upstream(&server_conf(&conf))
-        .await
-    {
-        Ok(position) => {
-            applied.conf = Some(conf);
-            release_at(Some(position))
-        }
-        Err(error) => {
-            tracing::warn!(%error, "could not disconnect the standby from its upstream");
-            Release::default()
-        }
-    }
+        .await;
+    let position = result
+        .inspect_err(|error| tracing::warn!(%error, "could not disconnect the standby from its upstream"))
+        .ok()?;
+    applied.conf = Some(conf);
+    Some(position)
 }

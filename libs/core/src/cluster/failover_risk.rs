@@ -3,7 +3,8 @@
 use super::{ClusterState, Pledged, SyncMode};
 use crate::ids::NodeId;
 use crate::pg::Position;
-use crate::view::{ClusterView, Server};
+use crate::streaming_diagnosis::UpstreamAnswer;
+use crate::view::{ClusterView, PgObservation, Server};
 use std::time::Duration;
 
 /// A node whose last report is older than this does not count as responding.
@@ -29,8 +30,8 @@ pub struct FailoverRisk {
     pub bytes: Option<u64>,
     /// The longest period before now whose commits may be missing on the target; `None` if unknown.
     pub loss_window: Option<Duration>,
-    /// Whether no acknowledged commit would be lost: the responding nodes must contain them all, and none is ahead of
-    /// the target.
+    /// Whether no acknowledged commit would be lost: the responding nodes must contain them all, and the target
+    /// can catch up with any that is ahead.
     pub acknowledged_is_safe: bool,
     /// Whether the target is a responding standby that could be promoted.
     pub target_ready: bool,
@@ -55,20 +56,32 @@ pub fn failover_risk(
         .zip(primary_position)
         .and_then(|(position_of_target, end)| state.missing_bytes(position_of_target, end));
     let data_directory_id = |node: NodeId| report(node)?.pg.as_ref()?.data;
+    // The failover kills a running primary. During a pause, its agent does not start it again as a standby.
+    let stays_down = |node: NodeId| {
+        let pg = report(node).and_then(|report| report.pg.as_ref());
+        state.pause.is_some() && pg.is_some_and(|pg| matches!(pg.server, Server::Primary(_)))
+    };
     // Treat the responding data nodes as if they took part in a failover. `Pledged` maps each such node to the ID of
     // its data directory.
     let responding: Pledged = state
         .data_members()
         .map(|(node, _)| node)
-        .filter(|node| has_fresh_report(*node) && position(*node).is_some())
+        .filter(|node| has_fresh_report(*node) && position(*node).is_some() && !stays_down(*node))
         .map(|node| (node, data_directory_id(node)))
         .collect();
     let most_advanced = responding.keys().filter_map(|node| position(*node)).max();
-    // No acknowledged commit is lost if the target is the most advanced responding node and, for every synchronous rule
-    // (`k` standbys out of a set), the responding nodes must include one that has each commit.
+    let target_catches_up = report(target)
+        .and_then(|report| report.pg.as_ref())
+        .zip(most_advanced)
+        .is_some_and(|(pg, end)| reaches(state, pg, end));
+    let primary_responds = state
+        .holder
+        .is_some_and(|holder| responding.contains_key(&holder));
+    // No acknowledged commit is lost if the target can reach the most advanced responding node and, for every
+    // synchronous rule (`k` standbys out of a set), the responding nodes must include one that has each commit.
     let acknowledged_is_safe = responding.contains_key(&target)
-        && target_position >= most_advanced
-        && state.settings.sync_mode != SyncMode::Async
+        && target_catches_up
+        && (state.settings.sync_mode != SyncMode::Async || (primary_responds && state.supports_catch_up()))
         && !state.sync.is_empty()
         && state.sync.iter().all(|rule| {
             // Ignore a node that has lost WAL since it was last chosen as primary: its position proves nothing.
@@ -113,6 +126,20 @@ pub fn failover_risk(
         acknowledged_is_safe,
         target_ready,
     }
+}
+
+/// Returns whether the server observed in `pg` has the WAL up to `end`, or can be expected to stream it.
+fn reaches(state: &ClusterState, pg: &PgObservation, end: Position) -> bool {
+    let answer = pg
+        .not_streaming
+        .as_ref()
+        .and_then(|diagnosis| diagnosis.answer.as_ref());
+    let cannot_stream = matches!(
+        answer,
+        Some(UpstreamAnswer::WalRemoved { .. } | UpstreamAnswer::Diverged { .. })
+    );
+    pg.position()
+        .is_some_and(|position| position >= end || (state.can_catch_up(position, end) && !cannot_stream))
 }
 
 #[cfg(test)]
@@ -280,6 +307,36 @@ mod tests {
             !reports.risk(&state, N2).acknowledged_is_safe,
             "n3 has more WAL than n2"
         );
+    }
+
+    #[test]
+    fn lagging_target_is_safe_if_a_responding_node_has_the_commits() {
+        let is_safe = |primary_age, k, mode, paused: bool| {
+            let reports = Reports(vec![
+                (primary_age, N1, primary(at(3, 0x5000))),
+                (1, N2, standby(at(3, 0x4000))),
+                (1, N3, standby(at(3, 0x4800))),
+            ]);
+            let mut state = state(k, &[N2, N3]);
+            state.level = crate::cluster::FEATURE_LEVEL;
+            state.settings.sync_mode = mode;
+            state.pause = paused.then(|| crate::cluster::Pause {
+                reason: String::new(),
+                since: crate::time::WallTime(0),
+                until: None,
+            });
+            reports.risk(&state, N2).acknowledged_is_safe
+        };
+        assert!(is_safe(0, 1, SyncMode::Quorum, true));
+        assert!(is_safe(60, 1, SyncMode::Quorum, false));
+        for mode in [SyncMode::Quorum, SyncMode::Async] {
+            assert!(is_safe(0, 0, mode, false));
+            assert!(
+                !is_safe(60, 0, mode, false),
+                "only the lost primary has the commits"
+            );
+            assert!(!is_safe(0, 0, mode, true), "a pause keeps the old primary down");
+        }
     }
 
     #[test]

@@ -28,7 +28,8 @@ use serde::{Deserialize, Serialize};
 ///   an end time.
 /// * 3: time zones in schedules; WAL markers in upgrades; recorded PgBouncer pauses; procedure records and conflicts;
 ///   options, inheritance and port forwarding in upgrades.
-/// * 4: a manual failover to the lease holder itself.
+/// * 4: a manual failover to the lease holder itself; catching up before a grant; a replaced member keeps its place in
+///   the synchronous rules and the history.
 pub const FEATURE_LEVEL: u64 = 4;
 
 /// The result of the coordinator's promotion gate, and the revision of the state that it was based on.

@@ -72,6 +72,23 @@ impl ClusterState {
         Some(end.lsn.bytes_since(shared_lsn))
     }
 
+    /// Returns whether the grants prove that the WAL up to `end` includes all WAL up to `position`.
+    pub(super) fn is_prefix(&self, position: Position, mut end: Position) -> bool {
+        // A timeline includes the position at which it was granted. Follow these back to the timeline of `position`.
+        while end.timeline > position.timeline {
+            let mut grants = self
+                .history
+                .iter()
+                .filter(|record| record.epoch > self.granted_before);
+            let grant = grants.find(|record| record.timeline == end.timeline);
+            match grant.and_then(|record| record.position) {
+                Some(fork) if fork.timeline < end.timeline => end = fork,
+                _ => return false,
+            }
+        }
+        end.timeline == position.timeline && position.lsn <= end.lsn
+    }
+
     /// Returns whether a node at `position` has every commit that was acknowledged under the rules of `epoch`. It does
     /// if it has reached the position of any later grant that still counts as proof.
     pub(super) fn has_all_commits_of(&self, epoch: Epoch, position: Position) -> bool {

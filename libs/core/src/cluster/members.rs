@@ -5,9 +5,12 @@
 
 use super::id_allocation::next_node_id;
 use super::outcome::{Outcome, conflict};
-use super::{Applied, ClusterState, Member, SyncRule};
+use super::{Applied, ClusterState, Member, StonithMode, SyncRule};
 use crate::ids::NodeId;
 use crate::time::WallTime;
+
+/// The feature level from which a replaced member's data directory keeps counting, and the lease holder can be replaced.
+const KEEPS_EVIDENCE_LEVEL: u64 = 4;
 
 impl Member {
     /// Returns the host and port of the member's server; `None` for a witness.
@@ -53,6 +56,10 @@ impl ClusterState {
                 ),
             ));
         }
+        self.delete_member(node, at)
+    }
+
+    fn delete_member(&mut self, node: NodeId, at: WallTime) -> Outcome {
         // A synchronous rule that identifies its standbys by data directory ID stays valid without the node, because no
         // other data directory can take its place. A rule that identifies them by name would count the next node that
         // gets the name.
@@ -123,15 +130,70 @@ impl ClusterState {
         let tags = self.tags.get(&old).cloned();
         // Work on a copy, so that the removal and the addition are atomic.
         let mut after = self.clone();
-        after.remove_member(old, at)?;
+        if self.holder == Some(old) && self.can_replace_holder() {
+            self.require_power_off(old)?;
+            // `holder` keeps the old ID, so that the new agent cannot resume an epoch whose end it has forgotten.
+            after.delete_member(old, at)?;
+        } else {
+            after.remove_member(old, at)?;
+        }
         let added = after.add_member(member, at)?;
         if let Applied::Member { node } = &added {
             // It is the same machine, so losing its state must not lift its fence or change its tags.
             after.fenced.extend(fence.map(|fence| (*node, fence)));
             after.tags.extend(tags.map(|tags| (*node, tags)));
+            if self.level >= KEEPS_EVIDENCE_LEVEL {
+                after.transfer_evidence(old, *node);
+            }
         }
         *self = after;
         Ok(added)
+    }
+
+    /// Returns whether the lease holder may get a new node ID. The rules must identify its data directory, and no
+    /// restore or upgrade may depend on its old ID.
+    fn can_replace_holder(&self) -> bool {
+        self.level >= KEEPS_EVIDENCE_LEVEL
+            && self.sync.iter().all(SyncRule::has_data_ids)
+            && self.restores.running.is_none()
+            && self.stopped_by_upgrade().is_none()
+            && !self
+                .holder
+                .is_some_and(|holder| self.files_consumed_by_upgrade(holder))
+    }
+
+    /// With `stonith = required`, waits for the lease holder's power-off, which only a member can be the target of.
+    fn require_power_off(&self, holder: NodeId) -> Result<(), super::Rejected> {
+        if self.settings.stonith != StonithMode::Required || self.holder_power_off_proof().is_some() {
+            return Ok(());
+        }
+        let name = self.name_of(holder);
+        Err(conflict(
+            "holder-stays",
+            format!(
+                "node \"{name}\" was the primary, and its power-off is not confirmed (stonith = required); \
+                 wait for the fence device, or stop its agent and PostgreSQL and run \"pgctl fence confirm {name}\""
+            ),
+        ))
+    }
+
+    /// Credits the grants and confirmed commits of `old` to `new`. The rules still require the same data directory.
+    fn transfer_evidence(&mut self, old: NodeId, new: NodeId) {
+        for record in self.history.iter_mut().filter(|record| record.holder == old) {
+            record.holder = new;
+        }
+        for rule in &mut self.sync {
+            let Some(data) = rule.data.remove(&old) else {
+                continue;
+            };
+            rule.data.insert(new, data);
+            if rule.primary == old {
+                rule.primary = new;
+            }
+            if rule.members.remove(&old) {
+                rule.members.insert(new);
+            }
+        }
     }
 
     /// Updates a member's record, such as its addresses, from what its agent reports. The name and kind cannot change.

@@ -15,6 +15,7 @@
 mod access;
 mod agent_start;
 mod apply;
+mod catch_up;
 mod client_admission;
 mod command;
 mod failover_risk;
@@ -55,6 +56,7 @@ mod upgrade_options;
 mod voters;
 
 pub use access::{CredentialChange, CredentialRegistry, IssuedCredential};
+pub use catch_up::CatchUp;
 pub use client_admission::ClientAdmission;
 pub use command::{Cause, Command, EpochChange, Release, UNKNOWN_LOSS};
 pub use failover_risk::{FailoverRisk, failover_risk};

@@ -37,7 +37,7 @@ pub const KNOWN_TAGS: [KnownTag; 7] = [
     KnownTag {
         name: "failover_priority",
         allowed: "a number; 0: never, 1: the default",
-        doc: "Of the nodes that have every acknowledged commit, the one with the highest number is promoted.",
+        doc: "The node with the highest number is promoted, if it has every acknowledged commit or catches up quickly.",
         is_valid: |text| text.parse::<u32>().is_ok(),
     },
     KnownTag {

@@ -89,7 +89,10 @@ impl World {
         let damaged_holder = (holder_position < state.granted_at).then_some(holder);
         let excluded: Vec<usize> = ineligible.iter().copied().chain(damaged_holder).collect();
         // There is no primary, and the remaining nodes may lack acknowledged commits.
-        if self.nodes[holder].server.run != RunState::Primary && !self.can_recover_without(&excluded) {
+        if self.nodes[holder].server.run != RunState::Primary
+            && !self.can_recover_without(&excluded)
+            && !self.can_recover_by_catching_up(&excluded, damaged_holder.as_slice())
+        {
             for node in ineligible {
                 self.coverage
                     .count("an operator had to make a node eligible for promotion");

@@ -17,7 +17,9 @@ use crate::mutants::Mutant;
 use crate::raft::id;
 use crate::world::World;
 use agent_core::cluster::Release;
-use agent_core::decide::cluster::{self, ClusterAction, CoordinatorView, PrimaryWalEstimate, ReleaseRound};
+use agent_core::decide::cluster::{
+    self, ClusterAction, CoordinatorView, PrimaryWalEstimate, PrimaryWalReport, ReleaseRound,
+};
 use agent_core::ids::Epoch;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -88,7 +90,12 @@ impl World {
                     epoch,
                     receipt,
                     wait_for,
+                    catch_up,
                 } => {
+                    self.agent(node)
+                        .coordinator
+                        .catch_up
+                        .record_request(catch_up, now);
                     // Start a round of release requests for this epoch, or ask all members again in the existing one.
                     let recipients: std::collections::BTreeSet<_> = state.members.keys().copied().collect();
                     let round = &mut self.agent(node).coordinator.round;
@@ -113,6 +120,7 @@ impl World {
                             epoch,
                             receipt,
                             wait_for,
+                            catch_up,
                         },
                     );
                 }
@@ -158,7 +166,18 @@ impl World {
     }
 
     /// Records the reply of node `by` to a release request. `None` is a refusal.
-    pub fn on_released(&mut self, node: usize, by: usize, epoch: Epoch, release: Option<Release>) {
+    pub fn on_released(
+        &mut self,
+        node: usize,
+        by: usize,
+        epoch: Epoch,
+        release: Option<Release>,
+        primary_wal: PrimaryWalReport,
+    ) {
+        if self.state(node).epoch.next() == epoch {
+            let now = self.nodes[node].clock.mono(self.now);
+            self.agent(node).coordinator.primary_wal.merge(primary_wal, now);
+        }
         let Some(round) = self
             .agent(node)
             .coordinator

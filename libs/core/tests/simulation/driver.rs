@@ -103,6 +103,7 @@ impl World {
             checkpointing: false,
             proposals: Vec::new(),
             releasing: false,
+            catch_up: None,
             node_loop_pending: false,
             coordinate_pending: false,
             explain: Vec::new(),

@@ -9,7 +9,8 @@ use crate::faults::FaultEvent;
 use crate::postgres::Step;
 use crate::raft::RaftEvent;
 use crate::wal::WalPoint;
-use agent_core::cluster::{Command, Release, SyncRule};
+use agent_core::cluster::{CatchUp, Command, Release, SyncRule};
+use agent_core::decide::cluster::PrimaryWalReport;
 use agent_core::ids::{Epoch, RequestId};
 use agent_core::lease::RenewAnswer;
 use agent_core::pg::Lsn;
@@ -53,9 +54,14 @@ pub enum Msg {
         epoch: Epoch,
         receipt: Option<FenceReceipt>,
         wait_for: Option<Lsn>,
+        catch_up: Option<CatchUp>,
     },
     /// The reply to `AskRelease`. `release` is `None` if the node refuses.
-    Released { epoch: Epoch, release: Option<Release> },
+    Released {
+        epoch: Epoch,
+        release: Option<Release>,
+        primary_wal: PrimaryWalReport,
+    },
     /// A command for the Raft leader. `ticket` matches the reply to the request.
     Propose { ticket: u64, command: Box<Command> },
     /// The reply to `Propose`.
@@ -71,6 +77,7 @@ pub struct ReleaseRequest {
     pub receipt: Option<FenceReceipt>,
     /// A standby first waits briefly to receive the WAL up to this LSN.
     pub wait_for: Option<Lsn>,
+    pub catch_up: Option<CatchUp>,
     /// When the request arrived.
     pub since: Time,
 }
@@ -100,8 +107,12 @@ pub enum Timer {
     Release(ReleaseRequest),
     /// Second step of a release: the commitment to the new epoch is on disk.
     PledgeDurable(ReleaseRequest),
-    /// Last step of a release: the standby receives no more WAL, and the node replies.
+    /// Third step of a release: the standby receives no more WAL. The node replies, unless it must catch up first.
     UpstreamDisconnected(ReleaseRequest),
+    /// Checks the progress of a catch-up.
+    CatchUp(ReleaseRequest, CatchUp),
+    /// The standby is disconnected again after a catch-up, and the node replies.
+    CatchUpEnded(ReleaseRequest),
     /// A proposal times out.
     ProposalLost { ticket: u64 },
     /// Writes the WAL marker for a new synchronous rule (which standbys must confirm a commit). A standby that has the

@@ -125,6 +125,12 @@ impl World {
         if failure == PrimaryFailure::Node && self.rng.chance(500) {
             self.delete_dns_record(primary);
         }
+        // In async mode, the next Raft leader may have just restarted, and so never have seen the primary's reports.
+        if failure == PrimaryFailure::Node && state.settings.sync_mode == SyncMode::Async {
+            let restarted = (primary + 1) % self.nodes.len();
+            self.stop_agent(restarted);
+            self.start_agent(restarted);
+        }
         let timing = state.settings.timing;
         // An attempt with a hung fence device may be in progress.
         let fence_device_ms = match state.settings.stonith {
@@ -135,8 +141,8 @@ impl World {
         // supporting the old primary, and `failover_pause_ms` is the coordinator's delay between successive failovers.
         let failover_limit_ms: Time =
             timing.promise_ms * 5 + state.settings.failover_pause_ms * 11 / 10 + 3_000 + fence_device_ms;
-        // The new primary replays its backlog, and a standby does so before it connects.
-        let replay_time = 2 * self.plan.replay_lag.iter().copied().max().unwrap_or_default();
+        // The new primary replays its backlog before and after it catches up, and a standby before it connects.
+        let replay_time = 3 * self.plan.replay_lag.iter().copied().max().unwrap_or_default();
         self.after(
             failover_limit_ms * MS + replay_time + stuck_for.unwrap_or_default(),
             Event::Fault(FaultEvent::FinalCheckEnds),
@@ -184,15 +190,8 @@ impl World {
         let waits_for_rewind =
             state.epoch > epoch && (why.contains("standby-is-on-the-line") || why.contains(": rewind"));
         // The coordinator correctly waits for an asynchronous primary whose end of WAL is unknown.
-        let loss_is_unknown = mode == SyncMode::Async
-            && (0..self.nodes.len()).any(|node| {
-                let agent = self.nodes[node]
-                    .agent
-                    .as_ref()
-                    .filter(|_| self.believes_is_leader(node));
-                state.epoch == epoch
-                    && agent.is_some_and(|agent| agent.coordinator.primary_wal.known_end().is_none())
-            });
+        let loss_is_unknown =
+            mode == SyncMode::Async && state.epoch == epoch && !self.survivors_know_wal_end(primary);
         if !new_primary_serves && !degraded && !waits_for_rewind && !loss_is_unknown && may_fail_over {
             self.violation(&format!("no node was promoted in time: {why}"));
         }

@@ -15,6 +15,7 @@
 //! Throughout, `node` is the index of the acting node, and `incarnation` counts the starts of its agent. A branch on a
 //! `Mutant` is a deliberate bug that the simulator must detect, and is not part of the protocol.
 
+use crate::catch_up::CatchUpMutant;
 use crate::clock::MS;
 use crate::event::{Event, Msg, ReleaseRequest, Timer};
 use crate::faults::FaultEvent;
@@ -23,6 +24,7 @@ use crate::postgres::RunState;
 use crate::raft::id;
 use crate::world::World;
 use agent_core::cluster::{Command, Release};
+use agent_core::decide::cluster::PrimaryWalReport;
 use agent_core::decide::node::Conf;
 use agent_core::ids::Epoch;
 use agent_core::lease::{Holder, RenewAnswer};
@@ -398,6 +400,7 @@ impl World {
     /// old primary.
     pub fn on_ask_release(&mut self, node: usize, request: ReleaseRequest) {
         let next = request.epoch;
+        self.record_catch_up_request(node, &request);
         let state = self.state(node);
         let server = &self.nodes[node].server;
         // A standby that still receives WAL gets up to 500 ms to reach the position that the request names.
@@ -428,6 +431,7 @@ impl World {
                 Msg::Released {
                     epoch: next,
                     release: None,
+                    primary_wal: PrimaryWalReport::default(),
                 },
             );
             return;
@@ -496,6 +500,18 @@ impl World {
                 },
                 _ => position,
             });
+        let assumed = request.catch_up.filter(|it| {
+            it.target == id(node) && self.catch_up_mutant == Some(CatchUpMutant::AssumesSuccess)
+        });
+        let position = position.map(|position| assumed.map_or(position, |it| it.end));
+        let now = self.nodes[node].clock.mono(self.now);
+        let shares_wal_end = self.state(node).epoch.next() == request.epoch
+            && !self.nodes[node].runs_old_version
+            && self.catch_up_mutant != Some(CatchUpMutant::PledgeOmitsWalEnd);
+        let primary_wal = match shares_wal_end {
+            true => self.agent(node).coordinator.primary_wal.report(now),
+            false => PrimaryWalReport::default(),
+        };
         self.trace(|| format!("n{} pledges to {}: {position:?}", node + 1, request.epoch));
         // Keep only the fields that this node's agent version reports.
         let release = self.release_for_version(
@@ -511,6 +527,7 @@ impl World {
             Msg::Released {
                 epoch: request.epoch,
                 release: Some(release),
+                primary_wal,
             },
         );
     }

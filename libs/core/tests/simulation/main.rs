@@ -18,6 +18,7 @@
 //! ```
 
 mod address_changes;
+mod catch_up;
 mod checks;
 mod clock;
 mod convergence;

@@ -9,7 +9,7 @@ use crate::event::Event;
 use crate::jobs::Job;
 use crate::postgres::Server;
 use crate::tasks::{Conversion, RestoreMark, Tasks};
-use agent_core::cluster::{Command, MemberKind, SyncRule};
+use agent_core::cluster::{CatchUp, Command, MemberKind, SyncRule};
 use agent_core::decide::cluster::CoordinatorMemory;
 use agent_core::decide::node::{Conf, NodeMemory};
 use agent_core::ids::{Epoch, NodeId, RequestId};
@@ -75,6 +75,8 @@ pub struct Agent {
     pub proposals: Vec<(u64, Command)>,
     /// The agent is making a commitment to the next epoch durable, and has not replied to the coordinator yet.
     pub releasing: bool,
+    /// The catch-up in the latest release request, with its epoch and time of arrival.
+    pub catch_up: Option<(Epoch, CatchUp, Time)>,
     /// Whether an iteration of the node loop, or of the coordinator, is already scheduled.
     pub node_loop_pending: bool,
     pub coordinate_pending: bool,

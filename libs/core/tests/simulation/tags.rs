@@ -108,9 +108,11 @@ impl World {
         excluded.push(failed);
         let others = || (0..self.plan.data_nodes()).filter(|node| *node != failed);
         let candidates = || others().filter(|node| !excluded.contains(node));
+        // The candidates must be guaranteed to have every acknowledged commit, or be able to fetch it.
+        let keeps_commits =
+            self.can_recover_without(&excluded) || self.can_recover_by_catching_up(&excluded, &[failed]);
         match state.settings.sync_mode {
-            // The candidates must be guaranteed to have every acknowledged commit.
-            SyncMode::Quorum => self.can_recover_without(&excluded),
+            SyncMode::Quorum => keeps_commits,
             // In addition, every candidate must have enough standbys left that can confirm its commits.
             SyncMode::Strict => {
                 let has_enough_standbys = |primary: usize| {
@@ -123,7 +125,7 @@ impl World {
                     };
                     others().filter(confirms).count() >= state.required_standbys() as usize
                 };
-                self.can_recover_without(&excluded) && candidates().all(has_enough_standbys)
+                keeps_commits && candidates().all(has_enough_standbys)
             }
             // Some candidate must be within `max_lag_bytes` of the failed primary.
             SyncMode::Async => candidates().any(|node| {

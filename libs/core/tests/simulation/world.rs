@@ -38,6 +38,7 @@ pub struct World {
     pub plan: Plan,
     /// The deliberately broken protocol variant under test, if any.
     pub mutant: Option<Mutant>,
+    pub catch_up_mutant: Option<crate::catch_up::CatchUpMutant>,
     pub net: Network,
     pub raft: Raft,
     pub wal: Wal,
@@ -155,6 +156,7 @@ impl World {
             queue: Queue::default(),
             rng,
             mutant,
+            catch_up_mutant: None,
             net: Network::new(count),
             raft: Raft::new(voters),
             wal: Wal::default(),
@@ -445,6 +447,7 @@ impl World {
                 epoch,
                 receipt,
                 wait_for,
+                catch_up,
             } => {
                 let since = self.now;
                 self.on_ask_release(
@@ -454,11 +457,16 @@ impl World {
                         epoch,
                         receipt,
                         wait_for,
+                        catch_up,
                         since,
                     },
                 );
             }
-            Msg::Released { epoch, release } => self.on_released(to, from, epoch, release),
+            Msg::Released {
+                epoch,
+                release,
+                primary_wal,
+            } => self.on_released(to, from, epoch, release, primary_wal),
             Msg::Propose { ticket, command } => self.accept_proposal(to, from, ticket, command),
             Msg::Proposed { ticket, accepted } => self.on_proposed(to, ticket, accepted),
         }
@@ -478,10 +486,12 @@ impl World {
             Timer::Deadline => self.on_deadline(node),
             Timer::Kill { epoch } => self.kill(node, epoch),
             Timer::JobDone { token } => self.job_done(node, token),
-            // These three timers are the steps of answering `Msg::AskRelease`.
+            // These timers are the steps of answering `Msg::AskRelease`.
             Timer::Release(request) => self.on_ask_release(node, request),
             Timer::PledgeDurable(request) => self.on_pledge_durable(node, request),
-            Timer::UpstreamDisconnected(request) => self.answer_release(node, &request),
+            Timer::UpstreamDisconnected(request) => self.catch_up_or_answer(node, request),
+            Timer::CatchUp(request, catch_up) => self.poll_catch_up(node, request, catch_up),
+            Timer::CatchUpEnded(request) => self.answer_release(node, &request),
             Timer::ProposalLost { ticket } => self.proposal_lost(node, ticket),
             Timer::SyncMarker {
                 rule,

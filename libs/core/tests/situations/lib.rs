@@ -8,6 +8,7 @@ mod adoption;
 mod apply;
 mod bootstrap;
 mod candidates;
+mod catch_up;
 mod combinations;
 mod coordinator;
 mod copying;

@@ -14,6 +14,7 @@ mod bad_data;
 mod bad_input;
 mod block_reuse;
 mod bucket;
+mod catch_up;
 mod cli_helpers;
 mod clones;
 mod combinations;

@@ -96,12 +96,17 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
         release.left_out = !position_is_valid(view, *node, release);
     }
     let mut chosen = grant_among(view, round, &valid, why);
-    // A manual failover's target is final. A switchover's target, or the primary that returns after an aborted restore,
-    // is kept only if it passes the promotion gate. Insisting on it must not leave the cluster without a primary.
+    if let Some(manual) = chosen
+        .as_ref()
+        .filter(|change| change.cause == Cause::ManualFailover)
+    {
+        return without_nodes_ahead(view, round, manual).or(chosen);
+    }
+    // A switchover's target, or the primary that returns after an aborted restore, is kept only if it passes the
+    // promotion gate. Insisting on it must not leave the cluster without a primary.
     let is_final = |change: &EpochChange| {
-        change.cause == Cause::ManualFailover
-            || ((view.state.switchover.is_some() || primary_after_aborted_restore(view) == Some(change.to))
-                && promotion_gate::all_passed(&promotion_gate::check(&view.state, change)))
+        (view.state.switchover.is_some() || primary_after_aborted_restore(view) == Some(change.to))
+            && passes_gate(view, change)
     };
     if chosen.as_ref().is_some_and(is_final) {
         return chosen;
@@ -134,8 +139,14 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
             .clone()
             .any(|(node, _)| usable(*node) && !is_disk_filling(view, *node));
     let filling = |node: NodeId| avoid_filling && is_disk_filling(view, node);
-    let some_are_filling = round.released.keys().any(|node| filling(*node));
-    let preferred = |node: NodeId| usable(node) && !filling(node);
+    // Likewise, avoid a node that fails a takeover check.
+    let avoid_unready = view.state.settings.sync_mode != SyncMode::Async
+        && with_position
+            .clone()
+            .any(|(node, _)| usable(*node) && !filling(*node) && !fails_readiness(view, *node));
+    let avoided = |node: NodeId| filling(node) || (avoid_unready && fails_readiness(view, node));
+    let some_are_avoided = round.released.keys().any(|node| avoided(*node));
+    let preferred = |node: NodeId| usable(node) && !avoided(node);
     // Avoid a node whose priority is below the highest among the preferred nodes.
     let priorities = with_position
         .filter(|(node, _)| preferred(**node))
@@ -172,7 +183,7 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
         (avoid_low_priority, &|node| {
             !preferred(node) || view.state.priority(node) < highest_priority
         }),
-        (some_are_filling, &|node| !preferred(node)),
+        (some_are_avoided, &|node| !preferred(node)),
         (true, &|node| !usable(node)),
         (true, &|node| is_failed_holder(node) || ineligible(node)),
         (true, &is_failed_holder),
@@ -184,10 +195,7 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
             release.left_out = is_excluded(*node) || !position_is_valid(view, *node, release);
         }
         let change = grant_among(view, round, &released, why);
-        if change
-            .as_ref()
-            .is_some_and(|change| promotion_gate::all_passed(&promotion_gate::check(&view.state, change)))
-        {
+        if change.as_ref().is_some_and(|change| passes_gate(view, change)) {
             chosen = change;
             break;
         }
@@ -195,11 +203,35 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
     chosen
 }
 
+pub(super) fn passes_gate(view: &CoordinatorView<'_>, change: &EpochChange) -> bool {
+    promotion_gate::all_passed(&promotion_gate::check(&view.state, change))
+}
+
+/// Returns the grant of a manual failover without the nodes that are ahead of its target, if the other nodes are known
+/// to have every acknowledged commit.
+fn without_nodes_ahead(
+    view: &CoordinatorView<'_>,
+    round: &ReleaseRound,
+    manual: &EpochChange,
+) -> Option<EpochChange> {
+    let position = manual.released.get(&manual.to)?.effective_position()?;
+    let mut released = manual.released.clone();
+    for release in released.values_mut() {
+        release.left_out |= release.position > Some(position);
+    }
+    grant_among(view, round, &released, &manual.why)
+        .filter(|change| change.may_lose_bytes.is_none() && passes_gate(view, change))
+}
+
 /// Returns whether a node's WAL position may be compared with the others. WAL that a manually promoted server wrote
 /// never may. After an in-place restore, neither may the old data, unless an operator accepts losing the restored data.
-fn position_is_valid(view: &CoordinatorView<'_>, node: NodeId, release: &Release) -> bool {
+pub(super) fn position_is_valid(view: &CoordinatorView<'_>, node: NodeId, release: &Release) -> bool {
     // During a major upgrade, the new version's server may have written to this node's files.
     if view.state.files_consumed_by_upgrade(node) {
+        return false;
+    }
+    // The node was removed, or has lost its state and rejoined under a new ID, after it pledged.
+    if view.state.was_removed(node) {
         return false;
     }
     let loss_accepted = view
@@ -240,7 +272,7 @@ pub(super) fn current_receipt(view: &CoordinatorView<'_>) -> Option<FenceReceipt
 }
 
 /// Returns whether a node may be promoted without an operator's request.
-fn is_eligible(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+pub(super) fn is_eligible(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     view.state.is_auto_promotable(node)
         && !view.state.maintenance.contains(&node)
         && !view.state.fenced.contains_key(&node)
@@ -254,14 +286,22 @@ pub(super) fn lacks_watchdog(view: &CoordinatorView<'_>, node: NodeId) -> Option
 }
 
 /// Returns whether a node's server and disk probes show no problem that would keep it from running a primary.
-fn is_healthy(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+pub(super) fn is_healthy(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     let reserve = view.state.settings.disk_reserve_bytes;
     let pg = view.fresh_report(node).and_then(|report| report.pg.as_ref());
     pg.is_none_or(|pg| pg.probes.is_fit_for_primary(reserve))
 }
 
+/// Returns whether a node reports a failed takeover check. An unknown result does not count against it.
+fn fails_readiness(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+    let readiness = view
+        .fresh_report(node)
+        .and_then(|report| report.readiness.as_ref());
+    readiness.is_some_and(|readiness| readiness.failures().next().is_some())
+}
+
 /// Returns the bytes of WAL that a standby has received but not replayed.
-fn replay_backlog(view: &CoordinatorView<'_>, node: NodeId) -> Option<u64> {
+pub(super) fn replay_backlog(view: &CoordinatorView<'_>, node: NodeId) -> Option<u64> {
     match &view.fresh_report(node)?.pg.as_ref()?.server {
         Server::Standby(standby) => Some(standby.position.lsn.bytes_since(standby.replay)),
         _ => None,
@@ -304,23 +344,31 @@ pub(super) fn lacks_slots(view: &CoordinatorView<'_>, node: NodeId) -> bool {
             .is_some_and(|(count, most_copies)| count < most_copies)
 }
 
-/// Returns a standby that has the slots which `chosen` lacks, but has not pledged a position yet.
-pub(super) fn awaited_slot_owner(
+/// Returns a node that would be a better primary than `chosen`, but has not pledged a position yet: one that has the
+/// slots which `chosen` lacks, or any healthy standby if `chosen` has just given up its lease because its server failed.
+pub(super) fn awaited_candidate(
     view: &CoordinatorView<'_>,
     round: &ReleaseRound,
     chosen: NodeId,
 ) -> Option<NodeId> {
-    if view.state.manual_failover.is_some() || !lacks_slots(view, chosen) {
-        return None;
-    }
-    view.state.data_members().map(|(node, _)| node).find(|node| {
-        let has_pledged = round
-            .released
-            .get(node)
-            .is_some_and(|release| release.position.is_some());
-        let has_slots = view.data_id_of(*node).is_some() && !lacks_slots(view, *node);
-        !has_pledged && has_slots && view.state.holder != Some(*node) && is_eligible(view, *node)
-    })
+    let has_failed = view.state.holder == Some(chosen)
+        && view.state.switchover.is_none()
+        && primary_after_aborted_restore(view).is_none()
+        && view
+            .memory
+            .receipt
+            .is_some_and(|receipt| receipt.clean_end.is_none());
+    let loses_slots = lacks_slots(view, chosen);
+    let is_better = |node: NodeId| {
+        let pg = view.fresh_report(node).and_then(|report| report.pg.as_ref());
+        let can_serve = pg.is_some_and(|pg| pg.position().is_some()) && is_healthy(view, node);
+        let has_slots = view.data_id_of(node).is_some() && !lacks_slots(view, node);
+        (has_failed && can_serve) || (loses_slots && has_slots)
+    };
+    let others = view.state.data_members().map(|(node, _)| node);
+    others
+        .filter(|node| view.state.manual_failover.is_none() && view.state.holder != Some(*node))
+        .find(|node| round.position_of(*node).is_none() && is_eligible(view, *node) && is_better(*node))
 }
 
 /// Returns whether unarchived WAL is filling the node's disk.
@@ -389,9 +437,7 @@ fn grant_among(
     let is_async_failover = manual_failover.is_none() && view.state.settings.sync_mode == SyncMode::Async;
     // Record a data loss only if the promotion gate cannot pass without it, because it exempts later grants from
     // proving that no commit is lost.
-    if (loss_accepted || is_async_failover)
-        && !promotion_gate::all_passed(&promotion_gate::check(&view.state, &change))
-    {
+    if (loss_accepted || is_async_failover) && !passes_gate(view, &change) {
         change.may_lose_bytes = bytes_behind(view, round, to).or(loss_accepted.then_some(UNKNOWN_LOSS));
     }
     Some(change)
@@ -404,8 +450,11 @@ fn grant_among(
 /// * its probes are healthy
 /// * it is not the lease holder that has just failed
 /// * its disk is not filling with unarchived WAL
+/// * it fails no takeover check
 /// * it has copies of all logical slots
-/// * highest priority, then smallest replay backlog, then lowest node ID
+/// * highest priority
+/// * its pledged position, if `released` assumes that nodes have caught up
+/// * smallest replay backlog, then lowest node ID
 fn best_candidate(
     view: &CoordinatorView<'_>,
     released: &BTreeMap<NodeId, Release>,
@@ -424,8 +473,13 @@ fn best_candidate(
                 is_healthy(view, *node),
                 view.state.holder != Some(*node),
                 !is_disk_filling(view, *node),
+                !fails_readiness(view, *node),
                 !lacks_slots(view, *node),
                 view.state.priority(*node),
+                view.memory
+                    .round
+                    .as_ref()
+                    .and_then(|round| round.position_of(*node)),
                 std::cmp::Reverse(replay_backlog(view, *node).unwrap_or(u64::MAX)),
                 std::cmp::Reverse(*node),
             )

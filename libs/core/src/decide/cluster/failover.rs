@@ -5,28 +5,29 @@
 //!    ended once a majority is no longer bound, or once the primary (the *lease holder*) confirms with a *fence
 //!    receipt* that its server has stopped.
 //! 2. In a *release round*, each node *pledges*: it durably abandons the old epoch, and reports its WAL position.
+//!    The best candidate may then catch up from a node that has more WAL (see `catch_up`).
 //! 3. If the safety checks of the *promotion gate* pass, the coordinator proposes the *grant*, the log entry that names
 //!    the next primary.
 //!
 //! See `docs/safety.md`, sections 2 to 4.
 
-use super::{ClusterAction, CoordinatorView, ReleaseRound, candidate, stonith};
-use crate::cluster::{Cause, EpochChange, EpochRecord, SwitchoverPhase, SyncRule, promotion_gate};
+use super::{ClusterAction, CoordinatorView, ReleaseRound, candidate, catch_up, stonith};
+use crate::cluster::{CatchUp, Cause, EpochChange, EpochRecord, SwitchoverPhase, SyncRule, promotion_gate};
 use crate::decide::Decision;
 use crate::ids::{Epoch, NodeId};
 use crate::reason::Reason;
-use crate::view::FenceReceipt;
+use crate::view::{FenceReceipt, Server};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long the coordinator waits for the pledges of responsive nodes once it could proceed without them.
 const PLEDGE_GRACE: Duration = Duration::from_millis(300);
-/// How long the target of a switchover, or the only standby with the logical slots, may take to pledge.
+/// How long a node that is worth waiting for, such as the target of a switchover, may take to pledge.
 const WAIT_FOR_TARGET: Duration = Duration::from_secs(5);
 /// A node that has reported within this time is expected to reply.
 const RESPONSIVE_WITHIN: Duration = Duration::from_millis(750);
 /// How long to wait for enough pledges before repeating the request.
-const PLEDGE_RETRY_INTERVAL: Duration = Duration::from_millis(300);
+pub(super) const PLEDGE_RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// The maximum age of a reply about a promise, or of a report about the lease.
 const LEASE_REPORT_MAX_AGE: Duration = Duration::from_millis(1_000);
 /// After a network outage, a primary that was frozen instead of killed has this long to resume its lease.
@@ -56,6 +57,10 @@ pub(super) struct EndedEpoch<'a> {
 impl EndedEpoch<'_> {
     /// Asks every member for a pledge. `rule` is the label of the decision, a stable ID that says why it was made.
     pub fn request_pledges(&self, rule: &str) -> Decision<ClusterAction> {
+        self.request(rule, None)
+    }
+
+    fn request(&self, rule: &str, catch_up: Option<CatchUp>) -> Decision<ClusterAction> {
         // After a clean shutdown, the receipt has the old primary's end of WAL. Standbys briefly wait to receive it.
         let wait_for = self
             .receipt
@@ -65,6 +70,7 @@ impl EndedEpoch<'_> {
             epoch: self.next,
             receipt: self.receipt,
             wait_for,
+            catch_up,
         };
         Decision::execute(rule, action)
     }
@@ -80,6 +86,24 @@ impl EndedEpoch<'_> {
         }
         Decision::idle("wait-for-pledges")
             .recheck_at(round.asked.plus(PLEDGE_RETRY_INTERVAL), "ask for pledges again")
+    }
+
+    /// Waits for `reasons` under the label `rule`, and keeps requesting pledges, with `catch_up` if there is one.
+    fn keep_asking(
+        &self,
+        view: &CoordinatorView<'_>,
+        round: &ReleaseRound,
+        rule: &str,
+        reasons: Vec<Reason>,
+        catch_up: Option<CatchUp>,
+    ) -> Decision<ClusterAction> {
+        let retry_at = round.asked.plus(PLEDGE_RETRY_INTERVAL);
+        let decision = if view.now >= retry_at || view.memory.catch_up.requested() != catch_up {
+            self.request("ask-release-again", catch_up)
+        } else {
+            Decision::idle(rule)
+        };
+        Decision { reasons, ..decision }.recheck_at(retry_at, "ask for pledges again")
     }
 }
 
@@ -122,7 +146,13 @@ pub(super) fn replace_primary(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>
     if let Some(decision) = delay_failover(view, ended) {
         return decision;
     }
-    let name = view.name(ended.holder);
+    // A lease holder that has rejoined under a new node ID is no longer a member, but the history has its name.
+    let grant = view
+        .state
+        .history
+        .back()
+        .filter(|_| view.state.was_removed(ended.holder));
+    let name = grant.map_or_else(|| view.name(ended.holder), |grant| grant.holder_name.clone());
     // A receipt has a `clean_end`, the server's end of WAL, only after a clean shutdown.
     let why = match ended.receipt.map(|receipt| receipt.clean_end) {
         Some(Some(end)) => format!("{name} {} at {end}", EpochRecord::CLEAN_SHUTDOWN_MARKER),
@@ -131,32 +161,23 @@ pub(super) fn replace_primary(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>
     };
     let decision = match ended.round {
         None => ended.request_pledges("begin-release"),
-        Some(round) => grant_or_wait(view, round, &why, |rule| ended.request_pledges(rule)),
+        Some(round) => grant_or_wait(view, ended, round, &why),
     };
     stonith::add_power_off(view, ended.holder, ended.round, decision)
 }
 
-/// Proposes the best grant that the pledges of `round` allow, or waits for more pledges. `request_pledges` repeats the
-/// request. Its argument is the label of that decision.
-///
-/// `round.started` is the time of the first request and `round.asked` that of the latest. `round.released` holds the
-/// pledges so far, and `round.pending` the nodes that have not replied.
+/// Proposes the best grant that the pledges of `round` allow, or waits for more pledges or for a node to catch up.
 fn grant_or_wait(
     view: &CoordinatorView<'_>,
+    ended: &EndedEpoch<'_>,
     round: &ReleaseRound,
     why: &str,
-    request_pledges: impl Fn(&str) -> Decision<ClusterAction>,
 ) -> Decision<ClusterAction> {
-    let since_last_request = view.now.since(round.asked);
-    // Do not wait for a lease holder whose lease expired without a receipt. Its failure caused this round.
-    let responsive_pending_nodes: BTreeSet<NodeId> = round
-        .pending
-        .iter()
-        .copied()
-        .filter(|node| view.reports.fresh(*node, view.now, RESPONSIVE_WITHIN).is_some())
-        .filter(|node| view.memory.receipt.is_some() || view.state.holder != Some(*node))
-        .collect();
-    let retry_at = round.asked.plus(PLEDGE_RETRY_INTERVAL);
+    let wait = |rule: &str, reasons: Vec<Reason>| ended.keep_asking(view, round, rule, reasons, None);
+    let catch_up = |fallback: Option<&EpochChange>| {
+        let (request, reason) = catch_up::plan(view, round, fallback)?;
+        Some(ended.keep_asking(view, round, "wait-for-catch-up", vec![reason], Some(request)))
+    };
     // The grant needs a candidate, which must pass the promotion gate and be able to arm any required watchdog.
     let Some(change) = candidate::best_grant(view, round, why) else {
         let reason = Reason::blocked(
@@ -165,58 +186,30 @@ fn grant_or_wait(
             "Agents start PostgreSQL and report automatically. If this persists, check the agent logs \
              on the data nodes.",
         );
-        if since_last_request >= PLEDGE_RETRY_INTERVAL {
-            return request_pledges("ask-release-again").with_reason(reason);
-        }
-        return Decision::wait("wait-for-pledges", reason).recheck_at(retry_at, "ask for pledges again");
+        return wait("wait-for-pledges", vec![reason]);
     };
     let checks = promotion_gate::check(&view.state, &change);
     if !promotion_gate::all_passed(&checks) {
-        let decision = if since_last_request >= PLEDGE_RETRY_INTERVAL {
-            request_pledges("ask-release-again")
-        } else {
-            Decision::idle("wait-for-the-gate")
-        };
-        return Decision {
-            reasons: checks,
-            ..decision
-        }
-        .recheck_at(retry_at, "ask for pledges again");
+        return catch_up(None).unwrap_or_else(|| wait("wait-for-the-gate", checks));
     }
-    if let Some(why) = candidate::lacks_watchdog(view, change.to) {
-        let name = view.name(change.to);
+    if let Some(reason) = missing_watchdog(view, change.to) {
+        return catch_up(None).unwrap_or_else(|| wait("wait-for-a-watchdog", vec![reason]));
+    }
+    if let Some((rule, node)) = awaited_node(view, round, &change) {
         let reason = Reason::blocked(
-            "watchdog-armed",
-            format!("node \"{name}\" requires a watchdog, but cannot arm one: {why}"),
+            "target-is-furthest",
             format!(
-                "Fix the watchdog device on node \"{name}\", or set fencing.watchdog = \"automatic\" \
-                 there and restart the agent."
+                "node \"{}\" has not pledged with its WAL position yet",
+                view.name(node)
+            ),
+            format!(
+                "If it does not pledge in time, node \"{}\" is promoted.",
+                view.name(change.to)
             ),
         );
-        return Decision::wait("wait-for-a-watchdog", reason).recheck_at(retry_at, "ask for pledges again");
+        return wait(rule, vec![reason]);
     }
-    let has_position = |node: &NodeId| {
-        round
-            .released
-            .get(node)
-            .is_some_and(|release| release.position.is_some())
-    };
-    // Wait for a better candidate: a standby with the logical slots, or the primary that an aborted restore stopped.
-    let awaits_slots = view.now.since(round.started) < WAIT_FOR_TARGET
-        && candidate::awaited_slot_owner(view, round, change.to).is_some();
-    if awaits_slots || candidate::primary_after_aborted_restore(view).is_some_and(|node| !has_position(&node))
-    {
-        let decision = if since_last_request >= PLEDGE_RETRY_INTERVAL {
-            request_pledges("ask-release-again")
-        } else {
-            Decision::idle("wait-for-the-logical-slots")
-        };
-        return decision.recheck_at(retry_at, "ask for pledges again");
-    }
-    if let Some(decision) = wait_for_target(view, round, &change, since_last_request, &request_pledges) {
-        return decision;
-    }
-    if !responsive_pending_nodes.is_empty() && view.now.since(round.started) < PLEDGE_GRACE {
+    if expects_replies(view, round) {
         // Wait briefly for the responsive nodes: they may have more WAL, and they would enlarge the next synchronous
         // set.
         let until = round.started.plus(PLEDGE_GRACE);
@@ -226,21 +219,69 @@ fn grant_or_wait(
         }
         .recheck_at(until, "continue without the missing responses");
     }
-    Decision {
+    catch_up(Some(&change)).unwrap_or_else(|| Decision {
         reasons: checks.clone(),
         ..Decision::execute("grant-epoch", view.propose_grant(change, &checks))
-    }
+    })
 }
 
-/// In a switchover, waits for the operator's target. Another node is chosen only if the target has pledged and is
-/// behind, or does not pledge in time.
-fn wait_for_target(
+fn missing_watchdog(view: &CoordinatorView<'_>, node: NodeId) -> Option<Reason> {
+    let why = candidate::lacks_watchdog(view, node)?;
+    let name = view.name(node);
+    Some(Reason::blocked(
+        "watchdog-armed",
+        format!("node \"{name}\" requires a watchdog, but cannot arm one: {why}"),
+        format!(
+            "Fix the watchdog device on node \"{name}\", or set fencing.watchdog = \"automatic\" \
+             there and restart the agent."
+        ),
+    ))
+}
+
+/// Returns whether the round has just begun, and a responsive node has not replied yet.
+fn expects_replies(view: &CoordinatorView<'_>, round: &ReleaseRound) -> bool {
+    let is_expected = |node: &NodeId| {
+        // Do not wait for a lease holder whose lease expired without a receipt. Its failure caused this round.
+        view.reports.fresh(*node, view.now, RESPONSIVE_WITHIN).is_some()
+            && (view.memory.receipt.is_some() || view.state.holder != Some(*node))
+    };
+    view.now.since(round.started) < PLEDGE_GRACE && round.pending.iter().any(is_expected)
+}
+
+/// Returns a node whose position is worth waiting for although `change` could be granted, with the decision's label.
+fn awaited_node(
     view: &CoordinatorView<'_>,
     round: &ReleaseRound,
     change: &EpochChange,
-    since_last_request: Duration,
-    request_pledges: impl Fn(&str) -> Decision<ClusterAction>,
-) -> Option<Decision<ClusterAction>> {
+) -> Option<(&'static str, NodeId)> {
+    let is_missing = |node: &NodeId| round.position_of(*node).is_none();
+    // This wait has its own time limit.
+    if let Some(node) = candidate::primary_after_aborted_restore(view).filter(is_missing) {
+        return Some(("wait-for-the-logical-slots", node));
+    }
+    // A switchover promises to lose nothing, so it allows for the crash recovery of a primary that had to be killed.
+    let holder_limit = match view.state.switchover {
+        Some(_) => Duration::from_millis(view.state.settings.switchover_deadline_ms),
+        None => WAIT_FOR_TARGET,
+    };
+    let waited = view.now.since(round.started);
+    if let Some(holder) =
+        returning_holder(view, change).filter(|node| is_missing(node) && waited < holder_limit)
+    {
+        return Some(("wait-for-the-old-primary", holder));
+    }
+    if waited >= WAIT_FOR_TARGET {
+        return None;
+    }
+    if let Some(node) = candidate::awaited_candidate(view, round, change.to) {
+        return Some(("wait-for-a-better-candidate", node));
+    }
+    let target = switchover_target(view, change).filter(is_missing)?;
+    Some(("wait-for-the-target", target))
+}
+
+/// Returns the target of a switchover that has stopped the primary.
+fn switchover_target(view: &CoordinatorView<'_>, change: &EpochChange) -> Option<NodeId> {
     let target = view
         .state
         .switchover
@@ -249,29 +290,21 @@ fn wait_for_target(
         .to;
     // The target of an in-place restart is the primary itself. If it did not shut down cleanly, it may be gone.
     let stopped_cleanly = change.receipt.is_some_and(|receipt| receipt.clean_end.is_some());
-    if view.state.holder == Some(target) && !stopped_cleanly {
-        return None;
-    }
-    let has_pledged = round
-        .released
-        .get(&target)
-        .is_some_and(|release| release.position.is_some());
-    if change.to == target || has_pledged || view.now.since(round.started) >= WAIT_FOR_TARGET {
-        return None;
-    }
-    let reason = Reason::blocked(
-        "target-is-furthest",
-        format!("target node \"{}\" has not pledged yet", view.name(target)),
-        format!(
-            "If the target does not pledge within {} s, another node is promoted.",
-            WAIT_FOR_TARGET.as_secs()
-        ),
-    );
-    if since_last_request >= PLEDGE_RETRY_INTERVAL {
-        return Some(request_pledges("ask-the-target-again").with_reason(reason));
-    }
-    let retry_at = round.asked.plus(PLEDGE_RETRY_INTERVAL);
-    Some(Decision::wait("wait-for-the-target", reason).recheck_at(retry_at, "ask the target again"))
+    (view.state.holder != Some(target) || stopped_cleanly).then_some(target)
+}
+
+/// Returns the old primary if a change that an operator requested would lose commits that it can supply once it runs as
+/// a standby.
+fn returning_holder(view: &CoordinatorView<'_>, change: &EpochChange) -> Option<NodeId> {
+    let holder = change.receipt?.node;
+    let pg = view.fresh_report(holder)?.pg.as_ref()?;
+    let restarts = view.state.pause.is_none()
+        && !view.state.fenced.contains_key(&holder)
+        && view.state.was_granted_with(pg.data)
+        && !matches!(pg.server, Server::NoData | Server::Unusable { .. });
+    let is_requested = change.cause == Cause::ManualFailover || view.state.switchover.is_some();
+    let accepts_loss = is_requested && change.may_lose_bytes.is_some();
+    (accepts_loss && restarts && view.state.supports_catch_up()).then_some(holder)
 }
 
 /// Returns whether the coordinator has known the current epoch for less than the duration of a promise.

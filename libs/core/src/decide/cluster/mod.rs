@@ -6,6 +6,7 @@
 //!    voter *promise* to support no other primary for a fixed time. A *fence receipt*, the old primary's confirmation
 //!    that its server has stopped, ends the wait early.
 //! 2. In a *release round*, each node *pledges*: it durably abandons the old epoch, and reports its WAL position.
+//!    If the best candidate is behind another pledged node, it catches up from that node and reports again.
 //! 3. The coordinator proposes a *grant*, the log entry that names the next epoch's primary (its *lease holder*).
 //!
 //! Safety does not depend on there being only one coordinator. Every grant is a compare-and-set, and is applied only if
@@ -13,9 +14,11 @@
 
 mod bootstrap;
 mod candidate;
+mod catch_up;
 mod existing_data;
 mod failover;
 mod feature_level;
+mod outage;
 mod pauses;
 mod procedures;
 mod reports;
@@ -23,14 +26,16 @@ mod scheduled_jobs;
 mod site;
 mod stonith;
 
+pub use catch_up::CatchUpProgress;
+pub use outage::{Blocker, OutageLog, blocker};
 pub use procedures::switchover_checks;
-pub use reports::PrimaryWalEstimate;
+pub use reports::{PrimaryWalEstimate, PrimaryWalReport};
 pub use scheduled_jobs::is_reported;
 
 use super::Decision;
-use crate::cluster::{ClusterState, Command, EpochChange, JobKind, Release};
+use crate::cluster::{CatchUp, ClusterState, Command, EpochChange, JobKind, Release};
 use crate::ids::{DataId, Epoch, NodeId};
-use crate::pg::Lsn;
+use crate::pg::{Lsn, Position};
 use crate::reason::Reason;
 use crate::time::{MonoTime, WallTime};
 use crate::view::{ClusterView, FenceReceipt, NodeReport, Server};
@@ -64,6 +69,8 @@ pub struct CoordinatorMemory {
     pub bound: BTreeMap<NodeId, (MonoTime, Duration)>,
     /// The release round in progress.
     pub round: Option<ReleaseRound>,
+    /// The attempts to let a pledged node catch up with another.
+    pub catch_up: CatchUpProgress,
     /// When this coordinator first saw the current epoch.
     pub epoch_since: Option<MonoTime>,
     /// The number of consecutive epochs before this one that lasted less than `failover_pause_ms`.
@@ -114,6 +121,13 @@ pub struct ReleaseRound {
     pub pending: BTreeSet<NodeId>,
 }
 
+impl ReleaseRound {
+    /// Returns the position that `node` has pledged with, if any.
+    fn position_of(&self, node: NodeId) -> Option<Position> {
+        self.released.get(&node)?.position
+    }
+}
+
 /// An action that the agent executes for the coordinator.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ClusterAction {
@@ -126,11 +140,12 @@ pub enum ClusterAction {
         receipt: Option<FenceReceipt>,
     },
     /// Asks every member to pledge to `epoch` and disconnect its standby from the upstream. With `wait_for`, a standby
-    /// first waits briefly to receive the WAL up to that LSN.
+    /// first waits briefly to receive the WAL up to that LSN. `catch_up` is sent only to its target.
     AskRelease {
         epoch: Epoch,
         receipt: Option<FenceReceipt>,
         wait_for: Option<Lsn>,
+        catch_up: Option<CatchUp>,
     },
     /// Powers off the machine of `node`, the lease holder of `epoch`, in the background. The proof is committed as
     /// [`Command::RecordStonith`].

@@ -10,6 +10,7 @@ use crate::ids::NodeId;
 use crate::pg::Position;
 use crate::time::MonoTime;
 use crate::view::{ClusterView, PgObservation, Server};
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// The reported end of WAL is trusted only if the last renewal came at most this long after the report. The lease
@@ -31,7 +32,34 @@ pub struct PrimaryWalEstimate {
     pub renewed_at: Option<MonoTime>,
 }
 
+/// A node's [`PrimaryWalEstimate`] as it accompanies a pledge: with ages, because nodes share no clock.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PrimaryWalReport {
+    end: Option<Position>,
+    reported_ms_ago: Option<u64>,
+    renewed_ms_ago: Option<u64>,
+}
+
 impl PrimaryWalEstimate {
+    /// Returns this estimate for another node.
+    #[must_use]
+    pub fn report(&self, now: MonoTime) -> PrimaryWalReport {
+        let age = |at: MonoTime| now.0.saturating_sub(at.0);
+        PrimaryWalReport {
+            end: self.end,
+            reported_ms_ago: self.reported_at.map(age),
+            renewed_ms_ago: self.renewed_at.map(age),
+        }
+    }
+
+    /// Adds what another node knows about the same epoch. A new Raft leader may have missed the last reports.
+    pub fn merge(&mut self, other: PrimaryWalReport, now: MonoTime) {
+        let time = |age: u64| MonoTime(now.0.saturating_sub(age));
+        self.end = self.end.max(other.end);
+        self.reported_at = self.reported_at.max(other.reported_ms_ago.map(time));
+        self.renewed_at = self.renewed_at.max(other.renewed_ms_ago.map(time));
+    }
+
     /// Returns the end of the lease holder's WAL; `None` if it may have written much more since its last report.
     #[must_use]
     pub fn known_end(&self) -> Option<Position> {
@@ -82,6 +110,7 @@ impl CoordinatorMemory {
 
     /// Updates the memory from the latest reports.
     pub fn record_reports(&mut self, state: &ClusterState, reports: &ClusterView) {
+        self.catch_up.record_reports(reports);
         for (report_time, report) in reports.reports.values() {
             let position = report.pg.as_ref().and_then(PgObservation::position);
             // Ignore the lease holder's position if its data directory was replaced by an older copy.

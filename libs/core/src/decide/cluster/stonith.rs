@@ -24,9 +24,10 @@ pub(super) fn add_power_off(
     // proves that its server is no longer writable.
     let no_positions = BTreeMap::new();
     let released = round.map_or(&no_positions, |round| &round.released);
-    // Do nothing if STONITH is disabled, if the machine is proven to be off, or if the holder has proven that it has
-    // fenced itself.
+    // Do nothing if STONITH is disabled, if the machine has rejoined under a new node ID or is proven to be off, or if
+    // the holder has proven that it has fenced itself.
     if settings.stonith == StonithMode::None
+        || view.state.was_removed(holder)
         || view.state.holder_power_off_proof().is_some()
         || self_fencing_proof(&view.state, candidate::current_receipt(view).as_ref(), released).is_some()
     {

@@ -337,6 +337,11 @@ fn relation_by_history(view: &NodeView<'_>, position: Position) -> TimelineRelat
 /// it is known to be compatible.
 fn follow(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
+    // An earlier agent left the server streaming from another standby, so its end of WAL cannot be compared yet.
+    if standby.is_catching_up() {
+        let conf = view.without_upstream();
+        return Decision::execute("end-the-catch-up", NodeAction::Configure { conf, lineage: None });
+    }
     match timeline_relation(view, standby.position) {
         TimelineRelation::Diverged => match view.upstream(holder) {
             None => holder_has_no_address(view, holder),

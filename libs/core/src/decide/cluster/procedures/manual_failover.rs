@@ -51,5 +51,11 @@ pub(super) fn step(
         view.name(request.to),
         limit.as_secs()
     );
-    Step::Wait(wait.until(round.started.plus(limit), failure))
+    // Time in which the target is catching up does not count.
+    let since = view
+        .memory
+        .catch_up
+        .last_advance()
+        .map_or(round.started, |at| at.max(round.started));
+    Step::Wait(wait.until(since.plus(limit), failure))
 }

@@ -1,0 +1,77 @@
+//! Catching up: before a grant, a pledged standby streams the WAL that it lacks from another pledged node.
+//!
+//! Invariants (see "Catching up before the grant" in `docs/safety.md`):
+//!
+//! * The connection has a name that no synchronous rule lists, so the standby acknowledges nothing.
+//! * The standby's WAL is a prefix of the source's, so it only gains WAL.
+//! * No connection is made for an epoch that has already been granted.
+
+use super::ClusterState;
+use crate::ids::{Epoch, NodeId};
+use crate::pg::Position;
+use crate::view::{StandbyView, Upstream};
+use serde::{Deserialize, Serialize};
+
+/// The feature level from which every agent can catch up.
+const CATCH_UP_LEVEL: u64 = 4;
+/// Follows the node name in `application_name`. Listed names end with an epoch or a data directory ID instead.
+const NAME_SUFFIX: &str = "_catchup";
+
+/// The coordinator's request that `target` stream from `source` before it reports its position.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CatchUp {
+    pub target: NodeId,
+    pub source: NodeId,
+    /// The source's pledged position.
+    pub end: Position,
+    /// Whether the source must present a certificate from the cluster's CA.
+    pub certified: bool,
+}
+
+impl CatchUp {
+    /// Returns the upstream for the target, which has pledged to `epoch` and is at `position`. Returns `None` if the
+    /// target must not connect, or need not.
+    #[must_use]
+    pub fn upstream(&self, state: &ClusterState, epoch: Epoch, position: Position) -> Option<Upstream> {
+        if !self.is_current(state, epoch) || !state.can_catch_up(position, self.end) {
+            return None;
+        }
+        let (host, port) = state.replication_address(self.source)?;
+        Some(Upstream {
+            host: host.to_owned(),
+            port,
+            application_name: format!("{}{NAME_SUFFIX}", state.name_of(self.target)),
+            certified: self.certified,
+            outside: false,
+        })
+    }
+
+    /// Returns whether `epoch` is still to be granted, and the target may still get it.
+    #[must_use]
+    pub fn is_current(&self, state: &ClusterState, epoch: Epoch) -> bool {
+        state.epoch.next() == epoch && !state.fenced.contains_key(&self.target)
+    }
+}
+
+impl StandbyView {
+    /// Returns whether the standby is configured to catch up from another node.
+    #[must_use]
+    pub fn is_catching_up(&self) -> bool {
+        let upstream = self.upstream.as_ref();
+        upstream.is_some_and(|upstream| upstream.application_name.ends_with(NAME_SUFFIX))
+    }
+}
+
+impl ClusterState {
+    /// Returns whether all agents can catch up before a grant.
+    #[must_use]
+    pub fn supports_catch_up(&self) -> bool {
+        self.level >= CATCH_UP_LEVEL
+    }
+
+    /// Returns whether a standby at `position` is behind `end`, and can reach it by streaming.
+    #[must_use]
+    pub fn can_catch_up(&self, position: Position, end: Position) -> bool {
+        self.supports_catch_up() && position < end && self.is_prefix(position, end)
+    }
+}
