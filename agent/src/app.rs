@@ -35,7 +35,7 @@ use crate::shutdown::{
     self, StopTargets, StopTrigger, consensus_failed, release_lease, unexpected_exit_error,
 };
 use crate::upgrade::{NodeFile, Replaced, Upgrades};
-use crate::{endpoints, incarnation, notify, telemetry};
+use crate::{endpoints, notify, telemetry};
 use agent_api::http::HttpServer;
 use agent_api::{RequestState, listen, take_over};
 use agent_archive::{self as archive, Archive, ArchiveConfig, ArchiveView};
@@ -69,14 +69,7 @@ pub fn run(file: &NodeFile) -> anyhow::Result<()> {
     // exits.
     let stop_trigger = major_upgrade::stop_trigger(file);
     let config = &file.config;
-    state_dir::create(&config.node.state_dir)?;
-    state_dir::check_complete(&config.node.state_dir)?;
-    let incarnation = incarnation::next(&config.node.state_dir).with_context(|| {
-        format!(
-            "could not update the incarnation file in directory \"{}\"",
-            config.node.state_dir.display()
-        )
-    })?;
+    let incarnation = state_dir::prepare(&config.node.state_dir)?;
     let connector = Connector {
         trust: trust(&config.security)?,
         ..Connector::default()

@@ -2,9 +2,10 @@
 //! those of earlier starts.
 
 use agent_ports::checksummed::{self, Checksummed};
-use agent_ports::durable;
+use agent_ports::{durable, reserve};
 use std::fs;
 use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 /// Increments the counter durably and returns the new value.
@@ -29,8 +30,22 @@ pub fn next(state_dir: &Path) -> io::Result<u64> {
             ),
         )
     })?;
-    durable::replace(&path, checksummed::encode(&next.to_string()).as_bytes())?;
+    let text = checksummed::encode(&next.to_string());
+    match durable::replace(&path, text.as_bytes()) {
+        Err(error) if reserve::is_out_of_space(&error) && next > 1 => overwrite(state_dir, &path, &text)?,
+        replaced => replaced?,
+    }
     Ok(next)
+}
+
+/// Writes the file in place, which needs neither a free block nor an inode on most file systems. The text never gets
+/// shorter and fits one sector, and the checksum would reveal a torn write.
+fn overwrite(state_dir: &Path, path: &Path, text: &str) -> io::Result<()> {
+    let file = fs::OpenOptions::new().write(true).open(path)?;
+    file.write_all_at(text.as_bytes(), 0)?;
+    file.sync_all()?;
+    // Like a replacement, this makes the previous agent's renames durable.
+    fs::File::open(state_dir)?.sync_all()
 }
 
 fn parse(bytes: &[u8]) -> Option<u64> {
@@ -52,6 +67,15 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temporary directory");
         assert_eq!(next(dir.path()).expect("first"), 1);
         assert_eq!(next(dir.path()).expect("second"), 2);
+    }
+
+    #[test]
+    fn overwriting_in_place_can_add_a_digit() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("incarnation");
+        fs::write(&path, checksummed::encode("9")).expect("writable");
+        overwrite(dir.path(), &path, &checksummed::encode("10")).expect("written");
+        assert_eq!(next(dir.path()).expect("read"), 11);
     }
 
     #[test]

@@ -86,7 +86,10 @@ pub fn start(log: &Log) -> Result<(), LoggingError> {
         std::panic::set_hook(Box::new(move |panic| output.print(CRITICAL, panic)));
     }
     let output = output.with_filter(is_logged);
-    let builder = tracing_subscriber::fmt().with_env_filter(filter);
+    // The logger would report a failed write with `eprintln!`, which panics if the log's volume is full.
+    let builder = tracing_subscriber::fmt()
+        .log_internal_errors(false)
+        .with_env_filter(filter);
     match log.format {
         LogFormat::Json => builder.json().with_writer(output).try_init(),
         LogFormat::Text => builder.with_ansi(false).with_writer(output).try_init(),

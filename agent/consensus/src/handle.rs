@@ -99,6 +99,8 @@ impl ConsensusHandle {
     pub async fn transfer_leadership(&self) {
         let metrics = self.node.metrics();
         if metrics.current_leader == Some(self.node.id().0)
+            // The core may be waiting for a write that keeps failing.
+            && self.node.disk.write_error().is_none()
             && let Some(successor) = super::membership::best_successor(&metrics, self.node.id())
         {
             // A failed transfer only costs an election.
@@ -109,6 +111,7 @@ impl ConsensusHandle {
     /// Stops Raft on this node, flushes pending writes, and unlocks the state directory.
     pub async fn shutdown(&self) {
         self.node.shutting_down.store(true, Ordering::SeqCst);
+        self.node.disk.stop_retrying();
         // An error means that the core has already stopped, along with its tasks.
         drop(self.node.raft().shutdown().await);
         self.disk.close().await;
@@ -296,6 +299,10 @@ impl Consensus for ConsensusHandle {
     /// Returns the latency of this node's writes to the Raft log.
     fn log_writes(&self) -> Option<LogWriteLatency> {
         self.node.disk.writes()
+    }
+
+    fn write_error(&self) -> Option<String> {
+        self.node.disk.write_error()
     }
 
     fn leads(&self) -> bool {

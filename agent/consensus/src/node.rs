@@ -51,6 +51,8 @@ pub(super) struct Node {
     pub shutting_down: AtomicBool,
     /// When a Raft leader last sent entries or a heartbeat.
     pub last_append: tokio::sync::watch::Sender<Option<std::time::Instant>>,
+    /// The sender of the latest entries or heartbeat, if they were rejected because this node cannot write its log.
+    pub rejected_leader: watch::Sender<Option<NodeId>>,
     /// Supplies this agent's observations of the other members, which they need for their clone checks.
     pub sightings: OnceLock<SightingSource>,
 }
@@ -126,8 +128,13 @@ impl Node {
         self.raft().metrics().borrow_watched().clone()
     }
 
+    /// Returns the known Raft leader. While Raft receives no messages because of a write error, that is the node that
+    /// sends them, so that this node's reports and proposals still reach it.
     pub fn raft_leader(&self) -> Option<NodeId> {
-        self.metrics().current_leader.map(NodeId)
+        let rejected_leader = *self.rejected_leader.borrow();
+        rejected_leader
+            .filter(|_| self.disk.write_error().is_some())
+            .or_else(|| self.metrics().current_leader.map(NodeId))
     }
 
     /// Returns whether this node is the Raft leader, has heard from a majority within its Raft lease, and has applied
@@ -135,6 +142,7 @@ impl Node {
     pub fn leads(&self) -> bool {
         let metrics = self.metrics();
         metrics.running_state.is_ok()
+            && self.disk.write_error().is_none()
             && metrics.state == ServerState::Leader
             && metrics.vote.leader_id.node_id == self.id().0
             && (self.is_sole_voter(&metrics)
@@ -183,6 +191,9 @@ impl Node {
     ) -> Result<Applied, ProposalFailure> {
         if let Some(detail) = self.stopped() {
             return Err(ProposalFailure::Stopped { detail });
+        }
+        if let Some(detail) = self.disk.write_error() {
+            return Err(ProposalFailure::NotLeader { leader: None, detail });
         }
         if self.instance().is_restarting {
             return Err(ProposalFailure::NotLeader {

@@ -68,6 +68,14 @@ impl From<WireError> for Status {
     }
 }
 
+/// Rejects a Raft message while a write keeps failing. Its reply would wait for that write, so messages would
+/// accumulate in memory.
+fn check_writable(node: &Node) -> Result<(), Status> {
+    node.disk
+        .write_error()
+        .map_or(Ok(()), |error| Err(Status::unavailable(error)))
+}
+
 impl RaftRpc {
     pub(super) fn new(context: Arc<RpcContext>) -> RaftRpc {
         RaftRpc { context }
@@ -238,6 +246,10 @@ impl RaftRpc {
         let node = self.check_route(request.route.as_ref())?;
         node.last_append.send_replace(Some(std::time::Instant::now()));
         let vote = wire::decode_vote(wire::required(request.vote, "vote")?)?;
+        let writable = check_writable(&node);
+        let rejected_leader = writable.is_err().then_some(NodeId(vote.leader_id.node_id));
+        node.rejected_leader.send_replace(rejected_leader);
+        writable?;
         let entries: Result<Vec<_>, WireError> =
             request.entries.into_iter().map(wire::decode_entry).collect();
         let rpc = AppendEntriesRequest {
@@ -264,6 +276,7 @@ impl RaftRpc {
     /// Handles a vote request. Fails like [`RaftRpc::handle_append`].
     pub async fn handle_vote(&self, request: peer::VoteRequest) -> Result<peer::VoteReply, Status> {
         let node = self.check_route(request.route.as_ref())?;
+        check_writable(&node)?;
         let reply = node
             .raft()
             .vote(decode_vote_request(request)?)
@@ -275,6 +288,7 @@ impl RaftRpc {
     /// Handles a pre-vote request. Fails like [`RaftRpc::handle_append`].
     pub async fn handle_pre_vote(&self, request: peer::VoteRequest) -> Result<peer::VoteReply, Status> {
         let node = self.check_route(request.route.as_ref())?;
+        check_writable(&node)?;
         let reply = node
             .raft()
             .pre_vote(decode_vote_request(request)?)
@@ -289,6 +303,7 @@ impl RaftRpc {
         request: peer::SnapshotRequest,
     ) -> Result<peer::SnapshotReply, Status> {
         let node = self.check_route(request.route.as_ref())?;
+        check_writable(&node)?;
         let vote = wire::decode_vote(wire::required(request.vote, "vote")?)?;
         let snapshot = wire::decode_snapshot(wire::required(request.snapshot, "snapshot")?)?;
         if let Err(error @ WireError::TooOld(_)) = wire::decode_state(&snapshot.snapshot) {
@@ -310,6 +325,7 @@ impl RaftRpc {
         request: peer::TransferRequest,
     ) -> Result<peer::TransferReply, Status> {
         let node = self.check_route(request.route.as_ref())?;
+        check_writable(&node)?;
         let from = wire::decode_vote(wire::required(request.from_leader, "vote")?)?;
         let rpc = TransferLeaderRequest::<RaftTypes>::new(
             from,

@@ -70,11 +70,10 @@ impl ConsensusStartup {
             },
             other => other,
         })?;
-        version_check::record_version(&state_dir).map_err(|source| OpenError::Io {
-            what: "could not record the agent version in",
-            path: state_dir.display().to_string(),
-            source,
-        })?;
+        // The version serves only that message, so a full volume must not prevent the start.
+        if let Err(error) = version_check::record_version(&state_dir) {
+            tracing::warn!(%error, "could not record the agent version in the state directory");
+        }
         Ok(startup)
     }
 
@@ -201,6 +200,7 @@ impl ConsensusStartup {
             too_old: OnceLock::new(),
             shutting_down: AtomicBool::new(false),
             last_append: watch::Sender::new(None),
+            rejected_leader: watch::Sender::new(None),
             // Set later to the source of this agent's observations of the other members.
             sightings: OnceLock::new(),
         });

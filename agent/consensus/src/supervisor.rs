@@ -79,6 +79,8 @@ pub(super) async fn supervise(node: Arc<Node>, mut timing: TimingUpdater, health
                 );
                 return;
             }
+            // The core waits for some writes, such as a vote. It is not hung while the writer repeats one.
+            Err(_) if node.disk.write_error().is_some() => last_response = Instant::now(),
             Err(_) => {
                 let since = last_response.elapsed();
                 tracing::warn!(
@@ -166,7 +168,7 @@ fn report_stopped(node: &Node, health: &watch::Sender<RaftHealth>, detail: Strin
 /// Offers leadership to the best other voter. Returns `false` if this node is not the leader or has no successor.
 async fn transfer_for_slow_disk(node: &Node, slow: Duration) -> bool {
     let metrics = node.metrics();
-    if metrics.state != ServerState::Leader {
+    if metrics.state != ServerState::Leader || node.raft_leader() != Some(node.id()) {
         return false;
     }
     let Some(successor) = best_successor(&metrics, node.id()) else {

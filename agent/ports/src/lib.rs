@@ -8,6 +8,7 @@ pub mod failpoint;
 pub mod grpc_error;
 pub mod hardening;
 pub mod host_port;
+pub mod reserve;
 pub mod resolver;
 pub mod secrets;
 pub mod service_manager;

@@ -75,6 +75,10 @@ pub trait Consensus: Send + Sync + 'static {
     fn log_writes(&self) -> Option<LogWriteLatency> {
         None
     }
+    /// Returns the error of a write to the Raft log that keeps failing. This node applies no entry until it succeeds.
+    fn write_error(&self) -> Option<String> {
+        None
+    }
     /// Returns whether this node is the Raft leader, has had recent contact with a majority, and has applied all
     /// entries committed before its election.
     fn leads(&self) -> bool;

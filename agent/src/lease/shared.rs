@@ -360,13 +360,15 @@ impl Lease {
     ///
     /// # Errors
     ///
-    /// Fails if the pledge cannot be written. The voter still rejects earlier epochs, but the pledge is not reported.
+    /// Fails if the pledge cannot be written. The voter then withdraws it, and keeps renewing the current lease.
     pub fn release(&self, next: Epoch, receipt: Option<&FenceReceipt>) -> Result<ReleaseAnswer, PledgeError> {
         let _write_guard = self
             .shared
             .pledge_write_lock
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
+        // Outside this function, the voter's pledge is always on disk.
+        let durable = self.shared.lock().voter.pledge();
         let pledge = {
             let mut lease_state = self.shared.lock();
             if let Some(receipt) = receipt {
@@ -383,8 +385,14 @@ impl Lease {
                 promise_limit: lease_state.voter.promise_limit(),
             }
         };
-        // Written again even if the voter had pledged before: an earlier write may have failed.
-        self.shared.file.store(pledge)?;
+        if pledge.epoch > durable
+            && let Err(error) = self.shared.file.store(pledge)
+        {
+            let mut lease_state = self.shared.lock();
+            lease_state.voter.withdraw_pledge(durable);
+            self.shared.publish(&lease_state);
+            return Err(error);
+        }
         Ok(ReleaseAnswer::Pledged)
     }
 

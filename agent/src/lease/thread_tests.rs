@@ -29,7 +29,7 @@ impl NameResolver for FakeResolver {
 struct TestNode {
     lease: Lease,
     address: SocketAddr,
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 /// Starts a lease on a free local port. `incarnation` is the agent's start counter.
@@ -51,7 +51,7 @@ fn start_node(resolver: &Arc<FakeResolver>, incarnation: u64) -> TestNode {
     TestNode {
         lease: lease.expect("a lease"),
         address,
-        _dir: dir,
+        dir,
     }
 }
 
@@ -109,6 +109,21 @@ fn hung_name_lookup_does_not_block_an_epoch() {
         1,
         "voter set 1 gave every deadline, because no earlier agent can have had a later one"
     );
+}
+
+#[test]
+fn pledge_that_cannot_be_written_is_withdrawn() {
+    let resolver = Arc::new(FakeResolver::default());
+    let voter = start_node(&resolver, 1);
+    // A directory in place of the temporary file makes the write fail.
+    let obstacle = voter.dir.path().join("pledge.new");
+    std::fs::create_dir(&obstacle).expect("a directory");
+    assert!(voter.lease.release(Epoch(2), None).is_err());
+    assert_eq!(voter.lease.status().pledge, Epoch(0));
+    std::fs::remove_dir(&obstacle).expect("removed");
+    voter.lease.release(Epoch(2), None).expect("written");
+    let stored = PledgeFile::new(voter.dir.path()).load().expect("readable");
+    assert_eq!(stored.epoch, Epoch(2));
 }
 
 #[test]

@@ -12,9 +12,8 @@ struct Cluster {
     disks: Vec<FaultyDisk>,
     agents: Vec<Agent>,
     handles: Vec<ConsensusHandle>,
-    /// The state directory and address of each agent.
-    homes: Vec<TestNode>,
-    members: Vec<InitialMember>,
+    /// Keeps each agent's state directory.
+    _homes: Vec<TestNode>,
 }
 
 async fn three_nodes() -> Cluster {
@@ -38,8 +37,7 @@ async fn three_nodes() -> Cluster {
         disks,
         agents,
         handles,
-        homes: nodes,
-        members,
+        _homes: nodes,
     }
 }
 
@@ -51,35 +49,31 @@ impl Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leader_with_full_disk_stops_and_is_replaced() {
-    let mut cluster = three_nodes().await;
+async fn leader_with_full_disk_is_replaced_and_recovers_without_a_restart() {
+    let cluster = three_nodes().await;
     let leader_index = cluster.leader().await;
-    cluster.disks[leader_index].set_full();
-    let other = (leader_index + 1) % 3;
-    propose_note(&cluster.handles[other], "without it").await;
-    let mut health = cluster.handles[leader_index].health();
-    let stopped = health.wait_for(|now| matches!(now, RaftHealth::Stopped { .. }));
-    let state = tokio::time::timeout(TIMEOUT, stopped)
-        .await
-        .expect("in time")
-        .expect("reported")
-        .clone();
-    assert!(
-        matches!(&state, RaftHealth::Stopped { detail } if detail.contains("free space")),
-        "{state:?}"
+    let (full, other) = (
+        &cluster.handles[leader_index],
+        &cluster.handles[(leader_index + 1) % 3],
     );
-    assert!(!cluster.handles[leader_index].leads());
-    let refused = cluster.handles[leader_index]
-        .propose(note("on it"), Duration::from_secs(5))
-        .await;
-    assert!(refused.expect_err("stopped").to_string().contains("free space"));
-    assert_ne!(cluster.leader().await, leader_index);
+    cluster.disks[leader_index].set_full(true);
+    // The outcome is unknown, because the leader cannot apply the entry.
+    drop(other.propose(note("first"), Duration::from_secs(2)).await);
+    let error = eventually("the write error", || full.write_error()).await;
+    assert!(error.contains("free space"), "{error}");
+    let new_leader = &cluster.handles[cluster.leader().await];
+    assert_ne!(new_leader.node_id(), full.node_id());
+    propose_note(new_leader, "without it").await;
+    eventually("the full node knows the new leader", || {
+        full.raft_leader().filter(|leader| *leader != full.node_id())
+    })
+    .await;
+    assert!(full.applied_index() < new_leader.applied_index());
+    assert_eq!(*full.health().borrow(), RaftHealth::Running);
 
-    // Once the disk has space again, the agent restarts with all of its entries.
-    cluster.agents.remove(leader_index).kill().await;
-    let agent = cluster.homes[leader_index].start(&cluster.members);
-    wait_for_note(&agent.handle().await, "without it").await;
-    agent.kill().await;
+    cluster.disks[leader_index].set_full(false);
+    wait_for_note(full, "without it").await;
+    assert_eq!(full.write_error(), None);
     for agent in cluster.agents {
         agent.kill().await;
     }

@@ -201,8 +201,8 @@ impl FaultyDisk {
         self.0.lock().expect("no panic").sync_delay = time;
     }
 
-    pub fn set_full(&self) {
-        self.0.lock().expect("no panic").full = true;
+    pub fn set_full(&self, full: bool) {
+        self.0.lock().expect("no panic").full = full;
     }
 
     fn inject_faults(&self) -> io::Result<()> {

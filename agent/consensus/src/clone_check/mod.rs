@@ -113,7 +113,13 @@ pub(crate) async fn verify(
         wait_for_verdict(context, &claim, start_kind, &members).await?;
     }
     if previous.as_ref() != Some(&current) {
-        current.store(directory).map_err(io_error)?;
+        match current.store(directory) {
+            // With the previous record, the next start repeats this check.
+            Err(error) if previous.is_some() && agent_ports::reserve::is_out_of_space(&error) => {
+                tracing::warn!(%error, "could not record the location of the state directory");
+            }
+            stored => stored.map_err(io_error)?,
+        }
     }
     Ok(())
 }

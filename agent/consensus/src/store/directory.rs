@@ -2,6 +2,7 @@
 
 use super::OpenError;
 use agent_ports::durable;
+use agent_ports::reserve::{self, Purpose};
 use nix::fcntl::{Flock, FlockArg};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -95,9 +96,10 @@ impl StateDir {
                 holder,
             }
         })?;
-        lock.set_len(0)
-            .and_then(|()| write!(*lock, "{}", std::process::id()))
-            .map_err(|error| failed("could not write the lock file in", error))?;
+        // Overwrite in place, which needs no free space. The process ID serves only the message above.
+        if let Err(error) = lock.write_all(format!("{:<10}", std::process::id()).as_bytes()) {
+            tracing::warn!(%error, "could not write the process ID to file \"{LOCK_FILE}\"");
+        }
         Ok(StateDir {
             path: path.to_owned(),
             _lock: lock,
@@ -116,7 +118,10 @@ impl Directory for StateDir {
 
     fn open_to_append(&mut self, name: &str) -> io::Result<Box<dyn AppendFile>> {
         let file = OpenOptions::new().append(true).open(self.path.join(name))?;
-        Ok(Box::new(RealFile(file)))
+        Ok(Box::new(RealFile {
+            file,
+            directory: self.path.clone(),
+        }))
     }
 
     fn display_path(&self, name: &str) -> String {
@@ -133,20 +138,33 @@ pub fn read(directory: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-struct RealFile(File);
+struct RealFile {
+    file: File,
+    directory: PathBuf,
+}
 
 impl AppendFile for RealFile {
     fn truncate(&mut self, len: u64) -> io::Result<()> {
-        self.0.set_len(len)?;
-        self.0.sync_all()
+        self.file.set_len(len)?;
+        self.file.sync_all()
     }
 
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.0.write_all(bytes)
+        // A repeated attempt continues after the bytes that the previous one has written.
+        let mut rest = bytes;
+        reserve::write_with(&self.directory, Purpose::Bulk, bytes.len(), || {
+            while !rest.is_empty() {
+                match self.file.write(rest)? {
+                    0 => return Err(io::ErrorKind::WriteZero.into()),
+                    written => rest = &rest[written..],
+                }
+            }
+            Ok(())
+        })
     }
 
     fn sync(&mut self) -> io::Result<()> {
-        self.0.sync_data()
+        self.file.sync_data()
     }
 }
 

@@ -92,6 +92,7 @@ impl LogStore {
         let (jobs, worker) = DiskWorker::new(
             directory,
             file,
+            valid_len as u64,
             Arc::clone(&content),
             covered,
             Arc::clone(&health),
@@ -128,7 +129,7 @@ impl LogStore {
     /// Waits until everything in [`LogStore::content`] is durable.
     ///
     /// # Errors
-    /// Fails if a write has failed or the store is closed.
+    /// Fails if the store has stopped or is closed.
     pub async fn flush(&self) -> io::Result<()> {
         self.jobs.flush().await
     }

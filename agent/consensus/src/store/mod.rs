@@ -8,8 +8,9 @@
 //!   its sectors was never written and reads as zeros. It is truncated, since it was never acknowledged.
 //! * **S-3** After any other damage the node refuses to start ([`OpenError::Damaged`]), because the damaged data was
 //!   acknowledged. Its peers have that data, so it recovers by rejoining as a new node.
-//! * **S-4** After a failed write or `fdatasync`, the store rejects all writes until the agent restarts. The kernel may
-//!   have dropped the failed pages, and would report a second `fdatasync` as successful.
+//! * **S-4** A failed write is repeated until it succeeds, and later writes wait, as for a stalled disk. The log is
+//!   first truncated to its durable length and the frame is written again: the kernel may have dropped the failed
+//!   pages, and would report a second `fdatasync` as successful.
 //! * **S-5** A whole file is replaced by writing a new one, syncing it, renaming it and syncing the directory.
 //! * **S-6** The commit index is durable before its entries are applied, so a restart never returns to an older state.
 //!

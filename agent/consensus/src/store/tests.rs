@@ -461,8 +461,11 @@ async fn append_next(store: &mut LogStore) -> io::Result<()> {
 
 /// Writes votes, entries, snapshots and purges until a call fails. Returns the acknowledged content, and whether a call
 /// failed.
-async fn run_until_failure(memory: &MemoryDirectory) -> (LogContent, bool) {
+async fn run_until_failure(memory: &MemoryDirectory, retries: bool) -> (LogContent, bool) {
     let mut store = memory.open().expect("opens");
+    if !retries {
+        store.health().stop_retrying();
+    }
     let mut acknowledged = store.content();
     for step in 0..40_u64 {
         // Each cycle of four steps saves a vote and appends entries. From the third cycle on, its last step takes a
@@ -491,20 +494,20 @@ async fn run_until_failure(memory: &MemoryDirectory) -> (LogContent, bool) {
 }
 
 #[tokio::test]
-async fn any_failed_call_stops_store_without_losing_acknowledged_data() {
+async fn any_failed_call_is_repeated_or_stops_store_without_data_loss() {
     // Count the calls of a run without failures. Then fail each call in turn, and reopen the store after both a machine
     // crash and a process kill.
     let counting = MemoryDirectory::default();
-    run_until_failure(&counting).await;
+    run_until_failure(&counting, false).await;
     let calls = counting.calls();
     assert!(calls > 60, "{calls}");
     // The first two calls create and fsync the file, so the store cannot open if they fail.
     for fail_at in 3..=calls {
-        for kind in [io::ErrorKind::StorageFull, io::ErrorKind::Other] {
+        for retries in [true, false] {
             let memory = MemoryDirectory::default();
-            memory.0.lock().expect("no panic").fail_at = Some((fail_at, kind));
-            let (acknowledged, failed) = run_until_failure(&memory).await;
-            assert!(failed, "call {fail_at}");
+            memory.0.lock().expect("no panic").fail_at = Some((fail_at, io::ErrorKind::Other));
+            let (acknowledged, failed) = run_until_failure(&memory, retries).await;
+            assert_eq!(failed, !retries, "call {fail_at}");
             for after in [
                 memory.after_a_crash(),
                 MemoryDirectory::after_process_kill(&memory),
@@ -548,6 +551,7 @@ impl MemoryDirectory {
 async fn full_disk_is_named_in_error() {
     let memory = MemoryDirectory::default();
     let mut store = memory.open().expect("opens");
+    store.health().stop_retrying();
     let next = memory.calls() + 1;
     memory.0.lock().expect("no panic").fail_at = Some((next, io::ErrorKind::StorageFull));
     let error = save_vote(&mut store, vote(1))

@@ -1,7 +1,7 @@
 //! The store's single writer. It executes jobs in order, and reports each as complete only once it is durable.
 //!
 //! `DiskJobs` queues the jobs, and `DiskWorker` executes them. Consecutive appends are combined into one write and one
-//! fsync. The first failure stops the store permanently, and is recorded in `DiskHealth`.
+//! fsync. A failed write is repeated until it succeeds or the agent shuts down. `DiskHealth` has its error meanwhile.
 
 use super::content::{self, LogContent};
 use super::directory::{AppendFile, Directory};
@@ -77,7 +77,7 @@ impl DiskJobs {
     /// Waits until everything that was queued earlier is durable.
     ///
     /// # Errors
-    /// Fails if a write has failed, or if the store is closed.
+    /// Fails if the store has stopped or is closed.
     pub async fn flush(&self) -> io::Result<()> {
         let records = Vec::new();
         self.perform(|done| Task::Write { records, done }).await
@@ -86,7 +86,7 @@ impl DiskJobs {
     /// Stores `snapshot` on disk, unless a newer one is there.
     ///
     /// # Errors
-    /// Fails if the write fails, after which the store rejects all writes.
+    /// Fails if the store has stopped or is closed.
     pub async fn store_snapshot(&self, snapshot: Snapshot) -> io::Result<()> {
         self.perform(|done| Task::Snapshot {
             snapshot: Box::new(snapshot),
@@ -112,6 +112,10 @@ struct DiskState {
     slowest: Duration,
     /// The durations of the last [`LogWriteLatency::MAX_SAMPLES`] writes, oldest first.
     recent: VecDeque<Duration>,
+    /// The error of the write that is being repeated.
+    write_error: Option<String>,
+    /// The agent is shutting down, so a failed write is not repeated.
+    is_closing: bool,
     failure: Option<String>,
 }
 
@@ -143,6 +147,17 @@ impl DiskHealth {
         self.lock().failure.clone()
     }
 
+    /// Returns the error of the current write, if that has failed and is being repeated.
+    #[must_use]
+    pub fn write_error(&self) -> Option<String> {
+        self.lock().write_error.clone()
+    }
+
+    /// Makes a failed write stop the store, so that a shutdown does not wait for the disk to recover.
+    pub fn stop_retrying(&self) {
+        self.lock().is_closing = true;
+    }
+
     fn begin(&self) {
         self.lock().busy_since = Some(Instant::now());
     }
@@ -168,6 +183,10 @@ impl DiskHealth {
 pub struct DiskWorker {
     directory: Box<dyn Directory>,
     file: Box<dyn AppendFile>,
+    /// The length of the log file up to the end of its last durable frame.
+    durable_len: u64,
+    /// An append has failed, so the file may have a partial frame after `durable_len`.
+    has_partial_frame: bool,
     content: Arc<Mutex<LogContent>>,
     /// The last entry that the snapshot on disk covers.
     snapshot: Option<LogId>,
@@ -177,11 +196,15 @@ pub struct DiskWorker {
 
 /// The maximum number of jobs in one durable write.
 const MAX_GROUP_JOBS: usize = 256;
+/// The delay before a failed write is repeated. It doubles up to the maximum.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(5);
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl DiskWorker {
     pub(super) fn new(
         directory: Box<dyn Directory>,
         file: Box<dyn AppendFile>,
+        durable_len: u64,
         content: Arc<Mutex<LogContent>>,
         snapshot_last_log_id: Option<LogId>,
         health: Arc<DiskHealth>,
@@ -192,6 +215,8 @@ impl DiskWorker {
             DiskWorker {
                 directory,
                 file,
+                durable_len,
+                has_partial_frame: false,
                 content,
                 snapshot: snapshot_last_log_id,
                 health,
@@ -285,39 +310,68 @@ impl DiskWorker {
         if records.is_empty() && self.health.failure().is_none() {
             return complete_all(Ok(()));
         }
-        self.attempt(complete_all, |worker| worker.append(records));
+        let batch = peer::Batch { records }.encode_to_vec();
+        self.attempt(complete_all, |worker| worker.append(&batch));
     }
 
-    /// Runs `work` unless an earlier write has failed. The first failure stops the store permanently.
-    fn attempt(&mut self, done: Completion, work: impl FnOnce(&mut DiskWorker) -> io::Result<()>) {
+    /// Runs `work` until it succeeds. If that is given up, the store stops permanently.
+    fn attempt(&mut self, done: Completion, work: impl Fn(&mut DiskWorker) -> io::Result<()>) {
         if let Some(failure) = self.health.failure() {
             done(Err(io::Error::other(failure)));
             return;
         }
         self.health.begin();
-        let outcome = work(self);
+        let outcome = self.repeat_until_written(work);
         self.health.end();
-        let outcome = outcome.map_err(|error| {
-            let hint = match error.kind() {
-                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "free space on its disk",
-                _ => "check its disk",
-            };
-            let message = format!(
-                "could not write the Raft state in \"{}\": {error}; {hint}, then restart the agent",
-                self.directory.display_path("")
-            );
-            tracing::error!("{message}");
-            self.health.lock().failure = Some(message.clone());
-            io::Error::new(error.kind(), message)
-        });
+        if let Err(error) = &outcome {
+            self.health.lock().failure = Some(error.to_string());
+        }
         done(outcome);
     }
 
-    fn append(&mut self, records: Vec<peer::Record>) -> io::Result<()> {
-        let contents = peer::Batch { records }.encode_to_vec();
-        let frame = frame::frame(&contents).ok_or_else(|| too_long(contents.len()))?;
+    /// Repeats `work` until it succeeds. Fails only if no attempt can succeed, or if the agent is shutting down.
+    fn repeat_until_written(&mut self, work: impl Fn(&mut DiskWorker) -> io::Result<()>) -> io::Result<()> {
+        let mut delay = MIN_RETRY_DELAY;
+        while let Err(error) = work(self) {
+            let hint = match agent_ports::reserve::is_out_of_space(&error) {
+                true => "free space on its disk",
+                false => "check its disk",
+            };
+            let message = format!(
+                "could not write the Raft state in \"{}\": {error}; {hint}",
+                self.directory.display_path("")
+            );
+            if self.health.lock().write_error.replace(message.clone()).is_none() {
+                tracing::error!("{message}");
+            }
+            if error.kind() == io::ErrorKind::FileTooLarge
+                || self.health.lock().is_closing
+                || self.jobs.is_closed()
+            {
+                return Err(io::Error::new(error.kind(), message));
+            }
+            std::thread::sleep(delay);
+            delay = (delay * 2).min(MAX_RETRY_DELAY);
+        }
+        if self.health.lock().write_error.take().is_some() {
+            tracing::info!("the Raft state can be written again");
+        }
+        Ok(())
+    }
+
+    /// Appends `batch` as one frame, after removing what a failed attempt has left.
+    fn append(&mut self, batch: &[u8]) -> io::Result<()> {
+        let frame = frame::frame(batch).ok_or_else(|| too_long(batch.len()))?;
+        if self.has_partial_frame {
+            self.file = self.directory.open_to_append(LOG_FILE)?;
+            self.file.truncate(self.durable_len)?;
+        }
+        self.has_partial_frame = true;
         self.file.append(&frame)?;
-        self.file.sync()
+        self.file.sync()?;
+        self.has_partial_frame = false;
+        self.durable_len += frame.len() as u64;
+        Ok(())
     }
 
     /// Replaces the log file with one that holds the current log in a single frame.
@@ -330,6 +384,7 @@ impl DiskWorker {
         }
         self.directory.replace(LOG_FILE, &bytes)?;
         self.file = self.directory.open_to_append(LOG_FILE)?;
+        self.durable_len = bytes.len() as u64;
         Ok(())
     }
 

@@ -54,6 +54,9 @@ pub enum ReleaseOutcome {
 pub enum ReleaseError {
     #[error(transparent)]
     Pledge(#[from] PledgeError),
+    /// The node cannot write its Raft log, so it would never learn of a grant.
+    #[error("{0}")]
+    RaftLog(String),
     #[error(transparent)]
     Interrupted(#[from] tokio::task::JoinError),
     #[error(transparent)]
@@ -77,6 +80,9 @@ pub async fn release(node: &Arc<Node>, request: PledgeRequest) -> Result<Release
     let bound_for = node.lease.bound_for(epoch, receipt.as_ref());
     if !bound_for.is_zero() {
         return Ok(ReleaseOutcome::Bound(bound_for));
+    }
+    if let Some(error) = node.consensus.write_error() {
+        return Err(ReleaseError::RaftLog(error));
     }
     if let (Some(lsn), Some(server)) = (wait_for, &node.server) {
         wait_for_wal(server, lsn).await;

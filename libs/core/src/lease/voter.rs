@@ -178,6 +178,12 @@ impl Voter {
         self.pledge = self.pledge.max(next);
     }
 
+    /// Returns to the `durable` pledge after a later one could not be written. That one was never reported, so no grant
+    /// relies on it.
+    pub fn withdraw_pledge(&mut self, durable: Epoch) {
+        self.pledge = self.pledge.min(durable);
+    }
+
     /// Returns this voter's status with regard to the epoch `next`. The Raft leader uses it to decide on a failover.
     #[must_use]
     pub fn report(&self, next: Epoch, now: ClockReading) -> VoterReport {
