@@ -203,6 +203,7 @@ pub async fn consensus_failed(node: &Node) -> anyhow::Error {
 /// be disarmed.
 pub async fn release_lease(node: &Node) {
     let status = node.lease.status();
+    node.note_stop(status.epoch, "the agent exited after an error");
     node.lease.stop_renewing(status.epoch);
     if let Some(server) = node
         .server

@@ -95,7 +95,11 @@ pub(super) fn cluster(consensus: &dyn Consensus, overview: &dyn Overview) -> wir
                 accept_data_loss: failover.accept_data_loss,
                 since_unix_ms: failover.since.0,
             }),
-        history: state.history.iter().map(epoch_record).collect(),
+        history: state
+            .history
+            .iter()
+            .map(|record| epoch_record(&state, record))
+            .collect(),
         answered_by: name(consensus.node_id()),
         applied_index: consensus.applied_index(),
         // The Raft log index up to which changes are visible on all nodes.
@@ -303,7 +307,7 @@ fn sync_set(state: &ClusterState) -> wire::SyncSet {
 /// Converts an entry of the cluster's history. Its `steps` are the timed phases that led up to the epoch. This adds the
 /// step `promotion`: the time from the start of the epoch (`granted_at`) until the primary accepted writes
 /// (`opened_at`).
-fn epoch_record(record: &EpochRecord) -> wire::EpochRecord {
+fn epoch_record(state: &ClusterState, record: &EpochRecord) -> wire::EpochRecord {
     let promotion = record
         .opened_at
         .and_then(|at| Some(("promotion".to_owned(), at.0.checked_sub(record.granted_at.0)?)));
@@ -315,7 +319,7 @@ fn epoch_record(record: &EpochRecord) -> wire::EpochRecord {
         epoch: record.epoch.0,
         holder: record.holder_name.clone(),
         cause: cause_name(record.cause).to_owned(),
-        why: record.why.clone(),
+        why: state.explain_grant(record),
         // The checks that permitted the promotion, as text.
         proof: record.proof.clone(),
         timeline: record.timeline.0,

@@ -21,6 +21,7 @@ use crate::replication::logical_slots::LogicalSlotCopies;
 use crate::replication::stream_monitor::StreamMonitor;
 use crate::sql::control::ControlSessions;
 use crate::sql::observe::ObservationCache;
+use crate::sql::roles::Verifiers;
 use crate::sql::session::LoginState;
 use crate::wal::timelines::Timelines;
 use crate::{Credentials, InstanceConfig, PgError, TreeKiller, lock};
@@ -67,6 +68,8 @@ struct Inner {
     /// The state of attempts to copy the data directory from another server.
     copy_attempts: CopyAttempts,
     external_slots: ExternalSlots,
+    /// The password hashes of the agents' roles.
+    verifiers: Verifiers,
     /// What is remembered between observations to find out why a standby is not streaming.
     stream_monitor: StreamMonitor,
     /// The server that this one replaces, if this is the new server of a major upgrade.
@@ -115,6 +118,7 @@ impl Instance {
                 start_attempts: StartAttempts::default(),
                 copy_attempts: CopyAttempts::default(),
                 external_slots: ExternalSlots::default(),
+                verifiers: Verifiers::default(),
                 stream_monitor: StreamMonitor::default(),
                 old_server: std::sync::OnceLock::new(),
                 config,
@@ -126,6 +130,10 @@ impl Instance {
     #[must_use]
     pub fn version_num(&self) -> u32 {
         self.inner.binaries.version_num()
+    }
+
+    pub(crate) fn verifiers(&self) -> &Verifiers {
+        &self.inner.verifiers
     }
 
     /// Replaces the passwords. They take effect with the next operation that writes the files or the roles.

@@ -25,6 +25,7 @@ use super::restore;
 use super::retry_log::warn_if;
 use super::start::start;
 use super::state::BackgroundTask;
+use super::stop_reason::StopReason;
 use agent_core::cluster::{Command, SyncRule};
 use agent_core::decide::node::{Conf, NodeAction};
 use agent_core::ids::Epoch;
@@ -82,10 +83,14 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
             // INFO, and any other fence as a warning.
             let running = server.instance.postmaster().borrow().is_some();
             warn_if!(running || node.gate_open(epoch), %epoch, why, "fencing the server");
+            let stop_reason = StopReason::of_fence(node, epoch, &why);
             node.lease.stop_renewing(epoch);
             // A process in uninterruptible sleep can delay the fence for as long as its disk stalls. The loop must
             // continue meanwhile.
             let _ = tokio::time::timeout(FENCE_TIMEOUT, server.fencer.kill_server(epoch)).await;
+            if let Some(stop_reason) = stop_reason {
+                stop_reason.record(node, server).await;
+            }
             Ok(())
         }
         // Stop a server that must not run on this node.
@@ -153,6 +158,8 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
                 "the data directory has diverged and cannot be used until it is rewound"
             );
             server.instance.observer().mark_diverged(&why).await?;
+            let text = format!("PostgreSQL was promoted or started as a primary outside pgctl: {why}");
+            record_event(node, "promoted-outside-pgctl", text);
             Ok(())
         }
         NodeAction::Propose(command) => {

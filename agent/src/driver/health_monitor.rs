@@ -75,6 +75,7 @@ fn check_health(node: &Node, server: &ManagedServer, probes: &Probes) {
     for action in &decision.actions {
         if let NodeAction::Fence { epoch, why } = action {
             tracing::warn!(%epoch, why, rule = decision.rule, "the health monitor is releasing the lease");
+            node.note_stop(*epoch, why);
             node.lease.stop_renewing(*epoch);
             server.fencer.on_lease_end(*epoch);
             node.wake_loop.notify_one();

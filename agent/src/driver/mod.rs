@@ -38,6 +38,7 @@ mod start;
 mod state;
 mod state_follower;
 mod stonith;
+mod stop_reason;
 pub mod supervision;
 mod switchover;
 pub mod upgrade;

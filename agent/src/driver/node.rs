@@ -73,8 +73,6 @@ pub struct Node {
     pub report_now: Notify,
     /// Notified when the node starts or stops accepting writes.
     pub gate_changed: Notify,
-    /// Notified when the server's roles may lack the cluster's passwords.
-    pub passwords_outdated: Notify,
     /// Notified when the node loop should run again immediately.
     pub wake_loop: Notify,
     /// Never held during disk I/O, because the node loop locks it in every iteration.
@@ -185,7 +183,6 @@ impl Node {
             heartbeat: watch::channel(clock.now()).0,
             report_now: Notify::new(),
             gate_changed: Notify::new(),
-            passwords_outdated: Notify::new(),
             wake_loop: Notify::new(),
             data_state_file: tokio::sync::Mutex::new(data_state_file),
             marker_file,

@@ -53,6 +53,10 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     {
         tracing::error!(%error, "could not adopt the running server");
     }
+    if server.instance.postmaster().borrow().is_none() {
+        let pg = server.instance.observer().observe().await;
+        super::stop_reason::record_stop_without_agent(&node, server, &pg).await;
+    }
     // A change in any of these three wakes the loop.
     let mut state_updates = node.consensus.watch();
     let mut lease = node.lease.watch();
@@ -83,6 +87,8 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         if cluster_state.epoch != last_epoch {
             prefer_streaming_until =
                 Some(now.plus(PREFER_STREAMING_WINDOW)).filter(|_| last_epoch != Epoch(0));
+            node.lock_state().primary.epoch_seen =
+                (last_epoch != Epoch(0)).then_some((cluster_state.epoch, now));
             last_epoch = cluster_state.epoch;
             node.lock_state().reset_epoch_memory();
         }
@@ -272,6 +278,7 @@ fn decide_and_start(
             None => {
                 let decision = decide(&view);
                 record_progress(node, &view, &decision.actions, applied_index);
+                forget_resolved_errors(node, server, &view.pg, &decision.actions);
                 decision
             }
         }
@@ -360,6 +367,17 @@ fn record_progress(node: &Node, view: &NodeView<'_>, actions: &[NodeAction], ind
     driver_state.applied.progress.settings_version = has_settings.then_some(settings.version);
     if driver_state.applied.advance_to(index) {
         node.report_now.notify_one();
+    }
+}
+
+/// Clears the errors of earlier attempts once the server runs and nothing is left to retry. No successful action does
+/// that if the cause went away otherwise, for example because an operator started the server.
+fn forget_resolved_errors(node: &Node, server: &ManagedServer, pg: &PgObservation, actions: &[NodeAction]) {
+    if actions.is_empty() && matches!(pg.server, Server::Primary(_) | Server::Standby(_)) {
+        server.instance.data_directory().forget_error();
+        let mut driver_state = node.lock_state();
+        driver_state.work.last_error = None;
+        driver_state.memory.job_failed_at = None;
     }
 }
 
@@ -525,6 +543,7 @@ async fn issue_receipts(node: Arc<Node>) {
         node.lease.record_fenced(epoch);
         node.set_write_gate(None);
         let was_primary = node.lock_state().primary.promoted.take();
+        super::stop_reason::record_fence(&node, epoch, was_primary.is_some(), clean_end.is_some());
         if was_primary.is_some() {
             let node = node.clone();
             // Run the hooks in the background, so that they do not delay the receipt.

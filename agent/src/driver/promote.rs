@@ -15,6 +15,7 @@ use crate::integrations::HookEvent;
 use agent_core::cluster::{Cause, ClusterState, Command};
 use agent_core::decide::node::{Conf, Grant};
 use agent_core::ids::Epoch;
+use agent_core::time::WallTime;
 use agent_ports::wall_time::stamp as wall;
 use agent_postgres::{PgError, SLOT_PREFIX, UPGRADE_SLOT_PREFIX};
 use std::convert::Infallible;
@@ -45,6 +46,7 @@ pub(super) async fn promote(
     node.run_hooks(HookEvent::BeforePromotion).await;
     if let Err(error) = node.lease.open_kernel_lease().await {
         // This node could hold the epoch but serve no clients, so let another node have the next one.
+        node.note_stop(grant.epoch(), &format!("the promotion failed: {error}"));
         node.lease.stop_renewing(grant.epoch());
         server.fencer.kill_server(grant.epoch()).await;
         return Err(error.into());
@@ -109,6 +111,7 @@ pub(super) async fn promote(
                 node.lock_state().memory.reinit_requested = true;
             }
             // The server's state is unknown, so it must not keep running.
+            node.note_stop(grant.epoch(), &format!("the promotion failed: {error}"));
             node.lease.stop_renewing(grant.epoch());
             server.fencer.kill_server(grant.epoch()).await;
             Err(error.into())
@@ -199,6 +202,24 @@ async fn set_passwords_if_slow(server: &ManagedServer) -> Infallible {
     std::future::pending().await
 }
 
+/// Returns the time to record for the start of writes. The history subtracts the time of the grant from it, which comes
+/// from another node's wall clock. So it is derived from that time and this node's monotonic clock, if possible.
+fn opening_time(node: &Node, state: &ClusterState) -> WallTime {
+    let seen = node
+        .lock_state()
+        .primary
+        .epoch_seen
+        .filter(|(epoch, _)| *epoch == state.epoch);
+    match state.history.back().zip(seen) {
+        Some((record, (_, seen_at))) => record.opening_time(
+            node.clock.now().since(seen_at),
+            wall(),
+            state.settings.timing.promise(),
+        ),
+        None => wall(),
+    }
+}
+
 /// Makes the first commit of `epoch` and, once the synchronous standbys have acknowledged it, starts accepting writes
 /// ("opens the write gate"). It then records that in the Raft log, sets the roles' passwords, and runs a checkpoint.
 pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), TaskError> {
@@ -238,15 +259,12 @@ pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), TaskE
         epoch,
         timeline: state.timeline,
         lsn,
-        at: wall(),
+        at: opening_time(&node, &state),
     };
     propose_until_committed(&node, open).await?;
     if !needs_roles && let Err(error) = server.instance.roles().ensure_roles().await {
+        // The periodic check of the roles tries again.
         tracing::warn!(%error, "could not set the passwords of the agents' roles");
-        // Retry only after a promotion. After a mere agent restart, the passwords are already set.
-        if state.promotion.is_none() {
-            node.passwords_outdated.notify_one();
-        }
     }
     // `pg_rewind` compares control files, and this one records the new timeline only after a checkpoint.
     Ok(server.instance.checkpoints().checkpoint().await?)

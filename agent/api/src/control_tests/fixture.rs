@@ -389,6 +389,7 @@ impl ControlFixture {
                 steps: Vec::new(),
                 may_have_lost_bytes: None,
                 stonith: Vec::new(),
+                stop_reason: None,
             });
             state.manual_failover = None;
             if let Some(running) = state.switchover.take() {

@@ -9,6 +9,7 @@ use crate::configuration::conf_text::quote_setting;
 use crate::configuration::node_files::Handle;
 use crate::data_directory::control_file::ControlData;
 use crate::data_directory::data_dir::inaccessible_ancestor;
+use crate::data_directory::data_id;
 use crate::data_directory::directories::{unused_path, utc_stamp};
 use crate::data_directory::fork_point::fork_point;
 use crate::processes::program::Program;
@@ -105,12 +106,32 @@ impl Rewinder<'_> {
             action: "copy the diverged WAL".to_owned(),
             source: std::io::Error::other(error),
         })??;
+        self.checkpoint_on_own_timeline(&control).await?;
         self.run_pg_rewind(from).await?;
         Ok(RewindReport {
             rewound: true,
             fork,
             diverged_wal: Some(diverged_wal),
         })
+    }
+
+    /// Writes a checkpoint if the server was promoted outside pgctl and stopped before its first one. Before PostgreSQL
+    /// 16, `pg_rewind` takes the timeline from the last checkpoint, and would find nothing to do.
+    ///
+    /// Single-user mode accepts no connections and archives nothing. The data stays marked as diverged.
+    async fn checkpoint_on_own_timeline(self, control: &ControlData) -> Result<(), PgError> {
+        let data_dir = &self.config.data_dir;
+        let is_needed = self.instance.major() < 16 && control.file.timeline < control.file.newest_timeline();
+        if !is_needed || data_id::read(data_dir).diverged.is_none() {
+            return Ok(());
+        }
+        // `pg_rewind` needs the WAL from the last checkpoint before the fork on.
+        let program = Program::new("postgres").arg("--single").arg("-D").arg(data_dir);
+        let program = program.arg("-c").arg("wal_keep_size=1TB").arg("template1");
+        durable_file::remove(&data_dir.join(STANDBY_SIGNAL))?;
+        let result = self.instance.programs().run(program, |_| false).await;
+        durable_file::replace(&data_dir.join(STANDBY_SIGNAL), "", 0o600)?;
+        result.map(drop)
     }
 
     /// Runs `pg_rewind` while the marker file exists. The node's own configuration files and certificates (its "node

@@ -44,6 +44,11 @@ impl DataDirectory<'_> {
         lock(&self.state.last_error).clone()
     }
 
+    /// Clears the error of the most recent operation, whose cause is gone.
+    pub fn forget_error(self) {
+        *lock(&self.state.last_error) = None;
+    }
+
     /// Stores the error of a data directory operation for later observations, or clears it on success. Returns
     /// `result`.
     pub(crate) fn record_result<T>(self, result: Result<T, PgError>) -> Result<T, PgError> {

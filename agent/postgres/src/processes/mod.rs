@@ -8,6 +8,7 @@ pub(crate) mod account;
 pub(crate) mod binaries;
 pub(crate) mod binary_updates;
 pub(crate) mod cgroup;
+mod exit_evidence;
 mod freeze;
 pub(crate) mod identity;
 pub(crate) mod kill;

@@ -7,7 +7,7 @@
 use crate::processes::kill_target::KillTarget;
 use crate::processes::proc_table::{DirId, Process, find_postmaster, is_postmaster};
 use crate::{Lifecycle, PgError, ServerConf, ServerLogs, processes::pidfd};
-use agent_core::pg::relevant_lines;
+use agent_core::pg::{PostmasterExit, relevant_lines};
 use agent_core::redact;
 use nix::sys::signal::Signal;
 use nix::sys::wait::WaitStatus;
@@ -39,6 +39,7 @@ pub struct ServerProcess {
     sender: watch::Sender<Option<i32>>,
     current: Mutex<Option<Arc<Postmaster>>>,
     last_unexpected_exit: Mutex<Option<String>>,
+    last_exit: Mutex<PostmasterExit>,
     /// How often a server exited unexpectedly soon after its start.
     crashes: AtomicU64,
 }
@@ -83,6 +84,7 @@ impl ServerProcess {
             sender,
             current: Mutex::default(),
             last_unexpected_exit: Mutex::default(),
+            last_exit: Mutex::new(PostmasterExit::Unknown),
             crashes: AtomicU64::new(0),
         }
     }
@@ -129,6 +131,11 @@ impl ServerProcess {
             .clone()
     }
 
+    /// Returns how the last postmaster ended. One that is still running counts as stopped by the agent.
+    pub(crate) fn last_exit(&self) -> PostmasterExit {
+        *crate::lock(&self.last_exit)
+    }
+
     /// Returns how often a server exited unexpectedly soon after its start.
     pub fn crashes(&self) -> u64 {
         self.crashes.load(Ordering::SeqCst)
@@ -163,6 +170,7 @@ impl ServerProcess {
             .last_unexpected_exit
             .lock()
             .unwrap_or_else(PoisonError::into_inner) = None;
+        *crate::lock(&self.last_exit) = PostmasterExit::StoppedByAgent;
         self.target.set_postmaster(Some(pid));
         self.sender.send_replace(Some(pid));
         let process = Arc::clone(self);
@@ -177,6 +185,13 @@ impl ServerProcess {
     /// Records an unexpected exit, and notifies the subscribers that no server is running.
     fn on_exit(&self, postmaster: &Postmaster) {
         let status = pidfd::reap(&postmaster.fd);
+        if !postmaster.is_stopping() && !self.target.was_killed(postmaster.pid) {
+            *crate::lock(&self.last_exit) = match status {
+                Some(WaitStatus::Exited(_, code)) => PostmasterExit::Exited(code),
+                Some(WaitStatus::Signaled(_, signal, _)) => PostmasterExit::Signaled(signal as i32),
+                _ => PostmasterExit::Unknown,
+            };
+        }
         if !postmaster.is_stopping() {
             let description = match status {
                 Some(WaitStatus::Exited(_, code)) => {

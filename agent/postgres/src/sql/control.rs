@@ -290,6 +290,31 @@ impl ControlQueries<'_> {
         .await
     }
 
+    /// Runs `sql` in one transaction on the main session, which is in the agent's usual database. It waits only briefly
+    /// for a lock and not at all for a WAL flush, because the status query shares that session.
+    pub(crate) async fn upkeep_rows(
+        self,
+        action: &'static str,
+        sql: &str,
+        timeout: Duration,
+    ) -> Result<Rows, PgError> {
+        let sql = format!("SET LOCAL lock_timeout = '20ms'; SET LOCAL synchronous_commit = off; {sql}");
+        let rows = self
+            .instance
+            .control()
+            .main
+            .run(self.instance, move |connection| {
+                async move { connection.session.rows(action, &sql, NO_TIMEOUT).await }.boxed()
+            });
+        tokio::time::timeout(timeout, rows)
+            .await
+            .map_err(|_| PgError::Deadline {
+                action,
+                after: timeout,
+                why: "the server did not respond".to_owned(),
+            })?
+    }
+
     /// Runs `sql` through [`ControlQueries::with_control`] and returns its non-null values.
     pub(crate) async fn control_values(
         self,

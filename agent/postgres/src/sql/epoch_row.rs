@@ -76,6 +76,33 @@ impl Promotion<'_> {
         result
     }
 
+    /// Records `epoch` again if one of the agent's sequences was dropped or overwritten. Returns whether it did.
+    ///
+    /// # Errors
+    /// Fails if the server does not respond within `timeout`, or rejects a statement.
+    pub async fn repair_epoch_row(self, epoch: Epoch, timeout: Duration) -> Result<bool, PgError> {
+        let action = "check the agent's sequences";
+        let intact = format!(
+            "SELECT 1 WHERE pg_sequence_last_value(to_regclass('pgctl.epoch')) = {epoch} \
+             AND to_regclass('pgctl.epoch_unix_us') IS NOT NULL AND to_regclass('pgctl.pulse_unix_us') IS NOT NULL"
+        );
+        if !self
+            .instance
+            .control_queries()
+            .upkeep_rows(action, &intact, timeout)
+            .await?
+            .is_empty()
+        {
+            return Ok(false);
+        }
+        // An event trigger can delay this, so it does not use the control session.
+        let settings = ["synchronous_commit=local", "client_min_messages=warning"];
+        let session = self.instance.sessions().session(&settings, timeout).await?;
+        let stored = tokio::time::timeout(timeout, store_epoch(&session, epoch)).await;
+        stored.map_err(|_| PgError::unexpected(action, "the server did not respond"))??;
+        Ok(true)
+    }
+
     /// Commits in `template1`, to avoid a catalog lock in the usual database. It creates no objects there, because new
     /// databases would inherit them.
     async fn commit_in_template(self) -> Result<Lsn, PgError> {

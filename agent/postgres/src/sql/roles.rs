@@ -1,12 +1,19 @@
 //! Maintains the roles that nodes use for replication, rewinds and upgrades.
+//!
+//! One procedure creates the roles, sets new passwords and repairs damage: it reads the catalogs, and changes only what
+//! differs. It never waits for a synchronous standby, because none may be able to log in until it has finished.
 
 use crate::configuration::conf_text::{quote_name, sql_literal};
 use crate::configuration::hba::UPGRADE_ROLE;
+use crate::sql::control::Rows;
 use crate::sql::session::Session;
 use crate::{PgError, Roles};
+use agent_core::pg::{RoleFault, RoleState};
+use agent_core::redact::Secret;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-const ACTION: &str = "create the roles for replication and rewind";
+const ACTION: &str = "maintain the roles for replication and rewind";
 const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The functions that `pg_rewind` calls on its source.
 const REWIND_FUNCTIONS: [&str; 4] = [
@@ -16,6 +23,48 @@ const REWIND_FUNCTIONS: [&str; 4] = [
     "pg_read_binary_file(text, bigint, bigint, boolean)",
 ];
 
+/// Precedes each change. The setting keeps ordinary event triggers from rejecting or delaying it.
+const BEGIN_CHANGE: &str = "SET TRANSACTION READ WRITE; SET LOCAL session_replication_role = replica";
+
+/// The password hash of each role. A hash has a random salt, so it is computed once and then compared as text. The lock
+/// also keeps two repairs from running concurrently.
+#[derive(Default)]
+pub(crate) struct Verifiers(tokio::sync::Mutex<BTreeMap<String, Verifier>>);
+
+struct Verifier {
+    password: Secret,
+    hash: String,
+    /// The postmaster on which the role has had this hash. Any other server may have another hash of the same password.
+    stored_on: Option<i32>,
+}
+
+impl Verifier {
+    fn new(password: &Secret) -> Verifier {
+        Verifier {
+            password: password.clone(),
+            hash: postgres_protocol::password::scram_sha_256(password.expose().as_bytes()),
+            stored_on: None,
+        }
+    }
+}
+
+/// One of the agents' roles, and what it is used for.
+struct AgentRole<'a> {
+    name: &'a str,
+    password: &'a Secret,
+    replicates: bool,
+    rewinds: bool,
+}
+
+/// A privilege that a role needs.
+struct Privilege {
+    /// The SQL condition under which the role `r` has it.
+    test: String,
+    /// The privilege as `GRANT` names it.
+    name: String,
+    options: &'static str,
+}
+
 impl Roles<'_> {
     /// On a primary, ensures that the replication and rewind roles exist with their passwords and privileges.
     /// Idempotent. Only the SCRAM verifiers are sent, so the passwords never reach the server or its log.
@@ -24,38 +73,169 @@ impl Roles<'_> {
     ///
     /// Returns [`PgError::RoleIsSuperuser`] if a superuser has one of the names.
     pub async fn ensure_roles(self) -> Result<(), PgError> {
-        let credentials = self.instance.credentials();
-        // Commit locally, because no standby may be able to connect until its role exists.
         let settings = ["synchronous_commit=local"];
         let session = self.instance.sessions().session(&settings, SQL_TIMEOUT).await?;
-        let (replication, rewind) = (&credentials.replication_user, &credentials.rewind_user);
-        ensure_role(
-            &session,
-            replication,
-            "REPLICATION",
-            credentials.replication_password.expose(),
-            &self.config.superuser,
-        )
-        .await?;
-        if rewind != replication {
-            let password = credentials.rewind_password.expose();
-            ensure_role(&session, rewind, "", password, &self.config.superuser).await?;
+        self.reconcile(Some(&session), &mut Vec::new()).await
+    }
+
+    /// Like [`Roles::ensure_roles`], on the persistent control session. Adds a description of each repair to
+    /// `repairs`, even if a later one fails.
+    pub async fn repair_roles(self, repairs: &mut Vec<String>) -> Result<(), PgError> {
+        self.reconcile(None, repairs).await
+    }
+
+    /// Brings both roles into their required state. Without a `session`, uses the control session.
+    async fn reconcile(self, session: Option<&Session>, repairs: &mut Vec<String>) -> Result<(), PgError> {
+        let mut verifiers = self.instance.verifiers().0.lock().await;
+        let credentials = self.instance.credentials();
+        let is_one_role = credentials.rewind_user == credentials.replication_user;
+        let replication = AgentRole {
+            name: &credentials.replication_user,
+            password: &credentials.replication_password,
+            replicates: true,
+            rewinds: is_one_role,
+        };
+        let rewind = AgentRole {
+            name: &credentials.rewind_user,
+            password: &credentials.rewind_password,
+            replicates: false,
+            rewinds: true,
+        };
+        let roles = if is_one_role {
+            vec![replication]
+        } else {
+            vec![replication, rewind]
+        };
+        let mut result = Ok(());
+        for role in &roles {
+            let verifier = verifiers
+                .entry(role.name.to_owned())
+                .or_insert_with(|| Verifier::new(role.password));
+            if verifier.password != *role.password {
+                *verifier = Verifier::new(role.password);
+            }
+            // A problem with one role must not leave the other unrepaired.
+            result = result.and(self.reconcile_role(session, role, verifier, repairs).await);
         }
-        let mut grants: Vec<String> = REWIND_FUNCTIONS
-            .iter()
-            .map(|function| format!("GRANT EXECUTE ON FUNCTION {function} TO {}", quote_name(rewind)))
-            .collect();
-        if self.instance.major() >= 15 {
-            grants.push(format!("GRANT pg_checkpoint TO {}", quote_name(rewind)));
+        result
+    }
+
+    async fn reconcile_role(
+        self,
+        session: Option<&Session>,
+        role: &AgentRole<'_>,
+        verifier: &mut Verifier,
+        repairs: &mut Vec<String>,
+    ) -> Result<(), PgError> {
+        let postmaster = self.instance.process().pid();
+        let privileges = self.privileges(role);
+        let (found, lacking) = self.inspect(session, role.name, &privileges).await?;
+        let mut faults = RoleFault::find(found.as_ref(), &verifier.hash, role.replicates);
+        if !faults.is_empty() {
+            if found.is_some_and(|found| found.superuser) || role.name == self.config.superuser {
+                return Err(PgError::RoleIsSuperuser {
+                    role: role.name.to_owned(),
+                });
+            }
+            self.query(session, &repair_sql(role, &verifier.hash, &faults))
+                .await?;
         }
-        if self.instance.major() >= 16 {
-            // This lets a node rejoin even if clients have taken all other connections.
-            grants.push(format!(
-                "GRANT pg_use_reserved_connections TO {}",
-                quote_name(rewind)
-            ));
+        // Setting a password for the first time on this server is no repair.
+        if std::mem::replace(&mut verifier.stored_on, postmaster) != postmaster {
+            faults.retain(|fault| *fault != RoleFault::Password);
         }
-        session.execute(ACTION, &grants.join("; "), SQL_TIMEOUT).await
+        if !faults.is_empty() {
+            let faults: Vec<String> = faults.iter().map(RoleFault::describe).collect();
+            repairs.push(format!("repaired role \"{}\" ({})", role.name, faults.join(", ")));
+        }
+        if !lacking.is_empty() {
+            let grant =
+                |it: &&Privilege| format!("GRANT {} TO {}{}", it.name, quote_name(role.name), it.options);
+            let grants: Vec<String> = lacking.iter().map(grant).collect();
+            self.query(session, &format!("{BEGIN_CHANGE}; {}", grants.join("; ")))
+                .await?;
+            let names: Vec<&str> = lacking.iter().map(|it| it.name.as_str()).collect();
+            repairs.push(format!("granted {} to role \"{}\"", names.join(", "), role.name));
+        }
+        Ok(())
+    }
+
+    /// Returns the privileges that `role` needs. Both roles connect to the agent's database: for `pg_rewind`, and to
+    /// synchronize logical replication slots.
+    fn privileges(self, role: &AgentRole<'_>) -> Vec<Privilege> {
+        let major = self.instance.major();
+        let mut privileges = vec![Privilege {
+            test: "has_database_privilege(r.oid, current_database(), 'CONNECT')".to_owned(),
+            name: format!(
+                "CONNECT ON DATABASE {}",
+                quote_name(&self.instance.sessions().database())
+            ),
+            options: "",
+        }];
+        if !role.rewinds {
+            return privileges;
+        }
+        privileges.extend(REWIND_FUNCTIONS.map(|function| Privilege {
+            test: format!("has_function_privilege(r.oid, '{function}', 'EXECUTE')"),
+            name: format!("EXECUTE ON FUNCTION {function}"),
+            options: "",
+        }));
+        // The reserved connections let a node rejoin even if clients have taken all others.
+        let memberships = [("pg_checkpoint", 15), ("pg_use_reserved_connections", 16)];
+        let memberships = memberships.into_iter().filter(|(_, since)| major >= *since);
+        privileges.extend(memberships.map(|(name, _)| Privilege {
+            test: format!("pg_has_role(r.oid, '{name}', 'USAGE')"),
+            name: name.to_owned(),
+            options: if major >= 16 { " WITH INHERIT TRUE" } else { "" },
+        }));
+        privileges
+    }
+
+    /// Returns the state of the role `name` if it exists, and those of `privileges` that it lacks.
+    async fn inspect<'p>(
+        self,
+        session: Option<&Session>,
+        name: &str,
+        privileges: &'p [Privilege],
+    ) -> Result<(Option<RoleState>, Vec<&'p Privilege>), PgError> {
+        let tests: Vec<&str> = privileges.iter().map(|it| it.test.as_str()).collect();
+        let sql = format!(
+            "SELECT json_build_array(json_build_object('superuser', rolsuper, 'verifier', rolpassword, \
+             'login', rolcanlogin, 'replication', rolreplication, 'inherit', rolinherit, \
+             'connection_limit', rolconnlimit, 'expires', (rolvaliduntil < 'infinity') IS TRUE, \
+             'settings', ARRAY(SELECT json_build_array(datname, unnest(setconfig)) FROM pg_db_role_setting \
+             LEFT JOIN pg_database d ON d.oid = setdatabase WHERE setrole = r.oid)), ARRAY[{}]) \
+             FROM pg_authid r WHERE rolname = {}",
+            tests.join(", "),
+            sql_literal(name)
+        );
+        let Some(json) = self
+            .query(session, &sql)
+            .await?
+            .into_iter()
+            .flatten()
+            .flatten()
+            .next()
+        else {
+            return Ok((None, privileges.iter().collect()));
+        };
+        // The parser's message could quote the password hash.
+        let (state, held): (RoleState, Vec<bool>) = serde_json::from_str(&json)
+            .map_err(|_| PgError::unexpected(ACTION, "could not parse the description of a role"))?;
+        let lacking = privileges.iter().zip(held).filter(|(_, is_held)| !is_held);
+        Ok((Some(state), lacking.map(|(privilege, _)| privilege).collect()))
+    }
+
+    async fn query(self, session: Option<&Session>, sql: &str) -> Result<Rows, PgError> {
+        match session {
+            Some(session) => session.rows(ACTION, sql, SQL_TIMEOUT).await,
+            None => {
+                self.instance
+                    .control_queries()
+                    .upkeep_rows(ACTION, sql, SQL_TIMEOUT)
+                    .await
+            }
+        }
     }
 
     /// Applies the latest passwords to the WAL receiver's password file and, on a primary, to the roles. A stopped
@@ -103,27 +283,32 @@ pub fn upgrade_role_sql(password: &str) -> String {
     )
 }
 
-/// Creates or updates the login role `name`, with additional `attributes` in SQL syntax. Refuses to change a superuser.
-async fn ensure_role(
-    session: &Session,
-    name: &str,
-    attributes: &str,
-    password: &str,
-    superuser: &str,
-) -> Result<(), PgError> {
-    let is_superuser_sql = format!(
-        "SELECT rolsuper FROM pg_roles WHERE rolname = {}",
-        sql_literal(name)
-    );
-    let is_superuser = session.text(ACTION, &is_superuser_sql, SQL_TIMEOUT).await?;
-    if is_superuser.as_deref() == Some("t") || name == superuser {
-        return Err(PgError::RoleIsSuperuser {
-            role: name.to_owned(),
-        });
-    }
-    let verb = if is_superuser.is_some() { "ALTER" } else { "CREATE" };
-    let verifier = postgres_protocol::password::scram_sha_256(password.as_bytes());
-    let (role, verifier) = (quote_name(name), sql_literal(&verifier));
-    let sql = format!("{verb} ROLE {role} WITH LOGIN {attributes} PASSWORD {verifier}");
-    session.execute(ACTION, &sql, SQL_TIMEOUT).await
+/// Returns the statements that remove `faults` from `role`, in one transaction.
+fn repair_sql(role: &AgentRole<'_>, hash: &str, faults: &[RoleFault]) -> String {
+    let name = quote_name(role.name);
+    let password = format!("PASSWORD {}", sql_literal(hash));
+    let statement = |fault: &RoleFault| {
+        let change = match fault {
+            RoleFault::Missing => {
+                let replication = if role.replicates { "REPLICATION" } else { "" };
+                return format!("CREATE ROLE {name} LOGIN {replication} {password}");
+            }
+            RoleFault::Password => password.clone(),
+            RoleFault::NoLogin => "LOGIN".to_owned(),
+            RoleFault::NoReplication => "REPLICATION".to_owned(),
+            RoleFault::NoInherit => "INHERIT".to_owned(),
+            RoleFault::ConnectionLimit => "CONNECTION LIMIT -1".to_owned(),
+            RoleFault::Expires => "VALID UNTIL 'infinity'".to_owned(),
+            RoleFault::Setting { database: None, name } => format!("RESET {}", quote_name(name)),
+            RoleFault::Setting {
+                database: Some(database),
+                name,
+            } => {
+                format!("IN DATABASE {} RESET {}", quote_name(database), quote_name(name))
+            }
+        };
+        format!("ALTER ROLE {name} {change}")
+    };
+    let statements: Vec<String> = faults.iter().map(statement).collect();
+    format!("{BEGIN_CHANGE}; {}", statements.join("; "))
 }

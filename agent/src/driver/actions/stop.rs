@@ -157,6 +157,9 @@ pub async fn stop_primary(
                 at,
                 data: data_dir_id,
             });
+            if clean_end.is_none() {
+                node.note_stop(epoch, "a planned shutdown ended without a shutdown checkpoint");
+            }
             let _ = tokio::time::timeout(FENCE_TIMEOUT, server.fencer.on_shutdown(epoch, clean_end)).await;
             // The next primary's first commit may need this node as its standby. So in a switchover, stop waiting for
             // the remaining processes if the next primary is still not chosen or not yet promoted.
@@ -175,6 +178,7 @@ pub async fn stop_primary(
             drop(operation_guard);
             tracing::error!(%error, "the shutdown did not end in time; killing the server");
             report_kill(node, &error, was_failing);
+            node.note_stop(epoch, &format!("the shutdown did not end in time: {error}"));
             node.lease.stop_renewing(epoch);
             server.fencer.kill_server(epoch).await;
             Err(error.into())

@@ -5,6 +5,7 @@
 //! stopped, which lets a successor be promoted early. Its `incarnation` is the number of the agent's start.
 
 use agent_core::ids::{Epoch, RequestId};
+use agent_core::time::MonoTime;
 use agent_core::view::{FenceReceipt, Preparation};
 
 /// What this node has done as the primary since the agent started.
@@ -18,10 +19,27 @@ pub struct PrimaryState {
     pub preparation: Option<Preparation>,
     /// The switchover whose rehearsal was skipped because the server did not work.
     pub unrehearsed: Option<RequestId>,
+    /// The latest epoch that began while this agent was running, and when the agent learned of it.
+    pub epoch_seen: Option<(Epoch, MonoTime)>,
     receipt: Option<FenceReceipt>,
+    /// The latest epoch whose end has a reason, and that reason until it is taken.
+    stop_reason: (Epoch, Option<String>),
 }
 
 impl PrimaryState {
+    /// Stores why `epoch` ends, unless it already has a reason. Later reasons are consequences of the first.
+    pub fn note_stop(&mut self, epoch: Epoch, why: &str) {
+        if self.stop_reason.0 < epoch {
+            self.stop_reason = (epoch, Some(why.to_owned()));
+        }
+    }
+
+    /// Returns the reason why `epoch` has ended, but only once.
+    pub fn take_stop_reason(&mut self, epoch: Epoch) -> Option<String> {
+        let is_of_epoch = self.stop_reason.0 == epoch;
+        self.stop_reason.1.take_if(|_| is_of_epoch)
+    }
+
     /// Returns the latest confirmation that this node's server has stopped.
     pub fn receipt(&self) -> Option<FenceReceipt> {
         self.receipt

@@ -235,6 +235,7 @@ impl ClusterState {
             Command::Site { action, at, .. } => self.change_site(action, *at),
             Command::Upgrade { request, action, at } => self.change_upgrade(request.as_ref(), action, *at),
             Command::Inherit { from, at } => self.inherit(from, *at),
+            Command::RecordStop { epoch, why, at } => self.record_stop(*epoch, why, *at),
             Command::Note { kind, text, at } => {
                 self.record_event(*at, kind, text.clone());
                 Ok(Applied::Done)
@@ -306,6 +307,7 @@ impl ClusterState {
             opened_at: None,
             may_have_lost_bytes: change.may_lose_bytes,
             stonith: Vec::new(),
+            stop_reason: None,
         };
         self.epoch = epoch;
         self.holder = Some(change.to);
@@ -515,6 +517,7 @@ impl Command {
             | Command::Job(_)
             | Command::RaiseLevel { .. }
             | Command::Inherit { .. }
+            | Command::RecordStop { .. }
             | Command::Note { .. } => None,
         }
     }

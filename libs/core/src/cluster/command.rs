@@ -171,6 +171,12 @@ pub enum Command {
         why: String,
         at: WallTime,
     },
+    /// Records why the primary of `epoch` stopped. Requires feature level 4.
+    RecordStop {
+        epoch: Epoch,
+        why: String,
+        at: WallTime,
+    },
     /// Records an event for operators.
     Note {
         kind: String,
@@ -448,6 +454,7 @@ macro_rules! with_time {
             | Command::Restart { at: $at, .. }
             | Command::Site { at: $at, .. }
             | Command::Note { at: $at, .. }
+            | Command::RecordStop { at: $at, .. }
             | Command::Inherit { at: $at, .. }
             | Command::Procedure { at: $at, .. }
     };

@@ -44,6 +44,7 @@ mod settings_history;
 mod settings_keys;
 mod site;
 mod state;
+mod stop_reason;
 mod switchover_target;
 mod sync_change;
 mod sync_rule;

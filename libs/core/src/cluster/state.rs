@@ -241,6 +241,9 @@ pub struct EpochRecord {
     /// The steps before the grant, with their durations in milliseconds.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub steps: Vec<(String, u64)>,
+    /// Why this epoch's primary stopped, if that was not a planned shutdown. Requires feature level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop_reason: Option<String>,
 }
 
 impl EpochRecord {

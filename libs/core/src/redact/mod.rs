@@ -188,7 +188,13 @@ pub fn rejected_line(line: &str, message: &str) -> (String, String) {
 pub fn server_log(log: &str) -> String {
     let redact = |line: &str| {
         // Hide everything after a label that introduces a statement, a command or a new value.
-        for label in ["STATEMENT:  ", "statement: ", "command was: ", "\" changed to "] {
+        for label in [
+            "STATEMENT:  ",
+            "statement: ",
+            "process was running: ",
+            "command was: ",
+            "\" changed to ",
+        ] {
             if let Some((before, _)) = line.split_once(label) {
                 return format!("{}{label}{MASK}", text(before));
             }

@@ -179,6 +179,11 @@ fn start_or_repair(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decisi
             MissingWalSource::From(conf) => {
                 Decision::execute("start-to-complete", NodeAction::Start { conf: *conf })
             }
+            MissingWalSource::Never if view.pg.diverged.is_some() => reinitialize(
+                view,
+                holder,
+                "the server was made writable outside pgctl, and pg_rewind did not undo its changes",
+            ),
             MissingWalSource::Never => reinitialize(
                 view,
                 holder,

@@ -1,0 +1,113 @@
+//! Records in the cluster's history why this node stopped being the primary.
+//!
+//! Whatever ends an epoch first *notes* its reason in memory. Once the server is down, the reason is completed with the
+//! server's exit status and log, and proposed in the background until the cluster has it. A failover never waits for
+//! that, and a planned shutdown records nothing.
+
+use super::actions::proposals::propose_until_committed;
+use super::node::{ManagedServer, Node};
+use agent_core::ids::Epoch;
+use agent_core::pg::ControlState;
+use agent_core::view::PgObservation;
+use agent_ports::wall_time::stamp as wall;
+use std::sync::Arc;
+
+const LEASE_EXPIRED: &str =
+    "the agent could not renew the lease with a majority of the voters, so the server was killed";
+const AGENT_WAS_DOWN: &str =
+    "PostgreSQL stopped while its agent was not running, as after a crash of the agent or the machine";
+
+impl Node {
+    /// Notes why this node ends `epoch`. Call it before the server is killed. Never blocks.
+    pub fn note_stop(&self, epoch: Epoch, why: &str) {
+        self.lock_state().primary.note_stop(epoch, why);
+    }
+}
+
+/// The reason for an epoch's end, before it is recorded.
+pub(super) struct StopReason {
+    epoch: Epoch,
+    why: String,
+}
+
+impl StopReason {
+    /// Returns the reason to record for a fence that was decided because of `why`. Call it before the lease is
+    /// released. Returns `None` if the fence does not end this node's epoch, or the end is already explained.
+    pub(super) fn of_fence(node: &Node, epoch: Epoch, why: &str) -> Option<StopReason> {
+        let (state, lease) = (node.consensus.state(), node.lease.status());
+        if (state.epoch, state.holder) != (epoch, Some(node.id())) {
+            return None;
+        }
+        // If the lease expired first, the decision has only seen the consequence.
+        let has_expired = node.gate_open(epoch) && lease.epoch == epoch && !lease.valid() && !lease.suspended;
+        StopReason::take(node, epoch, if has_expired { LEASE_EXPIRED } else { why })
+    }
+
+    /// Returns the noted reason, or else `why`. Returns `None` on each later call for `epoch`.
+    fn take(node: &Node, epoch: Epoch, why: &str) -> Option<StopReason> {
+        let primary = &mut node.lock_state().primary;
+        primary.note_stop(epoch, why);
+        primary
+            .take_stop_reason(epoch)
+            .map(|why| StopReason { epoch, why })
+    }
+
+    /// Adds what the stopped server has left behind, and starts the proposal.
+    pub(super) async fn record(mut self, node: &Arc<Node>, server: &ManagedServer) {
+        // The guard's kill at the end of the lease would look like a failure of the server.
+        if self.why != LEASE_EXPIRED
+            && let Some(cause) = server.instance.lifecycle().describe_exit().await
+        {
+            self.why = format!("{}: {cause}", self.why);
+        }
+        let StopReason { epoch, why } = self;
+        tracing::info!(%epoch, why, "this node has stopped being the primary");
+        let Some(command) = node.consensus.state().stop_reason_command(epoch, &why, wall()) else {
+            return;
+        };
+        let node = node.clone();
+        tokio::spawn(async move {
+            if let Err(error) = propose_until_committed(&node, command).await {
+                tracing::warn!(%error, "could not record why the primary stopped");
+            }
+        });
+    }
+}
+
+/// Records a completed fence of `epoch` that no decision has explained. `was_serving` means that the server had
+/// accepted writes. Without a noted reason, only the end of its lease can have stopped such a server.
+pub(super) fn record_fence(node: &Arc<Node>, epoch: Epoch, was_serving: bool, is_clean_shutdown: bool) {
+    let reason = match was_serving || is_clean_shutdown {
+        true => StopReason::take(node, epoch, LEASE_EXPIRED),
+        false => node
+            .lock_state()
+            .primary
+            .take_stop_reason(epoch)
+            .map(|why| StopReason { epoch, why }),
+    };
+    if let Some(reason) = reason.filter(|_| !is_clean_shutdown) {
+        let node = node.clone();
+        tokio::spawn(async move {
+            if let Some(server) = &node.server {
+                reason.record(&node, server).await;
+            }
+        });
+    }
+}
+
+/// At the agent's start: explains this node's last epoch, if its server went down as a primary in the meantime.
+pub(super) async fn record_stop_without_agent(node: &Arc<Node>, server: &ManagedServer, pg: &PgObservation) {
+    let state = node.consensus.state();
+    let crashed = pg
+        .control
+        .filter(|control| control.state == ControlState::InProduction);
+    let last_epoch = state.history.iter().rfind(|record| record.holder == node.id());
+    if let Some((control, record)) = crashed.zip(last_epoch)
+        && pg.postmaster_pid.is_none()
+        && control.newest_timeline() == record.timeline
+        && record.stop_reason.is_none()
+        && let Some(reason) = StopReason::take(node, record.epoch, AGENT_WAS_DOWN)
+    {
+        reason.record(node, server).await;
+    }
+}
