@@ -8,6 +8,7 @@ use super::node::Node;
 use super::peers::{PeerError, Peers, call_with_timeout, envelope};
 use agent_core::cluster::FEATURE_LEVEL;
 use agent_core::ids::NodeId;
+use agent_core::readiness::Check;
 use agent_core::view::{
     FenceLayer, FenceLayerState, FencingReport, HolderReport, NodeReport, PgObservation, Progress,
     RestartReport,
@@ -173,6 +174,8 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
 
 /// Records this node's report locally. If another node is the Raft leader, sends it there and records the reply.
 async fn send(node: &Arc<Node>, peers: &Peers) -> Result<(), PeerError> {
+    node.readiness
+        .report_error(Check::StateVolume, node.consensus.write_error());
     let own_report = report(node);
     node.reports.record(own_report.clone(), Duration::ZERO);
     let state = node.consensus.state();

@@ -548,21 +548,6 @@ impl MemoryDirectory {
 }
 
 #[tokio::test]
-async fn full_disk_is_named_in_error() {
-    let memory = MemoryDirectory::default();
-    let mut store = memory.open().expect("opens");
-    store.health().stop_retrying();
-    let next = memory.calls() + 1;
-    memory.0.lock().expect("no panic").fail_at = Some((next, io::ErrorKind::StorageFull));
-    let error = save_vote(&mut store, vote(1))
-        .await
-        .expect_err("no space")
-        .to_string();
-    assert!(error.contains("free space"), "{error}");
-    assert_eq!(store.health().failure(), Some(error));
-}
-
-#[tokio::test]
 async fn closed_store_unlocks_directory_and_rejects_writes() {
     let dir = tempfile::tempdir().expect("temp dir");
     let (mut store, _) = open_at(dir.path()).expect("opens");

@@ -82,7 +82,7 @@ impl ExitEvidence {
             let panic = lines().find_map(panic_message);
             panic.or_else(|| lines().find_map(failed_process))
         };
-        let request = || lines().rev().find_map(shutdown_request);
+        let request = || lines().find_map(shutdown_request);
         match self.exit {
             PostmasterExit::StoppedByAgent => failure().or_else(request),
             PostmasterExit::Signaled(signal) => Some(format!("the postmaster {}", terminated_by(signal))),

@@ -448,9 +448,31 @@ impl World {
         self.agent_after(node, write_delay, Timer::PledgeDurable(request));
     }
 
-    /// Disconnects the standby from its upstream, now that the pledge is on disk.
+    /// Returns whether the voter can renew but not pledge, which applies to half of the slow disks. This draws no random
+    /// number and spares other mutants, so that the runs known to catch them stay the same.
+    fn state_volume_is_full(&self, node: usize) -> bool {
+        let until = self.nodes[node].slow_until;
+        let applies = matches!(self.mutant, None | Some(Mutant::WithdrawnPledgeReported));
+        applies && until > self.now && (until / MS).is_multiple_of(2)
+    }
+
+    /// Disconnects the standby from its upstream, now that the pledge is on disk. If the write has failed, withdraws the
+    /// pledge instead.
     pub fn on_pledge_durable(&mut self, node: usize, request: ReleaseRequest) {
-        if self.mutant != Some(Mutant::ReleaseNotDurable) {
+        let durable = self.nodes[node].disk.pledge;
+        if request.epoch > durable && self.state_volume_is_full(node) {
+            self.coverage.count("a voter could not write its pledge");
+            self.agent(node).voter.withdraw_pledge(durable);
+            if self.mutant != Some(Mutant::WithdrawnPledgeReported) {
+                self.agent(node).releasing = false;
+                let refusal = Msg::Released {
+                    epoch: request.epoch,
+                    release: None,
+                    primary_wal: PrimaryWalReport::default(),
+                };
+                return self.send(node, request.requester, refusal);
+            }
+        } else if self.mutant != Some(Mutant::ReleaseNotDurable) {
             let pledge = self.nodes[node].disk.pledge.max(request.epoch);
             self.nodes[node].disk.pledge = pledge;
         }

@@ -31,6 +31,8 @@ pub enum Mutant {
     NoQuarantine,
     /// A pledge is not written to disk.
     ReleaseNotDurable,
+    /// A voter reports a pledge that it has withdrawn because the write failed.
+    WithdrawnPledgeReported,
     /// A voter releases before its promise has expired.
     ReleaseWhileBound,
     /// The lease holder keeps sending renewals after its lease has ended.
@@ -139,7 +141,7 @@ impl Mutant {
 
     /// Mutants that must be caught without the faults in `Fault::DEEP`, which affect disks, timelines and addresses.
     /// Their runs omit those faults, which would only make the triggering sequences rarer.
-    pub const PLAIN: [Mutant; 37] = [
+    pub const PLAIN: [Mutant; 38] = [
         Mutant::PromiseAsShortAsLease,
         Mutant::PromiseShortened,
         Mutant::DeadlineFromReply,
@@ -147,6 +149,7 @@ impl Mutant {
         Mutant::NoFenceAtLeaseEnd,
         Mutant::NoQuarantine,
         Mutant::ReleaseNotDurable,
+        Mutant::WithdrawnPledgeReported,
         Mutant::ReleaseWhileBound,
         Mutant::RenewAfterFence,
         Mutant::OldVotersDroppedEarly,
@@ -219,6 +222,9 @@ impl Mutant {
             | Mutant::HungStandbyShutdownIgnored
             | Mutant::RefusalCountsAsStartup
             | Mutant::FailoverNeedsSession => Some(&[Fault::StuckServer]),
+            Mutant::WithdrawnPledgeReported => {
+                Some(&[Fault::SlowDisk, Fault::SlowDisk, Fault::Datagrams, Fault::OneWay])
+            }
             Mutant::UnknownLagIsNone => Some(&[
                 Fault::PrimaryHostDown,
                 Fault::PrimaryHostDown,
