@@ -12,7 +12,7 @@ use std::path::Path;
 
 /// Mounts a tmpfs at `dir` on a node that has not started yet. The mount disappears on power-off. Reports a skip and
 /// returns false if mounting is not possible.
-async fn mount_tmpfs(node: &mut Node, dir: &Path, size: &str) -> Result<bool> {
+pub async fn mount_tmpfs(node: &mut Node, dir: &Path, size: &str) -> Result<bool> {
     node.power_on().await?;
     std::fs::create_dir_all(dir)?;
     let owner = OsUser::for_servers()?;
@@ -57,64 +57,6 @@ async fn copy_reports_full_disk_and_succeeds_after_resize() -> Result<()> {
         member_status["trouble"] == "",
         "the error was not cleared: {member_status}"
     );
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn agent_with_full_state_disk_exits_and_later_rejoins() -> Result<()> {
-    let lab = Lab::new()?;
-    let mut cluster = Cluster::builder(&lab, "logfull").timing("lan-fast").build()?;
-    let state = cluster.node("n1").config.node.state_dir.clone();
-    if !mount_tmpfs(cluster.node_mut("n1"), &state, "64m").await? {
-        return Ok(());
-    }
-    let mut fixture = Fixture::from_cluster(cluster).await?;
-    ensure!(
-        fixture.first_primary == "n1",
-        "the first node must be the initial primary"
-    );
-    let filler = state.join("filler");
-    let filler = filler.to_str().context("the path is not UTF-8")?;
-    let filled_at = Mono::now();
-    // `dd` is expected to fail once the disk is full.
-    let _ = run_on_host(
-        fixture.cluster.node("n1"),
-        "dd",
-        &["if=/dev/zero", &format!("of={filler}"), "bs=64k"],
-    );
-    let other_endpoint = fixture.cluster.node("n2").peer_address().to_string();
-    wait_until("the agent has exited", RECOVERY_TIMEOUT, || async {
-        // Each command appends an entry to the Raft log.
-        for command in ["pause", "resume"] {
-            fixture
-                .cluster
-                .pgctl(&["--endpoint", &other_endpoint, command])
-                .await?;
-        }
-        ensure!(
-            fixture.cluster.node("n1").agent_pid().is_none(),
-            "the agent is still running"
-        );
-        Ok(())
-    })
-    .await?;
-    let log = fixture.cluster.node("n1").log_tail(20);
-    ensure!(
-        log.contains("No space left on device") && !log.contains("panicked"),
-        "{log}"
-    );
-    fixture
-        .cluster
-        .pgctl_ok(&["--endpoint", &other_endpoint, "resume"])
-        .await?;
-    let new_primary = fixture.writable_after(filled_at).await?;
-    ensure!(
-        new_primary != "n1",
-        "a node without an agent reports that it is primary"
-    );
-    run_on_host(fixture.cluster.node("n1"), "rm", &[filler])?;
-    fixture.cluster.node_mut("n1").start().await?;
-    fixture.finish().await?;
     Ok(())
 }
 

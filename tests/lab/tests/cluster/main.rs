@@ -55,6 +55,7 @@ mod promotion;
 mod receipts;
 mod redaction;
 mod rejoin;
+mod repairs;
 mod repository_maintenance;
 mod requests;
 mod restored_tables;
