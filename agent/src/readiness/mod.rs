@@ -4,6 +4,7 @@
 //!
 //! * `server`: PostgreSQL's files, replay, slots and clients.
 //! * `local`: the state volume, the agent's own files, hooks, the virtual IP and the node's fencing mechanisms.
+//! * `ports`: whether the server can be reached at its advertised address.
 //! * `remote`: poolers and fence devices.
 //!
 //! Invariants:
@@ -11,6 +12,7 @@
 //! * The results of a group that has stopped publishing become unknown.
 
 mod local;
+mod ports;
 mod remote;
 mod results;
 mod server;
@@ -43,9 +45,10 @@ pub fn start(node: &Arc<Node>, file: &NodeFile, stop: &watch::Receiver<bool>) {
     if let Some((server, postgres)) = node.server.as_ref().zip(file.config.postgres.as_ref()) {
         spawn(
             node,
-            server::ServerGroup::new(&server.instance, &file.config, postgres),
+            server::ServerGroup::new(&server.instance, &file.config),
             stop,
         );
+        spawn(node, ports::PortChecks::new(postgres), stop);
         if !file.config.poolers.is_empty() {
             spawn(node, remote::PoolerChecks::new(&file.config.poolers), stop);
         }

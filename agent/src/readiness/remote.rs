@@ -12,9 +12,11 @@ use futures::future::join_all;
 use pg_client::Target;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 
+/// PgBouncer logs each failed login.
+const POOLER_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// How often a working fence device is queried. Management controllers are slow and have few sessions.
 const DEVICE_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a round may wait for fence devices. It must end before its results count as stale.
@@ -25,6 +27,8 @@ const PRIMARY_MAX_AGE: Duration = Duration::from_secs(1);
 pub(super) struct PoolerChecks {
     runtime: Handle,
     probes: Vec<PoolerProbe>,
+    /// The last failure, and when it occurred.
+    failure: Option<(Instant, Problem)>,
 }
 
 impl PoolerChecks {
@@ -32,6 +36,7 @@ impl PoolerChecks {
         PoolerChecks {
             runtime: Handle::current(),
             probes: consoles.iter().cloned().map(PoolerProbe::new).collect(),
+            failure: None,
         }
     }
 
@@ -60,7 +65,15 @@ impl Group for PoolerChecks {
 
     fn run(&mut self, _: &Arc<Node>, _: bool) -> Readiness {
         let mut readiness = Readiness::default();
-        readiness.record(Check::Poolers, self.check());
+        let recent = self
+            .failure
+            .take()
+            .filter(|(at, _)| at.elapsed() < POOLER_RETRY_INTERVAL);
+        self.failure = recent.or_else(|| self.check().err().map(|problem| (Instant::now(), problem)));
+        readiness.record(
+            Check::Poolers,
+            self.failure.clone().map_or(Ok(()), |(_, problem)| Err(problem)),
+        );
         readiness
     }
 }

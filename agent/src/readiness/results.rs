@@ -2,6 +2,7 @@
 
 use super::{local, server};
 use crate::driver::Clock;
+use agent_core::ids::NodeId;
 use agent_core::readiness::{Check, Problem, Readiness, ServerProfile, Settling};
 use agent_core::shared::Shared;
 use agent_core::time::MonoTime;
@@ -29,6 +30,8 @@ struct Inner {
     /// The checks whose failure has been logged.
     logged: Vec<Check>,
     profile: Option<Shared<ServerProfile>>,
+    /// See [`ServerProfile::unreachable`].
+    unreachable: Vec<(NodeId, String)>,
     recheck_requests: u64,
 }
 
@@ -96,6 +99,22 @@ impl Results {
 
     pub(super) fn set_profile(&self, profile: ServerProfile) {
         self.lock().profile = Some(profile.into());
+    }
+
+    pub(super) fn unreachable(&self) -> Vec<(NodeId, String)> {
+        self.lock().unreachable.clone()
+    }
+
+    pub(super) fn set_unreachable(&self, unreachable: Vec<(NodeId, String)>) {
+        let mut inner = self.lock();
+        if let Some(profile) = inner
+            .profile
+            .as_mut()
+            .filter(|profile| profile.unreachable != unreachable)
+        {
+            profile.unreachable.clone_from(&unreachable);
+        }
+        inner.unreachable = unreachable;
     }
 
     pub(super) fn recheck_requests(&self) -> u64 {

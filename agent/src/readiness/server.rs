@@ -1,36 +1,26 @@
 //! The takeover checks of a data node's server, and its comparison with the primary.
 
 use super::Group;
-use crate::config::{NodeConfig, Postgres};
+use crate::config::NodeConfig;
 use crate::driver::node::Node;
 use crate::integrations::HookEvent;
 use agent_core::cluster::ClusterState;
 use agent_core::readiness::{
-    Check, Problem, Readiness, ServerProfile, Verdict, check_integration, check_slots, is_compared_with,
+    Check, Problem, Readiness, ServerProfile, check_integration, check_slots, is_compared_with,
 };
 use agent_core::shared::Shared;
 use agent_core::view::{ClusterView, Server};
-use agent_ports::host_port::HostPort;
-use agent_postgres::{Cached, Instance, ReplayMonitor, ServerChecks};
-use std::io::ErrorKind;
-use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
+use agent_postgres::{Instance, ReplayMonitor, ServerChecks};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::runtime::Handle;
 
 pub(super) const NAME: &str = "ready-server";
-/// The server forks a process for each connection, and may log it.
-const CONNECT_INTERVAL: Duration = Duration::from_secs(10);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct ServerGroup {
     instance: Instance,
     runtime: Handle,
     checks: ServerChecks,
     replay: ReplayMonitor,
-    listen: SocketAddr,
-    advertise: HostPort,
-    listening: Cached<()>,
     /// The checks of the integrations that this node has configured to route clients.
     integrations: Vec<Check>,
     /// The last known profile of the primary. It remains the standard during a failover.
@@ -38,7 +28,7 @@ pub(super) struct ServerGroup {
 }
 
 impl ServerGroup {
-    pub(super) fn new(instance: &Instance, config: &NodeConfig, postgres: &Postgres) -> ServerGroup {
+    pub(super) fn new(instance: &Instance, config: &NodeConfig) -> ServerGroup {
         let has_promotion_hook = config
             .hooks
             .iter()
@@ -53,9 +43,6 @@ impl ServerGroup {
             runtime: Handle::current(),
             checks: ServerChecks::new(instance.clone(), Handle::current()),
             replay: ReplayMonitor::default(),
-            listen: postgres.listen,
-            advertise: postgres.advertise.clone(),
-            listening: Cached::new(CONNECT_INTERVAL),
             integrations: integrations.into_iter().flatten().collect(),
             primary: None,
         }
@@ -109,23 +96,6 @@ impl ServerGroup {
         readiness.record(Check::Replay, replay);
         readiness.record(Check::Slots, slots);
     }
-
-    fn check_address(&mut self, server: &Server, postmaster: Option<i32>) -> Verdict {
-        if !is_local(self.listen.ip()) {
-            return Err(Problem::failed(
-                format!(
-                    "the listen address {} is not assigned to this machine",
-                    self.listen.ip()
-                ),
-                "Restore the address, or correct \"postgres.listen\" in node.toml.",
-            ));
-        }
-        if !matches!(server, Server::Standby(_) | Server::Primary(_)) {
-            return Err(Problem::unknown("the server does not respond to queries"));
-        }
-        let connect = || check_advertised(self.listen, &self.advertise);
-        self.listening.get(postmaster, Vec::new, connect).copied()
-    }
 }
 
 impl Group for ServerGroup {
@@ -136,7 +106,6 @@ impl Group for ServerGroup {
     fn run(&mut self, node: &Arc<Node>, afresh: bool) -> Readiness {
         if afresh {
             self.checks.clear();
-            self.listening.clear();
         }
         let pg = node.observed.borrow().as_ref().map(|(_, pg)| pg.clone());
         let server = pg.as_ref().map_or(&Server::NoData, |pg| &pg.server);
@@ -149,10 +118,6 @@ impl Group for ServerGroup {
         for result in findings.readiness.results {
             readiness.record(result.check, result.outcome);
         }
-        readiness.record(
-            Check::Clients,
-            self.check_address(server, pg.as_ref().and_then(|pg| pg.postmaster_pid)),
-        );
         for check in [Check::Clients, Check::Libraries] {
             readiness.record(check, primary.clone().map(drop));
         }
@@ -166,6 +131,7 @@ impl Group for ServerGroup {
             preloaded: findings.preloaded,
             libraries: findings.libraries,
             integrations: self.integrations.clone(),
+            unreachable: node.readiness.unreachable(),
             ..clients.profile(&members.map(|(host, _)| host).collect::<Vec<_>>())
         };
         if let Some(primary) = known_primary {
@@ -183,38 +149,4 @@ impl Group for ServerGroup {
         node.readiness.set_profile(profile);
         readiness
     }
-}
-
-/// Returns whether this machine has the address `ip`, or may bind to it.
-fn is_local(ip: IpAddr) -> bool {
-    !UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
-}
-
-/// Connects to the advertised address if it belongs to this machine. Any other address, such as that of a NAT gateway,
-/// need not be reachable from here, so the listen address is tested instead.
-fn check_advertised(listen: SocketAddr, advertise: &HostPort) -> Verdict {
-    let failed = |why: String| {
-        Problem::failed(
-            format!("the server cannot be reached at its advertised address {advertise}: {why}"),
-            "Check \"postgres.listen\" and \"postgres.advertise\" in node.toml, name resolution, and the firewall.",
-        )
-    };
-    let resolved = (advertise.host.as_str(), advertise.port).to_socket_addrs();
-    // A name may be known only to other machines.
-    let mut targets: Vec<SocketAddr> = resolved
-        .into_iter()
-        .flatten()
-        .filter(|to| is_local(to.ip()))
-        .collect();
-    if targets.is_empty() {
-        targets.push(listen);
-    }
-    let mut verdict = Ok(());
-    for target in targets {
-        match TcpStream::connect_timeout(&target, CONNECT_TIMEOUT) {
-            Ok(_) => return Ok(()),
-            Err(error) => verdict = Err(failed(format!("could not connect to {target}: {error}"))),
-        }
-    }
-    verdict
 }

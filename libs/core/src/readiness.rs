@@ -13,7 +13,7 @@ mod settling;
 pub use clients::{ClientRules, EntryDigest, HbaEntry, IdentEntry, ServerProfile};
 pub use rules::{
     ReplayWait, VolumeSpace, check_fencing, check_integration, check_slots, check_stalled_replay,
-    check_state_volume, is_compared_with,
+    check_state_volume, is_compared_with, port_tester,
 };
 pub use settling::Settling;
 

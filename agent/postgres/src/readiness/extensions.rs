@@ -1,4 +1,5 @@
-//! Lists the libraries that the primary's C functions and logical replication slots use.
+//! Lists the libraries that the system catalogs name: those of the primary's C functions and logical replication slots,
+//! and those that are set for roles and databases.
 //!
 //! Functions are recorded per database, so a scan logs in to one database in each round. A library that the primary
 //! cannot load itself is not required of its successor.
@@ -6,6 +7,7 @@
 use super::libraries::{Library, Loader};
 use super::wait_for;
 use crate::{Instance, PgError};
+use agent_core::readiness::Problem;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -20,6 +22,25 @@ const DATABASES_SQL: &str =
 const LIBRARIES_SQL: &str = "SET lock_timeout = '1s'; \
     SELECT probin FROM pg_proc WHERE oid >= 16384 AND probin IS NOT NULL \
     UNION SELECT plugin::text FROM pg_get_replication_slots() WHERE plugin IS NOT NULL";
+
+const ROLE_SETTINGS_SQL: &str = "SELECT DISTINCT setting FROM pg_db_role_setting, unnest(setconfig) setting \
+    WHERE setting ~ '^(session|local)_preload_libraries=' ORDER BY 1";
+
+/// Returns the libraries without which some role could not log in to some database.
+pub(super) fn role_libraries(instance: &Instance, runtime: &Handle) -> Result<Vec<Library>, Problem> {
+    let instance = instance.clone();
+    let settings = wait_for(runtime, async move {
+        let queries = instance.control_queries();
+        queries
+            .control_values("read the settings of roles", ROLE_SETTINGS_SQL, SQL_TIMEOUT)
+            .await
+    })?;
+    let settings = settings.map_err(|error| Problem::unknown(error.to_string()))?;
+    let lists = settings.iter().filter_map(|setting| setting.split_once('='));
+    Ok(lists
+        .flat_map(|(parameter, list)| Library::listed(parameter, list))
+        .collect())
+}
 
 #[derive(Default)]
 pub(super) struct ExtensionScan {

@@ -13,7 +13,7 @@ use std::process::{Command, Output};
 /// The programs that a start, a rewind and a new copy need.
 const PROGRAMS: [&str; 3] = ["postgres", "pg_rewind", "pg_basebackup"];
 /// The parameters that list libraries.
-pub(super) const LIBRARY_PARAMETERS: [&str; 5] = [
+const LIBRARY_PARAMETERS: [&str; 5] = [
     "shared_preload_libraries",
     "session_preload_libraries",
     "local_preload_libraries",
@@ -77,6 +77,11 @@ impl Library {
     }
 
     fn listed_in(settings: &Settings, parameter: &str) -> Vec<Library> {
+        Library::listed(parameter, settings.get(parameter).unwrap_or_default())
+    }
+
+    /// Returns the libraries in `list`, a value of `parameter`.
+    pub(super) fn listed(parameter: &str, list: &str) -> Vec<Library> {
         let library = |name: String| Library {
             name: match parameter == "local_preload_libraries" && !name.contains('/') {
                 true => format!("$libdir/plugins/{name}"),
@@ -85,8 +90,7 @@ impl Library {
             needed_by: format!("\"{parameter}\" lists"),
             is_preloaded: parameter == "shared_preload_libraries",
         };
-        let names = split_list(settings.get(parameter).unwrap_or_default());
-        names.into_iter().map(library).collect()
+        split_list(list).into_iter().map(library).collect()
     }
 
     fn failed(&self, why: &str) -> Problem {

@@ -28,7 +28,7 @@ use crate::configuration::user_settings::OperatorSettings;
 use agent_core::readiness::{Check, ClientRules, Problem, Readiness, ServerProfile, Verdict};
 use agent_core::view::Server;
 use extensions::ExtensionScan;
-use libraries::{LIBRARY_PARAMETERS, Library, Loader};
+use libraries::{Library, Loader};
 use running_server::ServerFacts;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -39,12 +39,19 @@ use trial_start::Trial;
 
 /// How often a check is repeated although none of its files has changed.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(300);
+/// How often the settings of roles and databases are read. No file reflects their changes promptly.
+const ROLE_SETTINGS_INTERVAL: Duration = Duration::from_secs(4);
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(8);
 const PROGRAM_POLL: Duration = Duration::from_millis(5);
 
-/// The settings in the configuration files, by lowercase name.
+/// The settings that the next start would use.
 #[derive(Debug, Clone, Default)]
-struct Settings(BTreeMap<String, String>);
+struct Settings {
+    /// The values by lowercase name.
+    values: BTreeMap<String, String>,
+    /// Those that are wanted, but are not in the files because the server has failed to start with them.
+    withheld: BTreeMap<String, String>,
+}
 
 impl Settings {
     fn read(data_dir: &Path) -> Settings {
@@ -52,12 +59,15 @@ impl Settings {
         let lines = files
             .into_iter()
             .flat_map(|name| setting_lines(&data_dir.join(name)));
-        Settings(lines.map(|line| (line.name, line.value)).collect())
+        Settings {
+            values: lines.map(|line| (line.name, line.value)).collect(),
+            withheld: BTreeMap::new(),
+        }
     }
 
     /// Returns the value of `name`, unless it is unset or empty.
     fn get(&self, name: &str) -> Option<&str> {
-        self.0
+        self.values
             .get(name)
             .map(String::as_str)
             .filter(|value| !value.is_empty())
@@ -89,6 +99,7 @@ pub struct ServerChecks {
     certificate: Cached<()>,
     facts: Cached<ServerFacts>,
     libraries: Cached<()>,
+    role_libraries: Cached<Vec<Library>>,
     extensions: ExtensionScan,
     /// The value of `$libdir`, once a running server has reported it.
     library_dir: Option<PathBuf>,
@@ -116,6 +127,7 @@ impl ServerChecks {
             certificate: Cached::new(RECHECK_INTERVAL / 10),
             facts: Cached::new(RECHECK_INTERVAL),
             libraries: Cached::new(RECHECK_INTERVAL),
+            role_libraries: Cached::new(ROLE_SETTINGS_INTERVAL),
             extensions: ExtensionScan::default(),
             library_dir: None,
         }
@@ -147,7 +159,9 @@ impl ServerChecks {
             }
             return findings;
         }
-        let settings = self.read_settings();
+        let mut settings = self.read_settings();
+        settings.withheld = self.withheld_settings();
+        settings.values.extend(settings.withheld.clone());
         readiness.record(
             Check::DataDirectory,
             directories::check(&self.instance, &settings),
@@ -165,13 +179,20 @@ impl ServerChecks {
             Check::Configuration,
             trial.and_then(|trial| trial.check_memory(&settings)),
         );
-        let (wanted, withheld) = self.with_withheld_settings(&settings);
-        readiness.record(Check::Configuration, withheld);
         let facts = self.query_server(matches!(server, Server::Standby(_) | Server::Primary(_)));
         readiness.record(Check::Configuration, facts.clone().map(drop));
-        let mut needed = Library::configured(&wanted);
+        let mut needed = Library::configured(&settings);
         needed.extend(primary.map(Library::of_primary).unwrap_or_default());
-        readiness.record(Check::Libraries, self.check_libraries(&wanted, &needed));
+        if facts.is_ok() {
+            let query = || extensions::role_libraries(&self.instance, &self.runtime);
+            needed.extend(
+                self.role_libraries
+                    .get((), Vec::new, query)
+                    .cloned()
+                    .unwrap_or_default(),
+            );
+        }
+        readiness.record(Check::Libraries, self.check_libraries(&settings, &needed));
         if let Ok(facts) = facts {
             if let (Server::Primary(_), Ok(loader)) = (server, self.loader(&settings)) {
                 self.extensions.advance(&self.runtime, &loader, &facts.preloaded);
@@ -180,6 +201,7 @@ impl ServerChecks {
             findings.preloaded = facts.preloaded;
             findings.clients = Some(ClientRules {
                 tls: settings.is_on("ssl"),
+                read_only: settings.is_on("default_transaction_read_only"),
                 verifies_clients: settings.is_on("ssl") && settings.get("ssl_ca_file").is_some(),
                 ..facts.clients
             });
@@ -219,7 +241,11 @@ impl ServerChecks {
 
     fn trial_start(&mut self, settings: &Settings) -> Result<Trial, Problem> {
         let instance = &self.instance;
-        let key = (self.settings.fingerprint(), self.binaries.fingerprint());
+        let key = (
+            self.settings.fingerprint(),
+            self.binaries.fingerprint(),
+            &settings.withheld,
+        );
         self.trial
             .get(key, Vec::new, || trial_start::run(instance, settings))
             .cloned()
@@ -262,36 +288,22 @@ impl ServerChecks {
             .copied()
     }
 
-    /// If the server failed to start with the operator's settings and runs with earlier ones, returns `settings` with
-    /// the wanted libraries, and a failure if other wanted settings are withheld.
-    fn with_withheld_settings(&self, settings: &Settings) -> (Settings, Verdict) {
-        let (mut settings, mut verdict) = (settings.clone(), Ok(()));
-        let user_settings = self.instance.user_settings();
-        let Some((why, conf)) = user_settings
-            .withheld_settings()
-            .zip(self.instance.conf_state().last_conf())
-        else {
-            return (settings, verdict);
+    /// Returns the operator's settings that the files lack because the server has failed to start with them.
+    fn withheld_settings(&self) -> BTreeMap<String, String> {
+        let Some(conf) = self.instance.conf_state().last_conf() else {
+            return BTreeMap::new();
         };
         let (config, applied) = (
             self.instance.config(),
-            user_settings.operator_settings(&conf).parameters,
+            self.instance.user_settings().operator_settings(&conf),
         );
-        for (name, value) in
-            OperatorSettings::merged(&conf.settings, &config.parameters, &config.hba).parameters
-        {
-            if applied.get(&name) == Some(&value) {
-                continue;
-            }
-            let name = name.to_ascii_lowercase();
-            if name == "dynamic_library_path" || LIBRARY_PARAMETERS.contains(&name.as_str()) {
-                settings.0.insert(name, value);
-            } else {
-                let remedy = "Fix the cause or change the settings, then run \"pgctl restart --pending\".";
-                verdict = Err(Problem::failed(why.clone(), remedy));
-            }
-        }
-        (settings, verdict)
+        let wanted = OperatorSettings::merged(&conf.settings, &config.parameters, &config.hba).parameters;
+        let withheld = wanted
+            .into_iter()
+            .filter(|(name, value)| applied.parameters.get(name) != Some(value));
+        withheld
+            .map(|(name, value)| (name.to_ascii_lowercase(), value))
+            .collect()
     }
 }
 

@@ -7,6 +7,7 @@
 
 use super::{Settings, run_program};
 use crate::configuration::check::ScratchDir;
+use crate::configuration::conf_text::quote_setting;
 use crate::configuration::config_errors::parse_problems;
 use crate::data_directory::control_file;
 use crate::{Instance, PgError};
@@ -20,6 +21,8 @@ use std::process::Command;
 const MEMORY_SIZE_VERSION: u32 = 15;
 /// The error with which a trial on an earlier version ends once it has accepted the files.
 const END_OF_TRIAL: &str = "could not open directory \"pg_notify\"";
+/// The configuration file that adds the withheld settings to the real one.
+const WITHHELD_FILE: &str = "withheld.conf";
 /// The parameters that name TLS files, with their defaults.
 const TLS_FILES: [(&str, Option<&str>); 6] = [
     ("ssl_cert_file", Some("server.crt")),
@@ -60,8 +63,8 @@ enum Attempt {
 /// Fails if PostgreSQL rejects the settings.
 pub(super) fn run(instance: &Instance, settings: &Settings) -> Result<Trial, Problem> {
     // Either volume may be full.
-    let dir = prepare(instance, &std::env::temp_dir())
-        .or_else(|_| prepare(instance, &instance.config().socket_dir))
+    let dir = prepare(instance, settings, &std::env::temp_dir())
+        .or_else(|_| prepare(instance, settings, &instance.config().socket_dir))
         .map_err(|error| Problem::unknown(error.to_string()))?;
     let mut tls = Ok(());
     if settings.is_on("ssl") && settings.get("ssl_passphrase_command").is_some() {
@@ -84,7 +87,7 @@ pub(super) fn run(instance: &Instance, settings: &Settings) -> Result<Trial, Pro
     }
 }
 
-fn prepare(instance: &Instance, parent: &Path) -> Result<ScratchDir, PgError> {
+fn prepare(instance: &Instance, settings: &Settings, parent: &Path) -> Result<ScratchDir, PgError> {
     let (dir, data_dir) = (ScratchDir::create_in(parent)?, instance.data_dir());
     let fill = || {
         os_account::create_dir_all(dir.0.join("global"))?;
@@ -93,6 +96,14 @@ fn prepare(instance: &Instance, parent: &Path) -> Result<ScratchDir, PgError> {
             data_dir.join("postgresql.auto.conf"),
             dir.0.join("postgresql.auto.conf"),
         )?;
+        let main_file = data_dir.join("postgresql.conf").display().to_string();
+        let withheld = settings
+            .withheld
+            .iter()
+            .map(|(name, value)| (name.as_str(), value));
+        let lines = [("include", &main_file)].into_iter().chain(withheld);
+        let lines = lines.map(|(name, value)| format!("{name} = {}\n", quote_setting(value)));
+        os_account::write(dir.0.join(WITHHELD_FILE), lines.collect::<String>())?;
         let control = os_account::managed::read(control_file::path_in(data_dir))?;
         os_account::write(control_file::path_in(&dir.0), control)
     };
@@ -134,10 +145,11 @@ fn command(instance: &Instance, dir: &Path, settings: &Settings, with_tls: bool)
         options.extend(["shared_buffers=1MB", "wal_buffers=32kB", "huge_pages=off"].map(str::to_owned));
     }
     options.push(format!("data_directory={}", dir.display()));
-    options.push(format!(
-        "config_file={}",
-        data_dir.join("postgresql.conf").display()
-    ));
+    let config_file = match settings.withheld.is_empty() {
+        true => data_dir.join("postgresql.conf"),
+        false => dir.join(WITHHELD_FILE),
+    };
+    options.push(format!("config_file={}", config_file.display()));
     if with_tls {
         // Without a command, OpenSSL would ask the terminal for the passphrase of an encrypted key.
         options.push("ssl_passphrase_command=false".to_owned());

@@ -6,6 +6,7 @@
 //! Invariant: no secret enters a digest.
 
 use super::{Check, Problem, Verdict};
+use crate::ids::NodeId;
 use crate::redact::is_secret_name;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -21,6 +22,8 @@ pub struct ServerProfile {
     pub hba: Vec<EntryDigest>,
     pub ident: Vec<EntryDigest>,
     pub tls: bool,
+    /// Whether `default_transaction_read_only` is on.
+    pub read_only: bool,
     pub verifies_clients: bool,
     pub max_connections: u32,
     /// The running server's `shared_preload_libraries`.
@@ -29,6 +32,8 @@ pub struct ServerProfile {
     pub libraries: Vec<String>,
     /// The checks of the integrations that route clients to the node.
     pub integrations: Vec<Check>,
+    /// The members whose servers the node could not connect to, each with the error.
+    pub unreachable: Vec<(NodeId, String)>,
 }
 
 /// One entry of `pg_hba.conf` or `pg_ident.conf`.
@@ -67,6 +72,8 @@ pub struct ClientRules {
     pub hba: Vec<HbaEntry>,
     pub ident: Vec<IdentEntry>,
     pub tls: bool,
+    /// Whether `default_transaction_read_only` is on.
+    pub read_only: bool,
     /// Whether `ssl_ca_file` is set.
     pub verifies_clients: bool,
     pub max_connections: u32,
@@ -80,6 +87,7 @@ impl ClientRules {
             hba: self.hba.iter().map(|entry| entry.digest(members)).collect(),
             ident: self.ident.iter().map(IdentEntry::digest).collect(),
             tls: self.tls,
+            read_only: self.read_only,
             verifies_clients: self.verifies_clients,
             max_connections: self.max_connections,
             ..ServerProfile::default()
@@ -101,6 +109,12 @@ impl ClientRules {
             return Err(Problem::failed(
                 "\"ssl_ca_file\" is set on the primary but not on this node, which cannot verify client certificates",
                 "Set \"ssl_ca_file\" on this node, and run \"pgctl reload\".",
+            ));
+        }
+        if self.read_only && !primary.read_only {
+            return Err(Problem::failed(
+                "\"default_transaction_read_only\" is on on this node, which would reject writes after a promotion",
+                "Remove the setting from this node's configuration, and run \"pgctl reload\".",
             ));
         }
         require_entries("pg_hba.conf", &own.hba, &primary.hba)?;

@@ -23,6 +23,18 @@ pub fn is_compared_with(state: &ClusterState, node: NodeId, primary: NodeId) -> 
     node != primary && state.no_failover_reason(node).is_none()
 }
 
+/// Returns the node that tests whether the server of `node` is reachable from another machine. The primary tests its
+/// possible successors, and the first of them tests the primary.
+#[must_use]
+pub fn port_tester(state: &ClusterState, node: NodeId) -> Option<NodeId> {
+    let primary = state.holder?;
+    if node != primary {
+        return is_compared_with(state, node, primary).then_some(primary);
+    }
+    let mut others = state.data_members().map(|(other, _)| other);
+    others.find(|other| is_compared_with(state, *other, primary))
+}
+
 /// What the startup process of a standby is doing while its replay position does not change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplayWait {

@@ -74,6 +74,7 @@ mod stuck_servers;
 mod suspension;
 mod switchover;
 mod tablespaces;
+mod takeover_checks;
 mod timelines;
 mod two_repositories;
 mod upgrade_failovers;

@@ -1,0 +1,130 @@
+//! Checks that servers can be reached at their advertised addresses.
+//!
+//! A standby streams over an outbound connection, so only another machine notices a firewall in front of its port. Each
+//! server is therefore tested by one other node, which returns the result in its report.
+
+use super::Group;
+use crate::config::Postgres;
+use crate::driver::node::Node;
+use agent_core::cluster::ClusterState;
+use agent_core::ids::NodeId;
+use agent_core::readiness::{Check, Problem, Readiness, Verdict, port_tester};
+use agent_core::view::{ClusterView, NodeReport, Server};
+use agent_postgres::Cached;
+use std::io::{self, ErrorKind};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The server forks a process for each connection, and may log it.
+const CONNECT_INTERVAL: Duration = Duration::from_secs(3);
+/// Long enough for one retransmission.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
+const MAX_REPORT_AGE: Duration = Duration::from_secs(2);
+
+pub(super) struct PortChecks {
+    listen: SocketAddr,
+    unreachable: Cached<Vec<(NodeId, String)>>,
+}
+
+impl PortChecks {
+    pub(super) fn new(postgres: &Postgres) -> PortChecks {
+        PortChecks {
+            listen: postgres.listen,
+            unreachable: Cached::new(CONNECT_INTERVAL),
+        }
+    }
+
+    /// Connects to the running servers that this node tests, and returns the errors.
+    fn test_others(
+        &mut self,
+        node: &Node,
+        state: &ClusterState,
+        view: &ClusterView,
+    ) -> Vec<(NodeId, String)> {
+        let is_tested = |other: NodeId| {
+            let report = view.fresh(other, node.clock.now(), MAX_REPORT_AGE);
+            port_tester(state, other) == Some(node.id()) && report.is_some_and(|report| is_running(report))
+        };
+        let tested = state.data_members().filter(|(other, _)| is_tested(*other));
+        let targets: Vec<_> = tested
+            .filter_map(|(other, member)| Some((other, member.server()?)))
+            .collect();
+        let test = || {
+            let failure = |(other, address): &(NodeId, (&str, u16))| {
+                Some((*other, connect(*address).err()?.to_string()))
+            };
+            Ok(targets.iter().filter_map(failure).collect())
+        };
+        self.unreachable
+            .get(&targets, Vec::new, test)
+            .cloned()
+            .unwrap_or_default()
+    }
+
+    /// Checks that the server could bind its address again.
+    fn check_listen_address(&self) -> Verdict {
+        let ip = self.listen.ip();
+        if !UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable) {
+            return Ok(());
+        }
+        Err(Problem::failed(
+            format!("the listen address {ip} is not assigned to this machine"),
+            "Restore the address, or correct \"postgres.listen\" in node.toml.",
+        ))
+    }
+}
+
+impl Group for PortChecks {
+    fn name(&self) -> &'static str {
+        "ready-ports"
+    }
+
+    fn run(&mut self, node: &Arc<Node>, _: bool) -> Readiness {
+        let (state, view) = (node.consensus.state(), node.reports.view());
+        node.readiness
+            .set_unreachable(self.test_others(node, &state, &view));
+        let mut readiness = Readiness::default();
+        readiness.record(Check::Clients, self.check_listen_address());
+        readiness.record(Check::Clients, check_own_port(node, &state).map_or(Ok(()), Err));
+        readiness
+    }
+}
+
+/// Returns the failure that the tester of this node reports, if any.
+fn check_own_port(node: &Node, state: &ClusterState) -> Option<Problem> {
+    let (tester, view) = (port_tester(state, node.id())?, node.reports.view());
+    let profile = view
+        .fresh(tester, node.clock.now(), MAX_REPORT_AGE)?
+        .profile
+        .as_ref()?;
+    let (_, error) = profile
+        .unreachable
+        .iter()
+        .find(|(other, _)| *other == node.id())?;
+    let (host, port) = state.members.get(&node.id())?.server()?;
+    Some(Problem::failed(
+        format!(
+            "node \"{}\" could not connect to this server at {host} port {port}: {error}",
+            state.name_of(tester)
+        ),
+        "Check the firewall, name resolution, and \"postgres.listen\" and \"postgres.advertise\" in node.toml.",
+    ))
+}
+
+fn is_running(report: &NodeReport) -> bool {
+    let server = report.pg.as_ref().map(|pg| &pg.server);
+    matches!(server, Some(Server::Standby(_) | Server::Primary(_)))
+}
+
+/// Opens a TCP connection to any of the host's addresses, and closes it.
+fn connect(address: (&str, u16)) -> io::Result<()> {
+    let mut last_error = ErrorKind::AddrNotAvailable.into();
+    for target in address.to_socket_addrs()? {
+        match TcpStream::connect_timeout(&target, CONNECT_TIMEOUT) {
+            Ok(_) => return Ok(()),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
+}
