@@ -6,6 +6,7 @@ use agent_core::decide::node::{NodeAction, NodeView, decide, decide_while_busy, 
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::pg::ControlState::{self, InArchiveRecovery, InProduction};
 use agent_core::pg::{SystemId, TimelineId};
+use agent_core::probe_results::Disk;
 use agent_core::time::{MonoTime, WallTime};
 use agent_core::view::{PgObservation, Server, ServerPhase};
 use std::time::Duration;
@@ -207,6 +208,38 @@ fn primary_without_a_first_commit_yields_only_to_a_successor() {
     let mut in_use = view(30);
     in_use.pg.probes.client_served_ms_ago = Some(100);
     assert_eq!(released(&in_use), None);
+}
+
+#[test]
+fn primary_that_lacks_synchronous_standbys_does_not_pass_the_problem_on() {
+    let mut state = granted(2);
+    state.sync.iter_mut().for_each(|rule| rule.k = 2);
+    let mut view = stalled(N1, &state, primary(at(2, 300), 100, 1, &[]), 30);
+    assert!(released(&view).is_some());
+    view.peers.pop();
+    assert_eq!(released(&view), None);
+}
+
+#[test]
+fn promotion_that_hangs_on_its_disk_yields() {
+    let state = granted(3);
+    let mut pg = standby(at(2, 300), false);
+    let mut disk = Disk::default();
+    disk.write_probe.silent_ms = 19_000;
+    pg.probes.disks = vec![disk];
+    let rule = |seconds| decide_while_busy(&stalled(N1, &state, pg.clone(), seconds), "a promotion").rule;
+    assert_eq!(rule(19), "server-at-work");
+    assert_eq!(rule(20), "disk-stalls");
+}
+
+#[test]
+fn tolerated_health_problem_does_not_protect_a_primary_of_an_earlier_epoch() {
+    let state = granted(3);
+    let mut view = node_view(N1, &state, primary(at(2, 300), 100, 1, &[]));
+    view.peers.clear();
+    view.pg.probes.kept.silent_ms = 60_000;
+    view.pg.probes.fresh.silent_ms = 60_000;
+    assert_eq!(decide(&view).rule, "not-promoted-under-this-epoch");
 }
 
 #[test]

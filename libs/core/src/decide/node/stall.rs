@@ -10,6 +10,8 @@ use crate::view::{PgObservation, Server, ServerPhase};
 use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
 
+/// How long the lease holder's start, replay or preparation of a promotion may make no progress.
+pub(super) const STEP_STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a starting server may wait for WAL before it is restarted with an upstream that has that WAL.
 pub(super) const WAL_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -19,6 +19,8 @@ pub(super) enum NoSuccessor {
     NoneEligible,
     #[error("the other nodes may lack acknowledged commits")]
     CommitsMayBeMissing,
+    #[error("too few synchronous standbys are running for any primary to commit")]
+    TooFewStandbys,
     #[error("the most advanced standby, \"{name}\", is {} behind", describe_lag(*.bytes))]
     Lagging { name: String, bytes: Option<u64> },
 }

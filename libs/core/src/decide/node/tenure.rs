@@ -10,6 +10,7 @@
 //! * An operator's request applies in every state, and needs no session on the server.
 //! * A server that may be serving clients is never stopped merely because the agent cannot observe it.
 
+use super::stall::STEP_STALL_TIMEOUT;
 use super::successor::{NoSuccessor, successor};
 use super::{Decision, NodeAction, NodeView, fenced, restarts, unhealthy};
 use crate::cluster::{SitePhase, SwitchoverPhase};
@@ -19,8 +20,6 @@ use crate::units::HumanDuration;
 use crate::view::{NodeReport, PrimaryView, Server, ServerPhase, StandbyView, WatchdogState};
 use std::time::Duration;
 
-/// How long a start, a replay or the preparation of a promotion may make no progress.
-const STEP_STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a promoted server may wait for its first commit while no standby is catching up.
 const FIRST_COMMIT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// A streaming standby that lags by more bytes than this is still catching up.
@@ -104,12 +103,15 @@ pub(super) fn assess(view: &NodeView<'_>, operation: Option<&str>) -> Option<Ten
     if !holds_epoch(view) {
         return None;
     }
-    let tenure = requested_release(view)
-        .or_else(|| planned_stop(view, operation))
-        .or_else(|| health_problem(view))
-        .or_else(|| operation.map(step))
-        .unwrap_or_else(|| by_server_state(view));
-    Some(tenure)
+    let requested = requested_release(view).or_else(|| planned_stop(view, operation));
+    if requested.is_some() {
+        return requested;
+    }
+    // The server's state comes first. A health problem may be tolerated, which must not hide a reason to release.
+    Some(match operation.map_or_else(|| by_server_state(view), step) {
+        kept @ Tenure::Keep(_) => health_problem(view).unwrap_or(kept),
+        ended @ (Tenure::ShutDown { .. } | Tenure::Release { .. }) => ended,
+    })
 }
 
 fn holds_epoch(view: &NodeView<'_>) -> bool {
@@ -396,7 +398,21 @@ fn when_primary(view: &NodeView<'_>, primary: &PrimaryView) -> Tenure {
         "the first commit of the new primary was not acknowledged within {}",
         HumanDuration(FIRST_COMMIT_STALL_TIMEOUT)
     );
+    if lacks_synchronous_standbys(view) {
+        let why = NoSuccessor::TooFewStandbys;
+        return Tenure::Keep(Justification::NoSuccessor { problem, why });
+    }
     release_to_successor(view, "holder-stalls", problem)
+}
+
+/// Returns whether fewer standbys are running than a commit needs. Any other primary would then wait too.
+fn lacks_synchronous_standbys(view: &NodeView<'_>) -> bool {
+    let running = view.peers.iter().filter(|peer| {
+        let server = peer.pg.as_ref().map(|pg| &pg.server);
+        matches!(server, Some(Server::Standby(_))) && view.state.may_be_synchronous(peer.node)
+    });
+    let required = view.state.sync_rule().map_or(0, |rule| rule.k);
+    running.count() < required as usize
 }
 
 /// Returns whether a standby has WAL to replay or receive before it can acknowledge a commit of any primary.

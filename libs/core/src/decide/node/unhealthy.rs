@@ -12,6 +12,7 @@
 //! The agent takes no action while the cluster is paused or the node is in maintenance, because an operator may be
 //! working on the server.
 
+use super::stall::STEP_STALL_TIMEOUT;
 use super::successor::successor;
 use super::{NodeAction, NodeView};
 use crate::cluster::{Command, Switchover};
@@ -57,8 +58,13 @@ pub(super) fn fatal_problem(view: &NodeView<'_>) -> Option<(&'static str, String
         Server::Starting {
             phase: ServerPhase::RefusingAgent,
         } => true,
-        // Recovery can saturate a disk, and has its own measure of progress.
-        Server::Standby(_) | Server::Starting { .. } => return None,
+        // Recovery can saturate a disk, so a stall counts only if recovery makes no progress either.
+        Server::Standby(_) | Server::Starting { .. } => {
+            if view.memory.stall.stalled_for(view.now) < STEP_STALL_TIMEOUT {
+                return None;
+            }
+            false
+        }
         Server::NoData | Server::Unusable { .. } | Server::Down | Server::Busy { .. } => false,
     };
     if let Some((path, why)) = stalled_disk(view) {
