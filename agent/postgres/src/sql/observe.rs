@@ -25,7 +25,7 @@ use agent_core::pg::{Position, TimelineId};
 use agent_core::view::{MissingSlots, PgObservation, Server, ServerPhase};
 use futures::FutureExt;
 use phase::{PostmasterStatus, Unanswered};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -435,7 +435,8 @@ impl Observer<'_> {
     async fn observe_disk(self) -> DiskObservation {
         let instance = self.instance.clone();
         let postmaster = self.instance.process().pid();
-        let observed = self.with_disk_timeout(move || {
+        let observed = self
+            .with_disk_timeout(move || {
                 let data_dir = &instance.config().data_dir;
                 // Read the status first, so that the control file is at least as new.
                 let postmaster_status = postmaster.and_then(|pid| PostmasterStatus::read(data_dir, pid));
@@ -445,11 +446,7 @@ impl Observer<'_> {
                 // A running server's data directory gets an ID if it has none. The remaining fields describe a stopped
                 // one.
                 if let Some(pid) = postmaster {
-                    let data_identity = data_id::ensure(data_dir).unwrap_or_else(|error| {
-                        tracing::warn!(%error, "could not write the identity marker of the data directory; the node does \
-                             not count as in sync");
-                        data_id::read(data_dir)
-                    });
+                    let data_identity = identity_of_running_server(data_dir, control.is_some());
                     return DiskObservation {
                         control,
                         data_identity,
@@ -531,4 +528,19 @@ impl Observer<'_> {
         };
         tokio::time::timeout(DISK_TIMEOUT, access).await.ok().flatten()
     }
+}
+
+/// Returns the identity of a running server's data directory, and assigns one if it has none. Nothing is written to a
+/// directory without a control file: it may have been emptied, and must stay empty to be replaced by a new copy.
+fn identity_of_running_server(data_dir: &Path, has_control_file: bool) -> DataIdentity {
+    if !has_control_file {
+        return data_id::read(data_dir);
+    }
+    data_id::ensure(data_dir).unwrap_or_else(|error| {
+        tracing::warn!(
+            %error,
+            "could not write the identity marker of the data directory; the node does not count as in sync"
+        );
+        data_id::read(data_dir)
+    })
 }
