@@ -5,7 +5,9 @@
 //! that can confirm a commit.
 
 use super::handover_checks::has_failed_checks;
-use super::{ClusterState, MemberKind, PrimaryCondition, SyncMode, check_clients_can_follow};
+use super::{
+    ClusterState, MemberKind, PrimaryCondition, SwitchoverPhase, SyncMode, check_clients_can_follow,
+};
 use crate::ids::NodeId;
 use crate::view::{ClusterView, SLOT_PREFIX, Server, StandbyView};
 use std::cmp::Reverse;
@@ -266,6 +268,16 @@ pub fn choose_target(
             },
             hint: "Specify a target with --to, or check \"pgctl explain\".".to_owned(),
         })
+}
+
+impl ClusterState {
+    /// Returns whether a switchover has ordered the primary on `node` to stop, and has not chosen its successor yet.
+    #[must_use]
+    pub fn is_stopped_by_switchover(&self, node: NodeId) -> bool {
+        self.switchover.as_ref().is_some_and(|running| {
+            (running.from, running.epoch, running.phase) == (node, self.epoch, SwitchoverPhase::Stopping)
+        })
+    }
 }
 
 impl super::Switchover {

@@ -409,3 +409,33 @@ fn blocker_names_the_check_and_its_end() {
     let logged = blockers.filter(|(second, it)| log.record(Some(it), MonoTime(second * 1_000)).is_some());
     assert_eq!(logged.map(|(second, _)| second).collect::<Vec<_>>(), [1, 6, 8]);
 }
+
+#[test]
+fn async_switchover_waits_for_the_commits_of_a_killed_primary() {
+    for (id, expected) in [("planned", Next::Wait), ("machine-stops", Next::Grant(N2))] {
+        let mut state = cluster(SyncMode::Async, 0, &[]);
+        let (request, time) = (request(id), WallTime(0));
+        let start = Command::StartSwitchover {
+            request: request.clone(),
+            to: N2,
+            at: time,
+        };
+        state.apply(&start).expect("accepted");
+        let stop = Command::StopForSwitchover { request, at: time };
+        state.apply(&stop).expect("accepted");
+        let mut view = pledged(&state, &[(N2, 300), (N3, 300)]);
+        let mut killed = down();
+        killed.data = data_id(N1);
+        view.reports.reports.insert(N1, (NOW, report(N1, killed).into()));
+        let estimate = PrimaryWalEstimate {
+            end: Some(at(2, 400)),
+            reported_at: Some(MonoTime(4_000)),
+            renewed_at: Some(MonoTime(4_200)),
+        };
+        view.memory
+            .primary_wal
+            .merge(estimate.report(MonoTime(9_000)), NOW);
+        pass(&mut view, 600);
+        assert_eq!(next(&mut view), expected, "{id}");
+    }
+}

@@ -195,6 +195,9 @@ fn grant_or_wait(
     if let Some(reason) = missing_watchdog(view, change.to) {
         return catch_up(None).unwrap_or_else(|| wait("wait-for-a-watchdog", vec![reason]));
     }
+    if let Some(reason) = switchover_would_lose_commits(view, round, &change) {
+        return wait("wait-for-the-old-primary", vec![reason]);
+    }
     if let Some((rule, node)) = awaited_node(view, round, &change) {
         let reason = Reason::blocked(
             "target-is-furthest",
@@ -259,7 +262,7 @@ fn awaited_node(
     if let Some(node) = candidate::primary_after_aborted_restore(view).filter(is_missing) {
         return Some(("wait-for-the-logical-slots", node));
     }
-    // A switchover promises to lose nothing, so it allows for the crash recovery of a primary that had to be killed.
+    // A switchover allows for the crash recovery of a primary that has failed meanwhile.
     let holder_limit = match view.state.switchover {
         Some(_) => Duration::from_millis(view.state.settings.switchover_deadline_ms),
         None => WAIT_FOR_TARGET,
@@ -280,6 +283,29 @@ fn awaited_node(
     Some(("wait-for-the-target", target))
 }
 
+/// Blocks `change` if a switchover had to kill the primary, and only that node may have the last commits. A switchover
+/// promises to lose nothing, so it waits without a time limit for the node to recover and supply them.
+fn switchover_would_lose_commits(
+    view: &CoordinatorView<'_>,
+    round: &ReleaseRound,
+    change: &EpochChange,
+) -> Option<Reason> {
+    let holder = returning_holder(view, change).filter(|node| round.position_of(*node).is_none())?;
+    let is_voluntary =
+        view.state.is_stopped_by_switchover(holder) && !view.state.switchover.as_ref()?.is_emergency();
+    (is_voluntary && change.cause != Cause::ManualFailover).then(|| {
+        let (from, to) = (view.name(holder), view.name(change.to));
+        Reason::blocked(
+            "target-is-furthest",
+            format!("node \"{from}\" did not shut down cleanly, and may have commits that node \"{to}\" lacks"),
+            format!(
+                "The switchover continues once PostgreSQL has started on node \"{from}\". If it cannot start, fix the \
+                 cause or run \"pgctl failover --to {to} --accept-data-loss\"."
+            ),
+        )
+    })
+}
+
 /// Returns the target of a switchover that has stopped the primary.
 fn switchover_target(view: &CoordinatorView<'_>, change: &EpochChange) -> Option<NodeId> {
     let target = view
@@ -298,7 +324,7 @@ fn switchover_target(view: &CoordinatorView<'_>, change: &EpochChange) -> Option
 fn returning_holder(view: &CoordinatorView<'_>, change: &EpochChange) -> Option<NodeId> {
     let holder = change.receipt?.node;
     let pg = view.fresh_report(holder)?.pg.as_ref()?;
-    let restarts = view.state.pause.is_none()
+    let restarts = (view.state.pause.is_none() || view.state.is_stopped_by_switchover(holder))
         && !view.state.fenced.contains_key(&holder)
         && view.state.was_granted_with(pg.data)
         && !matches!(pg.server, Server::NoData | Server::Unusable { .. });

@@ -12,7 +12,9 @@ pub(super) fn restrict(view: &NodeView<'_>, decision: Decision<NodeAction>) -> D
         return decision;
     };
     let stops_standby = decision.actions.iter().any(NodeAction::stops_standby);
-    let may_start = view.memory.stopped_by_agent || restarts::is_this_nodes_turn(view);
+    let may_start = view.memory.stopped_by_agent
+        || restarts::is_this_nodes_turn(view)
+        || view.state.is_stopped_by_switchover(view.me);
     let (detail, hint) = match view.pg.server {
         Server::Down | Server::NoData if !may_start => (
             "PostgreSQL is not running",
