@@ -147,9 +147,7 @@ impl Inner {
                 ),
                 false => group.clone(),
             };
-            for result in group.results {
-                combined.record(result.check, result.outcome);
-            }
+            combined.merge(group);
         }
         for (check, error) in &self.errors {
             combined.record(*check, Err(Problem::failed(error, remedy(*check))));

@@ -115,9 +115,7 @@ impl Group for ServerGroup {
         let mut readiness = Readiness::default();
         self.check_standby(node, &state, server, &mut readiness);
         let findings = self.checks.run(server, known_primary);
-        for result in findings.readiness.results {
-            readiness.record(result.check, result.outcome);
-        }
+        readiness.merge(findings.readiness);
         for check in [Check::Clients, Check::Libraries] {
             readiness.record(check, primary.clone().map(drop));
         }

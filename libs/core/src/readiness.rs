@@ -160,6 +160,9 @@ pub struct CheckResult {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Readiness {
     pub results: Vec<CheckResult>,
+    /// The failed checks that would prevent the server's next start. Others, such as an expired certificate, do not.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub prevent_start: Vec<Check>,
 }
 
 impl Readiness {
@@ -171,6 +174,22 @@ impl Readiness {
             Some(_) => {}
             None => self.results.push(CheckResult { check, outcome }),
         }
+    }
+
+    /// Adds all results of `other`.
+    pub fn merge(&mut self, other: Readiness) {
+        for result in other.results {
+            self.record(result.check, result.outcome);
+        }
+        self.prevent_start.extend(other.prevent_start);
+    }
+
+    /// Like [`Readiness::record`], for a part of `check` without which the server does not start.
+    pub fn record_start_requirement(&mut self, check: Check, verdict: Verdict) {
+        if matches!(verdict, Err(Problem::Failed { .. })) {
+            self.prevent_start.push(check);
+        }
+        self.record(check, verdict);
     }
 
     /// Appends the failed checks to the `reasons` that `pgctl explain` shows, unless their IDs are blocked already.

@@ -99,6 +99,7 @@ pub struct ServerChecks {
     certificate: Cached<()>,
     facts: Cached<ServerFacts>,
     libraries: Cached<()>,
+    own_libraries: Cached<()>,
     role_libraries: Cached<Vec<Library>>,
     extensions: ExtensionScan,
     /// The value of `$libdir`, once a running server has reported it.
@@ -127,6 +128,7 @@ impl ServerChecks {
             certificate: Cached::new(RECHECK_INTERVAL / 10),
             facts: Cached::new(RECHECK_INTERVAL),
             libraries: Cached::new(RECHECK_INTERVAL),
+            own_libraries: Cached::new(RECHECK_INTERVAL),
             role_libraries: Cached::new(ROLE_SETTINGS_INTERVAL),
             extensions: ExtensionScan::default(),
             library_dir: None,
@@ -141,6 +143,7 @@ impl ServerChecks {
         self.certificate.clear();
         self.facts.clear();
         self.libraries.clear();
+        self.own_libraries.clear();
         self.extensions.restart();
     }
 
@@ -149,7 +152,7 @@ impl ServerChecks {
     pub fn run(&mut self, server: &Server, primary: Option<&ServerProfile>) -> ServerFindings {
         let mut findings = ServerFindings::default();
         let readiness = &mut findings.readiness;
-        readiness.record(Check::Binaries, self.check_binaries());
+        readiness.record_start_requirement(Check::Binaries, self.check_binaries());
         if matches!(server, Server::NoData | Server::Busy { .. }) {
             for check in &Self::CHECKS[1..] {
                 readiness.record(
@@ -162,7 +165,7 @@ impl ServerChecks {
         let mut settings = self.read_settings();
         settings.withheld = self.withheld_settings();
         settings.values.extend(settings.withheld.clone());
-        readiness.record(
+        readiness.record_start_requirement(
             Check::DataDirectory,
             directories::check(&self.instance, &settings),
         );
@@ -173,14 +176,14 @@ impl ServerChecks {
                 "the configuration files have not passed their check",
             )),
         };
-        readiness.record(Check::Tls, tls);
+        readiness.record_start_requirement(Check::Tls, tls);
         readiness.record(Check::Tls, self.check_certificate(&settings));
-        readiness.record(
+        readiness.record_start_requirement(
             Check::Configuration,
             trial.and_then(|trial| trial.check_memory(&settings)),
         );
         let facts = self.query_server(matches!(server, Server::Standby(_) | Server::Primary(_)));
-        readiness.record(Check::Configuration, facts.clone().map(drop));
+        readiness.record_start_requirement(Check::Configuration, facts.clone().map(drop));
         let mut needed = Library::configured(&settings);
         needed.extend(primary.map(Library::of_primary).unwrap_or_default());
         if facts.is_ok() {
@@ -192,7 +195,11 @@ impl ServerChecks {
                     .unwrap_or_default(),
             );
         }
-        readiness.record(Check::Libraries, self.check_libraries(&settings, &needed));
+        let libraries = self.check_libraries(&settings, &needed);
+        if matches!(libraries, Err(Problem::Failed { .. })) {
+            readiness.record_start_requirement(Check::Libraries, self.check_own_libraries(&settings));
+        }
+        readiness.record(Check::Libraries, libraries);
         if let Ok(facts) = facts {
             if let (Server::Primary(_), Ok(loader)) = (server, self.loader(&settings)) {
                 self.extensions.advance(&self.runtime, &loader, &facts.preloaded);
@@ -285,6 +292,15 @@ impl ServerChecks {
         );
         self.libraries
             .get(key, || loader.paths(needed), || loader.check(needed))
+            .copied()
+    }
+
+    /// Checks only the libraries that the server's own settings list.
+    fn check_own_libraries(&mut self, settings: &Settings) -> Verdict {
+        let (loader, needed) = (self.loader(settings)?, Library::configured(settings));
+        let key = (&needed, self.settings.fingerprint(), self.binaries.fingerprint());
+        self.own_libraries
+            .get(key, || loader.paths(&needed), || loader.check(&needed))
             .copied()
     }
 

@@ -13,14 +13,6 @@ use crate::view::{ClusterView, NodeReport, Server};
 
 /// A probe that is unanswered for this long shows a fault rather than a busy moment.
 const FAULT_AFTER_MS: u64 = 3_000;
-/// A server that fails one of these checks would not start again.
-const START_CHECKS: [Check; 5] = [
-    Check::Binaries,
-    Check::Configuration,
-    Check::Libraries,
-    Check::Tls,
-    Check::DataDirectory,
-];
 
 /// How well the lease holder's server works.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -136,8 +128,11 @@ pub fn check_clients_can_follow(
 /// # Errors
 /// The error has the cause and the remedy.
 pub fn check_would_start(state: &ClusterState, view: &ClusterView, node: NodeId) -> Result<(), TargetError> {
-    let mut failures = readiness_of(view, node).into_iter().flat_map(Readiness::failures);
-    match failures.find(|(check, ..)| START_CHECKS.contains(check)) {
+    let obstacle = readiness_of(view, node).and_then(|readiness| {
+        let mut failures = readiness.failures();
+        failures.find(|(check, ..)| readiness.prevent_start.contains(check))
+    });
+    match obstacle {
         None => Ok(()),
         Some((check, cause, remedy)) => Err(TargetError {
             id: "would-not-start",

@@ -31,7 +31,10 @@ impl Settling {
             };
             self.0.insert(result.check, entry);
         }
-        let mut settled = Readiness::default();
+        let mut settled = Readiness {
+            prevent_start: latest.prevent_start,
+            ..Readiness::default()
+        };
         for (check, (outcome, _)) in &self.0 {
             settled.record(*check, outcome.clone());
         }

@@ -234,6 +234,7 @@ fn failed_takeover_check_only_changes_the_preference() {
             };
             report.readiness = Some(Readiness {
                 results: vec![result],
+                ..Readiness::default()
             });
         }
         assert_eq!(next(&mut view), expected);

@@ -69,7 +69,10 @@ fn reports(primary: PgObservation, streaming: bool) -> Vec<NodeReport> {
 
 fn set_check(report: &mut NodeReport, check: Check, outcome: CheckOutcome) {
     let results = vec![CheckResult { check, outcome }];
-    report.readiness = Some(Readiness { results });
+    report.readiness = Some(Readiness {
+        results,
+        ..Readiness::default()
+    });
 }
 
 fn failed() -> CheckOutcome {
@@ -287,6 +290,14 @@ fn server_that_would_not_return_is_not_stopped() {
         let mut reports = reports(serving_primary(), true);
         for index in failing {
             set_check(&mut reports[*index], Check::Tls, failed());
+        }
+        assert_eq!(
+            next_command(&state, reports.clone(), 0),
+            Some(RestartCommand::Begin { node }),
+            "an expired certificate does not prevent a start"
+        );
+        for readiness in reports.iter_mut().filter_map(|report| report.readiness.as_mut()) {
+            readiness.prevent_start.push(Check::Tls);
         }
         assert_eq!(
             next_command(&state, reports.clone(), 0),

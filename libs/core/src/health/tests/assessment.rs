@@ -53,6 +53,7 @@ impl Scene {
                     check: Check::StateVolume,
                     outcome: CheckOutcome::Passed,
                 }],
+                ..Readiness::default()
             });
             (*node, (Duration::ZERO, report))
         };

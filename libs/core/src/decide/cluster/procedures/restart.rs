@@ -129,7 +129,11 @@ fn check_may_stop(
     rolling: &RollingRestart,
     node: NodeId,
 ) -> Result<(), TargetError> {
-    if node != holder && !view.is_streaming(node) {
+    let is_in_service = match node == holder {
+        true => condition(view, holder) != PrimaryCondition::RefusesLogins,
+        false => view.is_streaming(node),
+    };
+    if !is_in_service {
         return Ok(());
     }
     check_would_start(&view.state, &view.reports, node)?;
