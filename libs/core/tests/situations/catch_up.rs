@@ -17,7 +17,7 @@ use agent_core::ids::{DataId, Epoch, NodeId};
 use agent_core::pg::TimelineId;
 use agent_core::readiness::{Check, CheckOutcome, CheckResult, Readiness};
 use agent_core::time::{MonoTime, WallTime};
-use agent_core::view::{FenceReceipt, Server};
+use agent_core::view::{FenceReceipt, Server, ServerPhase};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -298,6 +298,37 @@ fn interrupted_catch_up_ends_before_the_standby_follows() {
         matches!(&actions[..], [NodeAction::Configure { conf, lineage: None }] if conf.upstream.is_none()),
         "{actions:?}"
     );
+}
+
+#[test]
+fn restarted_delayed_standby_replays_only_if_the_failover_depends_on_it() {
+    let new_delay = |k, peers: &[NodeId]| {
+        let state = cluster(SyncMode::Quorum, k, &[(N3, "delay", "1h")]);
+        let observe = |node| {
+            let mut pg = standby(at(2, 300), false);
+            pg.data = data_id(node);
+            pg
+        };
+        let mut view = node_view(N3, &state, observe(N3));
+        view.pg.server = Server::Starting {
+            phase: ServerPhase::Replaying,
+        };
+        view.pledge = Epoch(2);
+        view.conf = Some(node::Conf::without_upstream(&state, N3));
+        view.peers = peers
+            .iter()
+            .map(|node| report(*node, observe(*node)).into())
+            .collect();
+        match &node::decide(&view).actions[..] {
+            [NodeAction::Configure { conf, .. }] if conf.upstream.is_none() => Some(conf.apply_delay_ms),
+            [] => None,
+            other => panic!("{other:?}"),
+        }
+    };
+    assert_eq!(new_delay(1, &[N2]), Some(1));
+    assert_eq!(new_delay(2, &[N2]), None, "n2 has every commit");
+    assert_eq!(new_delay(1, &[N1, N2]), None, "the old primary has returned");
+    assert_eq!(new_delay(1, &[]), None, "no node could be promoted");
 }
 
 #[test]

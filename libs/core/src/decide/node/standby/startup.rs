@@ -11,9 +11,10 @@ use super::{
     MissingWalSource, REPLAY_STALL_THRESHOLD, apply_remedy, conf_for_stalled_recovery, missing_wal_source,
     refusal, wait_for_response,
 };
+use crate::cluster::{Pledged, Quorum};
 use crate::ids::NodeId;
 use crate::reason::Reason;
-use crate::view::ServerPhase;
+use crate::view::{Server, ServerPhase};
 use std::time::Duration;
 
 pub(super) fn decide(
@@ -72,7 +73,11 @@ fn continue_or_stop_recovery(view: &NodeView<'_>, holder: NodeId) -> Decision<No
 /// lack WAL to finish.
 fn wait_for_startup(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decision<NodeAction> {
     const RULE: &str = "server-replays";
-    if let Some(conf) = with_shorter_delay(view).filter(|_| !pledged) {
+    let shorter_delay = match pledged {
+        true => with_delay_for_pledge(view),
+        false => with_shorter_delay(view),
+    };
+    if let Some(conf) = shorter_delay {
         return Decision::execute("shorten-the-delay", NodeAction::Configure { conf, lineage: None });
     }
     // A diagnosis exists only for a standby that has an upstream but is not streaming or is stalled. Without one, just
@@ -145,4 +150,39 @@ fn with_shorter_delay(view: &NodeView<'_>) -> Option<Conf> {
         }),
         None => (desired.apply_delay_ms == 0 && wait_event == Some("RecoveryApplyDelay")).then_some(desired),
     }
+}
+
+/// Returns a configuration with a shorter replay delay for a pledged standby that has restarted. It has no position,
+/// and cannot send its WAL, until it has replayed that WAL. So its delay is suspended if the failover depends on it.
+fn with_delay_for_pledge(view: &NodeView<'_>) -> Option<Conf> {
+    let mut desired = view.without_upstream();
+    let is_suspended = desired.apply_delay_ms > 0 && failover_depends_on_this_node(view);
+    if is_suspended {
+        // Zero would keep the operator's own delay.
+        desired.apply_delay_ms = 1;
+    }
+    let current = view.conf.as_ref().map(|conf| conf.apply_delay_ms);
+    let is_shorter = current.map_or(is_suspended, |current| current > desired.apply_delay_ms);
+    (is_shorter && view.pg.server.phase() == Some(ServerPhase::Replaying)).then_some(desired)
+}
+
+/// Returns whether another node could be promoted, and only this node's WAL is missing to prove that no acknowledged
+/// commit is lost.
+fn failover_depends_on_this_node(view: &NodeView<'_>) -> bool {
+    let state = &view.state;
+    let others = || {
+        let peers = view.peers.iter().filter(|peer| peer.node != view.me);
+        peers.filter_map(|peer| Some((peer.node, peer.pg.as_ref()?)))
+    };
+    let mut available: Pledged = others()
+        .filter(|(_, pg)| !matches!(pg.server, Server::Unusable { .. }))
+        .map(|(node, pg)| (node, pg.data))
+        .collect();
+    let quorums = Quorum::possible(&state.sync);
+    let is_covered = |nodes: &Pledged| quorums.iter().all(|quorum| quorum.covered_by(nodes));
+    let is_covered_without = is_covered(&available);
+    available.insert(view.me, view.pg.data);
+    others().any(|(node, pg)| state.is_auto_promotable(node) && pg.position().is_some())
+        && !is_covered_without
+        && is_covered(&available)
 }
