@@ -318,19 +318,22 @@ impl ConfigFiles<'_> {
         text
     }
 
-    /// Returns the password file for the WAL receiver. It is empty without an upstream, so that a WAL receiver with an
-    /// older configuration cannot log in again.
+    /// Returns the password file for the WAL receiver. It has entries only for the upstreams of `conf`, so that a WAL
+    /// receiver with an older configuration cannot log in again.
     fn passfile_content(self, conf: &ServerConf) -> String {
-        if conf.upstream.is_none() {
+        let Some(upstream) = &conf.upstream else {
             return String::new();
-        }
+        };
         let escape = |text: &str| text.replace('\\', "\\\\").replace(':', "\\:");
         let credentials = self.instance.credentials();
-        format!(
-            "*:*:*:{}:{}\n",
-            escape(&credentials.replication_user),
-            escape(credentials.replication_password.expose())
-        )
+        let user = escape(&credentials.replication_user);
+        let password = escape(credentials.replication_password.expose());
+        let entry = |host: &str, port: u16| format!("{}:{port}:*:{user}:{password}\n", escape(host));
+        let mut text = entry(&upstream.host, upstream.port);
+        for (host, port) in &conf.other_upstreams {
+            text.push_str(&entry(host, *port));
+        }
+        text
     }
 
     /// Writes the two small included files that decide whether clients are accepted. They are not fsynced, because they

@@ -4,8 +4,11 @@
 //! standby acknowledges no more commits, so its end of WAL can be compared with that of the other nodes. See "The
 //! synchronous rule" in `docs/safety.md`.
 
+use crate::configuration::conf_text::parse_conninfo;
+use crate::configuration::owned_settings::passfile;
 use crate::processes::proc_table::Process;
 use crate::sql::observe::PLEDGE_QUERY_TIMEOUT;
+use crate::sql::status_query::parse_upstream;
 use crate::{PgError, ServerConf, Standby};
 use agent_core::pg::Position;
 use nix::sys::signal::{Signal, kill};
@@ -27,7 +30,8 @@ impl Standby<'_> {
     /// From then on, this standby acknowledges no commit.
     ///
     /// A WAL receiver that was requested just before cannot start streaming later: the password file is emptied first,
-    /// and the agent's `pg_hba.conf` entry requires the replication role's password.
+    /// and the agent's `pg_hba.conf` entry requires the replication role's password. That also disconnects a server
+    /// which ignores the reload because of an error in its configuration files.
     ///
     /// # Errors
     ///
@@ -46,7 +50,13 @@ impl Standby<'_> {
         }
         // Discard what was learned from the primary about its logical slots.
         self.instance.slot_copies().reset();
-        self.instance.reloader().reconfigure(conf).await?;
+        if let Err(error) = self.instance.reloader().reconfigure(conf).await {
+            if !self.has_no_password(conf).await {
+                return Err(error);
+            }
+            tracing::warn!(%error, "disconnecting the standby by withholding its replication password");
+            self.terminate_all_receivers(action).await?;
+        }
         self.stop_restore_command().await;
         let begun = Instant::now();
         // Poll until the WAL receiver has stayed absent for `RECEIVER_GONE_FOR`, and signal it if it lingers.
@@ -71,16 +81,57 @@ impl Standby<'_> {
                 }
             }
             if begun.elapsed() >= DISCONNECT_TIMEOUT {
-                let why = "the WAL receiver is still running; check for a stalled disk".to_owned();
-                return Err(PgError::Deadline {
-                    action,
-                    after: DISCONNECT_TIMEOUT,
-                    why,
-                });
+                return Err(receiver_still_runs(action));
             }
             tokio::time::sleep(POLL).await;
         }
         self.caught_up_position(DISCONNECT_TIMEOUT).await
+    }
+
+    /// Returns whether no new WAL receiver can log in, although the server has not loaded `conf`: the password file is
+    /// empty, and the `primary_conninfo` in effect depends on it. A server of another cluster may need no password.
+    async fn has_no_password(self, conf: &ServerConf) -> bool {
+        let is_empty = self.instance.run_blocking(|instance| {
+            Ok(os_account::read(passfile(instance.config())).is_ok_and(|content| content.is_empty()))
+        });
+        // A change of passwords writes the last configuration again, which must not refill the file.
+        if !is_empty.await.unwrap_or(false) || self.instance.conf_state().last_conf().as_ref() != Some(conf) {
+            return false;
+        }
+        let status = self.instance.observer().query_status(PLEDGE_QUERY_TIMEOUT).await;
+        let Some(conninfo) = status.ok().and_then(|status| status.conninfo) else {
+            return false;
+        };
+        let options = parse_conninfo(&conninfo);
+        parse_upstream(&conninfo).is_some_and(|upstream| !upstream.outside)
+            && options.get("user") == Some(&self.instance.credentials().replication_user)
+            && options.get("passfile") == Some(&passfile(self.config).display().to_string())
+            && !options.contains_key("password")
+    }
+
+    /// Terminates every WAL receiver and waits for its exit. One that is still connecting may have read the password,
+    /// but does not appear in `pg_stat_wal_receiver`.
+    async fn terminate_all_receivers(self, action: &'static str) -> Result<(), PgError> {
+        let mut receivers = self
+            .instance
+            .target()
+            .processes()
+            .map_err(|source| PgError::Process {
+                action: "list the server's processes".to_owned(),
+                source,
+            })?;
+        receivers.retain(|process| process.is_one_of(&["walreceiver"]));
+        receivers
+            .iter()
+            .for_each(|receiver| receiver.signal(Signal::SIGTERM));
+        let begun = Instant::now();
+        while receivers.iter().any(Process::still_alive) {
+            if begun.elapsed() >= DISCONNECT_TIMEOUT {
+                return Err(receiver_still_runs(action));
+            }
+            tokio::time::sleep(POLL).await;
+        }
+        Ok(())
     }
 
     /// Returns the shells in which the startup process is running the operator's `restore_command`.
@@ -147,6 +198,14 @@ impl Standby<'_> {
             // The process may already have exited.
             let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
         }
+    }
+}
+
+fn receiver_still_runs(action: &'static str) -> PgError {
+    PgError::Deadline {
+        action,
+        after: DISCONNECT_TIMEOUT,
+        why: "the WAL receiver is still running; check for a stalled disk".to_owned(),
     }
 }
 

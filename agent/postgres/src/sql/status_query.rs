@@ -40,6 +40,7 @@ SELECT json_build_object(
     'max_wal_senders', current_setting('max_wal_senders')::int,
     'max_prepared_transactions', current_setting('max_prepared_transactions')::int,
     'max_locks_per_transaction', current_setting('max_locks_per_transaction')::int) END,
+  'segment_size', pg_size_bytes(current_setting('wal_segment_size')),
   'version', current_setting('server_version_num')::int,
   'conninfo', CASE WHEN me.standby THEN current_setting('primary_conninfo') END,
   'slot', CASE WHEN me.standby THEN current_setting('primary_slot_name') END,
@@ -78,6 +79,8 @@ pub struct StatusRow {
     pub has_target: Option<bool>,
     /// A standby's values of the parameters that must not be lower than the primary's.
     pub limits: Option<StandbyLimits>,
+    /// `wal_segment_size`, in bytes.
+    pub segment_size: u64,
     /// The running server's `server_version_num`. Its binaries may be newer.
     pub version: u32,
     pub conninfo: Option<String>,

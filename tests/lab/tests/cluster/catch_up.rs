@@ -57,3 +57,33 @@ async fn manual_failover_to_a_paused_standby_loses_nothing() -> Result<()> {
     fixture.finish().await?;
     Ok(())
 }
+
+/// Commits wait for either standby, so the failover needs the positions of both.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn standby_that_ignores_reloads_does_not_block_a_failover() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut fixture = Fixture::start(&lab, "noreload", |cluster| cluster.timing("default")).await?;
+    let primary = fixture.first_primary.clone();
+    let (healthy, damaged) = (fixture.standbys[0].clone(), fixture.standbys[1].clone());
+    let path = fixture.cluster.node(&damaged).data_dir()?.join("postgresql.conf");
+    let intact = std::fs::read_to_string(&path)?;
+    std::fs::write(&path, format!("include 'missing.conf'\n{intact}"))?;
+    wait_until("the damage is noticed", RECOVERY_TIMEOUT, || async {
+        ensure!(
+            fixture
+                .cluster
+                .pgctl_ok(&["explain"])
+                .await?
+                .contains("missing.conf")
+        );
+        Ok(())
+    })
+    .await?;
+
+    let powered_off_at = fixture.cluster.node_mut(&primary).power_off()?;
+    ensure!(fixture.writable_after(powered_off_at).await? == healthy);
+    std::fs::write(&path, intact)?;
+    fixture.cluster.node_mut(&primary).start().await?;
+    fixture.finish().await?;
+    Ok(())
+}

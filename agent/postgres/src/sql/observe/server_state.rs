@@ -105,16 +105,12 @@ impl Observer<'_> {
         }
         let lsn = status.receive.max(status.replay)?;
         let data_dir = &self.config.data_dir;
-        // Take the newest timeline from the WAL receiver, or else from the WAL files or the control file.
+        // Take the newest timeline from the WAL receiver, or else from the WAL files. The control file comes last,
+        // because a server keeps running if that file is damaged.
         let receiver_timeline = status.receiver.as_ref().and_then(|receiver| receiver.timeline);
-        let timeline = match receiver_timeline {
-            Some(timeline) => timeline,
-            None => {
-                let control = self.instance.data_directory().control_data().ok().flatten()?;
-                wal_files::newest_timeline_at(data_dir, lsn, control.segment_size)
-                    .unwrap_or(control.file.timeline)
-            }
-        };
+        let timeline = receiver_timeline
+            .or_else(|| wal_files::newest_timeline_at(data_dir, lsn, status.segment_size))
+            .or_else(|| Some(self.instance.data_directory().control_data().ok()??.file.timeline))?;
         // The WAL may end on an ancestor of that timeline, which its history shows. A copy that was started on this
         // timeline may lack the history file. All its WAL is then on this timeline.
         let timeline_at_end = self
