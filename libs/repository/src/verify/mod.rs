@@ -30,7 +30,7 @@ use crate::error::{Error, Refusal};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::store::ListedObject;
-use crate::wal::inventory::{Inventory, SegmentRange, inventory};
+use crate::wal::inventory::{Inventory, inventory};
 use reading::Verifier;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -122,7 +122,7 @@ pub struct VerifyReport {
     /// The number of relation pages with a valid checksum in those backups.
     pub pages: u64,
     pub findings: Vec<Finding>,
-    /// Warnings about backups that are intact, but may restore wrong rows or were taken before WAL was archived.
+    /// Warnings about backups that are intact but may still restore wrong rows.
     pub warnings: Vec<String>,
 }
 
@@ -160,29 +160,9 @@ pub async fn verify(
         })?,
     };
     find_missing_backup_objects(incarnation, &all_objects, &backups, &selected, &mut findings);
-    let mut warnings = Vec::new();
     if let Some(archived) = &archived {
-        let (early, restorable): (Vec<&BackupMetadata>, Vec<_>) = selected
-            .iter()
-            .partition(|entry| backup.is_none() && archived.predates_archive(entry, &backups));
-        warnings.extend(early.iter().map(|entry| {
-            format!(
-                "backup \"{}\" was taken before WAL archiving began and cannot be restored; \
-                 \"pgctl backup expire\" removes it",
-                entry.id
-            )
-        }));
-        let other_gaps = match backup {
-            None => archived.reportable_missing_ranges(&backups),
-            Some(_) => Vec::new(),
-        };
-        find_missing_wal(incarnation, archived, &restorable, other_gaps, &mut findings);
+        find_missing_wal(incarnation, archived, &selected, backup.is_none(), &mut findings);
     }
-    warnings.extend(
-        selected
-            .iter()
-            .filter_map(|entry| Some(unreliable(&backups, &entry.id)?.to_string())),
-    );
     // Then choose the objects to read: all of them, a sample, or those of one backup and its WAL.
     let needed_wal_names = archived
         .as_ref()
@@ -203,7 +183,10 @@ pub async fn verify(
     let report = VerifyReport {
         all_objects: all_objects.len() as u64,
         all_stored_bytes: all_objects.iter().map(|listed| listed.bytes).sum(),
-        warnings,
+        warnings: selected
+            .iter()
+            .filter_map(|entry| Some(unreliable(&backups, &entry.id)?.to_string()))
+            .collect(),
         ..VerifyReport::default()
     };
     let verifier = Verifier {
@@ -312,12 +295,13 @@ fn find_missing_backup_objects(
     }
 }
 
-/// Reports the missing segments that the `selected` backups require. Also reports `other_gaps`.
+/// Reports the missing segments that the `selected` backups require. With `include_all_gaps`, also reports the other
+/// gaps in the archive.
 fn find_missing_wal(
     incarnation: &IncarnationKey,
     archived: &Inventory,
     selected: &[&BackupMetadata],
-    other_gaps: Vec<SegmentRange>,
+    include_all_gaps: bool,
     found: &mut Findings,
 ) {
     // Pair each gap with the backup that requires its segments, or with `None` for the other gaps.
@@ -335,7 +319,11 @@ fn find_missing_wal(
                 .into_iter()
                 .map(move |gap| (gap, required_by))
         });
-    for (gap, required_by) in gaps_in_required_wal.chain(other_gaps.into_iter().map(|gap| (gap, None))) {
+    // These are the gaps anywhere in the archive that are worth reporting.
+    let all_gaps = archived
+        .reportable_missing_ranges(selected.iter().copied())
+        .map(|gap| (gap, None));
+    for (gap, required_by) in gaps_in_required_wal.chain(all_gaps.filter(|_| include_all_gaps)) {
         for number in gap.first..=gap.last {
             if required_by.is_none() && archived.was_discarded(gap.timeline, number) {
                 // The discard was already reported, and no node has the segment.

@@ -26,8 +26,6 @@ pub struct Inventory {
     pub segments: BTreeMap<TimelineId, BTreeSet<u64>>,
     /// The archived timeline histories.
     pub histories: BTreeMap<TimelineId, TimelineHistory>,
-    /// When the first timeline history was archived, in Unix milliseconds by the store's clock.
-    pub first_history_ms: Option<i64>,
     /// When each segment was archived, in Unix milliseconds by the store's clock.
     pub written_ms: BTreeMap<(TimelineId, u64), i64>,
     /// The stored size of each segment.
@@ -171,8 +169,6 @@ pub(crate) async fn without_segments(
             let history = TimelineHistory::parse(timeline, &text)
                 .ok_or_else(|| repository.damaged(&listed.key, "invalid timeline history file"))?;
             inventory.histories.insert(timeline, history);
-            let first_ms = inventory.first_history_ms.get_or_insert(listed.modified_ms);
-            *first_ms = listed.modified_ms.min(*first_ms);
         }
     }
     Ok(inventory)

@@ -7,14 +7,16 @@ impl Inventory {
     /// [`Inventory::wal_gaps`] without the WAL that was written before archiving was enabled.
     #[must_use]
     pub fn reportable_gaps(&self, backups: &[BackupMetadata]) -> Vec<WalGap> {
-        let gaps = self.reportable_missing_ranges(backups);
-        gaps.into_iter()
-            .map(|gap| self.describe_gap(gap.timeline, gap.first, gap.last))
+        let gaps = self.reportable_missing_ranges(backups.iter());
+        gaps.map(|gap| self.describe_gap(gap.timeline, gap.first, gap.last))
             .collect()
     }
 
     /// Returns whether `backup` needs WAL from before the oldest segment that was ever archived, and one of `backups`
     /// that started after it is complete. Nodes archive their oldest WAL first, so that WAL will not arrive.
+    ///
+    /// The repository cannot show whether that WAL was lost or never archived. Its gap is therefore reported for as
+    /// long as the backup exists.
     pub(crate) fn is_superseded_without_wal(
         &self,
         backup: &BackupMetadata,
@@ -31,22 +33,12 @@ impl Inventory {
                 .any(|later| later.begun_ms > backup.ended_ms)
     }
 
-    /// Returns whether `backup` is superseded, and ended before anything was archived. Earlier releases took such
-    /// backups while `archive_mode` awaited a restart. Their WAL was never in the archive, so it was not lost from it.
-    pub(crate) fn predates_archive(&self, backup: &BackupMetadata, backups: &[BackupMetadata]) -> bool {
-        self.is_superseded_without_wal(backup, backups)
-            && self
-                .first_history_ms
-                .is_some_and(|first_ms| first_ms > backup.ended_ms)
-            && self.written_ms.values().all(|ms| *ms > backup.ended_ms)
-    }
-
     /// Returns the unexpected missing ranges, except those before the oldest segment and backup. Timeline histories
     /// also describe such WAL, but no restore can need it. Discarded WAL is always reported.
-    pub(crate) fn reportable_missing_ranges(&self, backups: &[BackupMetadata]) -> Vec<SegmentRange> {
-        let backups = backups
-            .iter()
-            .filter(|backup| !self.predates_archive(backup, backups));
+    pub(crate) fn reportable_missing_ranges<'a>(
+        &self,
+        backups: impl Iterator<Item = &'a BackupMetadata>,
+    ) -> impl Iterator<Item = SegmentRange> {
         let segments = self
             .segments
             .values()
@@ -55,14 +47,12 @@ impl Inventory {
             .chain(backups.map(|backup| self.segment_number(backup.start)))
             .min();
         // A gap's `given_up` is set if a node discarded some of its segments without archiving them.
-        let mut gaps = self.unexpected_missing_ranges();
-        gaps.retain(|gap| {
+        self.unexpected_missing_ranges().into_iter().filter(move |gap| {
             oldest.is_some_and(|oldest| gap.last >= oldest)
                 || self
                     .describe_gap(gap.timeline, gap.first, gap.last)
                     .given_up
                     .is_some()
-        });
-        gaps
+        })
     }
 }

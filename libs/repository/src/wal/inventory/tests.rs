@@ -153,7 +153,7 @@ fn recovery_ranges_follow_timeline_history() {
 }
 
 #[test]
-fn a_backup_from_before_archiving_causes_no_gap_once_superseded() {
+fn the_gap_of_a_backup_from_before_archiving_ends_with_that_backup() {
     let backup = |id: &str, segment: u64, ended_ms: i64| {
         let mut backup = crate::backup::backup_metadata::tests::entry(id, 5, 0, 0, ended_ms);
         (backup.start, backup.stop) = (Lsn(segment * MIB), Lsn(segment * MIB + 1));
@@ -161,15 +161,11 @@ fn a_backup_from_before_archiving_causes_no_gap_once_superseded() {
         backup
     };
     let backups = [backup("early", 3, 100), backup("complete", 8, 300)];
-    let mut inventory = inventory_with(&[(5, 7..=8), (5, 10..=10)], &[(5, &[(1, MIB)])]);
-    inventory.first_history_ms = Some(200);
-    assert_eq!(gap_sizes(&inventory.reportable_gaps(&backups)), [(5, 1)]);
-    assert_eq!(
-        gap_sizes(&inventory.reportable_gaps(&backups[..1])),
-        [(5, 6), (5, 1)]
-    );
-
-    // The archive existed when the backup was taken, so its oldest segments were lost.
-    inventory.first_history_ms = Some(50);
+    let inventory = inventory_with(&[(5, 7..=8), (5, 10..=10)], &[(5, &[(1, MIB)])]);
     assert_eq!(gap_sizes(&inventory.reportable_gaps(&backups)), [(5, 6), (5, 1)]);
+    assert_eq!(gap_sizes(&inventory.reportable_gaps(&backups[1..])), [(5, 1)]);
+
+    assert!(inventory.is_superseded_without_wal(&backups[0], &backups));
+    assert!(!inventory.is_superseded_without_wal(&backups[0], &backups[..1]));
+    assert!(!inventory.is_superseded_without_wal(&backups[1], &backups));
 }
