@@ -22,6 +22,8 @@ pub struct NodeSelection {
 pub struct SelectedAgent {
     pub member: Member,
     pub client: ArchiveClient<Channel>,
+    /// Whether the cluster is paused, and therefore starts no queued jobs.
+    pub is_paused: bool,
 }
 
 impl NodeSelection {
@@ -43,6 +45,7 @@ impl NodeSelection {
         Ok(SelectedAgent {
             member: member.clone(),
             client: ArchiveClient::new(channel),
+            is_paused: cluster.pause.is_some(),
         })
     }
 }

@@ -1,9 +1,10 @@
 //! Checks that the WAL which a backup needs can reach the repositories.
 //!
-//! A backup without its WAL cannot be restored. So no backup starts unless its server and the primary both archive, and
-//! a finished backup stops waiting for its WAL when archiving is stuck.
+//! A backup without its WAL cannot be restored. So no backup starts unless its server and the primary both archive, a
+//! manual backup does not start while archiving fails, and a finished backup stops waiting when archiving is stuck.
 
 use crate::Archive;
+use crate::backup::backups::BackupJob;
 use crate::wal::ready_queue;
 use agent_ports::PortError;
 use proto::archive::ArchiveStatus;
@@ -14,6 +15,9 @@ use tonic::Code;
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long it waits while an archiver also keeps failing.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a failing archiver has to recover before a manual backup is refused.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(8);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Why the WAL of a backup is not archived.
 #[derive(Debug, thiserror::Error)]
@@ -56,28 +60,56 @@ pub(crate) async fn require_enabled(archive: &Archive) -> Result<(), ArchivingEr
     }
 }
 
+/// Fails if the archivers of this node and of the primary are failing, and still are after another attempt.
+pub(crate) async fn require_working(job: &BackupJob) -> Result<(), ArchivingError> {
+    // The cause may be fixed already, but an archiver that has failed sleeps for a minute. A WAL switch wakes it.
+    if common_failure(&job.archive).await.is_none() || job.switch_wal(false).await.is_err() {
+        return Ok(());
+    }
+    let begun = Instant::now();
+    while let Some(error) = common_failure(&job.archive).await {
+        if begun.elapsed() >= RETRY_TIMEOUT {
+            return Err(error);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Returns the local archiver's error, unless the primary's archiver works and so supplies the WAL.
+async fn common_failure(archive: &Archive) -> Option<ArchivingError> {
+    let local = local_failure(archive).await?;
+    match primary_status(archive).await {
+        Ok(Some(primary)) => failure(primary).and(Some(local)),
+        Ok(None) | Err(_) => Some(local),
+    }
+}
+
 /// Returns what keeps this node or the primary from archiving right now, if that is known.
 pub(crate) async fn obstacle(archive: &Archive) -> Option<ArchivingError> {
-    let node = archive.config.node.clone();
     if let Ok(false) = archive.source.is_archiving().await {
+        let node = archive.config.node.clone();
         return Some(ArchivingError::Off { node });
     }
+    match (local_failure(archive).await, primary_status(archive).await) {
+        (Some(error), _) | (None, Err(error)) => Some(error),
+        (None, Ok(primary)) => primary.and_then(failure),
+    }
+}
+
+async fn local_failure(archive: &Archive) -> Option<ArchivingError> {
     let data_dir = archive.config.data_dir.clone();
     let waiting = tokio::task::spawn_blocking(move || ready_queue::ready_files(&data_dir).len()).await;
     let counters = archive.pusher.counters();
     let (last_error, last_error_at_unix_ms) = counters.last_error.unzip();
-    let local = ArchiveStatus {
-        node,
+    failure(ArchiveStatus {
+        node: archive.config.node.clone(),
         ready: waiting.ok()? as u64,
         last_error: last_error.unwrap_or_default(),
         last_error_at_unix_ms,
         last_archived_at_unix_ms: counters.last_archived.map(|(_, at)| at),
         ..ArchiveStatus::default()
-    };
-    match (failure(local), primary_status(archive).await) {
-        (Some(error), _) | (None, Err(error)) => Some(error),
-        (None, Ok(primary)) => primary.and_then(failure),
-    }
+    })
 }
 
 /// Returns the archiver's error if files are waiting and its last attempt failed.

@@ -148,8 +148,13 @@ impl Backups<'_> {
     }
 
     async fn switch_segment(self) -> Result<Lsn, PgError> {
+        // `pg_switch_wal` does nothing in an empty segment. Write a record if the archiver has failed, so that a new
+        // segment makes it try again now instead of in a minute.
+        const WAKE_ARCHIVER: &str = "SELECT (SELECT pg_create_restore_point('pgctl_archive_retry') FROM pg_stat_archiver \
+                                     WHERE last_failed_time > coalesce(last_archived_time, '-infinity'))";
         let action = "switch to a new WAL segment";
         let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
+        session.text(action, WAKE_ARCHIVER, SQL_TIMEOUT).await?;
         let lsn = session
             .text(action, "SELECT pg_switch_wal()", SQL_TIMEOUT)
             .await?;

@@ -3,6 +3,7 @@
 //! An agent takes the backup and streams its progress. In the released names `--order` and `ordered`, to "order" a
 //! backup means to queue it for the cluster to take later.
 
+use crate::commands::effect;
 use crate::commands::select_agent::NodeSelection;
 use crate::failure::Failure;
 use crate::globals::Globals;
@@ -71,6 +72,9 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let mut logged = String::new();
     while let Some(progress) = stream.message().await.map_err(to_failure)? {
         if progress.phase == "ordered" {
+            if agent.is_paused {
+                effect::warn("the cluster is paused, so the backup starts after \"pgctl resume\"");
+            }
             return match globals.output {
                 Format::Json => output::json(&Ordered { ordered: true }),
                 Format::Table => output::line(

@@ -332,7 +332,7 @@ fn check_exit_status(
     match exit_status {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(Failure::local(format!(
-            "{program} failed ({status}): see its output above; version {} or later is required (--bin-dir)",
+            "{program} failed ({status}): see its output above; if it cannot read the dump, select version {} or later with --bin-dir",
             dump.server_version / 10_000
         ))),
         Err(error) => Err(Failure::local(format!(
