@@ -16,7 +16,7 @@ use super::node::{ManagedServer, Node};
 use super::retry_log::warn_if;
 use super::state::BackgroundTask;
 use crate::integrations::HookEvent;
-use agent_core::cluster::{ClusterState, Membership};
+use agent_core::cluster::{ClusterState, Command, Membership};
 use agent_core::decide::node::{Conf, FIND_BACKUP_RULE, NodeAction, NodeView, decide, decide_while_busy};
 use agent_core::ids::Epoch;
 use agent_core::time::MonoTime;
@@ -345,7 +345,10 @@ fn record_progress(node: &Node, view: &NodeView<'_>, actions: &[NodeAction], ind
     let changes_server = |action: &NodeAction| {
         matches!(
             action,
-            NodeAction::Configure { .. } | NodeAction::Stop | NodeAction::Fence { .. }
+            NodeAction::Configure { .. }
+                | NodeAction::Stop
+                | NodeAction::Fence { .. }
+                | NodeAction::Propose(Command::SyncBegin { .. })
         )
     };
     if actions.iter().any(changes_server) || super::passwords::are_pending(node, view) {

@@ -4,6 +4,7 @@
 //!
 //! * A node that is down, or that cannot act until an operator does, gets a warning. The change is stored, and the node
 //!   applies it later.
+//! * A step that can legitimately take long, such as a server's start, is waited for briefly and then gets a warning.
 //! * A running node that does not confirm the change in time makes the outcome unknown (exit code 3).
 
 use crate::failure::Failure;
@@ -14,6 +15,8 @@ use proto::control::{Cluster, GetClusterRequest, Member};
 use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// How long an [`Effect::InProgress`] is waited for.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A node whose last report is older is not waited for.
 const MAX_REPORT_AGE_MS: u64 = 2_000;
@@ -24,6 +27,8 @@ pub(super) enum Effect {
     Observed,
     /// The node should confirm the change shortly.
     Pending(String),
+    /// The node is working on the change, which may take long.
+    InProgress(String),
     /// The change takes effect at a later event, which the text names.
     Deferred(String),
 }
@@ -66,10 +71,12 @@ impl Evidence<'_> {
 
     /// Like [`Evidence::server`], for a change that may affect the synchronous set.
     pub(super) fn replication(self) -> Effect {
-        let is_changing = self.cluster.sync.as_ref().is_some_and(|sync| sync.changing);
+        // The responding agent may not have received the change that the primary has begun.
+        let is_changing = self.cluster.sync.as_ref().is_some_and(|sync| sync.changing)
+            || self.cluster.applied_index < self.member.applied_index;
         match self.server() {
             Effect::Observed if self.member.holder && is_changing => {
-                Effect::Deferred("is still changing the synchronous set; see \"pgctl status\"".to_owned())
+                Effect::InProgress("is still changing the synchronous set; see \"pgctl status\"".to_owned())
             }
             effect => effect,
         }
@@ -96,8 +103,8 @@ pub(super) async fn confirm(
     loop {
         let unconfirmed = match session.call(Intent::Confirm, rpc).await {
             Ok(cluster) => {
-                let (pending, deferred) =
-                    review(&cluster, *index.get_or_insert(cluster.applied_index), &judge);
+                let index = *index.get_or_insert(cluster.applied_index);
+                let (pending, deferred) = review(&cluster, index, started.elapsed(), &judge);
                 if pending.is_empty() {
                     deferred.iter().for_each(|text| warn(text));
                     return Ok(cluster);
@@ -128,42 +135,37 @@ pub(super) fn warn(text: &str) {
 fn review(
     cluster: &Cluster,
     index: u64,
+    waited: Duration,
     judge: &impl Fn(Evidence<'_>) -> Effect,
 ) -> (Vec<String>, Vec<String>) {
     let (mut pending, mut deferred) = (Vec::new(), Vec::new());
     for member in &cluster.members {
-        let effect = match (
-            judge(Evidence {
-                cluster,
-                member,
-                index,
-            }),
-            is_reporting(member),
-        ) {
-            (Effect::Pending(_) | Effect::Deferred(_), false) => absent(member),
-            (effect, _) => effect,
+        let evidence = Evidence {
+            cluster,
+            member,
+            index,
         };
-        let name = &member.name;
-        match effect {
+        let describe = |text: &str| format!("node \"{}\" {text}", member.name);
+        match judge(evidence) {
             Effect::Observed => {}
-            Effect::Pending(text) if member.trouble.is_empty() => {
-                pending.push(format!("node \"{name}\" {text}"))
-            }
-            Effect::Pending(text) => pending.push(format!("node \"{name}\" {text}: {}", member.trouble)),
-            Effect::Deferred(text) => deferred.push(format!("node \"{name}\" {text}")),
+            _ if !is_reporting(member) => deferred.push(describe(&absence(member))),
+            Effect::InProgress(text) if waited < PROGRESS_TIMEOUT => pending.push(describe(&text)),
+            Effect::InProgress(text) | Effect::Deferred(text) => deferred.push(describe(&text)),
+            Effect::Pending(text) if member.trouble.is_empty() => pending.push(describe(&text)),
+            Effect::Pending(text) => pending.push(format!("{}: {}", describe(&text), member.trouble)),
         }
     }
     (pending, deferred)
 }
 
-fn absent(member: &Member) -> Effect {
+fn absence(member: &Member) -> String {
     let duration = member
         .report_age_ms
         .map(|age| format!(" for {}", format_duration(age)));
-    Effect::Deferred(format!(
+    format!(
         "has not reported{}; the change takes effect there when it returns",
         duration.unwrap_or_default()
-    ))
+    )
 }
 
 #[cfg(test)]
@@ -183,7 +185,7 @@ mod tests {
             members: vec![member],
             ..Cluster::default()
         };
-        let (pending, deferred) = review(&cluster, 10, &|node| node.server());
+        let (pending, deferred) = review(&cluster, 10, Duration::ZERO, &|node| node.server());
         (pending.len(), deferred.len())
     }
 
@@ -194,5 +196,23 @@ mod tests {
         assert_eq!(counts("streaming", 9, Some(5_000)), (0, 1));
         assert_eq!(counts("unknown", 0, None), (0, 1));
         assert_eq!(counts("down", 10, Some(100)), (0, 1));
+    }
+
+    #[test]
+    fn a_slow_step_is_waited_for_and_then_reported() {
+        let member = Member {
+            report_age_ms: Some(100),
+            ..Member::default()
+        };
+        let cluster = Cluster {
+            members: vec![member],
+            ..Cluster::default()
+        };
+        let counts = |waited| {
+            let (pending, deferred) = review(&cluster, 0, waited, &|_| Effect::InProgress(String::new()));
+            (pending.len(), deferred.len())
+        };
+        assert_eq!(counts(Duration::ZERO), (1, 0));
+        assert_eq!(counts(PROGRESS_TIMEOUT), (0, 1));
     }
 }

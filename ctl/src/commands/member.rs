@@ -176,7 +176,13 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
             };
             let rpc = async |mut client: Client| client.maintenance(request.clone()).await;
             let change = ctx.session.call(Intent::Write, rpc).await?;
-            effect::confirm(&ctx.session, |node| node.agent()).await?;
+            effect::confirm(&ctx.session, |node| {
+                match node.member.holder && node.member.name != *name {
+                    true => node.replication(),
+                    false => node.agent(),
+                }
+            })
+            .await?;
             let state = if on {
                 "in maintenance mode and excluded from automatic decisions"
             } else {

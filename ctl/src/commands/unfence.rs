@@ -45,10 +45,10 @@ fn server_started(node: Evidence<'_>) -> Effect {
             Effect::Deferred("has not started PostgreSQL, and may need a primary first".to_owned())
         }
         (Effect::Observed, "busy") => {
-            Effect::Deferred("starts PostgreSQL after its rewind or copy; see \"pgctl list\"".to_owned())
+            Effect::InProgress("starts PostgreSQL after its rewind or copy; see \"pgctl list\"".to_owned())
         }
         (Effect::Observed, "starting") if node.member.trouble.is_empty() => {
-            Effect::Deferred("is still starting PostgreSQL; see \"pgctl list\"".to_owned())
+            Effect::InProgress("is still starting PostgreSQL; see \"pgctl list\"".to_owned())
         }
         (Effect::Observed, _) if !effect::is_running(node.member) => {
             Effect::Pending(format!("is not running PostgreSQL (state: {state})"))

@@ -20,12 +20,24 @@ const JOB_SCHEDULES: [&str; 5] = [
 /// Waits until the running nodes have applied `assignments`. Fails if a value cannot take effect.
 pub(super) async fn confirm(ctx: &CommandContext, assignments: &[Assignment]) -> Result<(), Failure> {
     let changes_postgres = assignments.iter().any(|it| it.key.starts_with("postgres."));
-    let cluster = effect::confirm(&ctx.session, |node| match changes_postgres {
-        true => applied_to_server(node),
-        false if node.member.holder => node.replication(),
-        false => node.agent(),
+    let changes_sync = assignments.iter().any(|it| it.key.starts_with("sync_"));
+    let cluster = effect::confirm(&ctx.session, |node| {
+        let effect = match changes_postgres {
+            true => applied_to_server(node),
+            false => node.agent(),
+        };
+        match effect {
+            Effect::Observed if changes_sync && node.member.holder => node.replication(),
+            effect => effect,
+        }
     })
     .await?;
+    if let Some(sync) = cluster.sync.as_ref().filter(|sync| changes_sync && sync.degraded) {
+        effect::warn(&format!(
+            "too few standbys are available, so commits wait for {} instead of the configured number",
+            sync.required
+        ));
+    }
     let assigned: Vec<&Assignment> = assignments.iter().filter(|it| !it.unset).collect();
     if let Some(schedule) = assigned
         .iter()
