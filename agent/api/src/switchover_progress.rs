@@ -129,7 +129,7 @@ pub(super) fn stream_progress(service: &ControlService, watched: WatchedRequest)
                                 && report.holder.is_some_and(|lease| !lease.left.is_zero()))
                     });
                 let catching_up =
-                    state.epoch == watched.epoch && is_catching_up(overview.as_ref(), watched.to);
+                    state.epoch == watched.epoch && is_catching_up(&state, overview.as_ref(), watched.to);
                 idle = if working || catching_up {
                     Duration::ZERO
                 } else {
@@ -154,12 +154,17 @@ pub(super) fn stream_progress(service: &ControlService, watched: WatchedRequest)
     ReceiverStream::new(receiver)
 }
 
-/// Returns whether `node` has recently reported that it is fetching WAL from another node before the grant.
-fn is_catching_up(overview: &dyn Overview, node: NodeId) -> bool {
+/// Returns whether `target` is fetching WAL before the grant, or the old primary is recovering in order to supply it.
+fn is_catching_up(state: &ClusterState, overview: &dyn Overview, target: NodeId) -> bool {
     let view = overview.view();
-    let pg = view.reports.get(&node).and_then(|(_, report)| report.pg.as_ref());
-    overview.report_age(node).is_some_and(|age| age < GRACE_PERIOD)
-        && pg.is_some_and(|pg| matches!(&pg.server, Server::Standby(standby) if standby.is_catching_up()))
+    let recent = |node: NodeId| {
+        let is_recent = overview.report_age(node).is_some_and(|age| age < GRACE_PERIOD);
+        view.reports.get(&node).filter(|_| is_recent)?.1.pg.as_ref()
+    };
+    let holder = state.holder.and_then(recent);
+    recent(target)
+        .is_some_and(|pg| matches!(&pg.server, Server::Standby(standby) if standby.is_catching_up()))
+        || holder.is_some_and(|pg| state.awaits_recovery_of_holder(pg))
 }
 
 /// Sends a message for each change of stage. Success is reported only after waiting for the other nodes to see it.

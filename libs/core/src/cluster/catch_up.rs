@@ -6,10 +6,10 @@
 //! * The standby's WAL is a prefix of the source's, so it only gains WAL.
 //! * No connection is made for an epoch that has already been granted.
 
-use super::ClusterState;
+use super::{ClusterState, SyncMode};
 use crate::ids::{Epoch, NodeId};
 use crate::pg::Position;
-use crate::view::{StandbyView, Upstream};
+use crate::view::{PgObservation, ServerPhase, StandbyView, Upstream};
 use serde::{Deserialize, Serialize};
 
 /// The feature level from which every agent can catch up.
@@ -67,6 +67,21 @@ impl ClusterState {
     #[must_use]
     pub fn supports_catch_up(&self) -> bool {
         self.level >= CATCH_UP_LEVEL
+    }
+
+    /// Returns whether a manual failover is waiting for the crash recovery of the old primary, observed in `pg`. The
+    /// request must not expire meanwhile: in `async` mode, automatic failover would then lose the commits that the
+    /// operator did not agree to lose.
+    #[must_use]
+    pub fn awaits_recovery_of_holder(&self, pg: &PgObservation) -> bool {
+        let request = self.manual_failover.as_ref();
+        self.supports_catch_up()
+            && self.settings.sync_mode == SyncMode::Async
+            && request.is_some_and(|request| !request.accept_data_loss)
+            && matches!(
+                pg.server.phase(),
+                Some(ServerPhase::Startup | ServerPhase::Replaying)
+            )
     }
 
     /// Returns whether a standby at `position` is behind `end`, and can reach it by streaming.

@@ -332,6 +332,25 @@ fn restarted_delayed_standby_replays_only_if_the_failover_depends_on_it() {
 }
 
 #[test]
+fn async_manual_failover_outlasts_the_crash_recovery_of_the_old_primary() {
+    let mut state = cluster(SyncMode::Async, 0, &[]);
+    request_failover(&mut state, N2, false);
+    let expires = |server: Server| {
+        let mut view = pledged(&state, &[(N2, 300), (N3, 300)]);
+        let mut pg = down();
+        pg.server = server;
+        view.reports.reports.insert(N1, (NOW, report(N1, pg).into()));
+        pass(&mut view, 600);
+        let actions = decide(&view).actions;
+        actions
+            .iter()
+            .any(|action| matches!(action, ClusterAction::Propose(_)))
+    };
+    assert!(!expires(Server::STARTUP));
+    assert!(expires(Server::Down));
+}
+
+#[test]
 fn restarted_leader_bounds_an_async_loss_from_the_pledges() {
     let state = cluster(SyncMode::Async, 0, &[]);
     // The other node's clock reads 9 s. It got the primary's last report 5 s ago.

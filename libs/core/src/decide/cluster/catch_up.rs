@@ -5,7 +5,7 @@
 //! have pledged. So nothing here affects safety. See "Catching up before the grant" in `docs/safety.md`.
 
 use super::{CoordinatorView, ReleaseRound, candidate};
-use crate::cluster::{CatchUp, Cause, EpochChange};
+use crate::cluster::{CatchUp, Cause, ClusterState, EpochChange};
 use crate::ids::NodeId;
 use crate::pg::{Lsn, Position};
 use crate::reason::Reason;
@@ -32,7 +32,7 @@ pub struct CatchUpProgress {
     stalls: BTreeMap<(NodeId, NodeId), u32>,
     /// When the first attempt started.
     started: Option<MonoTime>,
-    /// When a target was last seen to advance.
+    /// When a target was last seen to advance, or the only source of the last commits to recover.
     advanced: Option<MonoTime>,
 }
 
@@ -77,7 +77,15 @@ impl CatchUpProgress {
         self.advanced
     }
 
-    pub(super) fn record_reports(&mut self, reports: &ClusterView) {
+    pub(super) fn record_reports(&mut self, state: &ClusterState, reports: &ClusterView) {
+        if let Some((at, report)) = state.holder.and_then(|holder| reports.reports.get(&holder))
+            && report
+                .pg
+                .as_ref()
+                .is_some_and(|pg| state.awaits_recovery_of_holder(pg))
+        {
+            self.advanced = self.advanced.max(Some(*at));
+        }
         let Some(attempt) = &mut self.attempt else { return };
         let Some((at, report)) = reports.reports.get(&attempt.request.target) else {
             return;
@@ -90,7 +98,7 @@ impl CatchUpProgress {
             // The first report only shows where the target started.
             if attempt.reached.is_some() {
                 attempt.since = attempt.since.max(*at);
-                self.advanced = Some(attempt.since);
+                self.advanced = self.advanced.max(Some(attempt.since));
             }
             attempt.reached = reached;
         }

@@ -110,7 +110,7 @@ impl CoordinatorMemory {
 
     /// Updates the memory from the latest reports.
     pub fn record_reports(&mut self, state: &ClusterState, reports: &ClusterView) {
-        self.catch_up.record_reports(reports);
+        self.catch_up.record_reports(state, reports);
         for (report_time, report) in reports.reports.values() {
             let position = report.pg.as_ref().and_then(PgObservation::position);
             // Ignore the lease holder's position if its data directory was replaced by an older copy.

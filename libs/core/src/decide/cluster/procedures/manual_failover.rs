@@ -51,7 +51,7 @@ pub(super) fn step(
         view.name(request.to),
         limit.as_secs()
     );
-    // Time in which the target is catching up does not count.
+    // Time in which the target is catching up, or its source is recovering, does not count.
     let since = view
         .memory
         .catch_up
