@@ -62,6 +62,14 @@ impl<'a> Evidence<'a> {
         })
     }
 
+    /// Returns whether the node has missed so many reports that it may be gone. With a long lease, this is so well
+    /// before it is silent.
+    pub(super) fn is_late(&self, node: NodeId) -> bool {
+        self.reports
+            .get(&node)
+            .is_none_or(|(age, _)| *age > PROBE_MAX_AGE)
+    }
+
     /// Returns the node's report unless it is outdated.
     pub(super) fn report(&self, node: NodeId) -> Option<&'a NodeReport> {
         let (_, report) = self.reports.get(&node).filter(|_| !self.is_silent(node))?;

@@ -68,6 +68,7 @@ pub(super) fn find(evidence: &Evidence<'_>) -> Vec<Problem> {
             report,
             found: Vec::new(),
         };
+        node.late_report();
         node.exclusions();
         node.blocked_checks();
         node.takeover_checks();
@@ -116,6 +117,13 @@ impl NodeProblems<'_> {
         let (state, node) = (self.evidence.state, self.report.node);
         let is_primary = state.holder == Some(node) && !state.is_standby_cluster();
         self.has_server() && !is_primary && !state.fenced.contains_key(&node)
+    }
+
+    fn late_report(&mut self) {
+        if self.evidence.is_late(self.report.node) {
+            let remedy = "If this persists, check its agent and its network.";
+            self.add_unknown("report-late", "has not reported for several seconds", "", remedy);
+        }
     }
 
     /// Reports that an operator has taken the node out of service.

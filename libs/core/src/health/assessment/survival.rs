@@ -138,6 +138,13 @@ impl Remaining<'_> {
             let text = format!("the remaining majority depends on the failing state volume of {names}");
             return Some((Outcome::AtRisk, text));
         }
+        let mut late = self.nodes.clone();
+        late.retain(|node| self.evidence.is_late(*node));
+        if !voters.is_majority(&(&self.nodes - &late)) {
+            let names = self.evidence.names(late);
+            let text = format!("the remaining majority depends on {names}, whose reports are late");
+            return Some((Outcome::Unknown, text));
+        }
         // Only a failover is certain to write to the state volumes.
         let passing = self.answering(Check::StateVolume, Answer::Yes);
         (self.fails_over && !voters.is_majority(&passing)).then(|| {
@@ -308,7 +315,8 @@ fn obstacle(evidence: &Evidence<'_>, node: NodeId) -> Option<(Outcome, &'static 
         return Some((Outcome::Stops, why));
     }
     let streams = evidence.streams(node);
-    let Some(pg) = report.pg.as_ref().filter(|_| streams != Answer::Unknown) else {
+    let is_observed = streams != Answer::Unknown && !evidence.is_late(node);
+    let Some(pg) = report.pg.as_ref().filter(|_| is_observed) else {
         return unobserved;
     };
     let Server::Standby(standby) = &pg.server else {

@@ -10,6 +10,7 @@ use crate::pg::{Lsn, TimelineId};
 use crate::readiness::{Check, CheckOutcome, CheckResult, Readiness};
 use crate::reason::Reason;
 use crate::time::WallTime;
+use crate::timing::TimingProfile;
 use crate::view::{ClusterView, NodeReport, PgObservation, Server, StandbyView};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -144,6 +145,19 @@ fn no_further_loss_is_survivable_with_a_silent_node() {
         scene
             .tolerance()
             .contains("would not survive the loss of n1 or n2")
+    );
+}
+
+#[test]
+fn a_long_lease_does_not_keep_an_old_report_fresh() {
+    let scene = Scene::after(|it| {
+        it.state.settings.timing = TimingProfile::Wan.timing();
+        it.reports.get_mut(&N3).expect("a report").0 = Duration::from_secs(4);
+    });
+    assert_eq!(scene.assess().verdict, Verdict::Unknown);
+    assert_eq!(
+        scene.outcomes(),
+        [Outcome::Unknown, Outcome::Unknown, Outcome::Survives]
     );
 }
 
