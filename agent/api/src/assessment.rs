@@ -10,14 +10,13 @@ use agent_ports::{Consensus, Overview};
 use proto::control as wire;
 
 /// The problems that a member's status already shows, in addition to [`HEALTH_CHECKS`].
-const SHOWN_IN_OTHER_FIELDS: [&str; 10] = [
+const SHOWN_IN_OTHER_FIELDS: [&str; 9] = [
     "takeover-poolers",
     "takeover-hooks",
     "takeover-virtual-ip",
     "not-responding",
     "not-streaming",
     "fenced",
-    "maintenance",
     "restart-pending",
     "guard-missing",
     "watchdog-missing",

@@ -96,6 +96,10 @@ pub(super) fn with_cause(problem: &Problem) -> String {
     }
 }
 
+fn has_warnings(cluster: &Cluster) -> bool {
+    cluster.safety.iter().any(|safety| !safety.warnings.is_empty())
+}
+
 fn critical_problem(cluster: &Cluster) -> Option<&Problem> {
     let mut problems = cluster.safety.iter().flat_map(|safety| &safety.problems);
     problems.find(|problem| problem.severity() == ProblemSeverity::Critical)
@@ -174,6 +178,12 @@ fn nagios_status(cluster: &Result<Cluster, Failure>) -> (u8, String) {
         Verdict::Degraded if critical_problem(cluster).is_some() => (2, None),
         Verdict::Degraded => (1, None),
         Verdict::Unavailable => (2, Some(format!("cluster \"{name}\" is unavailable"))),
+        // As when no agent responds, the cluster may well be down, so this must page.
+        Verdict::Unknown if availability(cluster) != Availability::Available => (
+            2,
+            Some(format!("cluster \"{name}\" is not known to be available")),
+        ),
+        Verdict::Unknown if !has_warnings(cluster) => (0, Some(format!("cluster \"{name}\" is available"))),
         Verdict::Unknown => (3, None),
         Verdict::Unspecified => (
             3,
@@ -262,6 +272,7 @@ mod tests {
             safety: Some(Safety {
                 verdict: verdict.into(),
                 availability: availability.into(),
+                warnings: vec![problem.summary.clone()],
                 problems: vec![problem],
                 ..Safety::default()
             }),
@@ -277,12 +288,23 @@ mod tests {
             (Verdict::Degraded, Is::Available, Worst::Critical, false, 2),
             (Verdict::Unavailable, Is::Unavailable, Worst::Critical, false, 2),
             (Verdict::Unknown, Is::Available, Worst::Unknown, true, 3),
-            (Verdict::Unknown, Is::Unknown, Worst::Unknown, false, 3),
+            (Verdict::Unknown, Is::Unknown, Worst::Unknown, false, 2),
         ] {
             let cluster = assessed(verdict, availability, severity);
             assert_eq!(require_writable(&cluster).is_ok(), passes_check, "{cluster:?}");
             assert_eq!(nagios_status(&Ok(cluster)).0, nagios, "{verdict:?}");
         }
+    }
+
+    #[test]
+    fn missing_evidence_without_a_warning_is_ok() {
+        let mut cluster = assessed(
+            Verdict::Unknown,
+            Availability::Available,
+            ProblemSeverity::Unknown,
+        );
+        cluster.safety.as_mut().expect("an assessment").warnings.clear();
+        assert_eq!(nagios_status(&Ok(cluster)).0, 0);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use super::super::{CommandContext, safety};
 use crate::checks::{CheckArgs, Finding, Severity};
 use crate::failure::Failure;
 use agent_core::timing::TimingProfile;
-use proto::control::{Cluster, Member, ProblemSeverity};
+use proto::control::{Cluster, Member, Problem, ProblemSeverity};
 
 /// Returns the server's system identifier if pgctl manages it. The agent sets `pgctl.clients` on every such server.
 const MANAGED_SERVER: &str = "SELECT system_identifier::text FROM pg_control_system()
@@ -64,14 +64,26 @@ pub(super) fn findings(status: Option<&Result<Cluster, Failure>>) -> Vec<Finding
         Some(Ok(cluster)) => {
             let problems = cluster.safety.iter().flat_map(safety::problems);
             let findings = problems.map(|problem| {
-                let severity = match problem.severity() {
-                    ProblemSeverity::Critical => Severity::Danger,
-                    _ => Severity::Warning,
-                };
+                let severity = severity(cluster, &problem);
                 finding(severity, safety::with_cause(&problem), &problem.remedy)
             });
             findings.collect()
         }
+    }
+}
+
+/// Rates a problem. It is only a note if it raises no alarm, or follows from the number of members.
+fn severity(cluster: &Cluster, problem: &Problem) -> Severity {
+    let mut warnings = cluster.safety.iter().flat_map(|safety| &safety.warnings);
+    let is_by_design = match problem.id.as_str() {
+        "loss-is-fatal" => cluster.members.len() < 3,
+        "sync-degraded" => cluster.members.len() < 2,
+        _ => false,
+    };
+    match problem.severity() {
+        ProblemSeverity::Critical => Severity::Danger,
+        _ if is_by_design || !warnings.any(|it| *it == problem.summary) => Severity::Note,
+        _ => Severity::Warning,
     }
 }
 
@@ -125,6 +137,26 @@ mod tests {
             uptime_s: Some(uptime_s),
             ..Member::default()
         }
+    }
+
+    #[test]
+    fn a_cluster_that_is_too_small_for_failover_gets_only_a_note() {
+        let problem = Problem {
+            id: "loss-is-fatal".to_owned(),
+            ..Problem::default()
+        };
+        let rate = |members: usize| {
+            let cluster = Cluster {
+                members: vec![Member::default(); members],
+                safety: Some(proto::control::Safety {
+                    warnings: vec![problem.summary.clone()],
+                    ..Default::default()
+                }),
+                ..Cluster::default()
+            };
+            severity(&cluster, &problem)
+        };
+        assert_eq!([rate(2), rate(3)], [Severity::Note, Severity::Warning]);
     }
 
     #[test]

@@ -202,6 +202,9 @@ pub(super) fn safety(snapshot: &HealthSnapshot, now: RequestTime) -> Value {
             "consequence": loss.consequence,
         })
     });
+    let problems = assessment.problems.iter();
+    let problems =
+        problems.map(|it| json!({ "id": it.id, "severity": it.severity.name(), "summary": it.summary }));
     let roles = state.members.iter();
     let roles = roles.map(|(node, member)| (member.name.clone(), json!(evidence.role(*node))));
     let procedures = state.procedures.unfinished();
@@ -222,6 +225,7 @@ pub(super) fn safety(snapshot: &HealthSnapshot, now: RequestTime) -> Value {
         "verdict": assessment.verdict.name(),
         "available": assessment.available == Answer::Yes,
         "warnings": assessment.warnings(),
+        "problems": problems.collect::<Vec<_>>(),
         "roles": roles.collect::<Map<_, _>>(),
         "losses": losses.collect::<Vec<_>>(),
         "recoverable": assessment.recoverable,

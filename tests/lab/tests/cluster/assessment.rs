@@ -45,7 +45,7 @@ async fn views_agree_as_the_cluster_loses_its_nodes() -> Result<()> {
 
     // The last agent cannot tell whether the others are down or working without it.
     cluster.node_mut(&primary).power_off()?;
-    wait_for_verdict(&cluster, observer, "unknown", 3).await?;
+    wait_for_verdict(&cluster, observer, "unknown", 2).await?;
     let endpoint = cluster.node(observer).peer_address().to_string();
     let check = run_pgctl(&cluster, &["--endpoint", &endpoint, "status", "--check"]).await?;
     ensure!(check.code == 1 && check.stderr.contains("majority"), "{check:?}");

@@ -24,6 +24,11 @@ use crate::ids::NodeId;
 use crate::time::WallTime;
 use crate::view::Recoverable;
 
+/// The ID of the problem that an agent is too old to report takeover checks.
+const OLDER_AGENT: &str = "older-agent";
+/// The ID of the problem that the consequence of losing some node is unknown.
+const LOSS_IS_UNKNOWN: &str = "loss-is-unknown";
+
 /// The result of [`assess`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Assessment {
@@ -149,11 +154,14 @@ pub fn assess(evidence: &Evidence<'_>) -> Assessment {
 }
 
 impl Assessment {
-    /// Returns the summary of each problem.
+    /// Returns the summary of each problem that should raise an alarm. An older agent cannot supply the evidence for
+    /// "safe", but a rolling upgrade of the agents is no fault.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let summaries = self.problems.iter().map(|problem| problem.summary.clone());
-        summaries.collect()
+        let has_older_agent = self.problems.iter().any(|problem| problem.id == OLDER_AGENT);
+        let is_expected = |id: &str| has_older_agent && [OLDER_AGENT, LOSS_IS_UNKNOWN].contains(&id);
+        let alarming = self.problems.iter().filter(|problem| !is_expected(&problem.id));
+        alarming.map(|problem| problem.summary.clone()).collect()
     }
 }
 

@@ -4,7 +4,7 @@
 //! check, or one of a newer agent, cannot go unnoticed.
 
 use super::evidence::describe_server;
-use super::{Answer, Evidence, Problem, Severity};
+use super::{Answer, Evidence, OLDER_AGENT, Problem, Severity};
 use crate::cluster::{JobKind, JobOutcome, MemberKind, ProcedureKind, ProcedureState, SyncMode};
 use crate::readiness::{Check, Readiness};
 use crate::reason::Reason;
@@ -69,7 +69,7 @@ pub(super) fn find(evidence: &Evidence<'_>) -> Vec<Problem> {
             found: Vec::new(),
         };
         node.late_report();
-        node.exclusions();
+        node.manual_fence();
         node.blocked_checks();
         node.takeover_checks();
         node.standby();
@@ -126,17 +126,13 @@ impl NodeProblems<'_> {
         }
     }
 
-    /// Reports that an operator has taken the node out of service.
-    fn exclusions(&mut self) {
+    /// Reports that an operator has fenced the node. Maintenance mode is a problem only if it makes a loss fatal.
+    fn manual_fence(&mut self) {
         let (state, node) = (self.evidence.state, self.report.node);
         let name = state.name_of(node);
         if let Some(fence) = state.fenced.get(&node) {
             let remedy = format!("Run \"pgctl unfence {name}\".");
             self.add("fenced", "is fenced", &fence.reason, &remedy);
-        }
-        if state.maintenance.contains(&node) {
-            let remedy = format!("When the work is done, run \"pgctl member maintenance {name} off\".");
-            self.add("maintenance", "is in maintenance", "", &remedy);
         }
     }
 
@@ -194,7 +190,7 @@ impl NodeProblems<'_> {
         let Some(readiness) = &report.readiness else {
             let cause = format!("its agent has version {}", report.agent_version);
             let predicate = "does not report takeover checks";
-            return self.add_unknown("takeover-unknown", predicate, &cause, "Upgrade its agent.");
+            return self.add_unknown(OLDER_AGENT, predicate, &cause, "Upgrade its agent.");
         };
         for (check, cause, remedy) in readiness.failures() {
             let id = format!("takeover-{}", check.name());

@@ -10,7 +10,7 @@
 //! | Fencing, with `stonith = required` | The loss of the primary, because any node may have to power it off |
 //! | Any check | The loss of the primary, if that node would have to take over |
 
-use super::{Answer, Evidence, Loss, Outcome, Problem, Severity};
+use super::{Answer, Evidence, LOSS_IS_UNKNOWN, Loss, Outcome, Problem, Severity};
 use crate::cluster::{Pledged, Quorum, StonithMode, SyncMode};
 use crate::ids::NodeId;
 use crate::readiness::Check;
@@ -62,7 +62,7 @@ pub(super) fn problems(losses: &[Loss]) -> Vec<Problem> {
         (
             Outcome::Unknown,
             Severity::Unknown,
-            "loss-is-unknown",
+            LOSS_IS_UNKNOWN,
             "is not known to",
         ),
     ];

@@ -162,6 +162,15 @@ fn a_long_lease_does_not_keep_an_old_report_fresh() {
 }
 
 #[test]
+fn planned_work_raises_no_alarm() {
+    let upgrading = Scene::after(|it| it.report(N3).readiness = None).assess();
+    assert_eq!(upgrading.verdict, Verdict::Unknown);
+    assert!(upgrading.warnings().is_empty(), "{upgrading:?}");
+    let maintained = Scene::after(|it| it.state.maintenance.extend([N3])).assess();
+    assert_eq!(maintained.verdict, Verdict::Safe, "{maintained:?}");
+}
+
+#[test]
 fn availability_needs_evidence() {
     let cases: [(&str, Change, Answer); 13] = [
         ("server down", |it| it.pg(N1).server = Server::Down, Answer::No),
