@@ -116,6 +116,19 @@ pub(super) fn verdict_note(cluster: &Cluster) -> Option<&'static str> {
     }
 }
 
+/// Returns whether the primary serves clients, even if an operator has made it read-only.
+pub(super) fn primary_is_open(cluster: &Cluster) -> bool {
+    cluster.writable || critical_problem(cluster).is_some_and(|problem| problem.id == "primary-read-only")
+}
+
+/// Describes what an open primary accepts.
+pub(super) fn accepted_work(cluster: &Cluster) -> &'static str {
+    match cluster.writable {
+        true => "writes",
+        false => "only reads (\"default_transaction_read_only\" is on)",
+    }
+}
+
 /// Implements `status --check`.
 pub(super) fn require_writable(cluster: &Cluster) -> Result<(), Failure> {
     let name = &cluster.name;

@@ -11,6 +11,7 @@ mod node_file;
 mod service;
 mod token;
 
+use crate::commands::safety;
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::local_node::DEFAULT_CONFIG;
@@ -170,7 +171,10 @@ pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
     let session = open_session(&globals, file.peer()?, &file.secret_file())?;
     let is_started = service::start(&args.options)?;
     if is_started && !args.options.no_wait {
-        wait_until_ready(&session, file.name()?, |cluster, _| cluster.writable).await?;
+        wait_until_ready(&session, file.name()?, |cluster, _| {
+            safety::primary_is_open(cluster)
+        })
+        .await?;
     }
     // A node that loses its state must not create a second cluster.
     if session.cluster().await.is_ok() {

@@ -6,6 +6,7 @@
 //! cluster's status, `site` is set only for a standby cluster, and `holder` is the name of the primary.
 
 use super::{CommandContext, procedure};
+use crate::commands::safety;
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm};
 use crate::recovery_wait::RecoveryWait;
@@ -204,11 +205,12 @@ async fn promote(ctx: &CommandContext, args: &Promote) -> Result<(), Failure> {
         ..DirectSiteRequest::default()
     };
     let after = run_procedure(ctx, &request, Kind::SitePromote, |cluster| {
-        cluster.site.is_none() && cluster.writable
+        cluster.site.is_none() && safety::primary_is_open(cluster)
     })
     .await?;
     print_result(ctx, &after, || {
-        format!("{} accepts writes: its primary is {}", after.name, after.holder)
+        let work = safety::accepted_work(&after);
+        format!("{} accepts {work}: its primary is {}", after.name, after.holder)
     })
 }
 

@@ -8,6 +8,7 @@
 
 use super::{Args, target};
 use crate::commands::backup::schedule;
+use crate::commands::safety;
 use crate::commands::select_agent;
 use crate::failure::Failure;
 use crate::globals::Globals;
@@ -290,12 +291,14 @@ async fn wait_until_writable(globals: &Globals, session: &Session) -> Result<(),
     let mut wait = RecoveryWait::new(WRITABLE_TIMEOUT);
     loop {
         if let Ok(cluster) = session.cluster().await {
-            if cluster.writable && cluster.restore.is_empty() {
+            if safety::primary_is_open(&cluster) && cluster.restore.is_empty() {
                 return match globals.output {
                     Format::Json => output::json(&cluster),
                     Format::Table => output::line(format!(
-                        "{} is accepting writes on timeline {}",
-                        cluster.holder, cluster.timeline
+                        "{} is accepting {} on timeline {}",
+                        cluster.holder,
+                        safety::accepted_work(&cluster),
+                        cluster.timeline
                     )),
                 };
             }

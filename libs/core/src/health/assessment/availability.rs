@@ -154,6 +154,7 @@ fn serves<'a>(evidence: &Evidence<'a>, holder: NodeId) -> Result<Option<&'a Prim
         Server::Standby(_) => Err(unobserved()),
         Server::Primary(primary) if primary.position.timeline < evidence.state.timeline => Err(unobserved()),
         Server::Primary(primary) if primary.read_only => Err(Problem {
+            id: "primary-read-only".to_owned(),
             remedy: "Turn \"default_transaction_read_only\" off.".to_owned(),
             ..outage(format!("primary {name} is read-only"))
         }),
