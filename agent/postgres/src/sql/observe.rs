@@ -233,17 +233,22 @@ impl Observer<'_> {
             _ => Vec::new(),
         };
         let (pending_restart, pending_restart_age_ms) = self.pending_restart(&lowered);
-        PgObservation {
-            server,
-            control: control.map(|control| control.file),
-            version_num: self.instance.version_num(),
-            postmaster_pid: self.instance.process().pid(),
-            last_error: self
+        let last_error = match &server {
+            // What prevents the next start matters more than how the last server ended.
+            Server::Unusable { why } => Some(why.clone()),
+            _ => self
                 .instance
                 .data_directory()
                 .last_error()
                 .or(unexpected_exit)
                 .or_else(|| self.login_error()),
+        };
+        PgObservation {
+            server,
+            control: control.map(|control| control.file),
+            version_num: self.instance.version_num(),
+            postmaster_pid: self.instance.process().pid(),
+            last_error,
             pending_restart,
             pending_restart_age_ms,
             ineffective_settings: self.memory.pending.with_node_file_edits(
