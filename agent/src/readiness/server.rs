@@ -128,6 +128,7 @@ impl Group for ServerGroup {
         let profile = ServerProfile {
             preloaded: findings.preloaded,
             libraries: findings.libraries,
+            locales: findings.locales,
             integrations: self.integrations.clone(),
             unreachable: node.readiness.unreachable(),
             ..clients.profile(&members.map(|(host, _)| host).collect::<Vec<_>>())

@@ -3,7 +3,7 @@
 //! A library is tested by running `postgres --version` with it in `LD_PRELOAD`. The dynamic loader then resolves its
 //! dependencies and symbols as it would in the server, but `_PG_init` does not run.
 
-use super::{NotRun, Settings, run_program};
+use super::{NotRun, Settings, run_program, server_command};
 use crate::Instance;
 use crate::processes::binaries::parse_version;
 use agent_core::readiness::{Problem, ServerProfile, Verdict};
@@ -270,12 +270,8 @@ fn magic_version(library: &[u8]) -> Option<u32> {
 }
 
 fn version_command(instance: &Instance, program: &str) -> Command {
-    let mut command = instance
-        .account()
-        .command(&instance.binaries().program(program), |_| {});
-    command
-        .envs(instance.account().environment.variables())
-        .arg("--version");
+    let mut command = server_command(instance, program);
+    command.arg("--version");
     command
 }
 

@@ -1,7 +1,8 @@
 //! The takeover checks that concern the local server: whether it would start again, and which clients it accepts.
 //!
 //! * `trial_start`: PostgreSQL judges its settings and TLS files.
-//! * `libraries`, `extensions`: the dynamic loader judges the binaries and libraries.
+//! * `libraries`, `locales`: the dynamic loader and the C library judge binaries, libraries and locales.
+//! * `catalogs`: the libraries and locales that the databases need.
 //! * `running_server`: the running server judges `pg_hba.conf` and `pg_ident.conf`.
 //! * `directories`, `replay`: file permissions, and the progress of WAL replay.
 //!
@@ -10,9 +11,10 @@
 //! * Nothing here changes the server or its files.
 
 mod cache;
+mod catalogs;
 mod directories;
-mod extensions;
 mod libraries;
+mod locales;
 mod replay;
 mod running_server;
 mod trial_start;
@@ -27,7 +29,7 @@ use crate::configuration::owned_settings::same_value;
 use crate::configuration::user_settings::OperatorSettings;
 use agent_core::readiness::{Check, ClientRules, Problem, Readiness, ServerProfile, Verdict};
 use agent_core::view::Server;
-use extensions::ExtensionScan;
+use catalogs::CatalogScan;
 use libraries::{Library, Loader};
 use running_server::ServerFacts;
 use std::collections::BTreeMap;
@@ -87,6 +89,7 @@ pub struct ServerFindings {
     /// See the fields of [`ServerProfile`].
     pub preloaded: Vec<String>,
     pub libraries: Vec<String>,
+    pub locales: Vec<String>,
 }
 
 /// The checks of one server, with their cached results.
@@ -101,7 +104,8 @@ pub struct ServerChecks {
     libraries: Cached<()>,
     own_libraries: Cached<()>,
     role_libraries: Cached<Vec<Library>>,
-    extensions: ExtensionScan,
+    locales: Cached<()>,
+    catalogs: CatalogScan,
     /// The value of `$libdir`, once a running server has reported it.
     library_dir: Option<PathBuf>,
 }
@@ -130,7 +134,8 @@ impl ServerChecks {
             libraries: Cached::new(RECHECK_INTERVAL),
             own_libraries: Cached::new(RECHECK_INTERVAL),
             role_libraries: Cached::new(ROLE_SETTINGS_INTERVAL),
-            extensions: ExtensionScan::default(),
+            locales: Cached::new(RECHECK_INTERVAL),
+            catalogs: CatalogScan::default(),
             library_dir: None,
         }
     }
@@ -144,11 +149,12 @@ impl ServerChecks {
         self.facts.clear();
         self.libraries.clear();
         self.own_libraries.clear();
-        self.extensions.restart();
+        self.locales.clear();
+        self.catalogs.restart();
     }
 
     /// Runs the checks whose inputs have changed. `server` is the observed state of the server, and `primary` lists the
-    /// libraries that it must be able to load in addition to its own.
+    /// libraries and locales that it must be able to load in addition to its own.
     pub fn run(&mut self, server: &Server, primary: Option<&ServerProfile>) -> ServerFindings {
         let mut findings = ServerFindings::default();
         let readiness = &mut findings.readiness;
@@ -184,28 +190,27 @@ impl ServerChecks {
         );
         let facts = self.query_server(matches!(server, Server::Standby(_) | Server::Primary(_)));
         readiness.record_start_requirement(Check::Configuration, facts.clone().map(drop));
-        let mut needed = Library::configured(&settings);
-        needed.extend(primary.map(Library::of_primary).unwrap_or_default());
-        if facts.is_ok() {
-            let query = || extensions::role_libraries(&self.instance, &self.runtime);
-            needed.extend(
-                self.role_libraries
-                    .get((), Vec::new, query)
-                    .cloned()
-                    .unwrap_or_default(),
-            );
-        }
-        let libraries = self.check_libraries(&settings, &needed);
-        if matches!(libraries, Err(Problem::Failed { .. })) {
-            readiness.record_start_requirement(Check::Libraries, self.check_own_libraries(&settings));
-        }
-        readiness.record(Check::Libraries, libraries);
+        // A primary must keep what its own scan has found.
+        let own = matches!(server, Server::Primary(_)).then(|| ServerProfile {
+            libraries: self.catalogs.libraries(),
+            locales: self.catalogs.locales(),
+            ..ServerProfile::default()
+        });
+        self.check_requirements(&settings, own.as_ref().or(primary), facts.is_ok(), readiness);
         if let Ok(facts) = facts {
-            if let (Server::Primary(_), Ok(loader)) = (server, self.loader(&settings)) {
-                self.extensions.advance(&self.runtime, &loader, &facts.preloaded);
+            match (server, self.loader(&settings)) {
+                (Server::Primary(_), Ok(loader)) => {
+                    self.catalogs.advance(&self.runtime, &loader, &facts.preloaded);
+                }
+                _ => self.catalogs.restart(),
             }
-            findings.libraries = self.extensions.libraries();
+            findings.libraries = self.catalogs.libraries();
+            findings.locales = self.catalogs.locales();
+            // A library that the next start would not preload is being removed.
+            let configured =
+                libraries::split_list(settings.get("shared_preload_libraries").unwrap_or_default());
             findings.preloaded = facts.preloaded;
+            findings.preloaded.retain(|name| configured.contains(name));
             findings.clients = Some(ClientRules {
                 tls: settings.is_on("ssl"),
                 read_only: settings.is_on("default_transaction_read_only"),
@@ -240,7 +245,12 @@ impl ServerChecks {
 
     fn check_binaries(&mut self) -> Verdict {
         let instance = &self.instance;
-        let paths = || libraries::binary_paths(instance);
+        // The other checks that run `postgres` are repeated whenever one of these files changes.
+        let paths = || {
+            let mut paths = libraries::binary_paths(instance);
+            paths.extend(locales::PATHS.map(PathBuf::from));
+            paths
+        };
         self.binaries
             .get((), paths, || libraries::check_binaries(instance))
             .copied()
@@ -304,6 +314,45 @@ impl ServerChecks {
             .copied()
     }
 
+    /// Checks the libraries and locales that the settings, the roles and the `primary` require. Roles are queried only
+    /// if the server `responds`.
+    fn check_requirements(
+        &mut self,
+        settings: &Settings,
+        primary: Option<&ServerProfile>,
+        responds: bool,
+        readiness: &mut Readiness,
+    ) {
+        let mut needed = Library::configured(settings);
+        if let Some(primary) = primary {
+            needed.extend(Library::of_primary(primary));
+            readiness.record(Check::Clients, self.check_locales(&primary.locales));
+        }
+        if responds {
+            let query = || catalogs::role_libraries(&self.instance, &self.runtime);
+            match self.role_libraries.get((), Vec::new, query) {
+                Ok(libraries) => needed.extend_from_slice(libraries),
+                Err(problem) => readiness.record(Check::Libraries, Err(problem)),
+            }
+        }
+        let libraries = self.check_libraries(settings, &needed);
+        if matches!(libraries, Err(Problem::Failed { .. })) {
+            readiness.record_start_requirement(Check::Libraries, self.check_own_libraries(settings));
+        }
+        readiness.record(Check::Libraries, libraries);
+    }
+
+    fn check_locales(&mut self, needed: &[String]) -> Verdict {
+        let instance = &self.instance;
+        let check = || {
+            needed
+                .iter()
+                .try_for_each(|locale| locales::check(instance, locale))
+        };
+        let key = (needed, self.binaries.fingerprint());
+        self.locales.get(key, Vec::new, check).copied()
+    }
+
     /// Returns the operator's settings that the files lack because the server has failed to start with them.
     fn withheld_settings(&self) -> BTreeMap<String, String> {
         let Some(conf) = self.instance.conf_state().last_conf() else {
@@ -351,6 +400,14 @@ impl From<NotRun> for Problem {
     fn from(error: NotRun) -> Problem {
         Problem::unknown(error.to_string())
     }
+}
+
+/// Returns a command that runs a PostgreSQL program with the account and the environment of the server.
+fn server_command(instance: &Instance, program: &str) -> Command {
+    let account = instance.account();
+    let mut command = account.command(&instance.binaries().program(program), |_| {});
+    command.envs(account.environment.variables());
+    command
 }
 
 /// Runs a program with untranslated messages, and kills it if it takes too long.

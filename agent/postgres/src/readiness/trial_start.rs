@@ -5,7 +5,7 @@
 //!
 //! Invariant: the trial has no socket, and loads no library, whose initialization could affect the running server.
 
-use super::{Settings, run_program};
+use super::{Settings, run_program, server_command};
 use crate::configuration::check::ScratchDir;
 use crate::configuration::conf_text::quote_setting;
 use crate::configuration::config_errors::parse_problems;
@@ -91,6 +91,8 @@ fn prepare(instance: &Instance, settings: &Settings, parent: &Path) -> Result<Sc
     let (dir, data_dir) = (ScratchDir::create_in(parent)?, instance.data_dir());
     let fill = || {
         os_account::create_dir_all(dir.0.join("global"))?;
+        // Versions before 15 use this directory if `dynamic_shared_memory_type` is `mmap`.
+        os_account::create_dir_all(dir.0.join("pg_dynshmem"))?;
         os_account::write(dir.0.join("PG_VERSION"), format!("{}\n", instance.major()))?;
         os_account::symlink(
             data_dir.join("postgresql.auto.conf"),
@@ -134,9 +136,7 @@ fn attempt(instance: &Instance, dir: &Path, settings: &Settings, with_tls: bool)
 
 fn command(instance: &Instance, dir: &Path, settings: &Settings, with_tls: bool) -> Command {
     let data_dir = instance.data_dir();
-    let mut command = instance
-        .account()
-        .command(&instance.binaries().program("postgres"), |_| {});
+    let mut command = server_command(instance, "postgres");
     let mut options: Vec<String> = OVERRIDES.map(str::to_owned).into();
     if instance.major() >= MEMORY_SIZE_VERSION {
         command.args(["-C", "shared_memory_size"]);

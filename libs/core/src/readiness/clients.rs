@@ -26,10 +26,13 @@ pub struct ServerProfile {
     pub read_only: bool,
     pub verifies_clients: bool,
     pub max_connections: u32,
-    /// The running server's `shared_preload_libraries`.
+    /// The running server's `shared_preload_libraries`, without those that its next start would omit.
     pub preloaded: Vec<String>,
     /// The libraries of C functions and of logical decoding output plugins.
     pub libraries: Vec<String>,
+    /// The operating system's locales that databases and collations use.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub locales: Vec<String>,
     /// The checks of the integrations that route clients to the node.
     pub integrations: Vec<Check>,
     /// The members whose servers the node could not connect to, each with the error.
@@ -120,6 +123,7 @@ impl ClientRules {
         require_entries("pg_hba.conf", &own.hba, &primary.hba)?;
         require_entries("pg_ident.conf", &own.ident, &primary.ident)?;
         self.check_order(&own.hba, &primary.hba)?;
+        require_preloaded(own, primary)?;
         if self.max_connections < primary.max_connections {
             return Err(Problem::failed(
                 format!(
@@ -162,6 +166,27 @@ impl ClientRules {
             }
         }
         Ok(())
+    }
+}
+
+/// Fails if the primary preloads the library of an installed extension, and this node does not. Other libraries, such as
+/// `auto_explain`, may differ between nodes.
+fn require_preloaded(own: &ServerProfile, primary: &ServerProfile) -> Verdict {
+    // TimescaleDB appends its version to the name of the library that it preloads.
+    fn stem(library: &str) -> &str {
+        let file = library.rsplit('/').next().unwrap_or(library);
+        file.split(['.', '-']).next().unwrap_or(file)
+    }
+    let lists = |libraries: &[String], name: &str| libraries.iter().any(|other| stem(other) == stem(name));
+    let mut preloaded = primary.preloaded.iter();
+    match preloaded.find(|name| lists(&primary.libraries, name) && !lists(&own.preloaded, name)) {
+        None => Ok(()),
+        Some(name) => Err(Problem::failed(
+            format!(
+                "the primary preloads library \"{name}\" for an installed extension, but this node does not"
+            ),
+            "Add the library to \"shared_preload_libraries\" on this node, and restart it.",
+        )),
     }
 }
 
@@ -315,6 +340,18 @@ mod tests {
         standby
             .compare(&standby.profile(&MEMBERS), &primary.profile(&MEMBERS))
             .is_ok()
+    }
+
+    #[test]
+    fn a_standby_preloads_the_libraries_of_installed_extensions() {
+        let profile = |preloaded: &[&str]| ServerProfile {
+            preloaded: preloaded.iter().map(|name| (*name).to_owned()).collect(),
+            libraries: vec!["$libdir/timescaledb-2.14.2".to_owned()],
+            ..ServerProfile::default()
+        };
+        let primary = profile(&["auto_explain", "timescaledb"]);
+        assert!(require_preloaded(&profile(&["$libdir/timescaledb.so"]), &primary).is_ok());
+        assert!(require_preloaded(&profile(&["auto_explain"]), &primary).is_err());
     }
 
     #[test]

@@ -1,0 +1,163 @@
+//! Lists what the system catalogs require of a machine: the libraries of C functions and logical replication slots, the
+//! libraries that are set for roles and databases, and the locales of databases and collations.
+//!
+//! Most of these are recorded per database, so a scan logs in to one database in each round. It skips the databases in
+//! which no row was inserted since its last visit. A successor need not offer what the primary never had.
+
+use super::libraries::{Library, Loader};
+use super::{RECHECK_INTERVAL, locales, wait_for};
+use crate::sql::control::Rows;
+use crate::{Instance, PgError};
+use agent_core::readiness::Problem;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+use tokio::runtime::Handle;
+
+/// The pause between two scans.
+const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+const SQL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Selects each database with its number of inserted rows, which includes those of its system catalogs.
+const DATABASES_SQL: &str = "SELECT datname, pg_stat_get_db_tuples_inserted(oid) FROM pg_database \
+    WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2";
+/// Selects a library or a locale in each row. Objects that `initdb` has not created have an OID of at least 16384. The
+/// lock timeout ends a wait that the client has abandoned.
+const REQUIREMENTS_SQL: &str = "SET lock_timeout = '1s'; \
+    SELECT probin, NULL::text FROM pg_proc WHERE oid >= 16384 AND probin IS NOT NULL \
+    UNION SELECT plugin::text, NULL FROM pg_get_replication_slots() WHERE plugin IS NOT NULL \
+    UNION SELECT NULL, unnest(ARRAY[datcollate, datctype])::text FROM pg_database WHERE datname = current_database() \
+    UNION SELECT NULL, unnest(ARRAY[collcollate, collctype])::text FROM pg_collation WHERE collprovider = 'c' \
+    AND oid IN (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_collation'::regclass)";
+
+const ROLE_SETTINGS_SQL: &str = "SELECT DISTINCT setting FROM pg_db_role_setting, unnest(setconfig) setting \
+    WHERE setting ~ '^(session|local)_preload_libraries=' ORDER BY 1";
+
+/// Returns the libraries without which some role could not log in to some database.
+pub(super) fn role_libraries(instance: &Instance, runtime: &Handle) -> Result<Vec<Library>, Problem> {
+    let rows = control_rows(instance, runtime, "read the settings of roles", ROLE_SETTINGS_SQL)?;
+    let settings = rows.iter().flatten().flatten();
+    let lists = settings.filter_map(|setting| setting.split_once('='));
+    Ok(lists
+        .flat_map(|(parameter, list)| Library::listed(parameter, list))
+        .collect())
+}
+
+fn control_rows(
+    instance: &Instance,
+    runtime: &Handle,
+    action: &'static str,
+    sql: &'static str,
+) -> Result<Rows, Problem> {
+    let instance = instance.clone();
+    let rows = wait_for(runtime, async move {
+        let queries = instance.control_queries();
+        queries.control_rows(action, sql, SQL_TIMEOUT).await
+    })?;
+    rows.map_err(|error| Problem::unknown(error.to_string()))
+}
+
+/// What a scan has found in one database.
+struct Visit {
+    inserted_rows: String,
+    at: Instant,
+    libraries: BTreeSet<String>,
+    locales: BTreeSet<String>,
+}
+
+#[derive(Default)]
+pub(super) struct CatalogScan {
+    /// The databases that the current scan has yet to visit, each with its number of inserted rows.
+    pending: Vec<(String, String)>,
+    visits: BTreeMap<String, Visit>,
+    last_step: Option<Instant>,
+}
+
+impl CatalogScan {
+    pub(super) fn libraries(&self) -> Vec<String> {
+        self.collect(|visit| &visit.libraries)
+    }
+
+    pub(super) fn locales(&self) -> Vec<String> {
+        self.collect(|visit| &visit.locales)
+    }
+
+    fn collect(&self, names: fn(&Visit) -> &BTreeSet<String>) -> Vec<String> {
+        let all: BTreeSet<&String> = self.visits.values().flat_map(names).collect();
+        all.into_iter().cloned().collect()
+    }
+
+    /// Makes the next scan begin without a pause, and visit every database.
+    pub(super) fn restart(&mut self) {
+        self.last_step = None;
+        for visit in self.visits.values_mut() {
+            visit.inserted_rows.clear();
+        }
+    }
+
+    /// Takes the next step, if one is due. A database that cannot be queried keeps its last result.
+    pub(super) fn advance(&mut self, runtime: &Handle, loader: &Loader, preloaded: &[String]) {
+        if self.pending.is_empty() {
+            if self.last_step.is_some_and(|at| at.elapsed() < SCAN_INTERVAL) {
+                return;
+            }
+            self.list_databases(&loader.instance, runtime);
+        }
+        self.last_step = Some(Instant::now());
+        let Some((database, inserted_rows)) = self.pending.pop() else {
+            return;
+        };
+        let query = requirements(loader.instance.clone(), database.clone());
+        let Ok(Ok(rows)) = wait_for(runtime, query) else {
+            return;
+        };
+        let column = |at: usize| rows.iter().filter_map(move |row| row.get(at)?.clone());
+        let (known_libraries, known_locales) = (self.libraries(), self.locales());
+        let has_library = |name: &String| {
+            let library = Library::in_use(preloaded, std::slice::from_ref(name));
+            known_libraries.contains(name) || is_not_missing(loader.check(&library))
+        };
+        let has_locale = |name: &String| {
+            known_locales.contains(name) || is_not_missing(locales::check(&loader.instance, name))
+        };
+        let visit = Visit {
+            inserted_rows,
+            at: Instant::now(),
+            libraries: column(0).filter(has_library).collect(),
+            locales: column(1).filter(has_locale).collect(),
+        };
+        self.visits.insert(database, visit);
+    }
+
+    fn list_databases(&mut self, instance: &Instance, runtime: &Handle) {
+        let Ok(rows) = control_rows(instance, runtime, "list the databases", DATABASES_SQL) else {
+            return;
+        };
+        let databases: BTreeMap<String, String> = rows
+            .into_iter()
+            .filter_map(|mut row| Some((row.get_mut(0)?.take()?, row.get_mut(1)?.take()?)))
+            .collect();
+        self.visits.retain(|name, _| databases.contains_key(name));
+        let is_due = |(name, inserted_rows): &(String, String)| {
+            let visit = self.visits.get(name);
+            visit.is_none_or(|it| it.inserted_rows != *inserted_rows || it.at.elapsed() >= RECHECK_INTERVAL)
+        };
+        self.pending = databases.into_iter().filter(is_due).collect();
+    }
+}
+
+fn is_not_missing(verdict: Result<(), Problem>) -> bool {
+    !matches!(verdict, Err(Problem::Failed { .. }))
+}
+
+async fn requirements(instance: Instance, database: String) -> Result<Rows, PgError> {
+    let session = instance
+        .sessions()
+        .agent_session(&database, &[], SQL_TIMEOUT)
+        .await?;
+    session
+        .rows(
+            "list the libraries and locales in use",
+            REQUIREMENTS_SQL,
+            SQL_TIMEOUT,
+        )
+        .await
+}
