@@ -118,7 +118,7 @@ pub fn check_clients_can_follow(
         Some((check, cause, remedy)) => Err(TargetError {
             id: TargetError::NOT_READY,
             detail: describe_failure(state, node, check, cause),
-            hint: format!("{remedy} Or choose another node."),
+            hint: format!("{remedy} Or choose another node. \"pgctl failover --to NODE\" skips this check."),
         }),
     }
 }

@@ -134,7 +134,7 @@ fn is_streaming(standby: &StandbyView) -> bool {
 }
 
 /// Returns whether no standby streams because the primary refuses connections. Waiting for a streaming target is then
-/// pointless. This is never true in `async` mode, where the promotion gate accepts a target that lacks commits.
+/// pointless. In `async` mode, this requires that the target can fetch the missing commits after the shutdown.
 pub fn standbys_are_cut_off(
     state: &ClusterState,
     view: &ClusterView,
@@ -145,7 +145,7 @@ pub fn standbys_are_cut_off(
         .iter()
         .filter(|(node, _)| age(**node).is_some_and(|age| age <= TARGET_MAX_AGE))
         .filter_map(|(_, (_, report))| report.pg.as_ref());
-    state.settings.sync_mode != SyncMode::Async
+    (state.settings.sync_mode != SyncMode::Async || state.supports_catch_up())
         && PrimaryCondition::latest(state, view) == PrimaryCondition::RefusesLogins
         && !recent.any(|pg| matches!(&pg.server, Server::Standby(standby) if is_streaming(standby)))
 }

@@ -162,10 +162,14 @@ fn target_must_stream_unless_no_standby_can() {
     };
     let state = serving(SyncMode::Quorum);
     assert!(may_switch_to_n2(&state, reports(stopping(), false)));
-    assert!(
-        !may_switch_to_n2(&serving(SyncMode::Async), reports(stopping(), false)),
-        "commits could be lost"
-    );
+    let mut asynchronous = serving(SyncMode::Async);
+    for (level, can_catch_up) in [(3, false), (4, true)] {
+        asynchronous.level = level;
+        assert_eq!(
+            may_switch_to_n2(&asynchronous, reports(stopping(), false)),
+            can_catch_up
+        );
+    }
     assert!(
         !may_switch_to_n2(&state, reports(primary(at(2, 300), 100, 1, &[]), false)),
         "the primary works"
