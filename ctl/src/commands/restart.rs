@@ -5,7 +5,7 @@
 
 use super::{CommandContext, procedure, select_data_nodes};
 use crate::failure::Failure;
-use crate::output::{self, confirm};
+use crate::output::{self, Format, confirm};
 use crate::session::{Client, Intent, Session};
 use crate::wall_time::{parse_future_time, utc};
 use agent_core::cluster::{PROCEDURE_LEVEL, RestartCandidate, RestartSelection};
@@ -65,6 +65,9 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
         return cancel(ctx).await;
     }
     let due = parse_future_time("--at", args.at.as_deref())?;
+    if args.pending && ctx.format != Format::Json {
+        eprintln!("checking the servers for changed settings and updated binaries");
+    }
     let plan = plan(&ctx.session, args).await?;
     // A node is unconfirmed if it has not reported on the current settings, so it is unknown whether it needs a
     // restart. The planned nodes are restarted anyway, but the command then fails.
