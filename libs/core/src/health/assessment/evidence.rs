@@ -90,6 +90,22 @@ impl<'a> Evidence<'a> {
         age.is_some_and(|ms| Duration::from_millis(ms) > self.max_age())
     }
 
+    /// Returns whether a voter receives none of the renewals that keep the primary's lease valid. They travel by UDP,
+    /// so its reports can arrive all the same.
+    pub(super) fn misses_renewals(&self, node: NodeId) -> bool {
+        let lease = self.holder_report().and_then(|report| report.holder);
+        let is_renewed = lease.is_some_and(|lease| {
+            lease.epoch == self.state.epoch && lease.client_gate_open && !lease.left.is_zero()
+        });
+        let is_voter = self.state.holder != Some(node) && self.state.voters.all().contains(&node);
+        let silence = self.report(node).and_then(|report| {
+            let uptime = report.uptime_s.map(Duration::from_secs);
+            report.voter.silent_for.or(uptime)
+        });
+        // The margin lets the holder's lease expire first if the holder is the one that has stopped.
+        is_renewed && is_voter && silence > Some(self.max_age() + REPORT_DELAY)
+    }
+
     /// Returns the members that have a fresh report.
     pub(super) fn responding(&self) -> BTreeSet<NodeId> {
         let nodes = self.reports.keys().copied();

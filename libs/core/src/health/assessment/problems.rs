@@ -68,7 +68,7 @@ pub(super) fn find(evidence: &Evidence<'_>) -> Vec<Problem> {
             report,
             found: Vec::new(),
         };
-        node.late_report();
+        node.contact();
         node.manual_fence();
         node.blocked_checks();
         node.takeover_checks();
@@ -119,7 +119,17 @@ impl NodeProblems<'_> {
         self.has_server() && !is_primary && !state.fenced.contains_key(&node)
     }
 
-    fn late_report(&mut self) {
+    /// Reports missing messages between the agents.
+    fn contact(&mut self) {
+        if self.evidence.misses_renewals(self.report.node) {
+            let remedy = "Allow UDP traffic between all nodes on the port of \"peer.listen\".";
+            self.add(
+                "no-renewals",
+                "receives no lease renewals from the primary",
+                "",
+                remedy,
+            );
+        }
         if self.evidence.is_late(self.report.node) {
             let remedy = "If this persists, check its agent and its network.";
             self.add_unknown("report-late", "has not reported for several seconds", "", remedy);

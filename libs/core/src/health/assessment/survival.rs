@@ -126,11 +126,19 @@ impl Remaining<'_> {
             .collect()
     }
 
-    /// Requires a majority of the voters that can write their pledges and the Raft log.
+    /// Requires a majority of the voters that can renew a lease, and write their pledges and the Raft log.
     fn majority(&self) -> Option<Prediction> {
         let voters = &self.evidence.state.voters;
         if !voters.is_majority(&self.nodes) {
             return Some((Outcome::Stops, "no majority remains".to_owned()));
+        }
+        let mut cut_off = self.nodes.clone();
+        cut_off.retain(|node| self.evidence.misses_renewals(*node));
+        if !voters.is_majority(&(&self.nodes - &cut_off)) {
+            let names = self.evidence.names(cut_off);
+            let text =
+                format!("the remaining majority depends on {names}, which lease renewals do not reach");
+            return Some((Outcome::AtRisk, text));
         }
         let failing = self.answering(Check::StateVolume, Answer::No);
         if !voters.is_majority(&(&self.nodes - &failing)) {
@@ -337,6 +345,7 @@ fn obstacle(evidence: &Evidence<'_>, node: NodeId) -> Option<(Outcome, &'static 
     let reserve = state.settings.disk_reserve_bytes;
     let risks = [
         (streams == Answer::No, "is not streaming"),
+        (evidence.misses_renewals(node), "receives no lease renewals"),
         (standby.replay_paused, "has paused WAL replay"),
         (
             pg.probes.disks.iter().any(|disk| !disk.has_headroom(reserve)),

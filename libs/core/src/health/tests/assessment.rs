@@ -162,6 +162,18 @@ fn a_long_lease_does_not_keep_an_old_report_fresh() {
 }
 
 #[test]
+fn a_voter_that_renewals_do_not_reach_is_no_part_of_a_majority() {
+    let cases: [Change; 2] = [
+        |it| it.report(N3).voter.silent_for = Some(OUTDATED),
+        |it| it.report(N3).uptime_s = Some(OUTDATED.as_secs()),
+    ];
+    for change in cases {
+        let outcomes = Scene::after(change).outcomes();
+        assert_eq!(outcomes, [Outcome::AtRisk, Outcome::AtRisk, Outcome::Survives]);
+    }
+}
+
+#[test]
 fn planned_work_raises_no_alarm() {
     let upgrading = Scene::after(|it| it.report(N3).readiness = None).assess();
     assert_eq!(upgrading.verdict, Verdict::Unknown);
