@@ -98,8 +98,9 @@ pub(super) struct Shared {
     pub(super) iterations: AtomicU64,
     /// Stores the voter's pledge, and the longest promise that it may give.
     file: PledgeFile,
-    /// Serializes writes of the pledge file, so that an older pledge never replaces a newer one.
-    pledge_write_lock: Mutex<()>,
+    /// The latest pledge that is known to be durable. The lock serializes writes of the pledge file, so that an older
+    /// pledge never replaces a newer one.
+    durable_pledge: Mutex<Epoch>,
 }
 
 impl Shared {
@@ -309,7 +310,7 @@ impl Lease {
     pub fn allow_promises(&self, limit: Duration) -> Result<(), PledgeError> {
         let _write_guard = self
             .shared
-            .pledge_write_lock
+            .durable_pledge
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         let pledge = {
@@ -360,15 +361,14 @@ impl Lease {
     ///
     /// # Errors
     ///
-    /// Fails if the pledge cannot be written. The voter then withdraws it, and keeps renewing the current lease.
+    /// Fails if the pledge cannot be written. Unless it has reached the file, the voter then withdraws it, and keeps
+    /// renewing the current lease.
     pub fn release(&self, next: Epoch, receipt: Option<&FenceReceipt>) -> Result<ReleaseAnswer, PledgeError> {
-        let _write_guard = self
+        let mut durable = self
             .shared
-            .pledge_write_lock
+            .durable_pledge
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        // Outside this function, the voter's pledge is always on disk.
-        let durable = self.shared.lock().voter.pledge();
         let pledge = {
             let mut lease_state = self.shared.lock();
             if let Some(receipt) = receipt {
@@ -385,15 +385,22 @@ impl Lease {
                 promise_limit: lease_state.voter.promise_limit(),
             }
         };
-        if pledge.epoch > durable
-            && let Err(error) = self.shared.file.store(pledge)
-        {
-            let mut lease_state = self.shared.lock();
-            lease_state.voter.withdraw_pledge(durable);
-            self.shared.publish(&lease_state);
-            return Err(error);
+        if pledge.epoch > *durable {
+            let stored = self.shared.file.store(pledge);
+            stored.inspect_err(|_| self.withdraw_unwritten_pledge(*durable))?;
+            *durable = pledge.epoch;
         }
         Ok(ReleaseAnswer::Pledged)
+    }
+
+    /// After a failed write, returns the voter to the pledge that the file has. That is the new one if only the final
+    /// fsync failed. It must then stay in force, because a restarted agent would repeat it without a quarantine.
+    fn withdraw_unwritten_pledge(&self, durable: Epoch) {
+        if let Ok(in_file) = self.shared.file.load() {
+            let mut lease_state = self.shared.lock();
+            lease_state.voter.withdraw_pledge(in_file.epoch.max(durable));
+            self.shared.publish(&lease_state);
+        }
     }
 
     /// Records that the server of `epoch` was fenced. This agent never renews that epoch again.
@@ -476,7 +483,7 @@ impl Lease {
             names,
             iterations: AtomicU64::new(0),
             file,
-            pledge_write_lock: Mutex::new(()),
+            durable_pledge: Mutex::new(pledge.epoch),
         };
         Lease {
             shared: Arc::new(shared),

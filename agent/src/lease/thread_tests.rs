@@ -127,6 +127,22 @@ fn pledge_that_cannot_be_written_is_withdrawn() {
 }
 
 #[test]
+fn pledge_that_has_reached_the_file_stays_in_force_but_is_not_confirmed() {
+    let resolver = Arc::new(FakeResolver::default());
+    let voter = start_node(&resolver, 1);
+    // This is the state after a write whose rename succeeded, and whose fsync of the directory failed.
+    let file = PledgeFile::new(voter.dir.path());
+    let mut renamed = file.load().expect("readable");
+    renamed.epoch = Epoch(2);
+    file.store(renamed).expect("written");
+    std::fs::create_dir(voter.dir.path().join("pledge.new")).expect("a directory");
+    for _ in 0..2 {
+        assert!(voter.lease.release(Epoch(2), None).is_err());
+        assert_eq!(voter.lease.status().pledge, Epoch(2));
+    }
+}
+
+#[test]
 fn finds_moved_voter_and_learns_holder_address() {
     let resolver = Arc::new(FakeResolver::default());
     let (holder, voter) = (start_node(&resolver, 1), start_node(&resolver, 1));

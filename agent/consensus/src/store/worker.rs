@@ -362,15 +362,24 @@ impl DiskWorker {
     /// Appends `batch` as one frame, after removing what a failed attempt has left.
     fn append(&mut self, batch: &[u8]) -> io::Result<()> {
         let frame = frame::frame(batch).ok_or_else(|| too_long(batch.len()))?;
+        self.remove_partial_frame()?;
+        if let Err(error) = self.file.append(&frame).and_then(|()| self.file.sync()) {
+            self.has_partial_frame = true;
+            // Do not wait for the next attempt: a restarted agent would read the frame from the page cache, and its
+            // fsync would succeed without writing it.
+            drop(self.remove_partial_frame());
+            return Err(error);
+        }
+        self.durable_len += frame.len() as u64;
+        Ok(())
+    }
+
+    fn remove_partial_frame(&mut self) -> io::Result<()> {
         if self.has_partial_frame {
             self.file = self.directory.open_to_append(LOG_FILE)?;
             self.file.truncate(self.durable_len)?;
+            self.has_partial_frame = false;
         }
-        self.has_partial_frame = true;
-        self.file.append(&frame)?;
-        self.file.sync()?;
-        self.has_partial_frame = false;
-        self.durable_len += frame.len() as u64;
         Ok(())
     }
 
