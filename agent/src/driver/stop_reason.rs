@@ -56,7 +56,7 @@ impl StopReason {
     pub(super) async fn record(mut self, node: &Arc<Node>, server: &ManagedServer) {
         // The guard's kill at the end of the lease would look like a failure of the server.
         if self.why != LEASE_EXPIRED
-            && let Some(cause) = server.instance.lifecycle().describe_exit().await
+            && let Some(cause) = cause_on_server(node, server).await
         {
             self.why = format!("{}: {cause}", self.why);
         }
@@ -71,6 +71,18 @@ impl StopReason {
                 tracing::warn!(%error, "could not record why the primary stopped");
             }
         });
+    }
+}
+
+/// Returns why the server could not be started, or else why it has exited.
+async fn cause_on_server(node: &Node, server: &ManagedServer) -> Option<String> {
+    let start_error = {
+        let state = node.lock_state();
+        state.memory.job_failed_at.and(state.work.last_error.clone())
+    };
+    match start_error {
+        Some(error) => Some(error),
+        None => server.instance.lifecycle().describe_exit().await,
     }
 }
 

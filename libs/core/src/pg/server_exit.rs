@@ -4,7 +4,7 @@
 //! the kind of stop, and the log adds the signal or the `PANIC` message.
 //!
 //! Invariant: the description is stored in the cluster's history, so it never contains a statement. The only free text
-//! that it takes from the log is the redacted message of a `PANIC`.
+//! that it takes from the log is the redacted message of a `PANIC`, or of the `FATAL` error of the process that failed.
 
 use super::ControlState;
 use crate::redact;
@@ -22,6 +22,8 @@ const PANIC_SEVERITIES: [&str; 7] = [
     "ПАНІКА",
     "比致命错误还过分的错误",
 ];
+/// The severity `FATAL`, which most translations keep.
+const FATAL_SEVERITIES: [&str; 2] = ["FATAL", "FATALE"];
 /// What ends the severity of a record in the `stderr` format.
 const SEVERITY_END: &str = ":  ";
 /// The kinds of process that PostgreSQL names when one fails.
@@ -79,8 +81,14 @@ impl ExitEvidence {
                 .filter(|line| !line.starts_with('\t') && !quotes_statement(line))
         };
         let failure = || {
-            let panic = lines().find_map(panic_message);
-            panic.or_else(|| lines().find_map(failed_process))
+            let panic = lines().find_map(|line| error_message(line, &PANIC_SEVERITIES));
+            panic.or_else(|| {
+                // The postmaster logs no further failures after the one that stops it.
+                let (pid, how) = lines().rev().find_map(failed_process)?;
+                let mut own_lines = lines().rev().filter(|line| has_pid(line, pid));
+                let error = own_lines.find_map(|line| error_message(line, &FATAL_SEVERITIES));
+                Some(error.map_or_else(|| how.clone(), |error| format!("{how} after {error}")))
+            })
         };
         let request = || lines().find_map(shutdown_request);
         match self.exit {
@@ -89,7 +97,7 @@ impl ExitEvidence {
             PostmasterExit::Exited(0) => request().or_else(|| Some(self.unlogged_request())),
             PostmasterExit::Exited(code) => failure().or_else(|| {
                 let what = format!(
-                    "the postmaster exited with status {code}, as it does after a server process crashed"
+                    "the postmaster exited with status {code}, as it does after a crash or a fatal error"
                 );
                 Some(what + &self.low_space())
             }),
@@ -139,8 +147,8 @@ fn terminated_by(signal: i32) -> String {
 }
 
 /// Parses `KIND (PID N) was terminated by signal N: NAME`. Every translation keeps `(PID N)`, and has the signal's
-/// number before the colon.
-fn failed_process(line: &str) -> Option<String> {
+/// number before the colon. Returns the process ID and a description.
+fn failed_process(line: &str) -> Option<(u32, String)> {
     let (before, rest) = line.split_once("(PID ")?;
     let (pid, rest) = rest.split_once(')')?;
     let pid: u32 = pid.parse().ok()?;
@@ -152,47 +160,53 @@ fn failed_process(line: &str) -> Option<String> {
         .unwrap_or("server process");
     if let Some(code) = message.strip_prefix(" exited with exit code ") {
         let code: u8 = code.trim().parse().ok()?;
-        // Background workers routinely exit with code 1.
-        return (code > 1 || kind != "background worker")
-            .then(|| format!("{kind} (PID {pid}) exited with code {code}"));
+        // The server keeps running when these exit with code 1.
+        let is_routine = code == 1 && ["background worker", "archiver"].contains(&kind);
+        return (!is_routine).then(|| (pid, format!("{kind} (PID {pid}) exited with code {code}")));
     }
     let (how, _) = message.split_once([':', '：'])?;
     let signal = how
         .split(|c: char| !c.is_ascii_digit())
         .find(|digits| !digits.is_empty())?;
-    Some(format!(
-        "{kind} (PID {pid}) {}",
-        terminated_by(signal.parse().ok()?)
-    ))
+    let how = terminated_by(signal.parse().ok()?);
+    Some((pid, format!("{kind} (PID {pid}) {how}")))
 }
 
-/// Returns the message of a record with the severity `PANIC`, in any log format.
-fn panic_message(line: &str) -> Option<String> {
-    let is_panic = |text: &str| PANIC_SEVERITIES.iter().any(|severity| text.ends_with(severity));
+/// Returns whether `line` has `pid` as a field of its own: as `[PID]` or `[PID-LINE]`, in CSV or in JSON.
+fn has_pid(line: &str, pid: u32) -> bool {
+    let fields = [("[", "]"), ("[", "-"), (",", ","), ("\"pid\":", ",")];
+    fields
+        .iter()
+        .any(|(before, after)| line.contains(&format!("{before}{pid}{after}")))
+}
+
+/// Returns the message of a record in any log format, if it has one of `severities`. The first is the English one.
+fn error_message(line: &str, severities: &[&str]) -> Option<String> {
+    let has_severity = |text: &str| severities.iter().any(|severity| text.ends_with(severity));
     let message = if line.starts_with('{') {
         let record: serde_json::Value = serde_json::from_str(line).ok()?;
-        is_panic(record["error_severity"].as_str()?)
+        has_severity(record["error_severity"].as_str()?)
             .then_some(record["message"].as_str()?)?
             .to_owned()
     } else if let Some((_, message)) = line
         .split_once(SEVERITY_END)
-        .filter(|(prefix, _)| is_panic(prefix))
+        .filter(|(prefix, _)| has_severity(prefix))
     {
         message.to_owned()
     } else {
-        csv_panic_message(line)?
+        csv_message(line, severities)?
     };
     let message: String = redact::server_log(&message)
         .chars()
         .take(MAX_MESSAGE_CHARS)
         .collect();
-    Some(format!("PANIC: {message}"))
+    Some(format!("{}: {message}", severities.first()?))
 }
 
-/// Parses `...,PANIC,SQLSTATE,"MESSAGE",...`.
-fn csv_panic_message(line: &str) -> Option<String> {
+/// Parses `...,SEVERITY,SQLSTATE,"MESSAGE",...`.
+fn csv_message(line: &str, severities: &[&str]) -> Option<String> {
     // The same text within a quoted field, or in a record of the `stderr` format, is not a severity.
-    let (before, rest) = PANIC_SEVERITIES
+    let (before, rest) = severities
         .iter()
         .find_map(|it| line.split_once(&format!(",{it},")))?;
     let is_quoted = before.matches('"').count() % 2 == 1 || before.contains(SEVERITY_END);
@@ -262,11 +276,24 @@ mod tests {
     }
 
     #[test]
+    fn names_the_last_failed_process_and_its_own_error() {
+        let log = "[1] LOG:  background worker \"w\" (PID 5) was terminated by signal 15: Terminated\n\
+            [7] FATAL:  could not open file \"f\"\n\
+            [77] FATAL:  password authentication failed\n\
+            [1] LOG:  checkpointer process (PID 7) exited with exit code 1";
+        assert_eq!(
+            describe(Exited(1), log),
+            "checkpointer (PID 7) exited with code 1 after FATAL: could not open file \"f\""
+        );
+    }
+
+    #[test]
     fn ignores_earlier_servers_statements_and_routine_exits() {
         for log in [
             "LOG:  server process (PID 7) was terminated by signal 9: Killed\nLOG:  starting 15, compiled by gcc",
             "LOG:  statement: select 'PANIC:  private'",
             "ERROR:  invalid input \"PANIC:  private\"",
+            "LOG:  archiver process (PID 7) exited with exit code 1",
             "LOG:  background worker \"launcher\" (PID 7) exited with exit code 1",
         ] {
             assert_eq!(describe(StoppedByAgent, log), "", "{log}");
