@@ -132,6 +132,9 @@ pub fn assess(evidence: &Evidence<'_>) -> Assessment {
     } else if available == Answer::Yes {
         problems.push(availability::no_majority(evidence));
     }
+    if !evidence.reaches_majority() {
+        problems.extend(problems::own_state_volume(evidence));
+    }
     problems.sort_by_key(|problem| problem.severity);
     let verdict = match (available, problems.first().map(|problem| problem.severity)) {
         (Answer::No, _) => Verdict::Unavailable,

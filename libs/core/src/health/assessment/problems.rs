@@ -296,6 +296,15 @@ impl NodeProblems<'_> {
     }
 }
 
+/// Reports this node's failing state volume, which may be the reason why the agents have no Raft leader.
+pub(super) fn own_state_volume(evidence: &Evidence<'_>) -> Option<Problem> {
+    let readiness = evidence.report(evidence.me)?.readiness.as_ref()?;
+    let (check, cause, remedy) = readiness.failures().find(|it| it.0 == Check::StateVolume)?;
+    let id = format!("takeover-{}", check.name());
+    let problem = evidence.problem(evidence.me, &id, check.failure_summary(), remedy);
+    Some(problem.with_cause(cause))
+}
+
 /// Reports that the current majority depends on failing state volumes. Those agents cannot record a change of the
 /// cluster, and might not start again.
 fn failing_majority(evidence: &Evidence<'_>) -> Option<Problem> {
