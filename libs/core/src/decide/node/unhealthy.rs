@@ -195,7 +195,8 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
                 "PostgreSQL is waiting for its disk. See the check \"disk-takes-writes\".".to_owned()
             }
             (None, true) => format!(
-                "Check the load, pg_hba.conf and locks on system catalogs. {}",
+                "Check the load, pg_hba.conf and locks on system catalogs. If logins keep failing, run \"pgctl \
+                 switchover\" or \"pgctl restart --in-place\". {}",
                 match successor(view) {
                     Ok(to) => format!(
                         "Node \"{}\" takes over only if PostgreSQL serves no one for {}.",
