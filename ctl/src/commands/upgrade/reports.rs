@@ -99,6 +99,9 @@ pub(super) fn show(format: Format, status: &Status) -> Result<(), Failure> {
     if !upgrade.pg_upgrade.is_empty() {
         print_field("by", format!("pg_upgrade --{}", upgrade.pg_upgrade))?;
     }
+    if upgrade.paused {
+        print_field("paused", "until `pgctl upgrade resume`".to_owned())?;
+    }
     if !upgrade.order.is_empty() {
         print_field("ordered", upgrade.order.clone())?;
     }
