@@ -54,6 +54,14 @@ const TERMINATE_BLOCKING_SESSIONS: &str = "SELECT reader.pid \
 const BLOCKED_REPLAY_THRESHOLD: Duration = Duration::from_millis(25);
 
 impl Standby<'_> {
+    /// Returns whether a signal has stopped the startup process. Its wait event then says nothing about the WAL.
+    fn startup_is_stopped(self) -> bool {
+        let children = self.instance.process().children();
+        children
+            .iter()
+            .any(|child| child.is_stopped() && child.is_one_of(&["startup"]))
+    }
+
     /// Waits until this standby has replayed every complete record before `end`, for as long as replay makes progress.
     ///
     /// # Errors
@@ -100,7 +108,7 @@ impl Standby<'_> {
                         replay: Some(replay_lsn),
                         ..
                     },
-                ) if status.waits_for_wal() => {
+                ) if status.waits_for_wal() && !self.startup_is_stopped() => {
                     polls_without_wal += 1;
                     if polls_without_wal >= UNREADABLE_AFTER_POLLS {
                         return Err(PgError::DamagedWal {
