@@ -236,6 +236,11 @@ impl Observer<'_> {
         let last_error = match &server {
             // What prevents the next start matters more than how the last server ended.
             Server::Unusable { why } => Some(why.clone()),
+            Server::Starting {
+                phase: ServerPhase::RefusingAgent,
+            } => self
+                .login_error()
+                .or_else(|| Some("the server's Unix socket does not accept connections".to_owned())),
             _ => self
                 .instance
                 .data_directory()

@@ -95,6 +95,8 @@ fn lease(evidence: &Evidence<'_>, holder: NodeId) -> Available {
     else {
         return Err(silent_holder(evidence, &name));
     };
+    let phase = report.pg.as_ref().and_then(|pg| pg.server.phase());
+    let rejects_agent = phase == Some(ServerPhase::RefusingAgent);
     match report.holder.filter(|lease| lease.epoch == evidence.state.epoch) {
         None => Err(unknown(format!(
             "{name} has not reported since it was chosen as primary"
@@ -103,6 +105,12 @@ fn lease(evidence: &Evidence<'_>, holder: NodeId) -> Available {
             "primary {name} has stopped, and no node has taken over yet"
         ))),
         Some(lease) if lease.left.is_zero() => Err(outage(format!("primary {name} has no valid lease"))),
+        // A restarted agent needs a login to confirm the primary again. Direct clients do not wait for that.
+        Some(lease) if !lease.client_gate_open && rejects_agent && evidence.state.promotion.is_some() => {
+            Err(unknown(format!(
+                "PostgreSQL on primary {name} is rejecting the agent's connections"
+            )))
+        }
         Some(lease) if !lease.client_gate_open => {
             Err(outage(format!("primary {name} is not accepting writes yet")))
         }
