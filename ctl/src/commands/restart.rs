@@ -213,7 +213,15 @@ async fn restart(
         ),
         None => {
             follow(ctx, &request.request, plan.nodes.clone()).await?;
-            reject_if_still_pending(&ctx.session.cluster().await?, &plan.nodes)
+            let cluster = ctx.session.cluster().await?;
+            // A primary that had to be killed is replaced by a failover.
+            if plan.in_place && !plan.primary.is_empty() && cluster.holder != plan.primary {
+                eprintln!(
+                    "warning: {} is no longer the primary; see \"pgctl history\"",
+                    plan.primary
+                );
+            }
+            reject_if_still_pending(&cluster, &plan.nodes)
         }
     }
 }
