@@ -1,8 +1,8 @@
 //! Lists what the system catalogs require of a machine: the libraries of C functions and logical replication slots, the
 //! libraries that are set for roles and databases, and the locales of databases and collations.
 //!
-//! Most of these are recorded per database, so a scan logs in to one database in each round. It skips the databases in
-//! which no row was inserted since its last visit. A successor need not offer what the primary never had.
+//! Most of these are recorded per database, so a scan logs in to one database in each round. It skips the databases whose
+//! change marker is the same as at its last visit. A successor need not offer what the primary never had.
 
 use super::libraries::{Library, Loader};
 use super::{RECHECK_INTERVAL, locales, wait_for};
@@ -16,9 +16,13 @@ use tokio::runtime::Handle;
 /// The pause between two scans.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 const SQL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Selects each database with its number of inserted rows, which includes those of its system catalogs.
-const DATABASES_SQL: &str = "SELECT datname, pg_stat_get_db_tuples_inserted(oid) FROM pg_database \
-    WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2";
+/// The first major version that has its statistics in shared memory. Before it, reading them waits for the statistics
+/// collector, which could block the control session for seconds.
+const SHARED_STATISTICS_VERSION: u32 = 15;
+/// The expressions for a database's change marker: its number of inserted rows, which includes those of its system
+/// catalogs, or else a number that changes every 30 s.
+const INSERTED_ROWS: &str = "pg_stat_get_db_tuples_inserted(oid)";
+const HALF_MINUTES: &str = "extract(epoch FROM now())::bigint / 30";
 /// Selects a library or a locale in each row. Objects that `initdb` has not created have an OID of at least 16384. The
 /// lock timeout ends a wait that the client has abandoned.
 const REQUIREMENTS_SQL: &str = "SET lock_timeout = '1s'; \
@@ -33,7 +37,12 @@ const ROLE_SETTINGS_SQL: &str = "SELECT DISTINCT setting FROM pg_db_role_setting
 
 /// Returns the libraries without which some role could not log in to some database.
 pub(super) fn role_libraries(instance: &Instance, runtime: &Handle) -> Result<Vec<Library>, Problem> {
-    let rows = control_rows(instance, runtime, "read the settings of roles", ROLE_SETTINGS_SQL)?;
+    let rows = control_rows(
+        instance,
+        runtime,
+        "read the settings of roles",
+        ROLE_SETTINGS_SQL.to_owned(),
+    )?;
     let settings = rows.iter().flatten().flatten();
     let lists = settings.filter_map(|setting| setting.split_once('='));
     Ok(lists
@@ -45,19 +54,19 @@ fn control_rows(
     instance: &Instance,
     runtime: &Handle,
     action: &'static str,
-    sql: &'static str,
+    sql: String,
 ) -> Result<Rows, Problem> {
     let instance = instance.clone();
     let rows = wait_for(runtime, async move {
         let queries = instance.control_queries();
-        queries.control_rows(action, sql, SQL_TIMEOUT).await
+        queries.control_rows(action, &sql, SQL_TIMEOUT).await
     })?;
     rows.map_err(|error| Problem::unknown(error.to_string()))
 }
 
 /// What a scan has found in one database.
 struct Visit {
-    inserted_rows: String,
+    marker: String,
     at: Instant,
     libraries: BTreeSet<String>,
     locales: BTreeSet<String>,
@@ -65,7 +74,7 @@ struct Visit {
 
 #[derive(Default)]
 pub(super) struct CatalogScan {
-    /// The databases that the current scan has yet to visit, each with its number of inserted rows.
+    /// The databases that the current scan has yet to visit, each with its change marker.
     pending: Vec<(String, String)>,
     visits: BTreeMap<String, Visit>,
     last_step: Option<Instant>,
@@ -89,7 +98,7 @@ impl CatalogScan {
     pub(super) fn restart(&mut self) {
         self.last_step = None;
         for visit in self.visits.values_mut() {
-            visit.inserted_rows.clear();
+            visit.marker.clear();
         }
     }
 
@@ -102,7 +111,7 @@ impl CatalogScan {
             self.list_databases(&loader.instance, runtime);
         }
         self.last_step = Some(Instant::now());
-        let Some((database, inserted_rows)) = self.pending.pop() else {
+        let Some((database, marker)) = self.pending.pop() else {
             return;
         };
         let query = requirements(loader.instance.clone(), database.clone());
@@ -119,7 +128,7 @@ impl CatalogScan {
             known_locales.contains(name) || is_not_missing(locales::check(&loader.instance, name))
         };
         let visit = Visit {
-            inserted_rows,
+            marker,
             at: Instant::now(),
             libraries: column(0).filter(has_library).collect(),
             locales: column(1).filter(has_locale).collect(),
@@ -128,7 +137,14 @@ impl CatalogScan {
     }
 
     fn list_databases(&mut self, instance: &Instance, runtime: &Handle) {
-        let Ok(rows) = control_rows(instance, runtime, "list the databases", DATABASES_SQL) else {
+        let marker = match instance.major() >= SHARED_STATISTICS_VERSION {
+            true => INSERTED_ROWS,
+            false => HALF_MINUTES,
+        };
+        let sql = format!(
+            "SELECT datname, {marker} FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2"
+        );
+        let Ok(rows) = control_rows(instance, runtime, "list the databases", sql) else {
             return;
         };
         let databases: BTreeMap<String, String> = rows
@@ -136,9 +152,9 @@ impl CatalogScan {
             .filter_map(|mut row| Some((row.get_mut(0)?.take()?, row.get_mut(1)?.take()?)))
             .collect();
         self.visits.retain(|name, _| databases.contains_key(name));
-        let is_due = |(name, inserted_rows): &(String, String)| {
+        let is_due = |(name, marker): &(String, String)| {
             let visit = self.visits.get(name);
-            visit.is_none_or(|it| it.inserted_rows != *inserted_rows || it.at.elapsed() >= RECHECK_INTERVAL)
+            visit.is_none_or(|it| it.marker != *marker || it.at.elapsed() >= RECHECK_INTERVAL)
         };
         self.pending = databases.into_iter().filter(is_due).collect();
     }
