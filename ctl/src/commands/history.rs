@@ -112,7 +112,10 @@ pub(super) fn row(record: &EpochRecord) -> Vec<String> {
         or_dash(took),
         record.timeline.to_string(),
         or_dash(record.lsn.as_deref()),
-        or_dash(record.may_have_lost_bytes.map(bytes)),
+        match record.may_have_lost_bytes {
+            Some(agent_core::cluster::UNKNOWN_LOSS) => "unknown".to_owned(),
+            loss => or_dash(loss.map(bytes)),
+        },
         record.why.clone(),
     ]
 }
