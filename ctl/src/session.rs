@@ -75,11 +75,14 @@ impl Session {
         Session::new(vec![endpoint], timeout, self.trust.clone())
     }
 
-    /// Returns one session for each agent.
+    /// Returns one session for each agent. Together with this one, they warn only once about outdated state.
     pub fn each_agent(&self) -> Vec<Session> {
         let endpoints = self.endpoints.iter();
         endpoints
-            .map(|endpoint| self.for_endpoint(endpoint.clone(), self.timeout))
+            .map(|endpoint| Session {
+                has_warned_stale: self.has_warned_stale.clone(),
+                ..self.for_endpoint(endpoint.clone(), self.timeout)
+            })
             .collect()
     }
 

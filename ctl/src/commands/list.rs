@@ -85,6 +85,7 @@ pub fn headline(cluster: &Cluster) -> String {
     };
     let writable = match safety::availability(cluster) {
         _ if cluster.writable => "writable",
+        _ if safety::primary_is_open(cluster) => "NOT WRITABLE: the primary is read-only",
         Availability::Unknown => "UNKNOWN whether it accepts writes: see `pgctl status`",
         _ => "NOT WRITABLE: see `pgctl explain`",
     };
