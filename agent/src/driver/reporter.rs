@@ -6,6 +6,7 @@
 
 use super::node::Node;
 use super::peers::{PeerError, Peers, call_with_timeout, envelope};
+use super::retry_log::warn_if;
 use agent_core::cluster::FEATURE_LEVEL;
 use agent_core::ids::NodeId;
 use agent_core::readiness::Check;
@@ -150,13 +151,50 @@ pub(crate) fn fencing_report(node: &Node) -> FencingReport {
     }
 }
 
+/// Logs that no Raft leader is reachable. Only a leader logs what blocks a failover, so nothing else would explain one
+/// that does not begin.
+#[derive(Default)]
+struct LeaderAbsence {
+    /// When the absence began, and the duration at which it is logged next.
+    current: Option<(std::time::Instant, Duration)>,
+}
+
+impl LeaderAbsence {
+    const FIRST_LINE_AFTER: Duration = Duration::from_secs(5);
+    const LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+    fn record(&mut self, has_leader: bool) {
+        if has_leader {
+            self.current = None;
+            return;
+        }
+        let (since, due) = self
+            .current
+            .get_or_insert_with(|| (std::time::Instant::now(), Self::FIRST_LINE_AFTER));
+        let absent = since.elapsed();
+        if absent >= *due {
+            *due = absent + Self::LOG_INTERVAL;
+            warn_if!(
+                absent >= Self::LOG_INTERVAL,
+                "no Raft leader for {} s: a failover must wait until a majority of the agents are running, \
+                 connected, and able to write to their state directories",
+                absent.as_secs()
+            );
+        }
+    }
+}
+
 /// Runs until shutdown.
 pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     let peers = Peers::new(&node.connector);
     let mut state = node.consensus.watch();
+    let mut leader_absence = LeaderAbsence::default();
     loop {
         let earliest_next_report = tokio::time::Instant::now() + MIN_REPORT_INTERVAL;
-        if let Err(error) = send(&node, &peers).await {
+        let sent = send(&node, &peers).await;
+        let is_follower = node.consensus.raft_leader().is_some_and(|id| id != node.id());
+        leader_absence.record(node.consensus.leads() || (is_follower && sent.is_ok()));
+        if let Err(error) = sent {
             tracing::debug!(
                 error = error.to_string(),
                 "could not send the node report to the coordinator"
