@@ -61,7 +61,7 @@ pub struct JoinArgs {
     /// Agent of any node of the cluster
     #[arg(value_name = "HOST:PORT")]
     member: String,
-    /// Token from `pgctl init`. It is valid for an hour, and gives access to the cluster secret
+    /// Token from `pgctl init`; `-` reads it from standard input. It is valid for an hour, and gives access to the cluster secret
     #[arg(long, env = "PGCTL_JOIN_TOKEN", hide_env_values = true)]
     token: Option<String>,
     #[command(flatten)]
@@ -243,7 +243,8 @@ pub async fn join(globals: Globals, args: &JoinArgs) -> Result<(), Failure> {
             .token
             .as_deref()
             .ok_or_else(|| Failure::usage("specify the token from \"pgctl init\" with --token"))?;
-        secret = new_secret_file(config, &fetch_secret(&globals, &member, token, config).await?)?;
+        let token = token::read(token)?;
+        secret = new_secret_file(config, &fetch_secret(&globals, &member, &token, config).await?)?;
     }
     let session = open_session(&globals, &member, &secret_file)?;
     let cluster = session.cluster().await?;

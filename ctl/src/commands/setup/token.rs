@@ -21,6 +21,15 @@ pub(super) fn issue(secret_file: &Path) -> Result<String, Failure> {
         .join("."))
 }
 
+/// Returns the token that `--token` specifies: the argument itself, or standard input for `-`.
+pub(super) fn read(argument: &str) -> Result<String, Failure> {
+    if argument != "-" {
+        return Ok(argument.to_owned());
+    }
+    limits::text_from(std::io::stdin().lock())
+        .map_err(|error| Failure::local(format!("could not read standard input: {error}")))
+}
+
 /// Converts a token into the contents of a credential file: a certificate, its key, and the CA certificates.
 pub(super) fn credential(token: &str) -> Result<String, Failure> {
     let blocks: Vec<&str> = token.trim().split('.').collect();
