@@ -456,9 +456,9 @@ fn blocker_names_the_check_and_its_end() {
     );
 
     let (mut log, other) = (OutageLog::default(), Blocker::no_raft_leader());
-    let blockers = (0..10).map(|second| (second, if second < 8 { &found } else { &other }));
+    let blockers = (0..10).map(|second| (second, if second < 8 && second != 3 { &found } else { &other }));
     let logged = blockers.filter(|(second, it)| log.record(Some(it), MonoTime(second * 1_000)).is_some());
-    assert_eq!(logged.map(|(second, _)| second).collect::<Vec<_>>(), [1, 6, 8]);
+    assert_eq!(logged.map(|(second, _)| second).collect::<Vec<_>>(), [1, 6, 9]);
 }
 
 #[test]

@@ -10,6 +10,8 @@ use std::time::Duration;
 
 /// A change of primary that takes less than this is not worth a line.
 const QUIET_PERIOD: Duration = Duration::from_secs(1);
+/// Every failover passes through several checks. One that blocks for less than this is not worth a line either.
+const BRIEF_CHECK: Duration = Duration::from_millis(500);
 /// How often an unchanged check is logged again.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -109,10 +111,12 @@ fn expiring_lease(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Blocker>
     })
 }
 
-/// Decides when a blocker is logged: when its check changes, and periodically.
+/// Decides when a blocker is logged: when a new check has lasted for a moment, and periodically.
 #[derive(Debug, Clone, Default)]
 pub struct OutageLog {
     since: Option<MonoTime>,
+    /// Since when the current check has been blocking, and its ID.
+    current: Option<(MonoTime, String)>,
     /// The time and the check ID of the last line.
     logged: Option<(MonoTime, String)>,
 }
@@ -124,11 +128,17 @@ impl OutageLog {
             *self = OutageLog::default();
             return None;
         };
-        let outage = now.since(*self.since.get_or_insert(now));
-        let is_due = self
-            .logged
-            .as_ref()
-            .is_none_or(|(at, id)| *id != blocker.check.id || now.since(*at) >= REPEAT_INTERVAL);
+        let start = *self.since.get_or_insert(now);
+        let outage = now.since(start);
+        self.current.take_if(|(_, id)| *id != blocker.check.id);
+        let blocks_since = self
+            .current
+            .get_or_insert_with(|| (now, blocker.check.id.clone()))
+            .0;
+        let is_new = self.logged.as_ref().is_none_or(|(_, id)| *id != blocker.check.id);
+        let last_line = self.logged.as_ref().map_or(start, |(at, _)| *at);
+        let is_due =
+            (is_new && now.since(blocks_since) >= BRIEF_CHECK) || now.since(last_line) >= REPEAT_INTERVAL;
         if outage < QUIET_PERIOD || !is_due {
             return None;
         }
