@@ -37,6 +37,10 @@ pub(super) fn check(instance: &Instance, settings: &Settings) -> Verdict {
     let data_dir = instance.data_dir();
     match inspect(data_dir, instance.account(), instance.binaries()) {
         DataDirCondition::Usable => {}
+        // A new node on a slow disk is observed as unresponsive rather than as empty.
+        DataDirCondition::Absent if instance.process().pid().is_none() => {
+            return Err(Problem::unknown("the data directory is not complete yet"));
+        }
         DataDirCondition::Absent => {
             let cause = format!("data directory \"{}\" is missing or empty", data_dir.display());
             return Err(Problem::failed(cause, REMEDY));
