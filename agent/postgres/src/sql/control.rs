@@ -7,6 +7,7 @@
 //! so abandoned backends do not accumulate on a slow server.
 
 use crate::sql::session::{NO_TIMEOUT, Session, TEMPLATE_DATABASE};
+use crate::sql::socket_owner;
 use crate::{ControlQueries, Instance, PgError};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -120,6 +121,10 @@ impl PersistentSession {
                     .await?
             }
         };
+        if postmaster != 0 {
+            let config = instance.config();
+            socket_owner::check(&config.socket_dir, config.port, postmaster)?;
+        }
         self.open_to.store(postmaster, Ordering::SeqCst);
         Ok(slot.insert(Connected {
             postmaster,

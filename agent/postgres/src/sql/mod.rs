@@ -12,6 +12,7 @@ pub(crate) mod observe;
 pub(crate) mod roles;
 pub(crate) mod schema_server;
 pub(crate) mod session;
+mod socket_owner;
 pub(crate) mod status_query;
 pub(crate) mod temp_server;
 
