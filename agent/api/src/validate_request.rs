@@ -257,7 +257,8 @@ pub(super) fn check_failover_allowed(
     Err(errors::conflict(
         "data-loss-not-accepted",
         format!("node \"{to}\" may lack acknowledged commits: {bytes} of WAL, written over {span}"),
-        "Start the nodes that \"pgctl explain\" lists, or retry with --accept-data-loss.",
+        "Start the nodes that \"pgctl explain\" lists and make their servers reachable, or retry with \
+         --accept-data-loss.",
     ))
 }
 

@@ -98,10 +98,7 @@ fn check_own_port(node: &Node, state: &ClusterState) -> Option<Problem> {
         .fresh(tester, node.clock.now(), MAX_REPORT_AGE)?
         .profile
         .as_ref()?;
-    let (_, error) = profile
-        .unreachable
-        .iter()
-        .find(|(other, _)| *other == node.id())?;
+    let error = profile.connection_error(node.id())?;
     let (host, port) = state.members.get(&node.id())?.server()?;
     Some(Problem::failed(
         format!(

@@ -76,7 +76,7 @@ impl Check {
             Check::DataDirectory => "would not start from its data directory",
             Check::Replay => "is not replaying WAL",
             Check::Slots => "lacks replication slots of the primary",
-            Check::Clients => "would not accept the same clients as the primary",
+            Check::Clients => "cannot accept all of the cluster's clients",
             Check::StateVolume => "cannot write to its state directory, or has little space there",
             Check::Poolers => "cannot control a connection pooler",
             Check::Hooks => "cannot run a hook",

@@ -61,12 +61,19 @@ pub fn failover_risk(
         let pg = report(node).and_then(|report| report.pg.as_ref());
         state.pause.is_some() && pg.is_some_and(|pg| matches!(pg.server, Server::Primary(_)))
     };
+    // A primary whose port is closed cannot supply its WAL.
+    let is_cut_off = |node: NodeId| {
+        let testers = state.members.keys().filter(|other| has_fresh_report(**other));
+        let mut profiles = testers.filter_map(|other| report(*other)?.profile.as_ref());
+        state.holder == Some(node) && node != target && profiles.any(|it| it.connection_error(node).is_some())
+    };
     // Treat the responding data nodes as if they took part in a failover. `Pledged` maps each such node to the ID of
     // its data directory.
     let responding: Pledged = state
         .data_members()
         .map(|(node, _)| node)
-        .filter(|node| has_fresh_report(*node) && position(*node).is_some() && !stays_down(*node))
+        .filter(|node| has_fresh_report(*node) && position(*node).is_some())
+        .filter(|node| !stays_down(*node) && !is_cut_off(*node))
         .map(|node| (node, data_directory_id(node)))
         .collect();
     let most_advanced = responding.keys().filter_map(|node| position(*node)).max();
@@ -307,6 +314,31 @@ mod tests {
             !reports.risk(&state, N2).acknowledged_is_safe,
             "n3 has more WAL than n2"
         );
+    }
+
+    #[test]
+    fn primary_with_a_closed_port_cannot_supply_its_commits() {
+        let reports = Reports(vec![
+            (0, N1, primary(at(3, 0x5000))),
+            (0, N2, standby(at(3, 0x4000))),
+            (0, N3, standby(at(3, 0x4000))),
+        ]);
+        let is_safe = |k, members: &[NodeId], unreachable: &[NodeId]| {
+            let mut state = state(k, members);
+            state.level = crate::cluster::FEATURE_LEVEL;
+            let profile = crate::readiness::ServerProfile {
+                unreachable: unreachable.iter().map(|node| (*node, String::new())).collect(),
+                ..Default::default()
+            };
+            let mut tester = report(N2, standby(at(3, 0x4000)));
+            tester.profile = Some(profile.into());
+            let mut view = reports.view();
+            view.reports.insert(N2, (MonoTime(0), tester.into()));
+            failover_risk(&state, &view, |node| reports.age(node), N2).acknowledged_is_safe
+        };
+        assert!(is_safe(0, &[], &[]));
+        assert!(!is_safe(0, &[], &[N1]));
+        assert!(is_safe(1, &[N2, N3], &[N1]));
     }
 
     #[test]

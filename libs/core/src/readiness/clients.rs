@@ -39,6 +39,15 @@ pub struct ServerProfile {
     pub unreachable: Vec<(NodeId, String)>,
 }
 
+impl ServerProfile {
+    /// Returns the error with which this node failed to connect to the server of `node`, if it did.
+    #[must_use]
+    pub fn connection_error(&self, node: NodeId) -> Option<&str> {
+        let (_, error) = self.unreachable.iter().find(|(other, _)| *other == node)?;
+        Some(error)
+    }
+}
+
 /// One entry of `pg_hba.conf` or `pg_ident.conf`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryDigest {

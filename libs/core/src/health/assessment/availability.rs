@@ -9,6 +9,7 @@ use super::{Answer, Evidence, Problem, Severity};
 use crate::cluster::SwitchoverPhase;
 use crate::ids::NodeId;
 use crate::probe_results::ProbeResults;
+use crate::readiness::Check;
 use crate::view::{PrimaryView, Server, ServerPhase};
 use std::time::Duration;
 
@@ -82,7 +83,26 @@ fn accepts_writes(evidence: &Evidence<'_>) -> Available {
     }
     lease(evidence, holder)?;
     let primary = serves(evidence, holder)?;
-    commits_are_confirmed(evidence, primary)
+    commits_are_confirmed(evidence, primary)?;
+    is_reachable(evidence, holder)
+}
+
+/// Checks that the primary's port is not closed to other machines. The agent itself uses the Unix socket. Clients may
+/// have another route than the standbys, so the result is at worst unknown.
+fn is_reachable(evidence: &Evidence<'_>, holder: NodeId) -> Available {
+    let others = || evidence.responding().into_iter().filter(|node| *node != holder);
+    let connection_error = |node: NodeId| evidence.report(node)?.profile.as_ref()?.connection_error(holder);
+    // The holder's own result shows that the failure has lasted.
+    let is_closed = evidence.passes(holder, Check::Clients) == Answer::No
+        && others().any(|node| connection_error(node).is_some())
+        && others().all(|node| evidence.streams(node) != Answer::Yes);
+    if !is_closed {
+        return Ok(());
+    }
+    Err(unknown(format!(
+        "no other node can connect to PostgreSQL on primary {}",
+        evidence.state.name_of(holder)
+    )))
 }
 
 /// Checks that `holder` has a valid lease for the current epoch, and has begun to accept writes in it.

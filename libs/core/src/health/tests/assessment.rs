@@ -149,6 +149,27 @@ fn no_further_loss_is_survivable_with_a_silent_node() {
 }
 
 #[test]
+fn a_primary_that_no_node_can_connect_to_is_not_known_to_be_writable() {
+    let verdict = |disconnected: &[NodeId]| {
+        let scene = Scene::after(|it| {
+            it.state.sync[0].k = 0;
+            it.fail(N1, Check::Clients);
+            let profile = crate::readiness::ServerProfile {
+                unreachable: vec![(N1, "connection refused".to_owned())],
+                ..Default::default()
+            };
+            it.report(N2).profile = Some(profile.into());
+            for node in disconnected {
+                it.standby(*node).receiver = None;
+            }
+        });
+        scene.assess().verdict
+    };
+    assert_eq!(verdict(&[N2]), Verdict::Degraded);
+    assert_eq!(verdict(&[N2, N3]), Verdict::Unknown);
+}
+
+#[test]
 fn a_long_lease_does_not_keep_an_old_report_fresh() {
     let scene = Scene::after(|it| {
         it.state.settings.timing = TimingProfile::Wan.timing();
