@@ -384,10 +384,17 @@ fn granted_node_keeps_recovery_target_until_promoted() {
         "prepare-promotion",
         "Configure",
     );
-    let died = observed(Server::Down, ControlState::InProduction, 3);
+    let mut died = view_of(N2, observed(Server::Down, ControlState::InProduction, 3));
     assert_decides(
         "the server died after its promotion",
-        &view_of(N2, died),
+        &died,
+        "server-died",
+        "Fence",
+    );
+    died.lease.fenced = state.epoch;
+    assert_decides(
+        "the node has released its lease",
+        &died,
         "keep-restored",
         "KeepRestored",
     );
