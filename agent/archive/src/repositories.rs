@@ -158,9 +158,6 @@ impl RepositorySet {
                     .map(|(_, why)| why.clone())
                     .unwrap_or_default()
             };
-            // The row has the name already.
-            let prefix = format!("repository \"{name}\": ");
-            let last_error = last_error.strip_prefix(&prefix).unwrap_or(&last_error).to_owned();
             (name, id, last_error)
         });
         rows.collect()

@@ -56,9 +56,12 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
             ))?;
         }
         for repository in status.repositories.iter().filter(|it| !it.trouble.is_empty()) {
+            // Most errors already begin with the repository's name.
+            let prefix = format!("repository \"{}\": ", repository.name);
+            let error = repository.trouble.trim_start_matches(prefix.as_str());
             output::line(format!(
-                "{}: repository {}: {}",
-                status.node, repository.name, repository.trouble
+                "{}: repository {}: {error}",
+                status.node, repository.name
             ))?;
         }
         // The archiver's error is often that of a repository, which was just printed.
