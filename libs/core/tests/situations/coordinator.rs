@@ -210,7 +210,10 @@ fn failed_primary_is_skipped_if_standbys_have_commits() {
         change.released.contains_key(&N1),
         "the old primary's release must still count"
     );
-    let view = after_the_fence(&state, &[(N1, pledged_at(2, 900)), (N2, pledged_at(2, 300))]);
+    let mut view = after_the_fence(&state, &[(N1, pledged_at(2, 900)), (N2, pledged_at(2, 300))]);
+    // The healthy standby n3 gets a limited time to pledge.
+    assert_rule(&view, "wait-for-a-better-candidate");
+    view.memory.round.as_mut().expect("a round").started.0 -= 5_000;
     assert_eq!(
         granted(assert_rule(&view, "grant-epoch")).to,
         N1,
