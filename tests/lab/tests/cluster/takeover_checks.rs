@@ -73,7 +73,7 @@ async fn quiet_damage_is_reported_until_it_is_repaired() -> Result<()> {
         wait_until_safe(&cluster).await?;
     }
 
-    fs::set_permissions(&data_dir, fs::Permissions::from_mode(0o775))?;
+    fs::set_permissions(data_dir, fs::Permissions::from_mode(0o775))?;
     wait_for_explanation(
         &cluster,
         &standby,
@@ -81,7 +81,7 @@ async fn quiet_damage_is_reported_until_it_is_repaired() -> Result<()> {
         RECOVERY_TIMEOUT,
     )
     .await?;
-    fs::set_permissions(&data_dir, fs::Permissions::from_mode(0o700))?;
+    fs::set_permissions(data_dir, fs::Permissions::from_mode(0o700))?;
 
     let address = cluster.node(&standby).pg_address()?;
     sql::query(address, "SELECT pg_wal_replay_pause()").await?;
