@@ -12,7 +12,6 @@ use crate::postgres::RunState;
 use crate::raft::{id, index};
 use crate::world::World;
 use agent_core::cluster::{Command, RestartCommand, SyncMode, SyncSite};
-use agent_core::time::WallTime;
 
 /// How long the operator waits before intervening, for example by accepting data loss.
 const OPERATOR_DELAY: Time = 20_000 * MS;
@@ -165,7 +164,7 @@ impl World {
             request,
             to: id(most_advanced),
             accept_data_loss: true,
-            at: WallTime(0),
+            at: self.wall(),
         });
     }
 }

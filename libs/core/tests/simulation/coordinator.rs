@@ -41,6 +41,7 @@ impl World {
         let falsified_state = Mutant::coordinators_state(self.mutant, &state);
         let uses_real_estimate = self.mutant != Some(Mutant::UnknownLagIsNone);
         let agent = self.agent(node);
+        agent.coordinator.record_reports(&state, &agent.reports);
         agent
             .coordinator
             .track_contact(id(node), &state, &agent.reports, now);

@@ -12,7 +12,6 @@ use crate::world::World;
 use agent_core::cluster::Command;
 use agent_core::decide::Decision;
 use agent_core::decide::node::NodeAction;
-use agent_core::time::WallTime;
 use agent_core::view::{Server, ServerPhase};
 
 /// Longer than the agent waits for a startup that makes no progress.
@@ -125,7 +124,7 @@ impl World {
             request,
             to: id(to),
             accept_data_loss: false,
-            at: WallTime(0),
+            at: self.wall(),
         });
     }
 

@@ -181,6 +181,25 @@ fn manual_failover_waits_while_its_target_advances() {
 }
 
 #[test]
+fn manual_failover_during_a_long_outage_gets_its_full_time() {
+    let mut state = cluster(SyncMode::Quorum, 1, &[]);
+    request_failover(&mut state, N2, false);
+    let mut view = pledged(&state, &[(N2, 300), (N3, 400)]);
+    pass(&mut view, 600);
+    // The round is 600 s old when the coordinator first sees the request.
+    assert_eq!(next(&mut view), Next::Stream(N2, N3));
+    pass(&mut view, 30);
+    let actions = decide(&view).actions;
+    assert!(
+        matches!(
+            actions.first(),
+            Some(ClusterAction::Propose(Command::DropFailoverRequest { .. }))
+        ),
+        "{actions:?}"
+    );
+}
+
+#[test]
 fn manual_failover_waits_for_a_restarting_primary_before_it_loses_commits() {
     let mut state = cluster(SyncMode::Async, 0, &[]);
     request_failover(&mut state, N2, true);

@@ -6,7 +6,7 @@
 
 use super::{CoordinatorView, ReleaseRound, candidate};
 use crate::cluster::{CatchUp, Cause, ClusterState, EpochChange};
-use crate::ids::NodeId;
+use crate::ids::{NodeId, RequestId};
 use crate::pg::{Lsn, Position};
 use crate::reason::Reason;
 use crate::time::MonoTime;
@@ -32,8 +32,11 @@ pub struct CatchUpProgress {
     stalls: BTreeMap<(NodeId, NodeId), u32>,
     /// When the first attempt started.
     started: Option<MonoTime>,
-    /// When a target was last seen to advance, or the only source of the last commits to recover.
+    /// When a manual failover was requested, a target was last seen to advance, or the only source of the last commits
+    /// to recover.
     advanced: Option<MonoTime>,
+    /// The latest manual failover that was seen.
+    manual_failover: Option<RequestId>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -78,6 +81,13 @@ impl CatchUpProgress {
     }
 
     pub(super) fn record_reports(&mut self, state: &ClusterState, reports: &ClusterView) {
+        if let Some(manual) = &state.manual_failover
+            && self.manual_failover.as_ref() != Some(&manual.request)
+        {
+            self.manual_failover = Some(manual.request.clone());
+            let latest_report = reports.reports.values().map(|(at, _)| *at).max();
+            self.advanced = self.advanced.max(latest_report);
+        }
         if let Some((at, report)) = state.holder.and_then(|holder| reports.reports.get(&holder))
             && report
                 .pg

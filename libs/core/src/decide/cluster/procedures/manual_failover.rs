@@ -51,7 +51,7 @@ pub(super) fn step(
         view.name(request.to),
         limit.as_secs()
     );
-    // Time in which the target is catching up, or its source is recovering, does not count.
+    // Time does not count before the request, nor while the target is catching up or its source is recovering.
     let since = view
         .memory
         .catch_up
