@@ -261,15 +261,15 @@ fn decide_and_start(
     // The operation lock holds the configuration that was last applied. An error means that the lock is taken.
     let applied = server.operation_lock.try_lock();
     let applied = applied.map(|applied| applied.conf.clone().filter(|_| !conf_is_outdated));
-    // Outside actions and jobs, the lock's only user is a pledge, which disconnects the standby from the old primary
-    // before a failover.
+    // Outside actions and jobs, the lock is held by a password change, or by a pledge, which disconnects the standby
+    // from the old primary before a failover.
     let is_pledging = doing.is_none() && applied.is_err() && !job_running;
     // Determine what is in progress, and the server's configuration if it is known. A pledge counts like an action.
     let (doing, conf) = match (doing, applied) {
         (Some(doing), _) => (Some(doing), None),
         (None, Ok(conf)) => (None, conf),
         (None, Err(_)) if job_running => (None, None),
-        (None, Err(_)) => (Some("a pledge"), None),
+        (None, Err(_)) => (Some("a pledge or a password change"), None),
     };
     let decision = {
         let view = view(node, state, pg, conf);

@@ -249,7 +249,10 @@ impl Roles<'_> {
         else {
             return Ok(());
         };
-        self.instance.reloader().reconfigure(&conf).await?;
+        // A primary must not wait for a reload here, which a hung WAL sender can hold up.
+        if conf.upstream.is_some() {
+            self.instance.reloader().reconfigure(&conf).await?;
+        }
         let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
         let standby = session
             .text(ACTION, "SELECT pg_is_in_recovery()", SQL_TIMEOUT)

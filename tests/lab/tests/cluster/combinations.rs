@@ -3,7 +3,7 @@
 //! Each cluster begins with n1 as its primary. `start_with_goods` starts it and creates the table `goods` with the IDs
 //! 1 to 1000. `wait_for_explanation` waits until `pgctl explain` reports the given checks for a node.
 
-use crate::cli_helpers::{member, wait_for_explanation};
+use crate::cli_helpers::{member, run_pgctl, wait_for_explanation};
 use crate::fixture::{RECOVERY_TIMEOUT, start_with_goods, wait_for_value};
 use crate::plain::PlainServer;
 use anyhow::{Context, Result, ensure};
@@ -206,7 +206,12 @@ async fn strict_mode_survives_pause_and_failover_during_password_rotation() -> R
     // Rotate the passwords while no standby receives WAL, then lose the primary. The new primary must still accept
     // writes. The pattern matches every node's name.
     stall_standbys(cluster.node("n3"), "^n").await?;
-    cluster.pgctl_ok(&["access", "passwords"]).await?;
+    let hash = "SELECT rolpassword FROM pg_authid WHERE rolname = 'pgctl_replication'";
+    let old_hash = sql::value(cluster.node("n3").pg_address()?, hash).await?;
+    // The frozen WAL senders cannot confirm a reload, so the command may report the outcome as unknown.
+    let rotation = run_pgctl(&cluster, &["access", "passwords"]).await?;
+    ensure!([0, 3].contains(&rotation.code), "{rotation:?}");
+    ensure!(sql::value(cluster.node("n3").pg_address()?, hash).await? != old_hash);
     cluster.node_mut("n3").power_off()?;
     let primary = cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     cluster.node(&primary).sql(INSERT).await.map(drop)

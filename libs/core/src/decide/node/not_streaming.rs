@@ -197,7 +197,7 @@ fn rejection_reason(sqlstate: &str, why: &str, name: &str) -> Reason {
             "primary-admits-standby",
             format!("upstream \"{name}\" rejected the replication connection: {why} (SQLSTATE {sqlstate})"),
             "The replication role or pgctl's entries in the primary's pg_hba.conf may have been \
-             changed. Restart the primary's agent to repair both. PostgreSQL keeps running.",
+             changed. The primary's agent repairs both. If this persists, check its log.",
         ),
     }
 }
