@@ -7,11 +7,15 @@ use anyhow::Result;
 use lab::{Cluster, Lab, sql};
 use nix::sys::signal::Signal;
 
-/// Runs `statement` on every server, and reloads the configuration.
-async fn alter_all(cluster: &Cluster, statement: &str) -> Result<()> {
-    for server in cluster.pg_addresses() {
-        sql::query(server, statement).await?;
-        sql::query(server, "SELECT pg_reload_conf()").await?;
+/// Makes `setting` the only one of `ALTER SYSTEM` on every server, and reloads the configuration. The file is written
+/// directly, because the agent disables that command from PostgreSQL 17 on.
+async fn alter_all(cluster: &Cluster, setting: &str) -> Result<()> {
+    for node in cluster.data_nodes() {
+        std::fs::write(
+            node.data_dir()?.join("postgresql.auto.conf"),
+            format!("{setting}\n"),
+        )?;
+        sql::query(node.pg_address()?, "SELECT pg_reload_conf()").await?;
     }
     Ok(())
 }
@@ -26,17 +30,17 @@ async fn a_command_without_effect_does_not_succeed() -> Result<()> {
     start_in_sync(&mut cluster).await?;
 
     let set = ["config", "set", "postgres.work_mem=9MB"];
-    alter_all(&cluster, "ALTER SYSTEM SET work_mem = '5MB'").await?;
+    alter_all(&cluster, "work_mem = '5MB'").await?;
     expect_error_id(&cluster, &set, "setting-overridden", &["n1, n2, n3"]).await?;
-    alter_all(&cluster, "ALTER SYSTEM RESET work_mem").await?;
+    alter_all(&cluster, "").await?;
     cluster
         .pgctl_ok(&["config", "set", "postgres.work_mem=10MB"])
         .await?;
 
-    alter_all(&cluster, "ALTER SYSTEM SET archive_command = 'false'").await?;
+    alter_all(&cluster, "archive_command = 'false'").await?;
     expect_error_id(&cluster, &["backup", "create"], "not-archiving", &[]).await?;
     expect_error_id(&cluster, &["backup", "create", "--order"], "not-archiving", &[]).await?;
-    alter_all(&cluster, "ALTER SYSTEM RESET archive_command").await?;
+    alter_all(&cluster, "").await?;
     cluster.pgctl_ok(&["backup", "create"]).await?;
 
     // A node that is merely down does not fail the command.
