@@ -157,6 +157,8 @@ pub struct ServerConf {
     pub upstream: Option<Upstream>,
     /// Further hosts and ports that the WAL receiver tries after `upstream`.
     pub other_upstreams: Vec<(String, u16)>,
+    /// The password for the upstream, if it may differ from the one in the instance's [`Credentials`].
+    pub upstream_password: Option<Secret>,
     /// `primary_slot_name`.
     pub slot: Option<String>,
     /// `synchronous_standby_names`.
@@ -188,6 +190,7 @@ impl ServerConf {
         ServerConf {
             upstream: None,
             other_upstreams: Vec::new(),
+            upstream_password: None,
             slot: None,
             synchronous_standby_names: String::new(),
             synchronous_slots: Vec::new(),

@@ -366,6 +366,7 @@ pub(super) fn startup_conf(conf: &Conf, recovery: Option<Recovery>) -> ServerCon
     ServerConf {
         upstream: conf.upstream.clone(),
         other_upstreams: Vec::new(),
+        upstream_password: None,
         slot: conf.slot.clone(),
         synchronous_standby_names: conf.synchronous_standby_names.clone(),
         synchronous_slots: conf.synchronous_slots.clone(),

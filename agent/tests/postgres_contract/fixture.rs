@@ -259,6 +259,7 @@ pub fn conf(upstream: Option<Upstream>) -> ServerConf {
     ServerConf {
         upstream,
         other_upstreams: Vec::new(),
+        upstream_password: None,
         slot: None,
         synchronous_standby_names: String::new(),
         synchronous_slots: Vec::new(),

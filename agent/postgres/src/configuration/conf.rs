@@ -327,7 +327,8 @@ impl ConfigFiles<'_> {
         let escape = |text: &str| text.replace('\\', "\\\\").replace(':', "\\:");
         let credentials = self.instance.credentials();
         let user = escape(&credentials.replication_user);
-        let password = escape(credentials.replication_password.expose());
+        let password = conf.upstream_password.as_ref();
+        let password = escape(password.unwrap_or(&credentials.replication_password).expose());
         let entry = |host: &str, port: u16| format!("{}:{port}:*:{user}:{password}\n", escape(host));
         let mut text = entry(&upstream.host, upstream.port);
         for (host, port) in &conf.other_upstreams {

@@ -12,6 +12,7 @@ use agent_core::ids::Epoch;
 use agent_core::pg::Position;
 use agent_core::units::Size;
 use agent_core::view::Server;
+use agent_postgres::ServerConf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -62,9 +63,13 @@ pub(super) async fn stream(
     let source = state.name_of(request.source);
     tracing::info!(source, %start, end = %request.end, "catching up before the failover");
     applied.conf = None;
-    if let Err(error) = server.instance.reloader().reconfigure(&server_conf(&conf)).await {
+    let conf = ServerConf {
+        upstream_password: Some(state.secrets.replication_password.clone()),
+        ..server_conf(&conf)
+    };
+    if let Err(error) = server.instance.reloader().reconfigure(&conf).await {
         tracing::warn!(%error, source, "could not configure the standby to catch up");
-    } else if wait_for_end(node, server, epoch, request).await {
+    } else if wait_for_end(node, server, epoch, request, conf).await {
         let size = Size(request.end.lsn.bytes_since(start.lsn));
         let text = format!("fetched {size} of WAL from node \"{source}\" before the failover");
         record_event(node, "caught-up", text);
@@ -75,7 +80,14 @@ pub(super) async fn stream(
 }
 
 /// Returns `true` once the standby has the requested WAL, or `false` if it has exited or the request has ended.
-async fn wait_for_end(node: &Node, server: &ManagedServer, epoch: Epoch, request: CatchUp) -> bool {
+async fn wait_for_end(
+    node: &Node,
+    server: &ManagedServer,
+    epoch: Epoch,
+    request: CatchUp,
+    mut conf: ServerConf,
+) -> bool {
+    let started = Instant::now();
     let is_wanted =
         || server.catch_up.get(epoch) == Some(request) && request.is_current(&node.consensus.state(), epoch);
     while is_wanted() && server.instance.postmaster().borrow().is_some() {
@@ -86,6 +98,16 @@ async fn wait_for_end(node: &Node, server: &ManagedServer, epoch: Epoch, request
                 server.instance.standby().interrupt_restore_command();
                 if let Err(error) = server.instance.standby().unblock_replay(true).await {
                     tracing::debug!(%error, "could not unblock replay");
+                }
+                let password = node
+                    .consensus
+                    .state()
+                    .catch_up_password(started.elapsed())
+                    .clone();
+                if conf.upstream_password.replace(password.clone()) != Some(password)
+                    && let Err(error) = server.instance.reloader().reconfigure(&conf).await
+                {
+                    tracing::debug!(%error, "could not configure another password");
                 }
             }
             // The node loop must be free to fence a server that was promoted manually.

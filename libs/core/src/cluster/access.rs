@@ -117,6 +117,7 @@ impl ClusterState {
     }
 
     pub(super) fn change_secrets(&mut self, secrets: &Secrets, at: WallTime) -> Outcome {
+        self.retire_replication_password();
         self.secrets = secrets.clone();
         self.record_event(
             at,

@@ -9,13 +9,19 @@
 use super::{ClusterState, SyncMode};
 use crate::ids::{Epoch, NodeId};
 use crate::pg::Position;
+use crate::redact::Secret;
 use crate::view::{PgObservation, ServerPhase, StandbyView, Upstream};
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 /// The feature level from which every agent can catch up.
 const CATCH_UP_LEVEL: u64 = 4;
 /// Follows the node name in `application_name`. Listed names end with an epoch or a data directory ID instead.
 const NAME_SUFFIX: &str = "_catchup";
+/// How many former replication passwords are kept.
+const FORMER_PASSWORDS: usize = 3;
+/// How long a target that is not connected tries one password.
+const PASSWORD_TRIAL: Duration = Duration::from_millis(750);
 
 /// The coordinator's request that `target` stream from `source` before it reports its position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,6 +73,28 @@ impl ClusterState {
     #[must_use]
     pub fn supports_catch_up(&self) -> bool {
         self.level >= CATCH_UP_LEVEL
+    }
+
+    /// Keeps the current replication password for [`ClusterState::catch_up_password`], before it is replaced.
+    pub(super) fn retire_replication_password(&mut self) {
+        if self.supports_catch_up() {
+            let retired = self.secrets.replication_password.clone();
+            self.former_passwords.insert(0, retired);
+            self.former_passwords.truncate(FORMER_PASSWORDS);
+        }
+    }
+
+    /// Returns the password to try if the target is still not connected after `waited`. The source accepts only the
+    /// last password that it has replayed, and no primary exists to set another. So the current password and the former
+    /// ones take turns.
+    #[must_use]
+    pub fn catch_up_password(&self, waited: Duration) -> &Secret {
+        let turn = waited.as_millis() / PASSWORD_TRIAL.as_millis();
+        let age = usize::try_from(turn).unwrap_or(0) % (self.former_passwords.len() + 1);
+        match age.checked_sub(1) {
+            Some(index) => &self.former_passwords[index],
+            None => &self.secrets.replication_password,
+        }
     }
 
     /// Returns whether a manual failover is waiting for the crash recovery of the old primary, observed in `pg`. The

@@ -149,6 +149,9 @@ pub struct ClusterState {
     /// The old cluster, if a major upgrade has created this one. Requires feature level 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub predecessor: Option<super::Predecessor>,
+    /// The replication passwords before the latest rotations, newest first. Requires feature level 4.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_passwords: Vec<Secret>,
 }
 
 /// Fields that older agents do not know are serialized only if they differ from their default.

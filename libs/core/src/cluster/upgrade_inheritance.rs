@@ -112,6 +112,7 @@ impl ClusterState {
             next_node: _,
             voters: _,
             secrets: _,
+            former_passwords: _,
             creator: _,
             epoch: _,
             holder: _,

@@ -13,6 +13,7 @@ use agent_core::decide::cluster::PrimaryWalEstimate;
 use agent_core::decide::node::Conf;
 use agent_core::ids::Epoch;
 use agent_core::time::MonoTime;
+use std::time::Duration;
 
 const POLL: Time = 10 * MS;
 /// A catch-up ends if its request is not repeated within this time.
@@ -32,6 +33,8 @@ pub enum CatchUpMutant {
     AssumesSuccess,
     /// A pledge does not say what the node knows about the old primary's end of WAL.
     PledgeOmitsWalEnd,
+    /// The target tries only the current replication password.
+    IgnoresFormerPasswords,
 }
 
 impl World {
@@ -133,6 +136,12 @@ impl World {
             _ => is_wanted,
         };
         if is_standby && !has_arrived && waits {
+            if server.receiver.is_none() && mutant != Some(CatchUpMutant::IgnoresFormerPasswords) {
+                let waited = Duration::from_millis((self.now - request.since) / MS);
+                self.nodes[node]
+                    .server
+                    .set_password(state.catch_up_password(waited));
+            }
             return self.agent_after(node, POLL, Timer::CatchUp(request, catch_up));
         }
         self.coverage.count(match has_arrived {
@@ -196,6 +205,7 @@ fn every_catch_up_mutant_is_caught() {
         CatchUpMutant::OutlivesRequest,
         CatchUpMutant::AssumesSuccess,
         CatchUpMutant::PledgeOmitsWalEnd,
+        CatchUpMutant::IgnoresFormerPasswords,
     ] {
         let caught = (0..5_000).find_map(|seed| {
             let found = violation(seed, Some(mutant))?;

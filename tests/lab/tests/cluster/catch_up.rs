@@ -19,6 +19,8 @@ async fn standby_catches_up_from_a_delayed_one() -> Result<()> {
         .await?;
     let delay = "SHOW recovery_min_apply_delay";
     wait_for_value(fixture.cluster.node(&delayed).pg_address()?, delay, "1h").await?;
+    // Nor does it replay this change, so it accepts only the former password.
+    fixture.cluster.pgctl_ok(&["access", "passwords"]).await?;
     fixture.writer.wait_for_acks(100, RECOVERY_TIMEOUT).await?;
 
     let powered_off_at = fixture.cluster.node_mut(&primary).power_off()?;
