@@ -5,7 +5,7 @@
 //! update.
 //!
 //! Paths, parameters and status codes follow Patroni's REST API, so that existing HAProxy configurations keep working.
-//! `docs/http.md` lists them and notes where pgctl is stricter.
+//! `docs/monitoring.md` lists them and notes where pgctl is stricter.
 
 mod assessment;
 mod assessment_metrics;
