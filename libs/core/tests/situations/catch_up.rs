@@ -359,6 +359,8 @@ fn async_manual_failover_outlasts_the_crash_recovery_of_the_old_primary() {
         let mut pg = down();
         pg.server = server;
         view.reports.reports.insert(N1, (NOW, report(N1, pg).into()));
+        // The deadline starts when the coordinator first sees the request.
+        pass(&mut view, 0);
         pass(&mut view, 600);
         let actions = decide(&view).actions;
         actions
