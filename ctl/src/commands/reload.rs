@@ -4,12 +4,12 @@ use super::{CommandContext, select_data_nodes};
 use crate::failure::{FailedAttempt, Failure};
 use crate::output;
 use crate::session::{Client, Intent, Session};
-use proto::control::ReloadServerRequest;
+use proto::control::{Member, ReloadServerRequest};
 use std::time::Duration;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The error ID with which an agent reports that its server was not reloaded.
-const NOT_RELOADED: &str = "not-reloaded";
+pub(super) const NOT_RELOADED: &str = "not-reloaded";
 
 /// Reload the PostgreSQL configuration, including changes made outside pgctl
 ///
@@ -33,14 +33,8 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     let cluster = ctx.session.cluster().await?;
     let mut failures = Vec::new();
     for member in select_data_nodes(&cluster, &args.nodes)? {
-        let request = ReloadServerRequest {
-            request: Session::request_id(),
-            name: member.name.clone(),
-        };
-        let node_session = ctx.session.for_endpoint(member.peer.clone(), REQUEST_TIMEOUT);
-        let rpc = async |mut client: Client| client.reload_server(request.clone()).await;
-        match node_session.call(Intent::Write, rpc).await {
-            Ok(_) => output::step(ctx.format, format!("{}: reloaded", member.name))?,
+        match verify_and_reload(&ctx.session, member).await {
+            Ok(()) => output::step(ctx.format, format!("{}: reloaded", member.name))?,
             Err(failure) => failures.push((member.name.as_str(), failure)),
         }
     }
@@ -48,6 +42,17 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
         Some(failure) => Err(failure),
         None => output::changed(ctx.format, true),
     }
+}
+
+/// Has PostgreSQL on `member` verify its files, and reloads it unless they are rejected.
+pub(super) async fn verify_and_reload(session: &Session, member: &Member) -> Result<(), Failure> {
+    let request = ReloadServerRequest {
+        request: Session::request_id(),
+        name: member.name.clone(),
+    };
+    let node_session = session.for_endpoint(member.peer.clone(), REQUEST_TIMEOUT);
+    let rpc = async |mut client: Client| client.reload_server(request.clone()).await;
+    node_session.call(Intent::Write, rpc).await.map(drop)
 }
 
 /// Combines the nodes' failures into one that names every node, and has the exit code and error ID of the first.

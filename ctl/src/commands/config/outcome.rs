@@ -2,6 +2,7 @@
 
 use crate::commands::CommandContext;
 use crate::commands::effect::{self, Effect, Evidence};
+use crate::commands::reload;
 use crate::commands::select_agent::{Unsuitable, check_archiving};
 use crate::failure::Failure;
 use crate::output;
@@ -58,7 +59,45 @@ pub(super) async fn confirm(ctx: &CommandContext, assignments: &[Assignment]) ->
         .iter()
         .map(|assignment| check_value(assignment, &servers))
         .collect();
-    results.into_iter().collect()
+    results.into_iter().collect::<Result<(), Failure>>()?;
+    if assignments.iter().any(|it| is_checked_on_use(&it.key)) {
+        verify_files(ctx, &servers).await?;
+    }
+    Ok(())
+}
+
+/// Returns whether PostgreSQL accepts any value for `key`, and only fails when it loads the TLS files or a library.
+fn is_checked_on_use(key: &str) -> bool {
+    let key = key.to_ascii_lowercase();
+    key.strip_prefix("postgres.").is_some_and(|name| {
+        name.starts_with("ssl") || ["session_preload_libraries", "local_preload_libraries"].contains(&name)
+    })
+}
+
+/// Fails if one of `servers` cannot load the TLS files or libraries that its settings now name.
+async fn verify_files(ctx: &CommandContext, servers: &[&Member]) -> Result<(), Failure> {
+    for server in servers {
+        match reload::verify_and_reload(&ctx.session, server).await {
+            Ok(()) => {}
+            Err(Failure::Refused { id, message, .. }) if id == reload::NOT_RELOADED => {
+                return Err(not_in_effect(format!("the change is stored, but {message}")));
+            }
+            Err(failure) => effect::warn(&format!(
+                "could not verify the change on node \"{}\": {}",
+                server.name,
+                failure.message()
+            )),
+        }
+    }
+    Ok(())
+}
+
+fn not_in_effect(message: String) -> Failure {
+    Failure::Refused {
+        id: "setting-not-in-effect".to_owned(),
+        message,
+        hint: "Correct the value or the node, or undo the change with \"pgctl config rollback\".".to_owned(),
+    }
 }
 
 fn applied_to_server(node: Evidence<'_>) -> Effect {
@@ -105,15 +144,10 @@ fn check_value(assignment: &Assignment, servers: &[&Member]) -> Result<(), Failu
     for server in servers {
         let mut entries = server.ineffective_settings.iter();
         if let Some(entry) = entries.find(|entry| subjects.iter().any(|subject| entry.starts_with(subject))) {
-            return Err(Failure::Refused {
-                id: "setting-not-in-effect".to_owned(),
-                message: format!(
-                    "setting \"{key}\" is stored, but has no effect on node \"{}\": {entry}",
-                    server.name
-                ),
-                hint: "Correct the value or the node, or undo the change with \"pgctl config rollback\"."
-                    .to_owned(),
-            });
+            return Err(not_in_effect(format!(
+                "setting \"{key}\" is stored, but has no effect on node \"{}\": {entry}",
+                server.name
+            )));
         }
     }
     let overriding = servers
