@@ -57,11 +57,15 @@ impl Backups<'_> {
         let Some(commands) = &self.config.wal_commands else {
             return Ok(false);
         };
+        // Ignore the helper's directory. After an upgrade that moved the programs, the server runs the previous copy
+        // until the next reload, and that copy reaches this agent through the same socket.
+        let push = commands.push.as_str();
+        let push = push.find("/pgctl-wal").map_or(push, |at| &push[at..]);
         let sql = format!(
             "SELECT current_setting('archive_mode') IN ('always', CASE WHEN pg_is_in_recovery() THEN '' ELSE 'on' END) \
              AND strpos(current_setting('archive_command'), {}) > 0 \
              AND coalesce(current_setting('archive_library', true), '') = ''",
-            sql_literal(&commands.push)
+            sql_literal(push)
         );
         Ok(self
             .query("check whether WAL is archived", &sql)
