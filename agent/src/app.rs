@@ -165,6 +165,10 @@ impl Agent<'_> {
         };
         let consensus: Arc<dyn Consensus> = Arc::new(handle.clone());
         tracing::info!(node = %consensus.node_id(), incarnation = self.incarnation, "node is a member of the cluster");
+        tokio::spawn(endpoints::follow_members(
+            self.config.peer.listen,
+            consensus.clone(),
+        ));
         // Start the archive and the driver.
         let archive =
             self.start_archive(server.as_ref().map(|(instance, _)| instance), &consensus, &lease)?;

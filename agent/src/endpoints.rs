@@ -2,23 +2,55 @@
 //! can read its configuration.
 
 use crate::config::NodeConfig;
-use agent_ports::service_manager;
+use agent_ports::{Consensus, service_manager};
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+use std::sync::Arc;
 
 /// The file contains comma-separated `host:port` entries. With the shipped unit, `pgctl` reads it as
 /// `/run/pgctl/endpoints`.
 const FILE: &str = "endpoints";
 
-/// Writes the file to the agent's systemd runtime directory. Does nothing if there is none.
+/// Publishes the members that `node.toml` lists, for the time until the agent has loaded the cluster state.
 pub fn publish(config: &NodeConfig) {
+    let members = config.cluster.members.iter();
+    let others = members.filter(|member| member.name != config.node.name);
+    publish_list(&list(
+        config.peer.listen,
+        others.map(|member| member.peer.to_string()),
+    ));
+}
+
+/// Publishes the cluster's members whenever they change, until Raft stops.
+pub async fn follow_members(listen: SocketAddr, consensus: Arc<dyn Consensus>) {
+    let (own_id, mut states) = (consensus.node_id(), consensus.watch());
+    drop(consensus);
+    let mut published = String::new();
+    loop {
+        let state = states.borrow_and_update().clone();
+        let others = state.members.iter().filter(|(id, _)| **id != own_id);
+        let current = list(listen, others.map(|(_, member)| member.peer.clone()));
+        // A node that has just joined has not received the members yet.
+        if current != published && state.members.contains_key(&own_id) {
+            published.clone_from(&current);
+            // An error is a panic, which aborts the agent.
+            let _ = tokio::task::spawn_blocking(move || publish_list(&current)).await;
+        }
+        if states.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Writes the file to the agent's systemd runtime directory. Does nothing if there is none.
+fn publish_list(list: &str) {
     let Some(dir) = service_manager::runtime_dirs().into_iter().next() else {
         return;
     };
-    if let Err(error) = write(&dir, &list(config)) {
+    if let Err(error) = write(&dir, list) {
         tracing::warn!(
             %error, folder = %dir.display(),
             "could not write the endpoints file; run pgctl with --endpoint"
@@ -26,15 +58,9 @@ pub fn publish(config: &NodeConfig) {
     }
 }
 
-/// Lists this agent first, then the other members in `node.toml`.
-fn list(config: &NodeConfig) -> String {
-    let others = config
-        .cluster
-        .members
-        .iter()
-        .filter(|member| member.name != config.node.name)
-        .map(|member| member.peer.to_string());
-    std::iter::once(local_address(config.peer.listen).to_string())
+/// Lists this agent first, then the `others`.
+fn list(listen: SocketAddr, others: impl Iterator<Item = String>) -> String {
+    std::iter::once(local_address(listen).to_string())
         .chain(others)
         .collect::<Vec<_>>()
         .join(",")

@@ -89,14 +89,16 @@ pub(super) fn warnings(config: &NodeConfig) -> Vec<String> {
     let mut warnings = Vec::new();
     let members = &config.cluster.members;
     let data_nodes = members.iter().filter(|member| !member.witness).count();
-    if members.len().is_multiple_of(2) {
+    // With `join_only`, the list only names agents to contact, and says nothing about the cluster's size.
+    let bootstraps = !config.cluster.join_only;
+    if bootstraps && members.len().is_multiple_of(2) {
         warnings.push(format!(
             "{} members tolerate no more failures than {}; add a witness or remove a member",
             members.len(),
             members.len() - 1
         ));
     }
-    if data_nodes < 2 && members.iter().any(|member| member.name == config.node.name) {
+    if bootstraps && data_nodes < 2 && members.iter().any(|member| member.name == config.node.name) {
         warnings.push("only one member runs PostgreSQL, so failover is not possible".to_owned());
     }
     if config
