@@ -92,6 +92,20 @@ fn is_wal_put(call: &Call) -> bool {
 }
 
 #[tokio::test]
+async fn archiving_needs_no_permission_to_delete() {
+    let mut fixture = Fixture::new().await;
+    fixture.store.script(|call| match call.operation {
+        Operation::Delete => Behavior::Refuse(403),
+        _ => Behavior::Serve,
+    });
+    let reopened = Repository::open_to_write(&config(&fixture.store, "b"), None).await;
+    fixture.repository = reopened.expect("open the repository");
+    let file = segment(1, 1);
+    fixture.put(&file).await.expect("archive the segment");
+    assert!(fixture.fetches_intact(&file).await.expect("fetch the segment"));
+}
+
+#[tokio::test]
 async fn false_acknowledgment_does_not_count_as_archived() {
     let fixture = Fixture::new().await;
     // The store acknowledges a write but drops it, falsely claims that the object exists, or keeps only half of it.

@@ -41,7 +41,8 @@ pub(super) async fn check_conditional_writes(store: &Store) -> Result<(), Error>
     store.create(&key, Bytes::from_static(b"first")).await?;
     let second = store.create(&key, Bytes::from_static(b"second")).await?;
     let stored = store.get(&key).await?;
-    store.delete(&key).await?;
+    // Append-only credentials cannot remove the probe, and a leftover probe is harmless.
+    let _ = store.delete(&key).await;
     if second != CreateOutcome::Exists || stored.as_deref() != Some(b"first") {
         return Err(fail(
             "storage ignores conditional writes (create-if-absent) or loses acknowledged writes; use \
