@@ -209,6 +209,7 @@ impl NodeFile {
                 "Restore that node's node.toml, or move the directory away.",
             ));
         }
+        service::check_writable_by_service(&state_dir)?;
         // `peer` is where the agents connect to each other, and `http` serves health checks and metrics.
         let (peer, http) = (
             listen_address(options.peer_port, 7432),
@@ -245,6 +246,8 @@ impl NodeFile {
             };
             // `adopted_port` is set if the data directory already holds a database, which the node adopts.
             let port = options.port.or(server.adopted_port).unwrap_or(5432);
+            service::check_writable_by_service(&server.data_dir)?;
+            service::check_no_debian_cluster(port)?;
             let wildcard_address = if ip.is_ipv4() { "0.0.0.0" } else { "[::]" };
             let (listen, advertise) = (
                 format!("{wildcard_address}:{port}"),
@@ -531,6 +534,7 @@ fn repository(location: &str) -> Result<Table, Failure> {
                 "Mount the shared directory on every node, and specify its absolute path.",
             ));
         }
+        service::check_writable_by_service(Path::new(location))?;
         return Ok(toml! { name = "main" path = location });
     };
     let (bucket, prefix) = bucket.split_once('/').unwrap_or((bucket, ""));
@@ -539,6 +543,16 @@ fn repository(location: &str) -> Result<Table, Failure> {
         return Err(setup_error(
             "an s3:// repository needs the environment variable AWS_REGION".to_owned(),
             "Set the same AWS_* variables on every node, and pass them on with \"sudo --preserve-env\".",
+        ));
+    }
+    // `sudo` may have dropped the session token, but AWS also marks a temporary key ID with this prefix.
+    let variable = |name| std::env::var(name).unwrap_or_default();
+    if !variable("AWS_SESSION_TOKEN").is_empty() || variable("AWS_ACCESS_KEY_ID").starts_with("ASIA") {
+        return Err(setup_error(
+            "cannot store temporary AWS credentials in node.toml, because archiving would stop when they expire"
+                .to_owned(),
+            "Use a permanent access key, or unset AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN to \
+             use the machine's role.",
         ));
     }
     for (key, variable) in S3_VARIABLES {

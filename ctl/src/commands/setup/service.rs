@@ -11,6 +11,8 @@ const UNIT: &str = include_str!("../../../../deploy/systemd/pgctl-agent.service"
 /// A directory that exists only if systemd is running.
 const SYSTEMD_RUNS: &str = "/run/systemd/system";
 const UNIT_FILE: &str = "/etc/systemd/system/pgctl-agent.service";
+/// The directories that the unit's `ProtectSystem=full` makes read-only.
+const READ_ONLY_DIRECTORIES: [&str; 4] = ["/usr", "/etc", "/boot", "/efi"];
 
 /// Returns the path of `pgctl-agent` or `pgctl-wal`, which are installed in the same directory as `pgctl`.
 fn program(name: &str) -> Result<PathBuf, Failure> {
@@ -93,6 +95,84 @@ pub(super) fn check_no_other_unit() -> Result<(), Failure> {
             &format!("Run \"sudo systemctl disable {unit}\", and repeat the command."),
         )),
     }
+}
+
+/// Fails if a cluster of Debian's `postgresql-common` starts at boot on `port`, even if it is stopped now.
+pub(super) fn check_no_debian_cluster(port: u16) -> Result<(), Failure> {
+    let is_enabled = || run(Command::new("systemctl").args(["is-enabled", "postgresql.service"])).is_ok();
+    if !Path::new(SYSTEMD_RUNS).exists() || !is_enabled() {
+        return Ok(());
+    }
+    // Without `postgresql-common`, the program is missing and there are no such clusters.
+    let Ok(listed) = Command::new("pg_lsclusters").arg("--no-header").output() else {
+        return Ok(());
+    };
+    // Each line begins with the version, the name and the port.
+    for line in String::from_utf8_lossy(&listed.stdout).lines() {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let [version, name, cluster_port, ..] = fields[..] else {
+            continue;
+        };
+        let start_conf = format!("/etc/postgresql/{version}/{name}/start.conf");
+        let start_mode = limits::read_to_string(Path::new(&start_conf)).unwrap_or_default();
+        if cluster_port == port.to_string() && starts_at_boot(&start_mode) {
+            return Err(setup_error(
+                format!("Debian's PostgreSQL cluster \"{version}/{name}\" takes port {port} at every boot"),
+                &format!(
+                    "Run \"sudo pg_ctlcluster {version} {name} stop; echo manual | sudo tee {start_conf}\", and \
+                     repeat the command. To keep its data, specify its directory with --data-dir."
+                ),
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Interprets the text of a Debian cluster's `start.conf`. The default is `auto`.
+fn starts_at_boot(start_conf: &str) -> bool {
+    let lines = start_conf.lines().filter_map(|line| line.split('#').next());
+    let mode = lines.map(str::trim).find(|line| !line.is_empty());
+    mode.is_none_or(|mode| mode == "auto")
+}
+
+/// Fails if the service's sandbox would make `directory` read-only.
+pub(super) fn check_writable_by_service(directory: &Path) -> Result<(), Failure> {
+    // Resolve symbolic links in the part of the path that exists.
+    let resolved = directory.ancestors().find_map(|ancestor| {
+        Some(
+            ancestor
+                .canonicalize()
+                .ok()?
+                .join(directory.strip_prefix(ancestor).ok()?),
+        )
+    });
+    let resolved = resolved.unwrap_or_else(|| directory.to_owned());
+    let protected = READ_ONLY_DIRECTORIES.iter().find(|it| resolved.starts_with(it));
+    let Some(protected) = protected.filter(|_| Path::new(SYSTEMD_RUNS).exists()) else {
+        return Ok(());
+    };
+    let exceptions = Command::new("systemctl")
+        .args(["show", "--property=ReadWritePaths", "--value", "pgctl-agent"])
+        .output()
+        .map_err(|error| Failure::local(format!("could not run systemctl: {error}")))?;
+    // The agent also writes next to a data directory, so an exception must cover the parent.
+    let parent = resolved.parent().unwrap_or(&resolved);
+    let exceptions = String::from_utf8_lossy(&exceptions.stdout);
+    let mut exceptions = exceptions.split_whitespace();
+    if exceptions.any(|path| parent.starts_with(path.trim_start_matches(['-', '+']))) {
+        return Ok(());
+    }
+    Err(setup_error(
+        format!(
+            "cannot use directory \"{}\": \"{protected}\" is read-only for the agent's service",
+            directory.display()
+        ),
+        &format!(
+            "Choose another directory, or add \"ReadWritePaths={}\" to the [Service] section with \"sudo systemctl \
+             edit pgctl-agent\".",
+            parent.display()
+        ),
+    ))
 }
 
 /// Starts the agent's service if possible, and returns whether it did.
