@@ -2,7 +2,7 @@
 
 use agent_core::cluster::{ClusterState, KnownRepository};
 use agent_core::ids::{Epoch, NodeId};
-use agent_core::pg::{Lsn, SystemId, TimelineId};
+use agent_core::pg::{Lsn, SystemId, TimelineId, TimelineMarks};
 use std::collections::BTreeMap;
 
 /// The feature level (the protocol version that all agents understand) from which agents can read packed backups.
@@ -51,6 +51,8 @@ pub struct ArchiveView {
     /// The reserved timelines, oldest first, each with the LSN recorded in its grant (the Raft entry that chose the
     /// primary). A timeline begins at or after that LSN.
     pub grants: Vec<(TimelineId, Lsn)>,
+    /// The mark that each reserved timeline must have, if any. `None` if this cluster does not mark its timelines.
+    pub marks: Option<TimelineMarks>,
 }
 
 impl ArchiveView {
@@ -97,6 +99,10 @@ impl ArchiveView {
             queue_max_bytes: state.settings.wal_queue_max_bytes,
             running_jobs: state.jobs.running.values().map(|job| job.id.clone()).collect(),
             grants: grants.collect(),
+            marks: (state.marks_timelines() && state.holder.is_some()).then(|| {
+                let timelines = state.history.iter().map(|record| record.timeline);
+                timelines.map(|it| (it, state.mark_of(it))).collect()
+            }),
         }
     }
 }

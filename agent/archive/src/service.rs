@@ -420,8 +420,9 @@ impl ArchiveRpc for ArchiveService {
         let permit = Arc::clone(&archive.peer_transfers).acquire_owned().await;
         let permit = permit.map_err(|error| Status::unavailable(error.to_string()))?;
         let data_dir = archive.config.data_dir.clone();
+        let view = (archive.view)();
         let reading =
-            tokio::task::spawn_blocking(move || local_wal::read_for_peer(&data_dir, name, system_id));
+            tokio::task::spawn_blocking(move || local_wal::read_for_peer(&data_dir, name, system_id, &view));
         let found = reading
             .await
             .map_err(|error| Status::internal(error.to_string()))?;

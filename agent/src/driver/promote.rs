@@ -68,7 +68,7 @@ pub(super) async fn promote(
         server
             .instance
             .promotion()
-            .begin_promotion(grant.timeline())
+            .begin_promotion(grant.timeline(), grant.mark())
             .await?;
         // Apply the primary's configuration during the promotion. The outer `Ok` keeps its failure from canceling the
         // promotion.
@@ -77,7 +77,7 @@ pub(super) async fn promote(
             server
                 .instance
                 .promotion()
-                .promote(grant.timeline(), PROMOTION_STALL_TIMEOUT),
+                .promote(grant.timeline(), grant.mark(), PROMOTION_STALL_TIMEOUT),
             configuring
         )
     };

@@ -38,7 +38,7 @@ fn base_backup_does_not_wait_for_failing_archiver() {
         node.until_standby(|_| true).await;
         node.pg
             .promotion()
-            .promote(agent_core::pg::TimelineId(2), TIMEOUT)
+            .promote(agent_core::pg::TimelineId(2), None, TIMEOUT)
             .await
             .unwrap();
         node.pg.roles().ensure_roles().await.unwrap();
@@ -121,7 +121,7 @@ fn a_promotion_wakes_an_idle_wal_summarizer() {
         let position = standby
             .pg
             .promotion()
-            .promote(TimelineId(3), stall_timeout)
+            .promote(TimelineId(3), None, stall_timeout)
             .await
             .unwrap();
         assert_eq!(position.timeline, TimelineId(3));

@@ -37,7 +37,11 @@ fn required_settings_override_and_are_reported() {
         .unwrap();
         node.pg.lifecycle().start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
-        node.pg.promotion().promote(TimelineId(2), TIMEOUT).await.unwrap();
+        node.pg
+            .promotion()
+            .promote(TimelineId(2), None, TIMEOUT)
+            .await
+            .unwrap();
         let show = async |name: &str| node.value(&format!("SHOW {name}")).await;
         assert_eq!(show("wal_level").await, "replica");
         assert_eq!(show("synchronous_commit").await, "on");
@@ -104,7 +108,7 @@ fn settings_in_server_files_are_respected() {
             node.until_standby(|_| true).await;
             node.pg
                 .promotion()
-                .promote(TimelineId(timeline), TIMEOUT)
+                .promote(TimelineId(timeline), None, TIMEOUT)
                 .await
                 .unwrap();
         };
@@ -185,7 +189,7 @@ fn standby_raises_limits_to_match_primary() {
         primary
             .pg
             .promotion()
-            .promote(TimelineId(2), TIMEOUT)
+            .promote(TimelineId(2), None, TIMEOUT)
             .await
             .unwrap();
         primary.pg.roles().ensure_roles().await.unwrap();
@@ -216,7 +220,11 @@ fn agent_hba_entries_precede_operator_entries() {
         .unwrap();
         node.pg.lifecycle().start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
-        node.pg.promotion().promote(TimelineId(2), TIMEOUT).await.unwrap();
+        node.pg
+            .promotion()
+            .promote(TimelineId(2), None, TIMEOUT)
+            .await
+            .unwrap();
         assert_eq!(
             node.value("SELECT count(*) FROM pg_hba_file_rules WHERE error IS NOT NULL")
                 .await,
@@ -426,6 +434,10 @@ fn configuration_files_private_to_root_do_not_prevent_a_start() {
         }
         node.pg.lifecycle().start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
-        node.pg.promotion().promote(TimelineId(2), TIMEOUT).await.unwrap();
+        node.pg
+            .promotion()
+            .promote(TimelineId(2), None, TIMEOUT)
+            .await
+            .unwrap();
     });
 }

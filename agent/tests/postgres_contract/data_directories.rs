@@ -221,7 +221,7 @@ fn running_job_is_reported_and_exclusive() {
         assert_eq!(
             node.pg
                 .promotion()
-                .promote(TimelineId(4), TIMEOUT)
+                .promote(TimelineId(4), None, TIMEOUT)
                 .await
                 .unwrap()
                 .timeline,

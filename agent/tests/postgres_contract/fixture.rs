@@ -135,7 +135,7 @@ impl Fixture {
         node.until_standby(|_| true).await;
         node.pg
             .promotion()
-            .promote(TimelineId(timeline), TIMEOUT)
+            .promote(TimelineId(timeline), None, TIMEOUT)
             .await
             .unwrap();
         node.pg.roles().ensure_roles().await.unwrap();

@@ -37,7 +37,12 @@ fn new_cluster_is_promoted_and_commits() {
         assert_eq!(standby.position.timeline, TimelineId(1));
 
         // Promote it. The first commit and the creation of the roles run twice, because both must be repeatable.
-        let position = node.pg.promotion().promote(TimelineId(2), TIMEOUT).await.unwrap();
+        let position = node
+            .pg
+            .promotion()
+            .promote(TimelineId(2), None, TIMEOUT)
+            .await
+            .unwrap();
         assert_eq!(position.timeline, TimelineId(2));
         let lsn = node
             .pg
@@ -461,7 +466,11 @@ fn idle_connection_does_not_block_shutdown() {
         node.pg.data_directory().initdb().await.unwrap();
         node.pg.lifecycle().start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
-        node.pg.promotion().promote(TimelineId(2), TIMEOUT).await.unwrap();
+        node.pg
+            .promotion()
+            .promote(TimelineId(2), None, TIMEOUT)
+            .await
+            .unwrap();
         // Freeze the checkpointer, so that the shutdown stalls.
         let checkpointer = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'";
         let checkpointer = nix::unistd::Pid::from_raw(node.value(checkpointer).await.parse().unwrap());

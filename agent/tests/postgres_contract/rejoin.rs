@@ -24,7 +24,11 @@ async fn diverge(old: &Node, new: &Node) {
         .run_sql("INSERT INTO public.t SELECT generate_series(100, 2000)")
         .await
         .unwrap();
-    new.pg.promotion().promote(TimelineId(5), TIMEOUT).await.unwrap();
+    new.pg
+        .promotion()
+        .promote(TimelineId(5), None, TIMEOUT)
+        .await
+        .unwrap();
     new.pg
         .sessions()
         .run_sql("INSERT INTO public.t VALUES (2)")
@@ -150,7 +154,11 @@ fn a_primary_without_extra_wal_needs_no_rewind() {
             .expect("a clean shutdown");
         new.until_standby(|view| view.position.lsn >= end.lsn).await;
         old.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
-        new.pg.promotion().promote(TimelineId(3), TIMEOUT).await.unwrap();
+        new.pg
+            .promotion()
+            .promote(TimelineId(3), None, TIMEOUT)
+            .await
+            .unwrap();
         let report = old.pg.rewinder().rewind(&new.upstream("n1")).await.unwrap();
         assert!(!report.rewound && report.diverged_wal.is_none(), "{report:?}");
         assert_eq!(report.fork, end, "the fork is not where the old primary ended");

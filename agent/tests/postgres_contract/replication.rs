@@ -210,7 +210,7 @@ fn a_promotion_takes_the_timeline_that_was_reserved() {
         let error = first
             .pg
             .promotion()
-            .promote(TimelineId(2), TIMEOUT)
+            .promote(TimelineId(2), None, TIMEOUT)
             .await
             .unwrap_err();
         assert!(matches!(error, PgError::Timeline { .. }), "{error}");
@@ -221,7 +221,7 @@ fn a_promotion_takes_the_timeline_that_was_reserved() {
         let position = first
             .pg
             .promotion()
-            .promote(TimelineId(6), TIMEOUT)
+            .promote(TimelineId(6), None, TIMEOUT)
             .await
             .unwrap();
         assert_eq!(position.timeline, TimelineId(6));
@@ -229,7 +229,7 @@ fn a_promotion_takes_the_timeline_that_was_reserved() {
             first
                 .pg
                 .promotion()
-                .promote(TimelineId(6), TIMEOUT)
+                .promote(TimelineId(6), None, TIMEOUT)
                 .await
                 .unwrap()
                 .timeline,
@@ -263,7 +263,7 @@ fn a_promotion_takes_the_timeline_that_was_reserved() {
             third
                 .pg
                 .promotion()
-                .promote(TimelineId(9), TIMEOUT)
+                .promote(TimelineId(9), None, TIMEOUT)
                 .await
                 .unwrap()
                 .timeline,

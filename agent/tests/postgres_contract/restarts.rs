@@ -49,7 +49,7 @@ fn standby_starts_after_interrupted_timeline_switch() {
         promoted
             .pg
             .promotion()
-            .promote(TimelineId(3), TIMEOUT)
+            .promote(TimelineId(3), None, TIMEOUT)
             .await
             .unwrap();
 
@@ -88,7 +88,7 @@ async fn logical_primary(fixture: &Fixture) -> Node {
     primary
         .pg
         .promotion()
-        .promote(TimelineId(3), TIMEOUT)
+        .promote(TimelineId(3), None, TIMEOUT)
         .await
         .unwrap();
     primary
@@ -162,7 +162,12 @@ fn a_promotion_drops_a_slot_copy_that_is_ahead_of_its_wal() {
         node.until_standby(|_| true).await;
         assert_eq!(node.value(SLOTS).await, "1");
         node.pg.standby().disconnect_upstream(&conf(None)).await.unwrap();
-        let fork = node.pg.promotion().promote(TimelineId(5), TIMEOUT).await.unwrap();
+        let fork = node
+            .pg
+            .promotion()
+            .promote(TimelineId(5), None, TIMEOUT)
+            .await
+            .unwrap();
         // The agent takes this step after a promotion. It drops the logical slots that are ahead of the server's WAL.
         node.pg.logical_slots().leave_wal_gap(fork.lsn).await.unwrap();
         assert_eq!(node.value(SLOTS).await, "0");

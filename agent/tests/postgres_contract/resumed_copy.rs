@@ -212,7 +212,7 @@ fn a_copy_resumes_from_a_standby_after_a_failover() {
         new_primary
             .pg
             .promotion()
-            .promote(TimelineId(5), TIMEOUT)
+            .promote(TimelineId(5), None, TIMEOUT)
             .await
             .unwrap();
         standby

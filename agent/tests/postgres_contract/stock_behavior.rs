@@ -117,7 +117,11 @@ fn commands_of_the_server_inherit_the_environment_file() {
         node.pg.data_directory().initdb().await.unwrap();
         node.pg.lifecycle().start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
-        node.pg.promotion().promote(TimelineId(2), TIMEOUT).await.unwrap();
+        node.pg
+            .promotion()
+            .promote(TimelineId(2), None, TIMEOUT)
+            .await
+            .unwrap();
         let copy = "CREATE TABLE public.seen (v text); COPY public.seen FROM PROGRAM 'printenv WALG_KEY'";
         node.pg.sessions().run_sql(copy).await.unwrap();
         assert_eq!(node.value("SELECT v FROM public.seen").await, "a b");

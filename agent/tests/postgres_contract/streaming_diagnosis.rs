@@ -217,7 +217,7 @@ fn reports_low_limits_and_restart_fixes_them() {
         primary
             .pg
             .promotion()
-            .promote(TimelineId(3), TIMEOUT)
+            .promote(TimelineId(3), None, TIMEOUT)
             .await
             .unwrap();
         let diagnosis = wait_for_diagnosis(&standby, "a diagnosis of a limit that is too low", |diagnosis| {

@@ -109,7 +109,7 @@ fn nodes_keep_tablespaces_in_separate_locations() {
         second
             .pg
             .promotion()
-            .promote(TimelineId(3), TIMEOUT)
+            .promote(TimelineId(3), None, TIMEOUT)
             .await
             .unwrap();
         first

@@ -35,7 +35,11 @@ fn removes_only_archived_and_unneeded_wal() {
         node.pg.data_directory().initdb().await.unwrap();
         node.pg.lifecycle().start(&conf(None)).await.unwrap();
         node.until_standby(|_| true).await;
-        node.pg.promotion().promote(TimelineId(2), TIMEOUT).await.unwrap();
+        node.pg
+            .promotion()
+            .promote(TimelineId(2), None, TIMEOUT)
+            .await
+            .unwrap();
         // Write 22 segments, and create a slot after the first two. More WAL than `wal_keep_size` then follows the
         // slot's position, so that the slot alone determines the horizon.
         for segment in 0..22 {

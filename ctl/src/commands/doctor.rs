@@ -87,11 +87,13 @@ const CHECKS: &[Check] = &[
     server(
         "streamed-archive",
         Severity::Warning,
-        "SELECT format('%s receives no history files for the timeline IDs that pgctl skips, so a restore from its WAL stops at the next promotion', application_name),
-                'Also send WAL to that archive with archive_command, or restore with a numeric recovery_target_timeline (docs/external-backup-tools.md).'
+        // The role may not read files, so the two forms of a placeholder history file are recognized by their sizes.
+        "SELECT format('%s has no history file for a timeline ID that the last promotion skipped, so a restore of an earlier backup stops at that promotion', application_name),
+                'Take a new base backup, or restore with a numeric recovery_target_timeline (docs/external-backup-tools.md).'
          FROM pg_stat_replication
          WHERE application_name IN ('pg_receivewal', 'barman_receive_wal') AND current_setting('pgctl.clients', true) IS NOT NULL
-           AND (current_setting('archive_mode') = 'off' OR current_setting('archive_command') LIKE '%pgctl-wal%')",
+           AND (current_setting('archive_mode') = 'off' OR current_setting('archive_command') LIKE '%pgctl-wal%')
+           AND (SELECT size IN (43, 86) FROM pg_ls_waldir() WHERE name LIKE '%.history' ORDER BY name DESC OFFSET 1 LIMIT 1)",
     ),
     server(
         "slot-wal",

@@ -14,7 +14,7 @@
 //! serialized names, such as `trouble` and `vitals` in `serde(rename)`, are part of the protocol and cannot change.
 
 use crate::ids::{DataId, Epoch, NodeId};
-use crate::pg::{ControlFile, Lsn, Position, SystemId, TimelineHistory, WalScan};
+use crate::pg::{ControlFile, Lsn, Position, SystemId, TimelineHistory, TimelineMarks, WalScan};
 use crate::probe_results::ProbeResults;
 use crate::shared::Shared;
 use crate::streaming_diagnosis::StreamingDiagnosis;
@@ -96,6 +96,10 @@ pub struct PgObservation {
     /// Whether the files of the running server were deleted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub files_deleted: bool,
+    /// The marks of the timelines from the last checkpoint's on; `None` if they could not be read. Only the node
+    /// itself uses them.
+    #[serde(skip)]
+    pub timeline_marks: Option<TimelineMarks>,
 }
 
 /// Logical slots that a standby has no copies of.
@@ -544,6 +548,7 @@ impl PgObservation {
             certified: None,
             wal_scan: None,
             files_deleted: false,
+            timeline_marks: None,
             consumer_slots: BTreeMap::new(),
         }
     }

@@ -77,7 +77,9 @@ struct Shape {
 
 impl Shape {
     fn is_omitted_by_default(&self) -> bool {
-        self.attributes.contains("default") && self.attributes.contains("skip_serializing_if")
+        let is_never_written = self.attributes.contains("serde(skip)");
+        is_never_written
+            || (self.attributes.contains("default") && self.attributes.contains("skip_serializing_if"))
     }
 }
 

@@ -377,6 +377,7 @@ impl ControlFixture {
             state.epoch = state.epoch.next();
             state.holder = Some(to);
             state.history.push_back(EpochRecord {
+                mark: None,
                 epoch: state.epoch,
                 holder: to,
                 holder_name: state.name_of(to),

@@ -72,6 +72,7 @@ impl Archive {
         let last = own.and_then(|own| continuation(&inventory, own).pop());
         Ok(RepositorySurvey {
             timelines,
+            marks: inventory.marks.clone(),
             end: archive_end(&inventory),
             reachable: last.map(|(timeline, number)| segment_end(&inventory, timeline, number)),
             archived_ms: inventory.written_ms.values().copied().max(),
@@ -151,7 +152,7 @@ impl Archive {
 
 /// Removes what manually promoted servers have archived, which would otherwise pass for the newest timeline.
 fn granted_part(mut inventory: Inventory, state: &ClusterState) -> Inventory {
-    let granted = state.granted_among(inventory.timelines());
+    let granted = state.granted_among(inventory.timelines(), &inventory.marks);
     inventory
         .segments
         .retain(|timeline, _| granted.contains(timeline));

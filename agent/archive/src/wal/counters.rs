@@ -104,6 +104,8 @@ pub(crate) enum PushError {
     Read { name: String, error: std::io::Error },
     #[error("cannot archive WAL file \"{name}\" yet: a later timeline is reserved but has not started")]
     TimelinePending { name: String },
+    #[error("cannot archive WAL file \"{0}\": its timeline was started by a promotion outside pgctl")]
+    ForeignTimeline(String),
     #[error("data directory of this node is not readable yet")]
     NoIdentity,
     #[error("the agent has not loaded its cluster ID yet")]

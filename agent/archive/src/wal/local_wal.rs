@@ -1,5 +1,7 @@
 //! Reads WAL files from this node's `pg_wal`.
 
+use crate::cluster_view::ArchiveView;
+use crate::wal::timeline_check::{Origin, origin};
 use agent_core::pg::{SystemId, TimelineHistory, TimelineId};
 use repository::{WalFileContent, WalName};
 use std::path::{Path, PathBuf};
@@ -24,7 +26,11 @@ pub(crate) fn read_for_peer(
     data_dir: &Path,
     name: WalName,
     system_id: SystemId,
+    view: &ArchiveView,
 ) -> Option<(Vec<u8>, String)> {
+    if origin(data_dir, name, view) != Origin::Cluster {
+        return None;
+    }
     let content = match name {
         WalName::History(timeline) => history(data_dir, timeline)?.1,
         WalName::Segment(_) if is_complete(data_dir, name) => {

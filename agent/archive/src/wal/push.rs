@@ -13,7 +13,7 @@ use crate::repositories::RepositorySet;
 use crate::wal::counters::{ArchiveCounters, PushError};
 use crate::wal::discarded_wal::DiscardList;
 use crate::wal::ready_queue::{Backlog, ready_files};
-use crate::wal::timeline_check::{TimelineStatus, classify_segment};
+use crate::wal::timeline_check::{Origin, TimelineStatus, classify_segment, origin};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
 use agent_ports::BackupSource;
 use agent_ports::wall_time::{now, stamp};
@@ -379,6 +379,7 @@ impl Pusher {
         let (system_id, _) = self.source.identity().ok_or(PushError::NoIdentity)?;
         let path = self.path(name);
         let mut content = self.lock_spare_buffers().pop().unwrap_or_default();
+        let (data_dir, view) = (self.config.data_dir.clone(), (self.view)());
         let reading = tokio::task::spawn_blocking(move || {
             content.clear();
             os_account::open(path)
@@ -389,10 +390,15 @@ impl Pusher {
                 })?;
             let file = WalFileContent::check(name, system_id, content)
                 .map_err(|error| PushError::Rejected(Arc::new(error)))?;
-            Ok::<_, PushError>((file.damage(), file))
+            Ok::<_, PushError>((file.damage(), file, origin(&data_dir, name, &view)))
         });
-        let (damage, file) = reading.await.map_err(|_| PushError::Interrupted)??;
-        let stored = self.put(name, &file, damage, system_id, excluded).await;
+        let (damage, file, origin) = reading.await.map_err(|_| PushError::Interrupted)??;
+        let stored = match (origin, name) {
+            (Origin::Cluster, _) => self.put(name, &file, damage, system_id, excluded).await,
+            // A standby can fetch such a file without entering its timeline.
+            (Origin::Foreign, WalName::History(_)) => Ok(PutOutcome::AlreadyStored),
+            (Origin::Foreign | Origin::Ungranted, _) => Err(PushError::ForeignTimeline(name.to_string())),
+        };
         // Keep the buffer for reuse: at most one for the requested file, and one for each early push.
         if let Some(buffer) = file.into_buffer() {
             let mut spare_buffers = self.lock_spare_buffers();

@@ -8,7 +8,41 @@
 //! the promotion happens.
 
 use crate::cluster_view::ArchiveView;
-use agent_core::pg::{Lsn, TimelineHistory, TimelineId};
+use crate::wal::local_wal;
+use agent_core::pg::{Lsn, TimelineHistory, TimelineId, TimelineMark};
+use repository::WalName;
+use std::path::Path;
+
+/// Whether a local file belongs to a timeline of the cluster. A manual promotion takes the ID of the cluster's next
+/// timeline, so its files have the same names, and must reach neither a repository nor another node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Cluster,
+    /// A grant reserved the ID, but another promotion started this timeline.
+    Foreign,
+    /// The timeline has no mark, and no grant of it is known yet.
+    Ungranted,
+}
+
+/// Determines the origin of `name` from the local history file of its timeline.
+pub(crate) fn origin(data_dir: &Path, name: WalName, view: &ArchiveView) -> Origin {
+    let timeline = match name {
+        WalName::History(timeline) => timeline,
+        WalName::Segment(segment) | WalName::Partial(segment) | WalName::Label(segment, _) => {
+            segment.timeline
+        }
+    };
+    let local = local_wal::history(data_dir, timeline).filter(|(history, _)| !history.switches.is_empty());
+    let (Some(marks), Some((_, content))) = (&view.marks, local) else {
+        return Origin::Cluster;
+    };
+    let found = TimelineMark::find(timeline, &String::from_utf8_lossy(&content));
+    match marks.get(&timeline).copied().flatten() {
+        Some(granted) if found != Some(granted) => Origin::Foreign,
+        None if found.is_none() && timeline > view.timeline => Origin::Ungranted,
+        _ => Origin::Cluster,
+    }
+}
 
 /// The relation of a segment to the cluster's timeline history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,6 +94,37 @@ mod tests {
     use agent_core::pg::TimelineSwitch;
 
     /// Builds the history of `timeline` from pairs of an ancestor timeline and the LSN at which it ends.
+    #[test]
+    fn files_of_a_manual_promotion_are_told_from_the_granted_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("pg_wal")).unwrap();
+        let mark = TimelineMark {
+            epoch: agent_core::ids::Epoch(2),
+            at: agent_core::time::WallTime(7),
+        };
+        let view = |timeline, mark| ArchiveView {
+            timeline: TimelineId(timeline),
+            marks: Some([(TimelineId(timeline), mark)].into()),
+            ..ArchiveView::default()
+        };
+        let (before_grant, after_grant) = (view(1, None), view(2, Some(mark)));
+        for (comment, before, after) in [
+            (mark.line(TimelineId(2)), Origin::Cluster, Origin::Cluster),
+            (String::new(), Origin::Ungranted, Origin::Foreign),
+        ] {
+            std::fs::write(
+                dir.path().join("pg_wal/00000002.history"),
+                comment + "1\t0/10\tx\n",
+            )
+            .unwrap();
+            for name in ["00000002.history", "000000020000000000000003"] {
+                let name = WalName::parse(name).unwrap();
+                assert_eq!(origin(dir.path(), name, &before_grant), before);
+                assert_eq!(origin(dir.path(), name, &after_grant), after);
+            }
+        }
+    }
+
     fn history(timeline: u32, switches: &[(u32, u64)]) -> TimelineHistory {
         TimelineHistory {
             timeline: TimelineId(timeline),

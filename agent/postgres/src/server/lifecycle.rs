@@ -126,6 +126,7 @@ impl Lifecycle<'_> {
         self.instance.user_settings().choose_settings(conf);
         self.instance.config_files().write_configuration(conf)?;
         let control = self.instance.data_directory().existing_control()?;
+        crate::wal::timeline_marks::remove_appended(data_dir, control.file.timeline)?;
         crate::wal::history_files::remove_trailing_placeholders(data_dir, control.file.newest_timeline())?;
         crate::wal::fork_segments::remove_incomplete(data_dir, &control)?;
         // A leftover `promote` file would promote the server, which must start as a standby.

@@ -6,10 +6,11 @@
 use crate::configuration::reload::current_flush;
 use crate::sql::session::{NO_TIMEOUT, Session};
 use crate::sql::status_query::StatusRow;
+use crate::wal::timeline_marks;
 use crate::{
     Checkpoints, PgError, Promotion, data_directory::durable_file, sql::status_query, wal::wal_files,
 };
-use agent_core::pg::{Lsn, Position, TimelineId};
+use agent_core::pg::{Lsn, Position, TimelineId, TimelineMark};
 use futures::FutureExt;
 use nix::sys::signal::Signal;
 use std::convert::Infallible;
@@ -34,7 +35,7 @@ const CHECKPOINT_POLL: Duration = Duration::from_millis(20);
 
 impl Promotion<'_> {
     /// Promotes this standby to primary on timeline `reserved`, and returns its WAL position. If a promotion is in
-    /// progress, waits for that one.
+    /// progress, waits for that one. The new history file gets `mark`.
     ///
     /// PostgreSQL takes the lowest higher timeline that has no history file, so placeholder files fill the numbers in
     /// between. They must remain, because standbys request each of them.
@@ -45,8 +46,13 @@ impl Promotion<'_> {
     ///   nothing has changed; after it, the server must be killed.
     /// * [`PgError::Deadline`] if recovery makes no progress for `stall`. It may still end later, so the server must be
     ///   killed too.
-    pub async fn promote(self, reserved: TimelineId, stall: Duration) -> Result<Position, PgError> {
-        let postmaster = self.begin_promotion(reserved).await?;
+    pub async fn promote(
+        self,
+        reserved: TimelineId,
+        mark: Option<TimelineMark>,
+        stall: Duration,
+    ) -> Result<Position, PgError> {
+        let postmaster = self.begin_promotion(reserved, mark).await?;
         let left_recovery = async {
             loop {
                 match self.instance.observer().query_status(SQL_TIMEOUT).await {
@@ -57,10 +63,32 @@ impl Promotion<'_> {
                 }
             }
         };
-        tokio::select! {
-            position = self.instance.lifecycle().while_writing(ACTION, stall, left_recovery) => position,
+        let position = tokio::select! {
+            position = self.instance.lifecycle().while_writing(ACTION, stall, left_recovery) => position?,
             never = self.keep_summarizer_awake() => match never {},
+        };
+        if mark.is_some() {
+            self.instance
+                .run_blocking(move |instance| instance.promotion().finish_marking(reserved, mark))
+                .await?;
         }
+        Ok(position)
+    }
+
+    /// Restores the parent's history file, and verifies that the new one has `mark`.
+    fn finish_marking(self, reserved: TimelineId, mark: Option<TimelineMark>) -> Result<(), PgError> {
+        let data_dir = &self.config.data_dir;
+        if let Some(from) = self.instance.wal_files().take_marked_from() {
+            timeline_marks::remove_appended(data_dir, from)?;
+        }
+        if timeline_marks::read(data_dir, reserved, reserved)?.get(&reserved) == Some(&mark) {
+            return Ok(());
+        }
+        Err(PgError::Timeline {
+            reserved,
+            found: reserved,
+            why: "the server was promoted outside pgctl".to_owned(),
+        })
     }
 
     /// Wakes the WAL summarizer periodically. The end of recovery waits for the summarizer but does not wake it, and an
@@ -85,7 +113,11 @@ impl Promotion<'_> {
     /// # Errors
     ///
     /// As for [`promote`](Promotion::promote).
-    pub async fn begin_promotion(self, reserved: TimelineId) -> Result<i32, PgError> {
+    pub async fn begin_promotion(
+        self,
+        reserved: TimelineId,
+        mark: Option<TimelineMark>,
+    ) -> Result<i32, PgError> {
         let postmaster = self
             .instance
             .process()
@@ -93,17 +125,21 @@ impl Promotion<'_> {
             .ok_or(PgError::NotRunning { action: ACTION })?;
         let is_requested = self.instance.memory().is_promoting(postmaster.pid, reserved);
         if !is_requested && self.instance.observer().query_status(SQL_TIMEOUT).await?.standby {
-            self.request_promotion(reserved).await?;
+            self.request_promotion(reserved, mark).await?;
             self.instance.memory().set_promoting(postmaster.pid, reserved);
             postmaster.signal(Signal::SIGUSR1)?;
         }
         Ok(postmaster.pid)
     }
 
-    async fn request_promotion(self, reserved: TimelineId) -> Result<(), PgError> {
+    async fn request_promotion(
+        self,
+        reserved: TimelineId,
+        mark: Option<TimelineMark>,
+    ) -> Result<(), PgError> {
         let instance = self.instance.clone();
         let task = tokio::task::spawn_blocking(move || {
-            instance.promotion().reserve_timelines(reserved)?;
+            instance.promotion().reserve_timelines(reserved, mark)?;
             // Tests can interrupt the agent at this point.
             agent_ports::failpoint::reach("promotion-timeline-reserved");
             let path = instance.config().data_dir.join(PROMOTE_SIGNAL);
@@ -116,8 +152,9 @@ impl Promotion<'_> {
         })?
     }
 
-    /// Writes placeholder history files, so that `reserved` is the next timeline that this server starts.
-    fn reserve_timelines(self, reserved: TimelineId) -> Result<(), PgError> {
+    /// Writes placeholder history files, so that `reserved` is the next timeline that this server starts, and
+    /// prepares its mark.
+    fn reserve_timelines(self, reserved: TimelineId, mark: Option<TimelineMark>) -> Result<(), PgError> {
         let data_dir = &self.config.data_dir;
         let control = self.instance.data_directory().existing_control()?;
         let current = control.file.newest_timeline();
@@ -137,10 +174,15 @@ impl Promotion<'_> {
                 "pg_wal already contains a history file for that timeline; reserve a higher one",
             );
         }
-        let skipped = (current.0 + 1..reserved.0).map(TimelineId);
-        self.instance
-            .wal_files()
-            .write_placeholders(skipped.filter(|id| !wal_files::history_path(data_dir, *id).exists()))
+        let (skipped, files) = (
+            (current.0 + 1..reserved.0).map(TimelineId),
+            self.instance.wal_files(),
+        );
+        files.write_placeholders(skipped.filter(|id| !wal_files::history_path(data_dir, *id).exists()))?;
+        mark.map_or(Ok(()), |mark| {
+            files.record_marked_from(current);
+            timeline_marks::append(data_dir, current, reserved, mark)
+        })
     }
 }
 

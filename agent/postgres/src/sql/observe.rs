@@ -20,9 +20,10 @@ use crate::replication::logical_slots::consumer_slots;
 use crate::replication::stream_monitor::StandbyStatus;
 use crate::sql::session::NO_TIMEOUT;
 use crate::sql::status_query::{STATUS_SQL, StatusRow};
+use crate::wal::timeline_marks;
 use crate::{Observer, PgError};
 use agent_core::ids::DataId;
-use agent_core::pg::{Position, TimelineId};
+use agent_core::pg::{Position, TimelineId, TimelineMarks};
 use agent_core::view::{MissingSlots, PgObservation, Server, ServerPhase};
 use futures::FutureExt;
 use phase::{PostmasterStatus, Unanswered};
@@ -98,6 +99,7 @@ struct DiskObservation {
     files_deleted: bool,
     /// The values that were set with `ALTER SYSTEM`, if a server is running.
     alter_system: std::collections::BTreeMap<String, String>,
+    timeline_marks: Option<TimelineMarks>,
 }
 
 impl ObservationCache {
@@ -179,6 +181,7 @@ impl Observer<'_> {
             postmaster_status,
             files_deleted,
             alter_system,
+            timeline_marks,
         } = disk;
         let standby_status = match &server {
             Some(Ok(status)) => StandbyStatus::from_row(status, control.as_ref()),
@@ -281,6 +284,7 @@ impl Observer<'_> {
             lowered,
             certified,
             wal_scan: None,
+            timeline_marks,
             files_deleted,
         }
     }
@@ -323,6 +327,14 @@ impl Observer<'_> {
         from_disk
             .flatten()
             .max(self.instance.wal_files().diverged_timeline())
+    }
+
+    /// Returns the marks of the timelines from `from` on, or `None` if they cannot be read in time.
+    pub async fn timeline_marks(self, from: TimelineId, reached: TimelineId) -> Option<TimelineMarks> {
+        let read = self
+            .instance
+            .run_blocking(move |instance| timeline_marks::read(instance.data_dir(), from, reached));
+        tokio::time::timeout(PLEDGE_QUERY_TIMEOUT, read).await.ok()?.ok()
     }
 
     /// Returns the end of this standby's durable WAL, with its timeline.
@@ -455,6 +467,9 @@ impl Observer<'_> {
                 // Read the status first, so that the control file is at least as new.
                 let postmaster_status = postmaster.and_then(|pid| PostmasterStatus::read(data_dir, pid));
                 let control = instance.data_directory().control_data().ok().flatten();
+                let timeline_marks = control.and_then(|it| {
+                    timeline_marks::read(data_dir, it.file.timeline, it.file.newest_timeline()).ok()
+                });
                 let external_standby = crate::server::adopt::is_external_standby(data_dir);
                 let mut slot_names = crate::replication::logical_slots::slot_names(data_dir);
                 if let Some(names) = &mut slot_names {
@@ -471,6 +486,7 @@ impl Observer<'_> {
                         consumer_slots: consumer_slots(data_dir, slot_names.iter().flatten()),
                         slot_names,
                         postmaster_status,
+                        timeline_marks,
                         alter_system: instance.user_settings().alter_system_values(),
                         files_deleted: control.is_none() && phase::files_are_deleted(pid),
                         ..DiskObservation::default()
@@ -488,6 +504,7 @@ impl Observer<'_> {
                     unrecovered: data_id::is_unrecovered(data_dir),
                     external_standby,
                     slot_names,
+                    timeline_marks,
                     ..DiskObservation::default()
                 }
             })

@@ -4,9 +4,11 @@
 //! The structs below are borrowed views of an `Instance`, the agent's handle on that server. Their methods are
 //! implemented in the submodules.
 
+mod archived_timelines;
 pub(crate) mod fork_segments;
 pub(crate) mod history_archiving;
 pub(crate) mod history_files;
+pub(crate) mod timeline_marks;
 pub(crate) mod timelines;
 pub(crate) mod wal_backlog;
 pub(crate) mod wal_cleanup;

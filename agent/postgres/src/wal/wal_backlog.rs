@@ -26,7 +26,7 @@ const REWIND_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Kills a command's process group when dropped, so that an abandoned command does not keep reading `pg_wal`. It holds
 /// the group's ID, or `None` once the command has exited.
-struct KillOnDrop(Option<u32>);
+pub(super) struct KillOnDrop(pub(super) Option<u32>);
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {

@@ -7,7 +7,7 @@ use agent_consensus::{ConsensusHandle, MAX_MESSAGE_BYTES};
 use agent_core::cluster::recovery::{Survey, Surveys, newest_state};
 use agent_core::cluster::{ClusterState, Member, Membership};
 use agent_core::ids::NodeId;
-use agent_core::pg::WalEnd;
+use agent_core::pg::{TimelineId, TimelineMarks, WalEnd};
 use agent_core::view::{PgObservation, Server};
 use futures::future::try_join_all;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +25,7 @@ pub(in crate::driver) async fn local(node: &Node) -> Survey {
     let applied = node.consensus.applied_index();
     let state = node.consensus.state();
     let (mut end, mut data, mut newest_timeline) = (Err("a witness has no data".to_owned()), None, None);
-    let mut diverged = false;
+    let (mut diverged, mut marks) = (false, TimelineMarks::new());
     if let Some(server) = &node.server {
         let pg = server.instance.observer().observe_with_long_timeout().await;
         end = match unusable_reason(node, &state, &pg) {
@@ -37,6 +37,17 @@ pub(in crate::driver) async fn local(node: &Node) -> Survey {
                 .await
                 .map_err(|error| error.to_string()),
         };
+        if let Ok(reached) = end.as_ref().map(|end: &WalEnd| end.history.timeline) {
+            match server
+                .instance
+                .observer()
+                .timeline_marks(TimelineId(1), reached)
+                .await
+            {
+                Some(found) => marks = found,
+                None => end = Err("could not read the timeline history files".to_owned()),
+            }
+        }
         // Without a majority, the node loop may not have marked the data directory.
         diverged = pg.diverged.is_some()
             || pg
@@ -58,6 +69,7 @@ pub(in crate::driver) async fn local(node: &Node) -> Survey {
         sees_majority: lease.valid(),
         forks: end.iter().flat_map(|end| end.history.switches.clone()).collect(),
         position: end.map(|end: WalEnd| end.position()),
+        marks,
         data,
         newest_timeline,
         primary_position: primary.and_then(PgObservation::position),

@@ -115,11 +115,33 @@ async fn pledged_position(node: &Arc<Node>, epoch: Epoch) -> Release {
     let Some(server) = &node.server else {
         return Release::default();
     };
-    // The result of disconnecting is a `Release` that lacks only the newest timeline.
-    let disconnect_standby = disconnect_standby(node, server, epoch).await;
+    let observer = server.instance.observer();
+    let search_archive = async {
+        let reserved = node.consensus.state().timeline;
+        let known = observer.newest_timeline().await.unwrap_or_default().max(reserved);
+        server
+            .instance
+            .wal_archiver()
+            .newest_archived_timeline(known)
+            .await
+    };
+    let (mut release, archived) =
+        tokio::join!(Box::pin(disconnect_standby(node, server, epoch)), search_archive);
+    if let Some(position) = release.position {
+        let marks = observer
+            .timeline_marks(position.timeline, position.timeline)
+            .await;
+        if !node
+            .consensus
+            .state()
+            .may_pledge_position(epoch, position, marks.as_ref())
+        {
+            release = Release::default();
+        }
+    }
     Release {
-        newest_timeline: server.instance.observer().newest_timeline().await,
-        ..disconnect_standby
+        newest_timeline: observer.newest_timeline().await.max(archived),
+        ..release
     }
 }
 

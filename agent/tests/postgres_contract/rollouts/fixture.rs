@@ -103,7 +103,7 @@ impl RolloutHarness {
         self.node
             .pg
             .promotion()
-            .promote(TimelineId(self.timeline), TIMEOUT)
+            .promote(TimelineId(self.timeline), None, TIMEOUT)
             .await
             .unwrap();
         self.node.until_primary(|_| true).await;

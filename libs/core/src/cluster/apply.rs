@@ -308,6 +308,7 @@ impl ClusterState {
             proof: decision.proof,
             steps: decision.steps,
             timeline,
+            mark: decision.mark,
             position,
             granted_at: change.at,
             opened_at: None,

@@ -12,7 +12,7 @@ use super::outcome::{Outcome, conflict};
 use super::{
     AUTO, Applied, Cause, ClusterState, Command, EpochChange, ProcedureCommand, Rejected, promotion_gate,
 };
-use crate::pg::TimelineId;
+use crate::pg::{TimelineId, TimelineMark};
 use crate::reason::Reason;
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
@@ -29,7 +29,8 @@ use serde::{Deserialize, Serialize};
 /// * 3: time zones in schedules; WAL markers in upgrades; recorded PgBouncer pauses; procedure records and conflicts;
 ///   options, inheritance and port forwarding in upgrades.
 /// * 4: a manual failover to the lease holder itself; catching up before a grant; a replaced member keeps its place in
-///   the synchronous rules and the history; the reason why a primary stopped; repository IDs; imported state.
+///   the synchronous rules and the history; the reason why a primary stopped; repository IDs; imported state;
+///   consecutive timelines; restarting the primary within its epoch.
 pub const FEATURE_LEVEL: u64 = 4;
 
 /// The result of the coordinator's promotion gate, and the revision of the state that it was based on.
@@ -42,6 +43,9 @@ pub struct GateDecision {
     pub revision: u64,
     /// The timeline number reserved for the epoch.
     pub timeline: TimelineId,
+    /// The mark of that timeline. Requires feature level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mark: Option<TimelineMark>,
     /// The checks that passed, as text.
     pub proof: Vec<String>,
     /// The steps before the grant, with their durations in milliseconds.
@@ -60,6 +64,7 @@ impl EpochChange {
         self.decided = state.timeline_for(&self).ok().map(|timeline| GateDecision {
             revision: state.revision,
             timeline,
+            mark: state.mark_for(&self),
             proof: describe_checks(checks),
             steps: Vec::new(),
         });
@@ -98,6 +103,7 @@ impl ClusterState {
             return Ok(GateDecision {
                 revision: self.revision,
                 timeline: self.timeline_for(change)?,
+                mark: None,
                 proof: describe_checks(&checks),
                 steps: Vec::new(),
             });

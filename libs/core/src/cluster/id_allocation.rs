@@ -4,9 +4,9 @@
 //! A command can contain any number, so an overflow must be rejected instead of causing a panic.
 
 use super::outcome::conflict;
-use super::{ClusterState, EpochChange, Rejected};
+use super::{Cause, ClusterState, EpochChange, Rejected};
 use crate::ids::NodeId;
-use crate::pg::TimelineId;
+use crate::pg::{TimelineId, TimelineMark, TimelineMarks};
 use std::collections::BTreeSet;
 
 /// Returns the node ID that follows `node`.
@@ -19,7 +19,9 @@ pub(super) fn next_node_id(node: NodeId) -> Result<u64, Rejected> {
     })
 }
 
-/// The distance between granted timelines, which leaves three numbers unused.
+/// The feature level from which timelines are marked, and therefore consecutive.
+const MARK_LEVEL: u64 = 4;
+/// The distance to a granted timeline that has no mark, which leaves three numbers unused.
 ///
 /// PostgreSQL gives a manually promoted server the lowest number above those it knows, which is then one that no grant
 /// will ever reserve. The number alone therefore identifies that server's WAL and any standby that followed it. This
@@ -30,7 +32,34 @@ const TIMELINE_STEP: u32 = 4;
 pub(super) const SITE_TIMELINE_GAP: u32 = 16 * TIMELINE_STEP;
 
 impl ClusterState {
-    /// Returns the distance to the next granted timeline.
+    /// Returns whether every timeline that this cluster starts from now on is marked, or follows unused numbers.
+    #[must_use]
+    pub fn marks_timelines(&self) -> bool {
+        self.level >= MARK_LEVEL && self.following.is_none()
+    }
+
+    /// Returns the mark of the timeline on which the epoch of `change` writes.
+    ///
+    /// A restored server reads its parent's history file from a repository, and would not copy a mark. So an epoch after
+    /// a restore, a recovery or a site promotion has none until one of them has accepted writes.
+    pub(super) fn mark_for(&self, change: &EpochChange) -> Option<TimelineMark> {
+        let last_was_ordinary =
+            self.holder.is_none() || self.promotion.is_some() || self.mark_of(self.timeline).is_some();
+        match change.cause {
+            Cause::PledgeRepair => self.mark_of(self.timeline),
+            Cause::Adoption | Cause::Restore | Cause::Recovery => None,
+            Cause::Creation
+            | Cause::Failover
+            | Cause::Switchover
+            | Cause::ManualFailover
+            | Cause::Renewal => (self.marks_timelines() && last_was_ordinary).then_some(TimelineMark {
+                epoch: self.epoch.next(),
+                at: change.at,
+            }),
+        }
+    }
+
+    /// Returns the distance to the next granted timeline, if that has no mark.
     ///
     /// The source cluster does not learn of a standby cluster's promotion, and may promote a server too. With the same
     /// timeline number, servers would confuse the two histories. Two standby clusters may also be promoted, so the
@@ -52,12 +81,18 @@ impl ClusterState {
     }
 
     /// Removes the timelines of manual promotions from `timelines`. This state may lack the latest grants, so beyond
-    /// its own timeline the unused numbers after each grant identify them.
+    /// its own timeline a grant is recognized by its mark in `marks`, or by the unused numbers before it.
     #[must_use]
-    pub fn granted_among(&self, mut timelines: BTreeSet<TimelineId>) -> BTreeSet<TimelineId> {
+    pub fn granted_among(
+        &self,
+        mut timelines: BTreeSet<TimelineId>,
+        marks: &TimelineMarks,
+    ) -> BTreeSet<TimelineId> {
         let mut last_grant = self.timeline;
         timelines.retain(|&timeline| {
-            let is_later_grant = timeline.0.saturating_sub(last_grant.0) >= self.timeline_step();
+            let is_marked = marks.get(&timeline).is_some_and(Option::is_some);
+            let is_later_grant = (is_marked && timeline > last_grant)
+                || timeline.0.saturating_sub(last_grant.0) >= self.timeline_step();
             if is_later_grant {
                 last_grant = timeline;
             }
@@ -81,7 +116,7 @@ impl ClusterState {
             .fold(self.timeline, TimelineId::max);
         highest
             .0
-            .checked_add(self.timeline_step())
+            .checked_add(self.mark_for(change).map_or_else(|| self.timeline_step(), |_| 1))
             .map(TimelineId)
             .ok_or_else(|| {
                 conflict(

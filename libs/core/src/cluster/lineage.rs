@@ -10,7 +10,7 @@
 
 use super::{Cause, ClusterState, EpochRecord};
 use crate::ids::{DataId, Epoch, NodeId};
-use crate::pg::{ControlFile, ControlState, Position, TimelineId};
+use crate::pg::{ControlFile, ControlState, Position, TimelineId, TimelineMark, TimelineMarks};
 
 impl ClusterState {
     /// Returns whether `timeline` was reserved by a grant, or predates the first grant. Numbers below the oldest
@@ -25,6 +25,42 @@ impl ClusterState {
         let mut granted_timelines = relevant_grants.map(|record| record.timeline);
         granted_timelines.next().is_none_or(|oldest| timeline <= oldest)
             || granted_timelines.any(|granted| granted == timeline)
+    }
+
+    /// Returns the mark that the history file of `timeline` must have, if its grant has one.
+    #[must_use]
+    pub fn mark_of(&self, timeline: TimelineId) -> Option<TimelineMark> {
+        let mut grants = self.history.iter();
+        grants
+            .rfind(|record| record.timeline == timeline && record.epoch > self.granted_before)?
+            .mark
+            .filter(|_| self.following.is_none())
+    }
+
+    /// Returns whether a node with `marks` has another promotion's history file for the granted `timeline`. Only a
+    /// copy of the cluster's data lacks the file: PostgreSQL stores it before it enters a timeline.
+    #[must_use]
+    pub fn is_foreign_timeline(&self, timeline: TimelineId, marks: &TimelineMarks) -> bool {
+        let granted_and_found = self.mark_of(timeline).zip(marks.get(&timeline));
+        granted_and_found.is_some_and(|(granted, found)| *found != Some(granted))
+    }
+
+    /// Returns whether a node may report `position` with its pledge to `epoch`. The coordinator knows only timeline
+    /// numbers, so the node itself must verify the mark. It cannot if it may have missed the timeline's grant.
+    #[must_use]
+    pub fn may_pledge_position(
+        &self,
+        epoch: Epoch,
+        position: Position,
+        marks: Option<&TimelineMarks>,
+    ) -> bool {
+        if position.timeline > self.timeline {
+            return epoch <= self.epoch.next();
+        }
+        match marks {
+            Some(marks) => !self.is_foreign_timeline(position.timeline, marks),
+            None => self.mark_of(position.timeline).is_none(),
+        }
     }
 
     /// Returns whether `pg_rewind` can tell a node's ungranted timelines from the granted ones. It compares timelines

@@ -241,6 +241,9 @@ pub struct EpochRecord {
     /// The checks of the promotion gate that passed, as text.
     pub proof: Vec<String>,
     pub timeline: TimelineId,
+    /// The mark in that timeline's history file; `None` if unused IDs identify it instead. Requires feature level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mark: Option<crate::pg::TimelineMark>,
     /// The lease holder's position at the grant.
     pub position: Option<crate::pg::Position>,
     pub granted_at: WallTime,

@@ -94,6 +94,7 @@ mod tests {
 
     fn record(epoch: u64) -> EpochRecord {
         EpochRecord {
+            mark: None,
             epoch: Epoch(epoch),
             holder: NodeId(epoch),
             holder_name: format!("n{epoch}"),

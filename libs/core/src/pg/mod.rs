@@ -13,6 +13,7 @@ mod server_exit;
 mod server_log;
 pub mod tar_header;
 mod timeline;
+mod timeline_mark;
 mod wal_end;
 
 /// The supported major versions.
@@ -27,6 +28,7 @@ pub use role_repair::{RoleFault, RoleState};
 pub use server_exit::{ExitEvidence, PostmasterExit};
 pub use server_log::relevant_lines;
 pub use timeline::{TimelineHistory, TimelineId, TimelineSwitch};
+pub use timeline_mark::{TimelineMark, TimelineMarks};
 pub use wal_end::{WalEnd, WalScan};
 
 use serde::{Deserialize, Serialize};

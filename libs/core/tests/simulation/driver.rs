@@ -383,7 +383,11 @@ impl World {
 
     /// Returns whether `conf` may be applied, which a pledge forbids if `conf` has an upstream.
     fn may_attach(&mut self, node: usize, conf: &Conf) -> bool {
-        conf.upstream.is_none() || !self.pledge_forbids_upstream(node)
+        let attaches = conf.upstream.is_some() && !self.pledge_forbids_upstream(node);
+        if attaches {
+            self.check_may_follow(node);
+        }
+        conf.upstream.is_none() || attaches
     }
 
     /// Returns whether the node has pledged to an epoch that has not started yet, and so must not receive WAL.

@@ -8,11 +8,14 @@ use crate::checks::manual_promotion_kill_timeout;
 use crate::clock::{MS, Time};
 use crate::event::Event;
 use crate::faults::FaultEvent;
+use crate::mutants::Mutant;
 use crate::postgres::{Data, RunState, Step};
 use crate::raft::id;
 use crate::replay::Backlog;
 use crate::wal::WalPoint;
 use crate::world::World;
+use agent_core::cluster::ClusterState;
+use agent_core::decide::node::Conf;
 use agent_core::ids::Epoch;
 use agent_core::pg::ControlState;
 
@@ -86,20 +89,66 @@ impl World {
             ..data
         });
         self.trace(|| format!("--- n{} is promoted manually at {position:?}", node + 1));
+        // The operator may undo the mistake by restarting the server as a standby, which erases the evidence in the
+        // control file.
+        if !agent_runs && self.raft.newest().marks_timelines() && self.rng.chance(400) {
+            self.coverage
+                .count("a manually promoted server was made a standby again");
+            self.kill_server(node);
+            let conf = Conf::without_upstream(self.raft.newest(), id(node));
+            return self.start_server(node, &conf);
+        }
         // Schedule the checkpoint that follows a promotion.
         let delay = self.draw_duration(5 * MS, 300 * MS);
         self.server_after(node, delay, Step::Checkpointed);
         self.wake_node_loop(node);
     }
 
-    /// Returns whether `timeline` was granted with no unused number before it, as older agents did (docs/safety.md,
-    /// section 6).
+    /// Returns whether the node may report `end` with its pledge to `epoch`.
+    pub fn may_pledge_position(&self, node: usize, epoch: Epoch, end: WalPoint) -> bool {
+        let (state, position) = (self.state(node), self.wal.position(end));
+        let epoch = match self.mutant {
+            Some(Mutant::PledgeIgnoresMark | Mutant::PositionWithoutTimeline) => return true,
+            Some(Mutant::PledgeTrustsOldState) => state.epoch.next(),
+            _ => epoch,
+        };
+        let marks = self.wal.marks(end, position.timeline.0);
+        self.nodes[node].runs_old_version || state.may_pledge_position(epoch, position, Some(&marks))
+    }
+
+    /// Returns whether `end` is on a manual promotion's timeline, whose number `state` has granted with a mark.
+    fn is_on_foreign_timeline(&self, state: &ClusterState, end: WalPoint) -> bool {
+        self.wal.has_ungranted_wal(end) && state.mark_of(self.wal.position(end).timeline).is_some()
+    }
+
+    /// Checks that a position on such a timeline is not reported, because the coordinator would count it.
+    pub fn check_pledged_timeline(&mut self, node: usize, epoch: Epoch) {
+        let state = self.raft.newest().clone();
+        let end = self.nodes[node].server.position();
+        if epoch > state.epoch && end.is_some_and(|end| self.is_on_foreign_timeline(&state, end)) {
+            self.violation(&format!("n{} pledges a position on a foreign timeline", node + 1));
+        }
+    }
+
+    /// Checks that a server on such a timeline gets no upstream, which would take its position for a confirmation.
+    pub fn check_may_follow(&mut self, node: usize) {
+        let (state, end) = (self.state(node), self.nodes[node].server.position());
+        if end.is_some_and(|end| self.is_on_foreign_timeline(&state, end)) {
+            self.violation(&format!(
+                "n{} follows the primary from a foreign timeline",
+                node + 1
+            ));
+        }
+    }
+
+    /// Returns whether `timeline` was granted with neither a mark nor an unused number before it, as older agents did
+    /// (docs/safety.md, section 6).
     fn was_granted_without_gap(&self, timeline: u32) -> bool {
         let mut latest_granted = 1;
         self.raft.newest().history.iter().any(|record| {
             let is_consecutive = record.timeline.0 == latest_granted + 1;
             latest_granted = record.timeline.0;
-            is_consecutive && latest_granted == timeline
+            is_consecutive && record.mark.is_none() && latest_granted == timeline
         })
     }
 
@@ -116,6 +165,7 @@ impl World {
         };
         let has_applied_grant = self.state(node).epoch == state.epoch;
         if has_applied_grant
+            && state.mark_of(state.timeline).is_none()
             && state.holder == Some(id(node))
             && state.timeline.0 == self.wal.timeline(position.branch)
         {

@@ -88,7 +88,7 @@ impl World {
             // Here and below, `+ 1` makes the job end just after the server's own step.
             NodeAction::Configure { conf, .. } => self.reload_server(node, conf) + 1,
             NodeAction::Promote { grant, conf } => {
-                let (epoch, timeline) = (grant.epoch(), grant.timeline());
+                let (epoch, timeline, mark) = (grant.epoch(), grant.timeline(), grant.mark());
                 let reading = self.reading(node);
                 // A promotion needs a valid lease, the time-limited permission to be primary. A mutant is a deliberate
                 // bug that the simulator must detect, and this one skips the check.
@@ -112,7 +112,15 @@ impl World {
                     return;
                 }
                 let delay = self.draw_duration(15 * MS, 160 * MS);
-                self.server_after(node, delay, Step::Promoted { epoch, timeline });
+                self.server_after(
+                    node,
+                    delay,
+                    Step::Promoted {
+                        epoch,
+                        timeline,
+                        mark,
+                    },
+                );
                 let configured = self.reload_server(node, conf);
                 delay.max(configured) + 1
             }

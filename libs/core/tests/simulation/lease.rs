@@ -513,7 +513,7 @@ impl World {
             _ => false,
         };
         let position = data
-            .filter(|_| reports_position)
+            .filter(|data| reports_position && self.may_pledge_position(node, request.epoch, data.position))
             .map(|data| self.wal.position(data.position))
             .map(|position| match self.mutant {
                 Some(Mutant::PositionWithoutTimeline) => Position {
@@ -522,6 +522,9 @@ impl World {
                 },
                 _ => position,
             });
+        if position.is_some() {
+            self.check_pledged_timeline(node, request.epoch);
+        }
         let assumed = request.catch_up.filter(|it| {
             it.target == id(node) && self.catch_up_mutant == Some(CatchUpMutant::AssumesSuccess)
         });

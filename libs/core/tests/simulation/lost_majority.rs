@@ -136,6 +136,10 @@ impl Run {
                 .iter()
                 .flat_map(|it| it.switches.iter().map(|it| it.timeline).chain([it.timeline]))
                 .collect(),
+            marks: self
+                .archived
+                .map(|end| world.wal.marks(end, 0))
+                .unwrap_or_default(),
             end: self.archived.map(position),
             reachable: self.archived_after(node).map(position),
             ..RepositorySurvey::default()
@@ -151,6 +155,10 @@ impl Run {
                 .iter()
                 .flat_map(|end| world.wal.history(end.branch).switches)
                 .collect(),
+            marks: self
+                .end_of(node)
+                .map(|end| world.wal.marks(end, 0))
+                .unwrap_or_default(),
             diverged: machine.server.data.is_some_and(|it| it.diverged),
             data: world.data_of(node),
             newest_timeline: machine.server.data.map(|it| TimelineId(it.newest_timeline)),

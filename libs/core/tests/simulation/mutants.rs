@@ -122,6 +122,12 @@ pub enum Mutant {
     DivergedByStaleState,
     /// An agent restarts with an older state than it has applied, while its server keeps running.
     CommitIndexSavedLate,
+    /// A node takes a manual promotion's timeline for the granted one with the same number.
+    ForeignTimelineFollowed,
+    /// A pledge reports a position without verifying the mark of its timeline.
+    PledgeIgnoresMark,
+    /// A pledge verifies that mark against a state that may lack the timeline's grant.
+    PledgeTrustsOldState,
 }
 
 impl Mutant {
@@ -183,7 +189,7 @@ impl Mutant {
     ];
 
     /// Mutants whose runs include the faults in `Fault::DEEP`.
-    pub const DEEP: [Mutant; 11] = [
+    pub const DEEP: [Mutant; 14] = [
         Mutant::DataIdentifiedByNode,
         Mutant::DivergedDataCounts,
         Mutant::FencedOnceIsEnough,
@@ -195,6 +201,9 @@ impl Mutant {
         Mutant::AddressesLookedUpOnce,
         Mutant::PromotesReplacedData,
         Mutant::DivergedByStaleState,
+        Mutant::ForeignTimelineFollowed,
+        Mutant::PledgeIgnoresMark,
+        Mutant::PledgeTrustsOldState,
     ];
 
     /// Returns a seed known to catch a mutant that few seeds catch. It is tried first. The full search is needed only
@@ -224,6 +233,14 @@ impl Mutant {
             | Mutant::FailoverNeedsSession => Some(&[Fault::StuckServer]),
             Mutant::WithdrawnPledgeReported => {
                 Some(&[Fault::SlowDisk, Fault::SlowDisk, Fault::Datagrams, Fault::OneWay])
+            }
+            Mutant::ForeignTimelineFollowed | Mutant::PledgeIgnoresMark | Mutant::PledgeTrustsOldState => {
+                Some(&[
+                    Fault::ManualPromotion,
+                    Fault::Switchover,
+                    Fault::PrimaryHostDown,
+                    Fault::CutLink,
+                ])
             }
             Mutant::UnknownLagIsNone => Some(&[
                 Fault::PrimaryHostDown,

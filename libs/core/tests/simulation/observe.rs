@@ -9,7 +9,7 @@ use crate::world::World;
 use agent_core::cluster::ClusterState;
 use agent_core::decide::node::LeaseView;
 use agent_core::ids::DataId;
-use agent_core::pg::{ControlFile, Lsn, TimelineId};
+use agent_core::pg::{ControlFile, Lsn, TimelineId, TimelineMarks};
 use agent_core::probe_results::{ProbeResults, ProbeStatus};
 use agent_core::view::{PgObservation, PrimaryView, Receiver, Server, StandbyConnection, StandbyView};
 use std::time::Duration;
@@ -91,6 +91,10 @@ impl World {
                 .filter(|data| data.diverged)
                 .map(|_| "the data directory was written to without a grant".to_owned()),
             unrecovered: server.data.is_some_and(|data| data.unrecovered),
+            timeline_marks: server.data.map(|data| match self.mutant {
+                Some(Mutant::ForeignTimelineFollowed) => TimelineMarks::new(),
+                _ => self.wal.marks(data.position, data.control_timeline),
+            }),
             not_streaming: self.divergence_from_source(node),
             ..PgObservation::new(condition, 150_018)
         }

@@ -17,7 +17,7 @@ use crate::world::World;
 use agent_core::cluster::Replica;
 use agent_core::decide::node::Conf;
 use agent_core::ids::{DataId, Epoch, NodeId};
-use agent_core::pg::{ControlState, SystemId, TimelineId};
+use agent_core::pg::{ControlState, SystemId, TimelineId, TimelineMark};
 use agent_core::redact::Secret;
 use agent_core::time::ClockReading;
 use agent_core::view::Upstream;
@@ -190,6 +190,7 @@ pub enum Step {
     Promoted {
         epoch: Epoch,
         timeline: TimelineId,
+        mark: Option<TimelineMark>,
     },
     Checkpointed,
     /// Runs the periodic replication work.
@@ -392,7 +393,11 @@ impl World {
                 self.server_after(node, 0, Step::Tick);
                 self.wake_node_loop(node);
             }
-            Step::Promoted { epoch, timeline } => self.promoted(node, epoch, timeline),
+            Step::Promoted {
+                epoch,
+                timeline,
+                mark,
+            } => self.promoted(node, epoch, timeline, mark),
             Step::Checkpointed => {
                 let server = &mut self.nodes[node].server;
                 if let Some(data) = &mut server.data {
@@ -430,7 +435,7 @@ impl World {
     }
 
     /// Completes a promotion: the standby begins `timeline` as a new branch of the WAL, and becomes writable.
-    fn promoted(&mut self, node: usize, epoch: Epoch, timeline: TimelineId) {
+    fn promoted(&mut self, node: usize, epoch: Epoch, timeline: TimelineId, mark: Option<TimelineMark>) {
         let server = &self.nodes[node].server;
         let (RunState::Standby, Some(data)) = (server.run, server.data) else {
             return;
@@ -440,6 +445,7 @@ impl World {
             return;
         }
         let branch = self.wal.begin(timeline.0, Some(data.position));
+        self.wal.set_mark(branch, mark);
         let position = WalPoint {
             branch,
             lsn: data.position.lsn + RECORD_BYTES,

@@ -144,10 +144,10 @@ impl World {
         if !self.wal.would_stream(remote, local) {
             return;
         }
-        // Ungranted WAL was written after a manual promotion, which bypassed the agents. Two servers promoted like that
-        // may share a timeline number. A standby of one finds no valid record on the other.
-        if self.wal.has_ungranted_wal(local)
-            && self.wal.has_ungranted_wal(remote)
+        // Ungranted WAL was written after a manual promotion, which bypassed the agents. Its timeline can share a number
+        // with any other, and a standby of one finds no valid record on the other. `check_may_follow` verifies that no
+        // agent sets up such a connection. One that is misrouted is outside the model (docs/safety.md, section 6).
+        if (self.wal.has_ungranted_wal(local) || self.wal.has_ungranted_wal(remote))
             && !self.wal.contains(remote, local)
         {
             return;

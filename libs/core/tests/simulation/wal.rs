@@ -3,7 +3,9 @@
 //! Two branches can share a timeline number after a manual promotion, or under a mutant (a deliberately broken protocol
 //! variant). Servers compare numbers, whereas the invariant checks compare branches.
 
-use agent_core::pg::{Lsn, Position, TimelineHistory, TimelineId, TimelineSwitch};
+use agent_core::pg::{
+    Lsn, Position, TimelineHistory, TimelineId, TimelineMark, TimelineMarks, TimelineSwitch,
+};
 
 /// A position on a branch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,6 +20,7 @@ struct Branch {
     parent: Option<WalPoint>,
     /// The branch began with a manual promotion, which no grant (the log entry that names a new primary) authorized.
     manual: bool,
+    mark: Option<TimelineMark>,
 }
 
 #[derive(Debug, Default)]
@@ -32,6 +35,7 @@ impl Wal {
             timeline,
             parent,
             manual: false,
+            mark: None,
         });
         self.branches.len() - 1
     }
@@ -41,6 +45,21 @@ impl Wal {
         let branch = self.begin(timeline, Some(parent));
         self.branches[branch].manual = true;
         branch
+    }
+
+    pub fn set_mark(&mut self, branch: usize, mark: Option<TimelineMark>) {
+        self.branches[branch].mark = mark;
+    }
+
+    /// Returns the marks of the timelines in the history of `point`, from timeline `from` on.
+    pub fn marks(&self, point: WalPoint, from: u32) -> TimelineMarks {
+        let branches = std::iter::successors(Some(&self.branches[point.branch]), |branch| {
+            Some(&self.branches[branch.parent?.branch])
+        });
+        branches
+            .take_while(|branch| branch.timeline >= from)
+            .map(|branch| (TimelineId(branch.timeline), branch.mark))
+            .collect()
     }
 
     /// Marks a branch from a manual promotion as granted.

@@ -18,6 +18,7 @@ fn survey() -> Survey {
         sees_majority: false,
         position: Ok(at(state.timeline.0, 1000)),
         forks: Vec::new(),
+        marks: Default::default(),
         diverged: false,
         data: None,
         newest_timeline: None,

@@ -10,7 +10,7 @@ use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::wal::discarded_wal::{DiscardedWal, discarded_wal_records};
 use crate::wal::wal_name::{Segment, WalName};
-use agent_core::pg::{Lsn, TimelineHistory, TimelineId};
+use agent_core::pg::{Lsn, TimelineHistory, TimelineId, TimelineMark, TimelineMarks};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,6 +26,8 @@ pub struct Inventory {
     pub segments: BTreeMap<TimelineId, BTreeSet<u64>>,
     /// The archived timeline histories.
     pub histories: BTreeMap<TimelineId, TimelineHistory>,
+    /// The mark in each of those files.
+    pub marks: TimelineMarks,
     /// When each segment was archived, in Unix milliseconds by the store's clock.
     pub written_ms: BTreeMap<(TimelineId, u64), i64>,
     /// The stored size of each segment.
@@ -169,6 +171,9 @@ pub(crate) async fn without_segments(
             let history = TimelineHistory::parse(timeline, &text)
                 .ok_or_else(|| repository.damaged(&listed.key, "invalid timeline history file"))?;
             inventory.histories.insert(timeline, history);
+            inventory
+                .marks
+                .insert(timeline, TimelineMark::find(timeline, &text));
         }
     }
     Ok(inventory)

@@ -1,17 +1,17 @@
 //! Tests that stock PostgreSQL follows every promotion when it restores from an archive that the operator manages.
 //!
-//! pgctl can skip timeline IDs, whereas PostgreSQL finds the newest timeline by probing consecutive history files and
-//! stops at the first missing one. The archive must therefore have a history file for every ID, and pgctl writes
-//! placeholder files for the skipped ones.
+//! PostgreSQL finds the newest timeline by probing consecutive history files, and stops at the first missing one. So
+//! ordinary promotions skip no ID, and pgctl archives a placeholder file for each one that the others skip.
 //!
 //! Each test takes a backup, writes a numbered row after each promotion, and then recovers the backup on a server that
 //! no agent manages. That server must end up with all rows.
 
+use crate::cli_helpers::events;
 use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync, wait_for_value};
 use crate::plain::PlainServer;
 use crate::site_safety::{conninfo, two_sites};
 use anyhow::{Context, Result, ensure};
-use lab::{Cluster, ClusterBuilder, Lab, binaries, sql};
+use lab::{Cluster, ClusterBuilder, Lab, binaries, sql, wait_until};
 use nix::sys::signal::Signal;
 use std::fs;
 use std::net::SocketAddr;
@@ -61,20 +61,25 @@ async fn write_and_archive(cluster: &Cluster, id: u32) -> Result<SocketAddr> {
     Ok(server)
 }
 
-/// Copies the primary with `pg_basebackup` into a server that no agent manages, without starting it.
-async fn base_backup(cluster: &Cluster) -> Result<PlainServer> {
-    let copy = PlainServer::without_data(cluster.lab(), "copy", binaries::newest_postgres()?).await?;
+/// Returns the connection string of the primary's Unix socket.
+async fn socket_conninfo(cluster: &Cluster) -> Result<String> {
     let primary = cluster
         .node(&cluster.primary().await?)
         .config
         .postgres
         .as_ref()
         .context("a data node")?;
-    let source = format!(
+    Ok(format!(
         "host={} port={} user=postgres",
         primary.socket_dir.display(),
         primary.listen.port()
-    );
+    ))
+}
+
+/// Copies the primary with `pg_basebackup` into a server that no agent manages, without starting it.
+async fn base_backup(cluster: &Cluster) -> Result<PlainServer> {
+    let copy = PlainServer::without_data(cluster.lab(), "copy", binaries::newest_postgres()?).await?;
+    let source = socket_conninfo(cluster).await?;
     copy.run(
         "pg_basebackup",
         &[
@@ -169,11 +174,13 @@ async fn repairs_timeline_history_gaps_of_earlier_release() -> Result<()> {
         Cluster::builder(&lab, "gaps").data_nodes(2).witnesses(1),
         &archive,
     )
+    // An archive that cannot be searched makes each promotion skip three timeline IDs.
+    .parameter("restore_command", "case %f in *.history) exit 126;; esac; exit 1")
     .build()?;
     start_in_sync(&mut cluster).await?;
     let mut copy = base_backup(&cluster).await?;
-    // Each promotion skips three timeline IDs. After two switchovers, the archive has all history files up to that of
-    // the current timeline, and none of them was archived twice.
+    // After two switchovers, the archive has all history files up to that of timeline 10, and none of them was archived
+    // twice.
     for id in [1, 2] {
         cluster.pgctl_ok(&["switchover", "--yes"]).await?;
         let server = write_and_archive(&cluster, id).await?;
@@ -184,21 +191,21 @@ async fn repairs_timeline_history_gaps_of_earlier_release() -> Result<()> {
 
     // Recreate the state that release 869b924 leaves: no record of archived history files in the role's settings, and
     // no files for the skipped timelines in the archive. As variations, the archive keeps the file of the skipped
-    // timeline 7, and the primary lacks that of timeline 6.
+    // timeline 4, and the primary lacks that of timeline 3.
     let name = cluster.primary().await?;
     let primary = cluster.node_mut(&name);
     primary.sql("ALTER ROLE pgctl_replication RESET ALL").await?;
-    for id in [2, 3, 4, 6, 8, 10, 11, 12] {
+    for id in [3, 5, 7, 8, 9] {
         fs::remove_file(archive.join(format!("{id:08X}.history")))?;
     }
-    fs::remove_file(primary.data_dir()?.join("pg_wal/00000006.history"))?;
-    // The restarted agent must archive the missing files again, ending with that of timeline 12 (hexadecimal C).
+    fs::remove_file(primary.data_dir()?.join("pg_wal/00000003.history"))?;
+    // The restarted agent must archive the missing files again, ending with that of timeline 9.
     primary.signal_agent(Signal::SIGTERM)?;
     primary.start().await?;
     wait_for_value(
         primary.pg_address()?,
         "SELECT last_archived_wal FROM pg_stat_archiver",
-        "0000000C.history",
+        "00000009.history",
     )
     .await?;
     write_and_archive(&cluster, 3).await?;
@@ -221,4 +228,126 @@ async fn a_restore_follows_the_promotion_of_a_standby_cluster() -> Result<()> {
     write_and_archive(&west, 2).await?;
     assert_eq!(recover(&mut copy, &restore_with_cp(&archive)).await?, "1,2");
     Ok(())
+}
+
+/// Returns the timeline of the primary at `server`.
+async fn timeline(server: SocketAddr) -> Result<u32> {
+    let name = sql::value(server, "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)").await?;
+    Ok(u32::from_str_radix(&name, 16)?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_archive_fed_only_by_pg_receivewal_restores_across_promotions() -> Result<()> {
+    let lab = Lab::new()?;
+    let archive = directory(&lab, "wal")?;
+    let mut cluster = Cluster::builder(&lab, "stream").timing("default").build()?;
+    let (_, first) = start_in_sync(&mut cluster).await?;
+    sql::query(
+        first,
+        "SELECT pg_create_physical_replication_slot('stream', true)",
+    )
+    .await?;
+    let mut copy = base_backup(&cluster).await?;
+    for node in cluster.data_nodes() {
+        let has_slot = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'stream'";
+        wait_for_value(node.pg_address()?, has_slot, "1").await?;
+    }
+    for id in 1..=3 {
+        let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+        match id {
+            2 => drop(cluster.pgctl_ok(&["switchover", "--yes"]).await?),
+            3 => drop(cluster.node_mut(&primary).power_off()?),
+            _ => {}
+        }
+        let server = write_and_archive(&cluster, id).await?;
+        assert_eq!(timeline(server).await?, id + 1);
+        // `pg_receivewal` stops only once it has WAL beyond this position.
+        let end = sql::value(server, "SELECT pg_current_wal_lsn()").await?;
+        sql::query(server, "CHECKPOINT").await?;
+        let (source, archive) = (socket_conninfo(&cluster).await?, archive.display().to_string());
+        let args = ["-d", &source, "-D", &archive, "-S", "stream", "-n", "-E", &end];
+        copy.run("pg_receivewal", &args)?;
+    }
+    assert_eq!(recover(&mut copy, &restore_with_cp(&archive)).await?, "1,2,3");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_promotion_skips_the_timeline_that_a_restored_copy_has_archived() -> Result<()> {
+    let lab = Lab::new()?;
+    let archive = directory(&lab, "wal")?;
+    let mut cluster = archive_with_cp(
+        Cluster::builder(&lab, "taken").data_nodes(2).witnesses(1),
+        &archive,
+    )
+    .parameter("restore_command", &format!("cp {}/%f %p", archive.display()))
+    .build()?;
+    start_in_sync(&mut cluster).await?;
+    let mut copy = base_backup(&cluster).await?;
+    write_and_archive(&cluster, 1).await?;
+    fs::write(
+        archive.join("00000003.history"),
+        "1\t0/1000000\tx\n2\t0/2000000\tx\n",
+    )?;
+    cluster.pgctl_ok(&["switchover", "--yes"]).await?;
+    let server = write_and_archive(&cluster, 2).await?;
+    assert_eq!(timeline(server).await?, 4);
+    assert_eq!(recover(&mut copy, &restore_with_cp(&archive)).await?, "1,2");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_of_a_manual_promotion_is_not_taken_for_one_of_the_granted_timeline() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = Cluster::builder(&lab, "twins")
+        .data_nodes(4)
+        .witnesses(1)
+        .repository(&directory(&lab, "repository")?)
+        .build()?;
+    let (primary, _) = start_in_sync(&mut cluster).await?;
+    let standbys = cluster.data_nodes().map(|node| node.name().to_owned());
+    let standbys: Vec<String> = standbys.filter(|name| *name != primary).collect();
+    let [target, promoted, follower] = standbys.as_slice() else {
+        anyhow::bail!("expected three standbys");
+    };
+    let (promoted_at, follower_at) = (
+        cluster.node(promoted).pg_address()?,
+        cluster.node(follower).pg_address()?,
+    );
+    cluster
+        .pgctl_ok(&["member", "tag", follower, &format!("replicatefrom={promoted}")])
+        .await?;
+    cluster.pgctl_ok(&["config", "set", "sync_standbys=1"]).await?;
+    let streams = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'";
+    wait_for_value(promoted_at, streams, "1").await?;
+    write_and_archive(&cluster, 1).await?;
+
+    // Without their agents, one standby is promoted, and the other follows it onto timeline 3.
+    for name in [promoted, follower] {
+        cluster.node(name).signal_agent(Signal::SIGSTOP)?;
+    }
+    sql::query(promoted_at, "SELECT pg_promote()").await?;
+    sql::query(
+        promoted_at,
+        "SET synchronous_commit = local; INSERT INTO t VALUES (99)",
+    )
+    .await?;
+    wait_for_value(follower_at, "SELECT max(id) FROM t", "99").await?;
+    cluster.pgctl_ok(&["switchover", "--to", target, "--yes"]).await?;
+    let server = write_and_archive(&cluster, 2).await?;
+    assert_eq!(timeline(server).await?, 3);
+
+    for name in [promoted, follower] {
+        cluster.node(name).signal_agent(Signal::SIGCONT)?;
+    }
+    write_and_archive(&cluster, 3).await?;
+    for node in cluster.data_nodes() {
+        let rows = "SELECT string_agg(id::text, ',' ORDER BY id) FROM t";
+        wait_for_value(node.pg_address()?, rows, "1,2,3").await?;
+    }
+    wait_until("both nodes are reported", RECOVERY_TIMEOUT, || async {
+        ensure!(events(&cluster, "promoted-outside-pgctl").await?.len() == 2);
+        Ok(())
+    })
+    .await
 }

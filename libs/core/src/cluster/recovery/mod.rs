@@ -14,7 +14,7 @@ pub use refusal::Refusal;
 
 use super::{Cause, ClusterRecord, ClusterState};
 use crate::ids::{DataId, Epoch, NodeId};
-use crate::pg::{Position, TimelineId, TimelineSwitch};
+use crate::pg::{Position, TimelineId, TimelineMarks, TimelineSwitch};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -31,6 +31,9 @@ pub struct Survey {
     pub position: Result<Position, String>,
     /// The end of each ancestor of that position's timeline, oldest first.
     pub forks: Vec<TimelineSwitch>,
+    /// The marks in this node's history files.
+    #[serde(default)]
+    pub marks: TimelineMarks,
     /// Whether the server was writable without a grant.
     pub diverged: bool,
     pub data: Option<DataId>,
@@ -46,6 +49,9 @@ pub struct Survey {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct RepositorySurvey {
     pub timelines: Vec<TimelineId>,
+    /// The marks in the archived history files.
+    #[serde(default)]
+    pub marks: TimelineMarks,
     /// The end of the archived WAL of the newest granted timeline and its ancestors.
     pub end: Option<Position>,
     /// How far archived WAL continues the survivor's own without a gap; `None` if it does not.

@@ -3,7 +3,7 @@
 use super::{Refusal, RepositorySurvey, Survey, Surveys};
 use crate::cluster::{ClusterRecord, ClusterState};
 use crate::ids::{Epoch, NodeId};
-use crate::pg::{Position, TimelineId};
+use crate::pg::{Position, TimelineId, TimelineMark, TimelineMarks};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
@@ -42,6 +42,8 @@ pub struct Plan {
     pub fetch_from: Option<String>,
     /// The end of its WAL afterward.
     pub position: Position,
+    /// The mark of that position's timeline.
+    pub mark: Option<TimelineMark>,
     /// The end of the part of that WAL which is known to be in the cluster's history.
     pub trusted: Position,
     /// The furthest position that the old cluster is known to have reached.
@@ -72,8 +74,9 @@ pub fn plan(mut survivors: Surveys, options: Options) -> Result<Plan, Refusal> {
     if state.upgrade.is_some() {
         return Err(Refusal::Upgrade);
     }
-    let granted = granted_timelines(&state, &survivors);
-    exclude_ambiguous_data(&mut survivors, &granted);
+    let marks = granted_marks(&state, &survivors);
+    let granted = granted_timelines(&state, &survivors, &marks);
+    exclude_ambiguous_data(&mut survivors, &granted, &marks);
     let Choice {
         source,
         position,
@@ -103,6 +106,7 @@ pub fn plan(mut survivors: Surveys, options: Options) -> Result<Plan, Refusal> {
         source,
         fetch_from,
         position,
+        mark: marks.get(&position.timeline).copied().flatten(),
         known_end,
         trusted,
     })
@@ -179,22 +183,46 @@ fn choose_data(
     })
 }
 
+/// Returns the marks of the granted timelines. History files supply those of the grants that `state` lacks.
+fn granted_marks(state: &ClusterState, survivors: &Surveys) -> TimelineMarks {
+    let own = survivors.values().flat_map(|survey| &survey.marks);
+    let archived = repositories(survivors).flat_map(|(_, it)| &it.marks);
+    let found = own.chain(archived).map(|(timeline, mark)| (*timeline, *mark));
+    let known = state
+        .history
+        .iter()
+        .map(|it| (it.timeline, state.mark_of(it.timeline)));
+    found
+        .filter(|(timeline, _)| *timeline > state.timeline)
+        .chain(known)
+        .filter(|(_, mark)| mark.is_some())
+        .collect()
+}
+
 /// Returns the timelines that a grant has reserved, among those of the survivors and the repositories.
-fn granted_timelines(state: &ClusterState, survivors: &Surveys) -> BTreeSet<TimelineId> {
+fn granted_timelines(
+    state: &ClusterState,
+    survivors: &Surveys,
+    marks: &TimelineMarks,
+) -> BTreeSet<TimelineId> {
     let own = survivors.values().flat_map(Survey::ends).map(|end| end.timeline);
     let archived = repositories(survivors).flat_map(|(_, it)| it.timelines.iter().copied());
-    state.granted_among(own.chain(archived).collect())
+    state.granted_among(own.chain(archived).collect(), marks)
 }
 
 /// Discards the positions of servers that wrote on a granted timeline without a grant. Unlike after a manual promotion,
 /// nothing shows where their WAL leaves the cluster's.
-fn exclude_ambiguous_data(survivors: &mut Surveys, granted: &BTreeSet<TimelineId>) {
-    for survey in survivors.values_mut().filter(|survey| survey.diverged) {
-        if survey
+fn exclude_ambiguous_data(survivors: &mut Surveys, granted: &BTreeSet<TimelineId>, marks: &TimelineMarks) {
+    for survey in survivors.values_mut() {
+        let is_foreign = |end: Position| {
+            let granted_and_found = marks.get(&end.timeline).zip(survey.marks.get(&end.timeline));
+            granted_and_found.is_some_and(|(granted, found)| granted != found)
+        };
+        let is_on_granted = survey
             .position
             .as_ref()
-            .is_ok_and(|end| granted.contains(&end.timeline))
-        {
+            .is_ok_and(|end| granted.contains(&end.timeline));
+        if (survey.diverged && is_on_granted) || survey.ends().any(is_foreign) {
             survey.position =
                 Err("the server was made writable outside pgctl, on a timeline of the cluster".to_owned());
         }

@@ -114,6 +114,7 @@ impl Plan {
             proof: Vec::new(),
             // The survivors may have missed the grant of this timeline.
             timeline: self.position.timeline,
+            mark: self.mark,
             position: Some(self.position),
             granted_at: at,
             opened_at: None,

@@ -18,7 +18,32 @@ pub(super) fn has_seen_all_grants(view: &NodeView<'_>) -> bool {
     view.pledge <= view.state.epoch || applied_start_entry
 }
 
-/// Describes the evidence that the server was writable without a grant, unless the data directory is already marked as
+/// Returns a granted timeline whose history file on this node comes from another promotion, if the node has entered that
+/// timeline or must do so to follow the primary.
+pub(super) fn foreign_timeline(view: &NodeView<'_>) -> Option<TimelineId> {
+    let marks = view.pg.timeline_marks.as_ref()?;
+    let position = match &view.pg.server {
+        Server::Standby(standby) => Some(standby.position),
+        Server::Primary(primary) => Some(primary.position),
+        Server::Busy { .. } => return None,
+        _ => None,
+    };
+    let has_entered = |timeline: TimelineId| {
+        position.is_some_and(|it| it.timeline == timeline)
+            || view.pg.control.is_some_and(|it| it.newest_timeline() == timeline)
+    };
+    // Until the primary accepts writes, a failover may still need this node's WAL of an earlier timeline.
+    let primary = view.holder.as_ref().filter(|_| view.state.promotion.is_some());
+    let must_enter = |timeline: TimelineId| match primary.and_then(|it| it.pg.as_ref()).map(|pg| &pg.server) {
+        Some(Server::Primary(primary)) => primary.history.end_of(timeline).is_some(),
+        _ => false,
+    };
+    marks.keys().copied().find(|timeline| {
+        view.state.is_foreign_timeline(*timeline, marks) && (has_entered(*timeline) || must_enter(*timeline))
+    })
+}
+
+/// Describes the evidence that the data has WAL that was written without a grant, unless the data directory is already marked as
 /// diverged.
 pub(super) fn ungranted_write(view: &NodeView<'_>) -> Option<String> {
     let state = &view.state;
@@ -46,6 +71,8 @@ pub(super) fn ungranted_write(view: &NodeView<'_>) -> Option<String> {
                 control.newest_timeline()
             ))
         }
-        _ => None,
+        _ => foreign_timeline(view).map(|timeline| {
+            format!("timeline {timeline} of this data directory was not started by the cluster's grant")
+        }),
     }
 }

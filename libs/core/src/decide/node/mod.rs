@@ -51,12 +51,12 @@ mod grants;
 use super::Decision;
 use crate::cluster::{ClusterState, Command, RestoreTarget, ServerSettings, SitePhase, SyncMode, SyncRule};
 use crate::ids::{Epoch, NodeId, RequestId};
-use crate::pg::{Lsn, SystemId, TimelineId};
+use crate::pg::{Lsn, SystemId, TimelineId, TimelineMark};
 use crate::reason::Reason;
 use crate::shared::Shared;
 use crate::time::MonoTime;
 use crate::view::{NodeReport, PgObservation, Server, Upstream, WatchdogReport};
-use grants::{has_seen_all_grants, ungranted_write};
+use grants::{foreign_timeline, has_seen_all_grants, ungranted_write};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -319,6 +319,7 @@ impl NodeAction {
 pub struct Grant {
     epoch: Epoch,
     timeline: TimelineId,
+    mark: Option<TimelineMark>,
 }
 
 impl Grant {
@@ -332,6 +333,12 @@ impl Grant {
     #[must_use]
     pub fn timeline(&self) -> TimelineId {
         self.timeline
+    }
+
+    /// Returns the mark that the timeline's history file must get.
+    #[must_use]
+    pub fn mark(&self) -> Option<TimelineMark> {
+        self.mark
     }
 }
 
@@ -359,7 +366,12 @@ fn decide_with_divergence(
     // If the server was writable without a grant, its data has diverged. `divergence` then describes the evidence.
     let divergence = ungranted_write(view);
     let is_down = view.pg.server == Server::Down && release.is_none();
+    let is_standby = matches!(view.pg.server, Server::Standby(_)) && release.is_none();
     match divergence {
+        // The timeline's number suggests that the data is compatible, so no other decision may come first.
+        Some(why) if (is_down || is_standby) && foreign_timeline(view).is_some() => {
+            Decision::execute("written-without-a-grant", NodeAction::MarkDiverged { why })
+        }
         // A grant that this agent has not seen yet may explain why the server was writable. Do not start the server
         // meanwhile, because a start as a standby would erase the evidence.
         Some(why) if is_down && !has_seen_all_grants(view) => {

@@ -161,6 +161,7 @@ fn promote(view: &NodeView<'_>) -> Decision<NodeAction> {
             grant: Grant {
                 epoch,
                 timeline: view.state.timeline,
+                mark: view.state.mark_of(view.state.timeline),
             },
             conf,
         },

@@ -221,7 +221,11 @@ fn start_or_repair(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decisi
 /// Returns whether `pg_rewind` would find the point at which diverged data left the cluster's history. It would not if
 /// the data's own timeline has a number that the cluster also uses.
 fn can_be_rewound(view: &NodeView<'_>) -> bool {
-    view.pg.control.is_some_and(|control| {
+    let control = view
+        .pg
+        .control
+        .filter(|_| super::foreign_timeline(view).is_none());
+    control.is_some_and(|control| {
         let timeline = control.newest_timeline();
         view.state
             .timelines_are_distinguishable(view.memory.lineage, timeline)
@@ -300,7 +304,11 @@ fn timeline_relation(view: &NodeView<'_>, position: Position) -> TimelineRelatio
     if view.memory.diverged == Some(epoch) || view.pg.diverged.is_some() {
         return TimelineRelation::Diverged;
     }
-    // Timeline numbers are reserved, so WAL on this epoch's timeline can only come from its lease holder. Having
+    let needs_mark = view.memory.lineage != Some(epoch) && view.state.mark_of(position.timeline).is_some();
+    if needs_mark && view.pg.timeline_marks.is_none() {
+        return TimelineRelation::Unknown;
+    }
+    // Timeline numbers are reserved and marked, so WAL on this epoch's timeline can only come from its lease holder. Having
     // followed it earlier is not enough: a cascading standby follows a manually promoted upstream onto a timeline that
     // was never granted.
     let is_known_compatible = view.memory.lineage == Some(epoch) && view.state.was_granted(position.timeline);

@@ -375,6 +375,10 @@ fn when_standby(view: &NodeView<'_>, standby: &StandbyView) -> Tenure {
 }
 
 fn when_primary(view: &NodeView<'_>, primary: &PrimaryView) -> Tenure {
+    if super::foreign_timeline(view).is_some() {
+        let why = "the server was promoted outside pgctl";
+        return release("not-promoted-under-this-epoch", why);
+    }
     if !view.has_lease() {
         return when_adopting(view);
     }
