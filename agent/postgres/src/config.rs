@@ -182,6 +182,9 @@ pub struct ServerConf {
     /// Allows lowering the parameters that must not be lower on a standby, such as `max_connections`. Set for a primary
     /// that is restarted in place. Applies only at a server start.
     pub lowers_limits: bool,
+    /// The end of WAL of a primary that was just shut down cleanly, and starts as a primary again. Otherwise the server
+    /// starts as a standby. Applies only at a server start.
+    pub resumes_from: Option<agent_core::pg::Position>,
 }
 
 impl ServerConf {
@@ -202,6 +205,7 @@ impl ServerConf {
             settings: ServerSettings::default(),
             recovery: None,
             lowers_limits: false,
+            resumes_from: None,
         }
     }
 }

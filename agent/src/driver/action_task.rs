@@ -137,6 +137,7 @@ fn describe_action(action: &NodeAction) -> &'static str {
         NodeAction::Configure { .. } => "a configuration change",
         NodeAction::StopDiverged { .. } | NodeAction::Stop | NodeAction::Restart => "a server stop",
         NodeAction::Promote { .. } => "a promotion",
+        NodeAction::RestartInPlace { .. } => "a restart in place",
         NodeAction::Fence { .. } => "fencing",
         NodeAction::Shutdown { .. } | NodeAction::HastenShutdown | NodeAction::AbortShutdown => "a shutdown",
         NodeAction::KeepRestored { .. } => "adopting the restored data directory",

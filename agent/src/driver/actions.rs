@@ -42,8 +42,11 @@ pub(super) async fn perform(
     server: &ManagedServer,
     action: NodeAction,
 ) -> Result<(), PerformError> {
-    let stops_server =
-        action.stops_standby() || matches!(action, NodeAction::Restart | NodeAction::Shutdown { .. });
+    let stops_server = action.stops_standby()
+        || matches!(
+            action,
+            NodeAction::Restart | NodeAction::Shutdown { .. } | NodeAction::RestartInPlace { .. }
+        );
     let result = Box::pin(dispatch(node, server, action)).await;
     // If the server is gone after an action that stops it, remember that the agent stopped it.
     if stops_server && server.instance.postmaster().borrow().is_none() {
@@ -98,6 +101,11 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
         NodeAction::Restart => stop_for_restart(node, server).await,
         // Shut the primary down cleanly, and issue the receipt which confirms that it has stopped.
         NodeAction::Shutdown { epoch } => stop_primary(node, server, epoch).await,
+        NodeAction::RestartInPlace {
+            epoch,
+            switchover,
+            conf,
+        } => stop::restart_in_place(node, server, epoch, switchover, conf).await,
         NodeAction::HastenShutdown => {
             tracing::info!("the server is shutting down without the agent's request");
             let hastened = server.instance.lifecycle().hasten_shutdown();

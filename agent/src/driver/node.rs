@@ -380,5 +380,6 @@ pub(super) fn startup_conf(conf: &Conf, recovery: Option<Recovery>) -> ServerCon
         restart_after_crash: false,
         recovery,
         lowers_limits: false,
+        resumes_from: None,
     }
 }

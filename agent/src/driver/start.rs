@@ -1,17 +1,29 @@
 //! Starts the local PostgreSQL server, and completes a pending restart.
 
 use super::error::PerformError;
-use super::node::{ManagedServer, Node, startup_conf};
+use super::node::{AppliedConf, ManagedServer, Node, startup_conf};
 use super::restore;
 use crate::integrations::HookEvent;
 use agent_core::decide::node::Conf;
 use agent_core::ids::RequestId;
+use agent_core::pg::Position;
 use agent_postgres::PgError;
 use std::sync::Arc;
 
 /// Starts the server with `conf`. Does nothing if `conf` has an upstream and the node must stay disconnected.
 pub(super) async fn start(node: &Arc<Node>, server: &ManagedServer, conf: Conf) -> Result<(), PerformError> {
-    let mut applied = server.operation_lock.lock().await;
+    start_locked(node, server, &mut *server.operation_lock.lock().await, conf, None).await
+}
+
+/// Like [`start`], for a caller that holds the operation lock. With `resumes_from`, the end of its WAL, the server
+/// starts as a primary.
+pub(super) async fn start_locked(
+    node: &Arc<Node>,
+    server: &ManagedServer,
+    applied: &mut AppliedConf,
+    conf: Conf,
+    resumes_from: Option<Position>,
+) -> Result<(), PerformError> {
     if conf.upstream.is_some() && node.must_stay_disconnected() {
         // Since the decision was made, the node has pledged to receive no more WAL from the old primary. Connecting to
         // an upstream would break that pledge.
@@ -21,6 +33,7 @@ pub(super) async fn start(node: &Arc<Node>, server: &ManagedServer, conf: Conf) 
     applied.conf = None;
     let state = node.consensus.state();
     let mut start_conf = startup_conf(&conf, restore::recovery(node));
+    start_conf.resumes_from = resumes_from;
     // Limits such as `max_connections` may be lowered only when the primary restarts in place, which is recorded as a
     // switchover to itself. No other node takes over then, so WAL written before the next promotion stays in the
     // cluster's timeline history.

@@ -271,6 +271,7 @@ pub fn conf(upstream: Option<Upstream>) -> ServerConf {
         settings: Default::default(),
         recovery: None,
         lowers_limits: false,
+        resumes_from: None,
     }
 }
 

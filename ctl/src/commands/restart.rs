@@ -8,7 +8,7 @@ use crate::failure::Failure;
 use crate::output::{self, Format, confirm};
 use crate::session::{Client, Intent, Session};
 use crate::wall_time::{parse_future_time, utc};
-use agent_core::cluster::{PROCEDURE_LEVEL, RestartCandidate, RestartSelection};
+use agent_core::cluster::{PROCEDURE_LEVEL, RESTART_IN_EPOCH_LEVEL, RestartCandidate, RestartSelection};
 use proto::control::{Cluster, Member, RestartOrder, RestartServersRequest};
 use proto::procedure::{PlanRestartRequest, RestartPlan};
 use std::time::{Duration, Instant};
@@ -181,6 +181,16 @@ async fn loaded_cluster(session: &Session) -> Result<Cluster, Failure> {
     Ok(cluster)
 }
 
+/// Returns whether every agent is known to keep unlogged tables in a restart in place.
+async fn keeps_unlogged_tables(session: &Session) -> bool {
+    let level = session
+        .cluster()
+        .await
+        .ok()
+        .and_then(|cluster| cluster.feature_level);
+    level.is_some_and(|level| level.level >= RESTART_IN_EPOCH_LEVEL)
+}
+
 /// Confirms and submits the plan. If `due` (Unix milliseconds) is set, the restart is only scheduled. Otherwise, this
 /// waits for it to finish.
 async fn restart(
@@ -189,8 +199,8 @@ async fn restart(
     plan: &RestartPlan,
     due: Option<i64>,
 ) -> Result<(), Failure> {
-    // `plan.primary` is empty unless the primary restarts. If it does, warn that unlogged tables will be emptied.
-    if !plan.primary.is_empty() {
+    // `plan.primary` is empty unless the primary restarts.
+    if !plan.primary.is_empty() && !(plan.in_place && keeps_unlogged_tables(&ctx.session).await) {
         output::warn_unlogged("the restart");
     }
     confirm(&confirmation_prompt(plan, due), args.yes)?;

@@ -93,7 +93,7 @@ mod tests {
         fs::write(status.join(format!("{name}.done")), "").expect("write the status file");
         assert!(is_complete(dir.path(), name));
         assert_eq!(
-            read_for_peer(dir.path(), name, SystemId(1)),
+            read_for_peer(dir.path(), name, SystemId(1), &ArchiveView::default()),
             None,
             "a segment whose content does not match its name must not be served"
         );
@@ -104,12 +104,19 @@ mod tests {
         let dir = tempfile::tempdir().expect("create a temporary directory");
         fs::create_dir_all(dir.path().join("pg_wal")).expect("create pg_wal");
         let name = WalName::History(TimelineId(2));
-        assert_eq!(read_for_peer(dir.path(), name, SystemId(1)), None);
+        assert_eq!(
+            read_for_peer(dir.path(), name, SystemId(1), &ArchiveView::default()),
+            None
+        );
         let text = "1\t0/3000028\tno recovery target specified\n";
         fs::write(wal_path(dir.path(), name), text).expect("write the history file");
-        let served = read_for_peer(dir.path(), name, SystemId(1)).map(|(content, _)| content);
+        let served =
+            read_for_peer(dir.path(), name, SystemId(1), &ArchiveView::default()).map(|(content, _)| content);
         assert_eq!(served.as_deref(), Some(text.as_bytes()));
         fs::write(wal_path(dir.path(), name), "rubbish").expect("write the history file");
-        assert_eq!(read_for_peer(dir.path(), name, SystemId(1)), None);
+        assert_eq!(
+            read_for_peer(dir.path(), name, SystemId(1), &ArchiveView::default()),
+            None
+        );
     }
 }

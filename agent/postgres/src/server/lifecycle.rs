@@ -1,4 +1,4 @@
-//! Starts the PostgreSQL server, always as a standby. Only a later promotion can make it a primary.
+//! Starts the PostgreSQL server, as a standby unless a primary is being restarted in place.
 //!
 //! A start first removes what an earlier server has left behind (processes, lock files and signal files) and writes the
 //! configuration. Stopping is in `shutdown`.
@@ -12,12 +12,13 @@ use std::time::{Duration, Instant};
 const POLL: Duration = Duration::from_millis(2);
 /// How long a new server may take to lock its data directory, or a previous one to exit.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
+const READY_POLL: Duration = Duration::from_millis(10);
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The file that makes a server start as a standby.
 pub(crate) const STANDBY_SIGNAL: &str = "standby.signal";
 
 impl Lifecycle<'_> {
-    /// Starts the server, always as a standby, and returns once it has locked its data directory.
+    /// Starts the server, as a standby unless `conf.resumes_from` is set, and returns once it has locked its data directory.
     /// [`Observer::observe`](crate::Observer::observe) shows when it accepts connections.
     ///
     /// Orphaned processes of an earlier server are killed first, because they could still commit.
@@ -84,7 +85,7 @@ impl Lifecycle<'_> {
         }
         let pid = self.spawn_server(conf)?;
         if let Err(source) = self.record_identity(pid, true, STARTUP_TIMEOUT).await {
-            // The server is still a standby, and must not survive without a recorded identity.
+            // The server serves no writes yet, and must not survive without a recorded identity.
             let killer = self.instance.killer();
             let _ = tokio::task::spawn_blocking(move || killer.kill(KILL_TIMEOUT)).await;
             return Err(PgError::Process {
@@ -131,8 +132,48 @@ impl Lifecycle<'_> {
         crate::wal::fork_segments::remove_incomplete(data_dir, &control)?;
         // A leftover `promote` file would promote the server, which must start as a standby.
         durable_file::remove(&data_dir.join(crate::server::promote::PROMOTE_SIGNAL))?;
-        durable_file::replace(&data_dir.join(STANDBY_SIGNAL), "", 0o600)?;
+        let Some(end) = conf.resumes_from else {
+            return durable_file::replace(&data_dir.join(STANDBY_SIGNAL), "", 0o600).map(drop);
+        };
+        // Lowering a limit has appended WAL, so the end can be later. Crash recovery or an older copy could end before
+        // WAL that the standbys have, and the server would then write another history on the same timeline.
+        let found = crate::wal::wal_files::end_of_checkpoint(data_dir, &control)?;
+        if control.file.state != ControlState::ShutDown || found.timeline != end.timeline || found < end {
+            return Err(unusable(format!(
+                "the data is not as the shutdown at {end} left it"
+            )));
+        }
         Ok(())
+    }
+
+    /// Waits until a server that was started as a primary responds, and its checkpointer has told the sessions to wait
+    /// for synchronous standbys. A completed checkpoint proves that.
+    ///
+    /// # Errors
+    /// Fails if the server exits, is in recovery, or makes no progress for `stall`.
+    pub async fn wait_for_primary(self, stall: Duration) -> Result<(), PgError> {
+        let action = "start the primary";
+        let responds = async {
+            loop {
+                match self.instance.observer().query_status(stall).await {
+                    Ok(status) if status.standby => {
+                        return Err(PgError::unexpected(action, "the server is in recovery"));
+                    }
+                    Ok(_) => return Ok(()),
+                    Err(_) if self.instance.process().pid().is_none() => {
+                        let (output, log) = self.instance.server_logs().log_tail();
+                        return Err(PgError::StartFailed { output, log });
+                    }
+                    Err(_) => tokio::time::sleep(READY_POLL).await,
+                }
+            }
+        };
+        self.while_writing(action, stall, responds).await?;
+        self.instance
+            .checkpoints()
+            .timed_checkpoint(stall)
+            .await
+            .map(drop)
     }
 
     /// Kills the processes of an earlier server whose postmaster has exited or whose data directory was moved. They can

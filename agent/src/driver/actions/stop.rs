@@ -7,8 +7,10 @@
 use super::proposals::record_event;
 use crate::driver::error::PerformError;
 use crate::driver::node::{AppliedConf, ManagedServer, Node};
+use crate::driver::start::start_locked;
 use crate::integrations::HookEvent;
-use agent_core::ids::Epoch;
+use agent_core::decide::node::Conf;
+use agent_core::ids::{Epoch, RequestId};
 use agent_core::view::Server;
 use agent_fencing::CleanShutdown;
 use agent_postgres::StopMode;
@@ -23,6 +25,8 @@ const FAILING_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const EXIT_STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// The total time that the archiver and WAL senders may take while no node accepts writes.
 const URGENT_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a restart in place tries to start the server.
+const START_ATTEMPTS: u32 = 3;
 /// How long an action waits for a fence to complete.
 pub(super) const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -128,6 +132,67 @@ pub async fn stop_primary(
     server: &ManagedServer,
     epoch: Epoch,
 ) -> Result<(), PerformError> {
+    shut_down_primary(node, server, epoch, None).await
+}
+
+/// Restarts the primary of `epoch` with `conf`, and keeps its lease. If the shutdown is not clean or the start fails,
+/// the epoch ends.
+pub(super) async fn restart_in_place(
+    node: &Arc<Node>,
+    server: &ManagedServer,
+    epoch: Epoch,
+    switchover: RequestId,
+    conf: Conf,
+) -> Result<(), PerformError> {
+    shut_down_primary(node, server, epoch, Some((switchover, conf))).await
+}
+
+/// Starts a primary again after its clean shutdown at `end`.
+async fn resume(
+    node: &Arc<Node>,
+    server: &ManagedServer,
+    applied: &mut AppliedConf,
+    epoch: Epoch,
+    end: CleanShutdown,
+    conf: Conf,
+) -> Result<(), PerformError> {
+    finish_shutdown(server, tokio::time::sleep(URGENT_EXIT_TIMEOUT)).await?;
+    if node.lock_state().primary.promoted.take().is_some() {
+        node.run_hooks(HookEvent::Demotion).await;
+    }
+    let mut attempts = 0;
+    loop {
+        let is_same_data = end.data.is_some() && server.instance.observer().data_id().await == end.data;
+        let lease = node.lease.status();
+        if !(lease.valid() && lease.epoch == epoch && is_same_data) {
+            return Err(PerformError::LeaseExpired(epoch));
+        }
+        let started = async {
+            Box::pin(start_locked(node, server, applied, conf.clone(), Some(end.at))).await?;
+            Ok(server
+                .instance
+                .lifecycle()
+                .wait_for_primary(STOP_STALL_TIMEOUT)
+                .await?)
+        };
+        attempts += 1;
+        match started.await {
+            // The next attempt uses the last settings that worked.
+            Err(error) if attempts < START_ATTEMPTS && server.instance.postmaster().borrow().is_none() => {
+                tracing::warn!(%error, "could not start the primary again");
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Shuts down the primary of `epoch`. `restart` has the switchover and the configuration of a restart in place.
+async fn shut_down_primary(
+    node: &Arc<Node>,
+    server: &ManagedServer,
+    epoch: Epoch,
+    restart: Option<(RequestId, Conf)>,
+) -> Result<(), PerformError> {
     node.run_hooks(HookEvent::BeforeDemotion).await;
     // Close the write gate, so that this node no longer reports that it is ready for clients that write.
     node.set_write_gate(None);
@@ -141,7 +206,7 @@ pub async fn stop_primary(
     if was_failing {
         deadline = deadline.min(FAILING_STALL_TIMEOUT);
     }
-    let operation_guard = server.operation_lock.lock().await;
+    let mut operation_guard = server.operation_lock.lock().await;
     // The confirmation names the data directory, together with the position at which its WAL ends.
     let data_dir_id = server.instance.observer().data_id().await;
     let is_switchover = node.consensus.state().switchover.is_some();
@@ -165,6 +230,20 @@ pub async fn stop_primary(
                 at,
                 data: data_dir_id,
             });
+            if let (Some(end), Some((switchover, conf))) = (clean_end, restart) {
+                if let Err(error) = resume(node, server, &mut operation_guard, epoch, end, conf).await {
+                    drop(operation_guard);
+                    node.note_stop(epoch, &format!("the restart in place failed: {error}"));
+                    node.lease.stop_renewing(epoch);
+                    server.fencer.kill_server(epoch).await;
+                    return Err(error);
+                }
+                let mut driver_state = node.lock_state();
+                // The standbys were not absent while there was no server to connect to.
+                driver_state.reset_epoch_memory();
+                driver_state.memory.restarted_in_place = Some(switchover);
+                return Ok(());
+            }
             if clean_end.is_none() {
                 node.note_stop(epoch, "a planned shutdown ended without a shutdown checkpoint");
             }

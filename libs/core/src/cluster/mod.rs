@@ -73,7 +73,7 @@ pub use procedure::*;
 pub use quorum::{Pledged, Quorum, Replica};
 pub use record::{ClusterRecord, InitialState, KnownRepository, PortableState, RECORD_LEVEL, RecordId};
 pub use removal::{Membership, RemovalStep};
-pub use restarts::{RestartCommand, RestartOutcome, RollingRestart};
+pub use restarts::{RESTART_IN_EPOCH_LEVEL, RestartCommand, RestartOutcome, RollingRestart};
 pub use restore::{
     InPlaceRestore, PastRestore, RestoreCommand, RestorePhase, RestorePoint, RestoreReached, RestoreTarget,
     RestoredTimeline, Restores,

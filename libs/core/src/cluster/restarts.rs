@@ -4,11 +4,17 @@
 //! The stored name `order` and the event `restart-ordered` refer to the operator's request.
 
 use super::outcome::{Outcome, conflict};
-use super::{Applied, ClusterState, MemberKind, ProcedureKind, Switchover, SwitchoverPhase};
+use super::{
+    Applied, ClusterState, MemberKind, ProcedureKind, Switchover, SwitchoverOutcome, SwitchoverPhase,
+};
 use crate::ids::{NodeId, RequestId};
+use crate::pg::Lsn;
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+
+/// The feature level from which a primary restarts in place within its epoch.
+pub const RESTART_IN_EPOCH_LEVEL: u64 = 4;
 
 /// A restart that is in progress or scheduled.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +29,9 @@ pub struct RollingRestart {
     /// Restart the primary first and without a switchover, which briefly interrupts writes. Otherwise it is restarted
     /// last, after a switchover.
     pub in_place: bool,
+    /// A position after the start of a primary that has restarted within its epoch. Requires feature level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resumed_at: Option<Lsn>,
 }
 
 /// The result of the latest restart.
@@ -48,6 +57,9 @@ pub enum RestartCommand {
     Begin { node: NodeId },
     /// Records that this node is running again.
     Done { node: NodeId },
+    /// Ends the `switchover` of a primary to itself, after its server has restarted within its epoch and accepts writes
+    /// at `lsn`. Requires feature level 4.
+    Resumed { switchover: RequestId, lsn: Lsn },
     /// Aborts the restart. The remaining nodes are not restarted.
     End { why: String },
 }
@@ -61,6 +73,33 @@ impl RollingRestart {
 }
 
 impl ClusterState {
+    /// Returns the switchover for which `node` must now restart its primary without ending the epoch.
+    #[must_use]
+    pub fn restart_in_place(&self, node: NodeId) -> Option<&Switchover> {
+        let is_due = self.level >= RESTART_IN_EPOCH_LEVEL && self.is_stopped_by_switchover(node);
+        self.switchover.as_ref().filter(|it| is_due && it.to == node)
+    }
+
+    fn record_resumption(&mut self, request: &RequestId, lsn: Lsn) -> Applied {
+        let Some(running) = self
+            .switchover
+            .take_if(|it| it.request == *request && it.from == it.to)
+        else {
+            return Applied::Unchanged;
+        };
+        if let Some(rolling) = &mut self.restart {
+            rolling.resumed_at = Some(lsn);
+        }
+        self.last_switchover = Some(SwitchoverOutcome {
+            message: format!("node \"{}\" was restarted in place", self.name_of(running.to)),
+            request: running.request,
+            from: running.from,
+            to: running.to,
+            succeeded: true,
+        });
+        Applied::Done
+    }
+
     /// Applies `command` to the rolling restart. A `Begin` or `Done` that does not fit the current state changes
     /// nothing.
     pub(super) fn change_restart(
@@ -69,6 +108,10 @@ impl ClusterState {
         command: &RestartCommand,
         at: WallTime,
     ) -> Outcome {
+        // The switchover outlasts a restart that was canceled meanwhile.
+        if let RestartCommand::Resumed { switchover, lsn } = command {
+            return Ok(self.record_resumption(switchover, *lsn));
+        }
         let restart = self.restart.as_ref();
         let paused = restart.is_some_and(|rolling| {
             self.procedures
@@ -84,6 +127,7 @@ impl ClusterState {
                         turn: None,
                         due: *due,
                         in_place: *in_place,
+                        resumed_at: None,
                     };
                     self.request_restart(rolling, at)
                 }
@@ -108,7 +152,7 @@ impl ClusterState {
                     rolling.in_place && self.holder == Some(*node) && self.switchover.is_none();
                 let switchover_request = rolling.switchover_request_id();
                 if restarts_primary_in_place {
-                    // Switch over to the same node. Apart from the target, this is an ordinary switchover.
+                    // Switch over to the same node, which is prepared like any switchover.
                     self.switchover = Some(Switchover {
                         request: switchover_request,
                         from: *node,
@@ -129,7 +173,9 @@ impl ClusterState {
                 }
                 Ok(Applied::Done)
             }
-            RestartCommand::Begin { .. } | RestartCommand::Done { .. } => Ok(Applied::Unchanged),
+            RestartCommand::Begin { .. } | RestartCommand::Done { .. } | RestartCommand::Resumed { .. } => {
+                Ok(Applied::Unchanged)
+            }
             RestartCommand::End { why } => {
                 let remaining: Vec<String> = rolling
                     .left

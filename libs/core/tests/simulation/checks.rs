@@ -168,6 +168,7 @@ impl World {
         for other in 0..self.nodes.len() {
             let sim_node = &self.nodes[other];
             let is_writable_by_grant = sim_node.server.writable()
+                && !sim_node.server.is_resuming
                 && sim_node.halted.is_none()
                 && sim_node.server.manually_promoted_at.is_none();
             if other != node && is_writable_by_grant && !sim_node.unguarded && !unguarded {
@@ -291,6 +292,7 @@ impl World {
                 .and_then(|guard| guard.armed())
                 .is_some_and(|(_, until)| !reading.any_reached(until));
             let lease_expired = sim_node.server.run == RunState::Primary
+                && !sim_node.server.is_resuming
                 && !sim_node.unguarded
                 && sim_node.halted.is_none()
                 // A server that the guard has frozen (`halted`) cannot write. One that was promoted manually, or that

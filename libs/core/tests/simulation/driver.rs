@@ -277,11 +277,17 @@ impl World {
             }
             _ => {}
         }
-        let shuts_down = |job: &Job| matches!(job.action, NodeAction::Shutdown { .. });
-        let mut decision = match mutant.is_none() && agent.job.as_ref().is_some_and(shuts_down) {
-            true => node::decide_while_busy(&view, "shutdown"),
-            false => node::decide(&view),
+        let shuts_down = |job: &Job| {
+            matches!(
+                job.action,
+                NodeAction::Shutdown { .. } | NodeAction::RestartInPlace { .. }
+            )
         };
+        let mut decision =
+            match mutant.is_none_or(Mutant::affects_restarts) && agent.job.as_ref().is_some_and(shuts_down) {
+                true => node::decide_while_busy(&view, "shutdown"),
+                false => node::decide(&view),
+            };
         let NodeView { conf, memory, .. } = view;
         agent.conf = conf;
         agent.memory = memory;
@@ -396,7 +402,7 @@ impl World {
         self.agent(node).voter.pledge() > state.epoch && !state.is_standby_cluster()
     }
 
-    fn perform_start(&mut self, node: usize, conf: Conf) {
+    pub fn perform_start(&mut self, node: usize, conf: Conf) {
         if self.may_attach(node, &conf) {
             self.start_server(node, &conf);
             self.agent(node).conf = Some(conf);

@@ -95,6 +95,10 @@ impl World {
             self.coverage
                 .count("a manually promoted server was made a standby again");
             self.kill_server(node);
+            // Its agent may also miss the next grants.
+            if self.rng.chance(500) {
+                self.nodes[node].lag_until = now + self.rng.between(2_000, 8_000) * MS;
+            }
             let conf = Conf::without_upstream(self.raft.newest(), id(node));
             return self.start_server(node, &conf);
         }
@@ -108,7 +112,7 @@ impl World {
     pub fn may_pledge_position(&self, node: usize, epoch: Epoch, end: WalPoint) -> bool {
         let (state, position) = (self.state(node), self.wal.position(end));
         let epoch = match self.mutant {
-            Some(Mutant::PledgeIgnoresMark | Mutant::PositionWithoutTimeline) => return true,
+            Some(Mutant::PositionWithoutTimeline) => return true,
             Some(Mutant::PledgeTrustsOldState) => state.epoch.next(),
             _ => epoch,
         };

@@ -12,6 +12,7 @@ use crate::event::Timer;
 use crate::mutants::Mutant;
 use crate::postgres::{CommitOrigin, Data, RunState, Step};
 use crate::raft::{id, index};
+use crate::restart_in_place::Stage;
 use crate::tasks::SOURCE;
 use crate::wal::WalPoint;
 use crate::world::World;
@@ -31,6 +32,8 @@ pub struct Job {
     generation: u64,
     /// The node that the job copies from, and the generation of that node's server.
     source: Option<(usize, u64)>,
+    /// The progress of a restart in place.
+    pub stage: Stage,
 }
 
 impl Job {
@@ -124,7 +127,7 @@ impl World {
                 let configured = self.reload_server(node, conf);
                 delay.max(configured) + 1
             }
-            NodeAction::Shutdown { epoch } => {
+            NodeAction::Shutdown { epoch } | NodeAction::RestartInPlace { epoch, .. } => {
                 let epoch = *epoch;
                 let server = &mut self.nodes[node].server;
                 server.run = RunState::Stopping;
@@ -147,6 +150,7 @@ impl World {
             action,
             generation,
             source,
+            stage: Stage::Shutdown,
         });
         self.agent_after(node, delay, Timer::JobDone { token });
     }
@@ -160,6 +164,9 @@ impl World {
         let Some(job) = self.agent(node).job.take() else {
             return;
         };
+        if matches!(job.action, NodeAction::RestartInPlace { .. }) {
+            return self.continue_restart(node, job);
+        }
         let now = self.nodes[node].clock.mono(self.now);
         let same_server = self.nodes[node].server.generation == job.generation;
         match job.action {

@@ -48,6 +48,7 @@ mod raft;
 mod replay;
 mod replication;
 mod reports;
+mod restart_in_place;
 mod rng;
 mod stonith;
 mod stuck;

@@ -124,10 +124,12 @@ pub enum Mutant {
     CommitIndexSavedLate,
     /// A node takes a manual promotion's timeline for the granted one with the same number.
     ForeignTimelineFollowed,
-    /// A pledge reports a position without verifying the mark of its timeline.
-    PledgeIgnoresMark,
-    /// A pledge verifies that mark against a state that may lack the timeline's grant.
+    /// A pledge verifies the mark of its timeline against a state that may lack the timeline's grant.
     PledgeTrustsOldState,
+    /// A primary that restarts in place accepts clients from the start.
+    RestartAdmitsClients,
+    /// Such a primary accepts clients before its checkpointer has told the sessions to wait for standbys.
+    RestartSkipsCheckpoint,
 }
 
 impl Mutant {
@@ -147,7 +149,7 @@ impl Mutant {
 
     /// Mutants that must be caught without the faults in `Fault::DEEP`, which affect disks, timelines and addresses.
     /// Their runs omit those faults, which would only make the triggering sequences rarer.
-    pub const PLAIN: [Mutant; 38] = [
+    pub const PLAIN: [Mutant; 40] = [
         Mutant::PromiseAsShortAsLease,
         Mutant::PromiseShortened,
         Mutant::DeadlineFromReply,
@@ -186,10 +188,12 @@ impl Mutant {
         Mutant::ThawedByAProbe,
         Mutant::FailedFreezeIgnored,
         Mutant::CommitIndexSavedLate,
+        Mutant::RestartAdmitsClients,
+        Mutant::RestartSkipsCheckpoint,
     ];
 
     /// Mutants whose runs include the faults in `Fault::DEEP`.
-    pub const DEEP: [Mutant; 14] = [
+    pub const DEEP: [Mutant; 13] = [
         Mutant::DataIdentifiedByNode,
         Mutant::DivergedDataCounts,
         Mutant::FencedOnceIsEnough,
@@ -202,7 +206,6 @@ impl Mutant {
         Mutant::PromotesReplacedData,
         Mutant::DivergedByStaleState,
         Mutant::ForeignTimelineFollowed,
-        Mutant::PledgeIgnoresMark,
         Mutant::PledgeTrustsOldState,
     ];
 
@@ -217,6 +220,13 @@ impl Mutant {
             Mutant::NoPledgeRepair => 1_206,
             _ => return None,
         })
+    }
+
+    pub fn affects_restarts(self) -> bool {
+        matches!(
+            self,
+            Mutant::RestartAdmitsClients | Mutant::RestartSkipsCheckpoint
+        )
     }
 
     /// Returns the fault mix for a mutant that hardly any other mix catches.
@@ -234,14 +244,15 @@ impl Mutant {
             Mutant::WithdrawnPledgeReported => {
                 Some(&[Fault::SlowDisk, Fault::SlowDisk, Fault::Datagrams, Fault::OneWay])
             }
-            Mutant::ForeignTimelineFollowed | Mutant::PledgeIgnoresMark | Mutant::PledgeTrustsOldState => {
-                Some(&[
-                    Fault::ManualPromotion,
-                    Fault::Switchover,
-                    Fault::PrimaryHostDown,
-                    Fault::CutLink,
-                ])
-            }
+            Mutant::ForeignTimelineFollowed | Mutant::PledgeTrustsOldState => Some(&[
+                Fault::ManualPromotion,
+                Fault::ManualPromotion,
+                Fault::ApplyLag,
+                Fault::Switchover,
+                Fault::PrimaryHostDown,
+                Fault::CutLink,
+            ]),
+            _ if self.affects_restarts() => Some(&[Fault::RollingRestart]),
             Mutant::UnknownLagIsNone => Some(&[
                 Fault::PrimaryHostDown,
                 Fault::PrimaryHostDown,

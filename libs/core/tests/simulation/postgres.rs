@@ -170,6 +170,8 @@ pub struct Server {
     pub waiting: VecDeque<Commit>,
     /// The epoch in which the server was promoted.
     pub epoch: Epoch,
+    /// The server was started as a primary, and has not accepted clients since. It needs no lease.
+    pub is_resuming: bool,
     /// When the server was promoted manually, bypassing the agents.
     pub manually_promoted_at: Option<Time>,
     /// The server was killed but keeps serving, at most until this clock reading.
@@ -237,6 +239,7 @@ impl Server {
             released: 0,
             waiting: VecDeque::new(),
             epoch: Epoch(0),
+            is_resuming: false,
             manually_promoted_at: None,
             serves_until: None,
             hung_since: 0,
@@ -358,6 +361,7 @@ impl World {
         }
         server.generation += 1;
         server.run = RunState::Down;
+        server.is_resuming = false;
         server.senders.clear();
         server.streams_from_source = false;
         server.receiver = None;
@@ -388,6 +392,8 @@ impl World {
     /// Executes a scheduled event of the node's server.
     pub fn on_server(&mut self, node: usize, step: Step) {
         match step {
+            // A primary that restarts in place is already running.
+            Step::Started if self.nodes[node].server.run != RunState::Starting => {}
             Step::Started => {
                 self.nodes[node].server.run = RunState::Standby;
                 self.server_after(node, 0, Step::Tick);
@@ -479,6 +485,7 @@ impl World {
         let server = &mut self.nodes[node].server;
         let options = server.file_options.clone();
         server.set_password(&options.password);
+        server.is_resuming &= options.refuses_clients;
         server.streams_from_source &= options.source.is_some();
         server.options = options;
         if server.upstream != upstream {

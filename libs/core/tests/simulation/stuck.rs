@@ -152,7 +152,7 @@ impl World {
         }
         // A hung server does not complete a requested shutdown, so the agent kills it.
         for action in &mut decision.actions {
-            if let NodeAction::Shutdown { epoch } = *action
+            if let NodeAction::Shutdown { epoch } | NodeAction::RestartInPlace { epoch, .. } = *action
                 && kind != Stuck::Refusing
             {
                 let why = "the shutdown stalled".to_owned();

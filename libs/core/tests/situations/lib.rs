@@ -39,6 +39,7 @@ mod standby_liveness;
 mod stonith;
 mod tags;
 mod tenure;
+mod timeline_marks;
 mod unhealthy;
 mod upgrade;
 mod upgrade_inheritance;

@@ -1,7 +1,9 @@
 //! Tests consecutive timeline IDs, and the marks that tell a granted timeline from a manual promotion's.
 
 use crate::fixtures::{N2, N3, at, serving};
-use agent_core::cluster::{Cause, ClusterState, Command, EpochChange, FEATURE_LEVEL, Release, SyncMode, SyncRule};
+use agent_core::cluster::{
+    Cause, ClusterState, Command, EpochChange, FEATURE_LEVEL, Release, SyncMode, SyncRule,
+};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::pg::{TimelineId, TimelineMark, TimelineMarks};
 use agent_core::time::WallTime;
@@ -34,7 +36,10 @@ fn grant(state: &mut ClusterState, to: NodeId, cause: Cause) -> (u32, bool) {
     };
     let change = change.with_gate_decision(state, &[]);
     state.apply(&Command::ChangeEpoch(Box::new(change))).unwrap();
-    (state.timeline.0 - before.0, state.mark_of(state.timeline).is_some())
+    (
+        state.timeline.0 - before.0,
+        state.mark_of(state.timeline).is_some(),
+    )
 }
 
 #[test]
@@ -69,8 +74,15 @@ fn a_pledge_has_a_position_only_on_a_verified_timeline() {
         (Some(TimelineMarks::new()), true),
         (None, false),
     ] {
-        assert_eq!(state.may_pledge_position(next, position, marks.as_ref()), counts, "{marks:?}");
-        assert!(!old.may_pledge_position(next, position, marks.as_ref()), "the grant is unknown");
+        assert_eq!(
+            state.may_pledge_position(next, position, marks.as_ref()),
+            counts,
+            "{marks:?}"
+        );
+        assert!(
+            !old.may_pledge_position(next, position, marks.as_ref()),
+            "the grant is unknown"
+        );
     }
     // A node that has only fetched a foreign history file still has its WAL of the earlier timeline.
     assert!(state.may_pledge_position(next, at(old.timeline.0, 100), file(None).as_ref()));
@@ -85,5 +97,8 @@ fn a_recovery_recognizes_a_missed_grant_by_its_mark() {
         at: WallTime(7),
     };
     let marks = [(granted, Some(mark)), (manual, None)].into();
-    assert_eq!(state.granted_among([granted, manual].into(), &marks), [granted].into());
+    assert_eq!(
+        state.granted_among([granted, manual].into(), &marks),
+        [granted].into()
+    );
 }

@@ -63,6 +63,7 @@ mod rejoin;
 mod repairs;
 mod repository_maintenance;
 mod requests;
+mod restart_in_place;
 mod restored_tables;
 mod restored_timelines;
 mod rollouts;

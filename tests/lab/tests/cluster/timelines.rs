@@ -324,7 +324,7 @@ async fn a_follower_of_a_manual_promotion_is_not_taken_for_one_of_the_granted_ti
 
     // Without their agents, one standby is promoted, and the other follows it onto timeline 3.
     for name in [promoted, follower] {
-        cluster.node(name).signal_agent(Signal::SIGSTOP)?;
+        cluster.node(name).signal_agent(Signal::SIGKILL)?;
     }
     sql::query(promoted_at, "SELECT pg_promote()").await?;
     sql::query(
@@ -338,7 +338,7 @@ async fn a_follower_of_a_manual_promotion_is_not_taken_for_one_of_the_granted_ti
     assert_eq!(timeline(server).await?, 3);
 
     for name in [promoted, follower] {
-        cluster.node(name).signal_agent(Signal::SIGCONT)?;
+        cluster.node_mut(name).start().await?;
     }
     write_and_archive(&cluster, 3).await?;
     for node in cluster.data_nodes() {

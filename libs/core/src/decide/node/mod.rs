@@ -1,6 +1,6 @@
 //! Decides the next action for this node's PostgreSQL server.
 //!
-//! There is one way to become primary: a server always starts as a standby, and is promoted under a grant
+//! There is one way to become primary: a server starts as a standby, and is promoted under a grant
 //! ([`primary`]). A server that is found writable without a grant is killed. Every other server follows the lease
 //! holder ([`standby`]), or waits. Before anything else, the lease holder must justify keeping its lease ([`tenure`]).
 //!
@@ -163,6 +163,8 @@ pub struct NodeMemory {
     pub incarnation: u64,
     /// The rolling restart for which this node's server was last started.
     pub restarted_for: Option<RequestId>,
+    /// The switchover for which the primary was restarted within its epoch.
+    pub restarted_in_place: Option<RequestId>,
     /// Whether a server that is running at bootstrap is adopted without a restart.
     pub adopts_running_server: bool,
     /// Whether an operator has requested a reinitialization.
@@ -275,6 +277,13 @@ pub enum NodeAction {
     Restart,
     /// Shuts the server down cleanly and issues the fence receipt.
     Shutdown { epoch: Epoch },
+    /// Shuts the primary down and starts it again under the same lease, for `switchover`. With `conf`, it serves no
+    /// client. Unless the shutdown is clean and the start succeeds, the epoch ends.
+    RestartInPlace {
+        epoch: Epoch,
+        switchover: RequestId,
+        conf: Conf,
+    },
     /// Turns the shutdown in progress into a fast one, without waiting for it.
     HastenShutdown,
     /// Kills a server whose shutdown has stalled.

@@ -10,7 +10,7 @@
 //!
 //! Strings such as `open-the-gate` and `data-is-whole` label decisions and checks, and are part of the public API.
 
-use super::{Conf, Decision, Grant, NodeAction, NodeView, standby, sync, unhealthy};
+use super::{Conf, Decision, Grant, NodeAction, NodeView, restarts, standby, sync, unhealthy};
 use crate::reason::Reason;
 use crate::view::{PrimaryView, Server, ServerPhase, WatchdogState};
 use std::time::Duration;
@@ -207,6 +207,9 @@ fn maintain_primary(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Node
         decision.actions.extend(sync_decision.actions);
         decision.wake_at = sync_decision.wake_at;
         return decision;
+    }
+    if let Some(proposal) = restarts::record_resumption(view, primary) {
+        return Decision::execute("restarted-in-place", proposal);
     }
     // A switchover away from this node begins with a checkpoint, unless that has already completed.
     if let Some(switchover) = view

@@ -2,10 +2,12 @@
 //!
 //! Neither depends on a session with the server, because an operator often requests them when logins fail.
 
-use super::{NodeAction, NodeView, unhealthy};
-use crate::cluster::SwitchoverPhase;
+use super::{Conf, NodeAction, NodeView, unhealthy};
+use crate::cluster::{Command, RestartCommand, SwitchoverPhase};
 use crate::decide::Decision;
-use crate::view::Server;
+use crate::ids::RequestId;
+use crate::time::WallTime;
+use crate::view::{PrimaryView, Server};
 use std::time::Duration;
 
 /// The delay between the starts of a crash-looping server during its restart. The operator is waiting for the outcome.
@@ -21,6 +23,47 @@ pub(super) fn restart_if_due(view: &NodeView<'_>) -> Option<Decision<NodeAction>
     // During a pause, the server would not be started again.
     (is_pending && !has_nothing_to_stop && view.state.pause.is_none())
         .then(|| Decision::execute("restart-as-ordered", NodeAction::Restart))
+}
+
+/// Restarts the primary within its epoch. The lease may expire before the new server exists, and a fence would then miss
+/// it. So it starts with an unsatisfiable synchronous rule and rejects clients, until it is found running under the
+/// lease. See "Restart in place" in `docs/safety.md`.
+pub(super) fn restart_primary(view: &NodeView<'_>, switchover: RequestId) -> Decision<NodeAction> {
+    let conf = Conf {
+        refuse_clients: true,
+        ..view.without_upstream()
+    };
+    let epoch = view.state.epoch;
+    Decision::execute(
+        "restart-in-place",
+        NodeAction::RestartInPlace {
+            epoch,
+            switchover,
+            conf,
+        },
+    )
+}
+
+/// Returns the current switchover if this node has already restarted its primary for it.
+pub(super) fn completed_restart<'a>(view: &'a NodeView<'_>) -> Option<&'a RequestId> {
+    let request = &view.state.restart_in_place(view.me)?.request;
+    view.memory
+        .restarted_in_place
+        .as_ref()
+        .filter(|done| *done == request)
+}
+
+/// Returns the proposal that ends such a switchover, for a primary that accepts writes again.
+pub(super) fn record_resumption(view: &NodeView<'_>, primary: &PrimaryView) -> Option<NodeAction> {
+    let action = RestartCommand::Resumed {
+        switchover: completed_restart(view)?.clone(),
+        lsn: primary.position.lsn,
+    };
+    Some(NodeAction::Propose(Command::Restart {
+        request: None,
+        action,
+        at: WallTime(0),
+    }))
 }
 
 /// Returns whether the rolling restart is at this node. A server that was stopped for it is started again, even if the

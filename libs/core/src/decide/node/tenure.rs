@@ -13,7 +13,8 @@
 use super::stall::STEP_STALL_TIMEOUT;
 use super::successor::{NoSuccessor, successor};
 use super::{Decision, NodeAction, NodeView, fenced, restarts, unhealthy};
-use crate::cluster::{SitePhase, SwitchoverPhase};
+use crate::cluster::SitePhase;
+use crate::ids::RequestId;
 use crate::pg::ControlState;
 use crate::reason::Reason;
 use crate::units::HumanDuration;
@@ -24,6 +25,7 @@ use std::time::Duration;
 const FIRST_COMMIT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// A streaming standby that lags by more bytes than this is still catching up.
 const CATCH_UP_BYTES: u64 = 16 << 20;
+const SWITCHOVER_RULE: &str = "stop-for-switchover";
 
 /// What the lease holder must do with its lease. `rule` is the released ID of the decision.
 pub(super) enum Tenure {
@@ -33,6 +35,8 @@ pub(super) enum Tenure {
         rule: &'static str,
         why: &'static str,
     },
+    /// Restart the server for this switchover, and keep the lease meanwhile.
+    Restart(RequestId),
     /// Kill the server and release the lease. `why` states the cause for the cluster's history.
     Release {
         rule: &'static str,
@@ -55,12 +59,13 @@ pub(super) enum Justification {
 }
 
 impl Tenure {
-    /// Returns the decision that ends the epoch; `None` if the lease is kept.
+    /// Returns the decision that stops the server; `None` if it keeps running.
     pub(super) fn decision(&self, view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
         let epoch = view.state.epoch;
         let mut decision = match self {
             Tenure::Keep(_) => return None,
             Tenure::ShutDown { rule, .. } => Decision::execute(rule, NodeAction::Shutdown { epoch }),
+            Tenure::Restart(switchover) => restarts::restart_primary(view, switchover.clone()),
             Tenure::Release { rule, why } => {
                 let why = why.clone();
                 Decision::execute(rule, NodeAction::Fence { epoch, why })
@@ -77,6 +82,7 @@ impl Tenure {
         match self {
             Tenure::ShutDown { why, .. } => Reason::blocked(ID, *why, ending),
             Tenure::Release { why, .. } => Reason::blocked(ID, why, ending),
+            Tenure::Restart(_) => Reason::passed(ID, "in progress: restarting the primary in place"),
             Tenure::Keep(Justification::Serves) => Reason::passed(ID, "PostgreSQL is serving as the primary"),
             Tenure::Keep(Justification::MayServe) => Reason::passed(
                 ID,
@@ -110,7 +116,7 @@ pub(super) fn assess(view: &NodeView<'_>, operation: Option<&str>) -> Option<Ten
     // The server's state comes first. A health problem may be tolerated, which must not hide a reason to release.
     Some(match operation.map_or_else(|| by_server_state(view), step) {
         kept @ Tenure::Keep(_) => health_problem(view).unwrap_or(kept),
-        ended @ (Tenure::ShutDown { .. } | Tenure::Release { .. }) => ended,
+        ended @ (Tenure::ShutDown { .. } | Tenure::Restart(_) | Tenure::Release { .. }) => ended,
     })
 }
 
@@ -163,9 +169,8 @@ fn requested_release(view: &NodeView<'_>) -> Option<Tenure> {
 /// Stops the primary for a procedure. The shutdown has its own timeout, so the health probes do not interrupt it.
 fn planned_stop(view: &NodeView<'_>, operation: Option<&str>) -> Option<Tenure> {
     let state = &view.state;
-    let is_switchover = state.switchover.as_ref().is_some_and(|running| {
-        (running.from, running.epoch, running.phase) == (view.me, state.epoch, SwitchoverPhase::Stopping)
-    });
+    let is_switchover =
+        state.is_stopped_by_switchover(view.me) && restarts::completed_restart(view).is_none();
     let (rule, why) = if state.restores.running.is_some() {
         (
             "stop-the-primary",
@@ -183,7 +188,7 @@ fn planned_stop(view: &NodeView<'_>, operation: Option<&str>) -> Option<Tenure> 
     } else if state.stopped_by_upgrade().is_some() {
         ("stop-the-primary", "the cluster is stopped for a major upgrade")
     } else if is_switchover && view.has_lease() {
-        ("stop-for-switchover", "the primary is stopped for a switchover")
+        (SWITCHOVER_RULE, "the primary is stopped for a switchover")
     } else {
         return None;
     };
@@ -198,10 +203,19 @@ fn planned_stop(view: &NodeView<'_>, operation: Option<&str>) -> Option<Tenure> 
             Server::Standby(_) | Server::Busy { .. } => false,
             Server::NoData | Server::Unusable { .. } | Server::Down => false,
         };
-    Some(match can_shut_down {
-        true => Tenure::ShutDown { rule, why },
-        false => release("end-the-epoch", why),
-    })
+    // Only a server that is known to be this epoch's primary may start as one again.
+    let is_known_primary = matches!(view.pg.server, Server::Primary(_))
+        && state.promotion.is_some()
+        && state.was_granted_with(view.pg.data)
+        && !view.data_is_damaged();
+    let in_place = state.restart_in_place(view.me);
+    Some(
+        match in_place.filter(|_| rule == SWITCHOVER_RULE && is_known_primary) {
+            _ if !can_shut_down => release("end-the-epoch", why),
+            Some(switchover) => Tenure::Restart(switchover.request.clone()),
+            None => Tenure::ShutDown { rule, why },
+        },
+    )
 }
 
 /// Acts on evidence from the probes that the server serves no client.

@@ -230,7 +230,9 @@ fn is_back(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestart,
     let server = observation(view, node).map(|pg| &pg.server);
     if node == holder {
         // `promotion` is set once the synchronous set has acknowledged the primary's first write.
-        return matches!(server, Some(Server::Primary(_))) && view.state.promotion.is_some();
+        return matches!(server, Some(Server::Primary(_)))
+            && view.state.promotion.is_some()
+            && !view.state.is_stopped_by_switchover(holder);
     }
     // No standby can connect to a primary that refuses logins, so that one restarts next.
     is_standby_in_service(view, node)
@@ -384,7 +386,7 @@ fn next_node(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestar
     let can_restart = |node: &&NodeId| {
         // A standby that is out of service may need its restart to replay that WAL. A delayed one keeps the old values.
         let has_new_settings = !rolling.in_place
-            || has_replayed_epoch_start(view, **node)
+            || has_replayed_restart(view, rolling, **node)
             || is_out_of_service(view, **node)
             || is_delayed(**node);
         view.fresh_report(**node).is_some()
@@ -422,12 +424,14 @@ fn is_out_of_service(view: &CoordinatorView<'_>, node: NodeId) -> bool {
 }
 
 /// Returns whether a standby has replayed the WAL from the primary's restart, which records the lowered parameters. A
-/// standby that restarts earlier starts with the old values. `granted_at` is the primary's WAL position when it was
-/// last made the primary, which an in-place restart does anew.
-fn has_replayed_epoch_start(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+/// standby that restarts earlier starts with the old values. `granted_at` is the position of a primary that
+/// needed a new epoch for its restart.
+fn has_replayed_restart(view: &CoordinatorView<'_>, rolling: &RollingRestart, node: NodeId) -> bool {
     let pg = view.fresh_report(node).and_then(|report| report.pg.as_ref());
     match (pg.map(|pg| &pg.server), view.state.granted_at) {
-        (Some(Server::Standby(standby)), Some(granted)) => standby.replay > granted.lsn,
+        (Some(Server::Standby(standby)), Some(granted)) => {
+            standby.replay > granted.lsn && Some(standby.replay) >= rolling.resumed_at
+        }
         _ => false,
     }
 }
