@@ -23,7 +23,9 @@ mod watch;
 #[path = "consensus_sim/world.rs"]
 mod world;
 
-use world::{Outcome, Plan, run};
+use agent_consensus::RaftTiming;
+use std::time::Duration;
+use world::{ElectionTimes, Outcome, Plan, run, time_elections};
 
 fn env_number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok().and_then(|text| text.parse().ok())
@@ -114,6 +116,24 @@ fn runs_are_deterministic() {
             "the seed must matter"
         );
     }
+}
+
+#[test]
+fn elections_take_one_timeout() {
+    let runs: Vec<ElectionTimes> = (0..100).map(time_elections).collect();
+    // Some messages are slow, so a few elections need a second round.
+    let median = |what: &str, time: fn(&ElectionTimes) -> Duration| {
+        let mut times: Vec<Duration> = runs.iter().map(time).collect();
+        times.sort_unstable();
+        println!(
+            "{what}: median {:?}, 90th percentile {:?}, maximum {:?}",
+            times[50], times[90], times[99]
+        );
+        times[50]
+    };
+    let timing = RaftTiming::LAN;
+    assert!(median("leader crash", |run| run.after_leader_crash) < timing.election_max + timing.election_min);
+    assert!(median("restart of all nodes", |run| run.after_restart_of_all) < timing.election_max);
 }
 
 #[test]

@@ -117,7 +117,7 @@ impl RaftTiming {
             enable_pre_vote: Some(true),
             // Without this, a leader that can send but not receive would keep its followers from ever electing another.
             quorum_loss_probe_interval: Some(ms(self.election_max).saturating_mul(2)),
-            // A restarted leader's state machine may be behind the state that it had exposed, so it must be reelected.
+            // Otherwise a restarted leader raises the term without a pre-vote, and deposes its successor.
             enable_leader_restore: Some(false),
             // A follower whose log has shrunk has lost entries that it acknowledged, which must never be accepted.
             allow_log_reversion: None,

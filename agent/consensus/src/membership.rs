@@ -26,7 +26,8 @@ const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 /// A step that brings the Raft group closer to the replicated member list.
 #[derive(Debug, PartialEq, Eq)]
 enum MembershipStep {
-    /// Complete a change that was left in a joint configuration.
+    /// Complete a change that was left in a joint configuration. Agents up to 0.3.0 use one for every change of the
+    /// voters. Newer agents add or remove a voter with a single entry.
     FinishJointChange,
     /// Remove a node that is no longer a member.
     Remove { node: NodeId },
@@ -343,5 +344,25 @@ pub(super) async fn add_as_leader(
             "request-reused",
             "request ID was already used for a different request",
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Membership;
+    use openraft::membership::{RaftMembership, RaftMembershipEdit};
+
+    #[test]
+    fn empty_change_completes_joint_change_of_older_agent() {
+        let (three, four) = (BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 2, 3, 4]));
+        for (old, new) in [(three.clone(), four.clone()), (four, three)] {
+            let joint = Membership::new_with_defaults(vec![old, new.clone()], []);
+            let finished = ChangeMembers::AddVoterIds(BTreeSet::new()).apply(&joint, true);
+            let finished = finished.expect("a valid change");
+            assert_eq!(*finished.get_joint_config(), [new]);
+            assert_eq!(finished.nodes().count(), 4);
+            assert!(joint.supports_direct_transition_to(&finished));
+        }
     }
 }

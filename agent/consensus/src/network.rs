@@ -1,6 +1,7 @@
 //! Implements openraft's network traits over gRPC.
 
 use super::channels::{CallError, PeerChannels};
+use super::messages;
 use super::state_machine::StateView;
 use super::types::{LogId, RaftNode, RaftTypes, Snapshot, Vote};
 use super::wire::{self, WireError};
@@ -9,8 +10,8 @@ use futures::future::{Either, select};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use proto::peer;
@@ -116,7 +117,7 @@ impl RaftNetworkV2<RaftTypes> for PeerNetwork {
         &mut self,
         rpc: AppendEntriesRequest<RaftTypes>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<RaftTypes>, RPCError<RaftTypes>> {
+    ) -> Result<AppendResult<RaftTypes>, RPCError<RaftTypes>> {
         // A late heartbeat is useless. Entries that a slow disk delays are not, and resending them would only add to
         // its load.
         let deadline = if rpc.entries.is_empty() {
@@ -139,7 +140,7 @@ impl RaftNetworkV2<RaftTypes> for PeerNetwork {
             })
             .await
             .map_err(|error| self.to_rpc_error(RPCTypes::AppendEntries, error))?;
-        decode_append_reply(reply).map_err(decode_error)
+        messages::decode_append_reply(reply, rpc.prev_log_id, rpc.last_log_id()).map_err(decode_error)
     }
 
     async fn vote(
@@ -241,21 +242,9 @@ impl PeerNetwork {
             route: self.route(),
             vote: Some(wire::encode_vote(&rpc.vote)),
             last_log: rpc.last_log_id.as_ref().map(wire::encode_log_id),
-            leadership_transfer: rpc.leadership_transfer,
+            leadership_transfer: rpc.leadership_transfer_from.is_some(),
         }
     }
-}
-
-fn decode_append_reply(reply: peer::AppendReply) -> Result<AppendEntriesResponse<RaftTypes>, WireError> {
-    use peer::append_reply::Outcome;
-    Ok(match wire::required(reply.outcome, "outcome")? {
-        Outcome::Success(_) => AppendEntriesResponse::Success,
-        Outcome::Partial(partial) => {
-            AppendEntriesResponse::PartialSuccess(partial.matching.map(wire::decode_log_id).transpose()?)
-        }
-        Outcome::Conflict(_) => AppendEntriesResponse::Conflict,
-        Outcome::HigherVote(vote) => AppendEntriesResponse::HigherVote(wire::decode_vote(vote)?),
-    })
 }
 
 fn decode_vote_reply(reply: peer::VoteReply) -> Result<VoteResponse<RaftTypes>, WireError> {

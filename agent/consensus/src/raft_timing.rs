@@ -12,10 +12,11 @@ use super::node::{Node, RaftInstance};
 use super::start_error::StartError;
 use super::state_machine::{StateMachine, StateView};
 use super::store::{LogContent, LogStore};
-use super::types::{Payload, Raft};
+use super::types::{Payload, PgctlRaftTypes, Raft};
 use agent_core::cluster::ClusterState;
 use agent_core::ids::NodeId;
 use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -40,6 +41,28 @@ pub(super) fn stored_state(snapshot: &StateView, log: &LogContent) -> Option<Clu
         }
     }
     has_state.then_some(state)
+}
+
+/// Starts a pre-vote if no leader or candidate has contacted this node within `lease` after the start of `raft`.
+///
+/// openraft assumes that a follower has heard from its leader just before it starts. It would therefore wait for the
+/// leader lease and then for an election timeout, which doubles the time to elect a leader after all agents restart.
+/// Only the lease is needed for safety.
+pub async fn campaign_after_start<C: PgctlRaftTypes>(raft: openraft::Raft<C, StateMachine>, lease: Duration) {
+    // The core answers only once it has started, so its lease ends before the sleep does.
+    let Ok(stored_vote) = raft.with_raft_state(|state| *state.vote_ref()).await else {
+        return;
+    };
+    // A node without a committed vote assumes no lease.
+    if !stored_vote.committed {
+        return;
+    }
+    tokio::time::sleep(lease).await;
+    let metrics = raft.metrics().borrow_watched().clone();
+    if metrics.vote == stored_vote && metrics.last_leader_contact.is_none() {
+        // An error means that Raft has stopped, which the supervisor reports.
+        drop(raft.trigger().elect(true).await);
+    }
 }
 
 /// The components needed to start Raft on this node.
@@ -81,6 +104,7 @@ impl Launcher {
         )
         .await
         .map_err(|fatal| StartError::Raft(fatal.into()))?;
+        tokio::spawn(campaign_after_start(raft.clone(), staggered.election_max));
         let instance = RaftInstance {
             raft,
             lease: staggered.election_max,

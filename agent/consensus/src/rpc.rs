@@ -10,6 +10,7 @@ use super::clone_check;
 use super::context::RpcContext;
 use super::identity::{FORMAT, Identity, IdentityError};
 use super::membership;
+use super::messages;
 use super::node::{Node, ProposalFailure};
 use super::removal;
 use super::types::{RaftTypes, Vote};
@@ -17,10 +18,7 @@ use super::wire::{self, WireError};
 use agent_core::cluster::{Applied, Member};
 use agent_core::ids::NodeId;
 use openraft::errors::RaftError;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest,
-    VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderError, TransferLeaderRequest, VoteResponse};
 use proto::peer;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -274,18 +272,8 @@ impl RaftRpc {
                 .map_err(|error| reject_undecodable(&node, request.route.as_ref(), &vote, error))?,
             leader_commit: request.leader_commit.map(wire::decode_log_id).transpose()?,
         };
-        use peer::append_reply::Outcome;
-        let outcome = match node.raft().append_entries(rpc).await.map_err(stopped_status)? {
-            AppendEntriesResponse::Success => Outcome::Success(peer::Done {}),
-            AppendEntriesResponse::PartialSuccess(matching) => Outcome::Partial(peer::PartialSuccess {
-                matching: matching.as_ref().map(wire::encode_log_id),
-            }),
-            AppendEntriesResponse::Conflict => Outcome::Conflict(peer::Done {}),
-            AppendEntriesResponse::HigherVote(vote) => Outcome::HigherVote(wire::encode_vote(&vote)),
-        };
-        Ok(peer::AppendReply {
-            outcome: Some(outcome),
-        })
+        let result = node.raft().append_entries(rpc).await.map_err(stopped_status)?;
+        Ok(messages::encode_append_reply(&result))
     }
 
     /// Handles a vote request. Fails like [`RaftRpc::handle_append`].
@@ -294,7 +282,7 @@ impl RaftRpc {
         check_writable(&node)?;
         let reply = node
             .raft()
-            .vote(decode_vote_request(request)?)
+            .vote(messages::decode_vote_request(&request, node.metrics().vote)?)
             .await
             .map_err(stopped_status)?;
         Ok(encode_vote_reply(&reply))
@@ -306,7 +294,7 @@ impl RaftRpc {
         check_writable(&node)?;
         let reply = node
             .raft()
-            .pre_vote(decode_vote_request(request)?)
+            .pre_vote(messages::decode_vote_request(&request, node.metrics().vote)?)
             .await
             .map_err(stopped_status)?;
         Ok(encode_vote_reply(&reply))
@@ -452,14 +440,6 @@ fn reject_undecodable(node: &Node, route: Option<&peer::Route>, vote: &Vote, err
 
 fn stopped_status(error: RaftError<RaftTypes>) -> Status {
     Status::unavailable(format!("Raft has stopped on this node: {error}"))
-}
-
-fn decode_vote_request(request: peer::VoteRequest) -> Result<VoteRequest<RaftTypes>, WireError> {
-    Ok(VoteRequest {
-        vote: wire::decode_vote(wire::required(request.vote, "vote")?)?,
-        last_log_id: request.last_log.map(wire::decode_log_id).transpose()?,
-        leadership_transfer: request.leadership_transfer,
-    })
 }
 
 fn encode_vote_reply(reply: &VoteResponse<RaftTypes>) -> peer::VoteReply {

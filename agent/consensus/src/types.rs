@@ -2,7 +2,7 @@
 
 use agent_core::cluster::{Applied, Command, Rejected};
 use agent_core::ids::NodeId;
-use openraft::RaftTypeConfig;
+use openraft::{ChangeMembers, RaftTypeConfig};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -13,17 +13,17 @@ pub type LogId = openraft::LogId<LeaderId>;
 /// A node's persistent vote.
 pub type Vote = openraft::impls::Vote<LeaderId>;
 /// The content of an entry: a command, a membership, or nothing.
-pub type Payload = openraft::EntryPayload<Proposal, u64, RaftNode>;
+pub type Payload = openraft::EntryPayload<Proposal, Membership>;
 /// One entry of the log.
 pub type Entry = openraft::Entry<LeaderId, Payload>;
 /// The voters and learners of the Raft group.
 pub type Membership = openraft::Membership<u64, RaftNode>;
 /// A membership and the entry that holds it.
-pub type StoredMembership = openraft::StoredMembership<LeaderId, u64, RaftNode>;
+pub type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
 /// The last entry and the membership that a snapshot covers.
-pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, u64, RaftNode>;
+pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, Membership>;
 /// The replicated state as JSON, with its metadata.
-pub type Snapshot = openraft::Snapshot<LeaderId, u64, RaftNode, Vec<u8>>;
+pub type Snapshot = openraft::Snapshot<LeaderId, Membership, Vec<u8>>;
 
 openraft::declare_raft_types!(
     /// The types with which the agent runs Raft.
@@ -53,6 +53,8 @@ pub trait PgctlRaftTypes:
         Term = u64,
         LeaderId = LeaderId,
         Vote = Vote,
+        Membership = Membership,
+        MembershipEdit = ChangeMembers<u64, RaftNode>,
         Payload = Payload,
         Entry = Entry,
     >
@@ -68,6 +70,8 @@ impl<C> PgctlRaftTypes for C where
             Term = u64,
             LeaderId = LeaderId,
             Vote = Vote,
+            Membership = Membership,
+            MembershipEdit = ChangeMembers<u64, RaftNode>,
             Payload = Payload,
             Entry = Entry,
         >

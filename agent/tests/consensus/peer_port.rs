@@ -175,10 +175,24 @@ async fn live_leader_blocks_votes_except_for_transfer() {
         assert!(!reply.granted && reply.vote.expect("a vote").term < 1_000);
         assert!(handle.leads());
     }
-    // A leadership transfer is exempt.
-    let transfer = peer::VoteRequest {
+    // A leadership transfer is exempt, but only for the term after the leader's.
+    let unrelated = peer::VoteRequest {
         leadership_transfer: true,
         ..request
+    };
+    let reply = client
+        .request_vote(unrelated.clone())
+        .await
+        .expect("an answer")
+        .into_inner();
+    assert!(!reply.granted && handle.leads(), "{reply:?}");
+    let vote = peer::Vote {
+        term: reply.vote.expect("a vote").term + 1,
+        ..vote
+    };
+    let transfer = peer::VoteRequest {
+        vote: Some(vote),
+        ..unrelated
     };
     let reply = client
         .request_vote(transfer)

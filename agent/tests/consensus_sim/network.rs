@@ -7,7 +7,7 @@ use futures::future::{Either, select};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{RPCTypes, RaftNetworkFactory, RaftNetworkV2};
@@ -151,7 +151,7 @@ impl RaftNetworkV2<SimTypes> for SimLink {
         &mut self,
         rpc: AppendEntriesRequest<SimTypes>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<SimTypes>, RPCError<SimTypes>> {
+    ) -> Result<AppendResult<SimTypes>, RPCError<SimTypes>> {
         // A heartbeat has no entries, and uses the timeout that Raft suggests (`soft_ttl`). Entries get a full second.
         let deadline = if rpc.entries.is_empty() {
             option.soft_ttl()
@@ -159,7 +159,12 @@ impl RaftNetworkV2<SimTypes> for SimLink {
             Duration::from_secs(1)
         };
         self.call(RPCTypes::AppendEntries, deadline, |raft| async move {
-            raft.append_entries(rpc).await.ok()
+            let mut result = raft.append_entries(rpc).await.ok()?;
+            // The agents' messages have no conflict hint.
+            if let Err(AppendError::Conflict { hint, .. }) = &mut result {
+                *hint = None;
+            }
+            Some(result)
         })
         .await
     }
@@ -180,7 +185,7 @@ impl RaftNetworkV2<SimTypes> for SimLink {
         rpc: VoteRequest<SimTypes>,
         option: RPCOption,
     ) -> Result<VoteResponse<SimTypes>, RPCError<SimTypes>> {
-        self.call(RPCTypes::Vote, option.soft_ttl(), |raft| async move {
+        self.call(RPCTypes::PreVote, option.soft_ttl(), |raft| async move {
             raft.pre_vote(rpc).await.ok()
         })
         .await

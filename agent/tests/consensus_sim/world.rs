@@ -8,7 +8,7 @@ use super::network::{SimLink, SimNetwork};
 use super::runtime::{SimRaft, SimRuntime, SimTypes, Tasks, seeded};
 use agent_consensus::store::LogStore;
 use agent_consensus::types::{LeaderId, Proposal, RaftNode};
-use agent_consensus::{RaftTiming, StateMachine, StateView};
+use agent_consensus::{RaftTiming, StateMachine, StateView, campaign_after_start};
 use agent_core::cluster::{ClusterState, Command};
 use agent_core::ids::NodeId;
 use agent_core::time::WallTime;
@@ -61,18 +61,53 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs one seed on this thread.
 pub fn run(seed: u64, plan: Plan) -> Outcome {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .build()
-        .expect("a runtime");
-    runtime.block_on(seeded(seed, async move {
+    simulate(seed, async move {
         let mut world = World::new(seed, plan);
         world.bootstrap().await;
         world.inject_faults().await;
         world.heal().await;
         world.outcome()
-    }))
+    })
+}
+
+/// The simulated time that a healthy group of three needs to elect a leader.
+pub struct ElectionTimes {
+    pub after_leader_crash: Duration,
+    pub after_restart_of_all: Duration,
+}
+
+/// Measures the elections of one seed.
+pub fn time_elections(seed: u64) -> ElectionTimes {
+    simulate(seed, async move {
+        let mut world = World::new(seed, Plan::default());
+        world.bootstrap().await;
+        let (leader, _) = world.wait_for_leader().await;
+        sleep(world.random.between_ms(1_000, 2_000)).await;
+        world.crash(leader);
+        let (_, after_leader_crash) = world.wait_for_leader().await;
+        world.start(leader).await;
+        sleep(world.random.between_ms(1_000, 2_000)).await;
+        for node in 1..=world.plan.nodes {
+            world.crash(node);
+        }
+        for node in 1..=world.plan.nodes {
+            world.start(node).await;
+        }
+        let (_, after_restart_of_all) = world.wait_for_leader().await;
+        ElectionTimes {
+            after_leader_crash,
+            after_restart_of_all,
+        }
+    })
+}
+
+fn simulate<T>(seed: u64, scenario: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .expect("a runtime");
+    runtime.block_on(seeded(seed, scenario))
 }
 
 /// The state of one run. Its maps are keyed by node number, unless stated otherwise.
@@ -167,6 +202,7 @@ impl World {
                 .raft_config("sim")
                 .expect("sound")
         };
+        let lease = Duration::from_millis(config.election_timeout_max);
         let link = SimLink {
             network: self.network.clone(),
             me: node,
@@ -187,7 +223,8 @@ impl World {
                         }
                     }
                 });
-                SimRaft::new(node, Arc::new(config), link, store, machine).await
+                let started = SimRaft::new(node, Arc::new(config), link, store, machine).await;
+                started.inspect(|raft| drop(SimRuntime::spawn(campaign_after_start(raft.clone(), lease))))
             })
             .await;
         match started {
@@ -196,6 +233,18 @@ impl World {
                 self.running.insert(node, Running { raft, view, tasks });
             }
             Err(error) => self.violation(format!("node {node} does not start again: {error}")),
+        }
+    }
+
+    /// Returns the leader, and the time until there was one.
+    async fn wait_for_leader(&self) -> (u64, Duration) {
+        let start = Instant::now();
+        loop {
+            if let Some((node, _)) = self.running.iter().find(|(_, running)| running.raft.is_leader()) {
+                return (*node, start.elapsed());
+            }
+            assert!(start.elapsed() < RECOVERY_TIMEOUT, "no leader was elected");
+            sleep(Duration::from_millis(5)).await;
         }
     }
 
