@@ -133,18 +133,21 @@ pub enum Mutant {
 }
 
 impl Mutant {
-    /// Mutants that random runs trigger too rarely. Unit tests of the voter and of `apply` cover each of these rules
-    /// instead.
+    /// Mutants that random runs trigger too rarely. Unit tests cover each of these rules instead.
     ///
     /// The first two need an agent to issue a receipt, restart, and obtain a lease in the same epoch. A server that was
     /// promoted in an epoch is fenced before it is promoted again. So the agent must fence between its grant and its
     /// promotion, and after the restart it must obtain its lease before any node acts on the receipt.
     ///
     /// The third needs two concurrent grants, both to nodes that pass every other promotion check.
-    pub const RARE: [Mutant; 3] = [
+    ///
+    /// The fourth needs a node on a manual promotion's timeline that misses one grant entirely, and pledges to the next
+    /// before it receives the state.
+    pub const RARE: [Mutant; 4] = [
         Mutant::ReceiptEndsQuarantine,
         Mutant::ReceiptCoversLaterIncarnations,
         Mutant::EpochWithoutCompare,
+        Mutant::PledgeTrustsOldState,
     ];
 
     /// Mutants that must be caught without the faults in `Fault::DEEP`, which affect disks, timelines and addresses.
@@ -193,7 +196,7 @@ impl Mutant {
     ];
 
     /// Mutants whose runs include the faults in `Fault::DEEP`.
-    pub const DEEP: [Mutant; 13] = [
+    pub const DEEP: [Mutant; 12] = [
         Mutant::DataIdentifiedByNode,
         Mutant::DivergedDataCounts,
         Mutant::FencedOnceIsEnough,
@@ -206,7 +209,6 @@ impl Mutant {
         Mutant::PromotesReplacedData,
         Mutant::DivergedByStaleState,
         Mutant::ForeignTimelineFollowed,
-        Mutant::PledgeTrustsOldState,
     ];
 
     /// Returns a seed known to catch a mutant that few seeds catch. It is tried first. The full search is needed only
