@@ -78,13 +78,13 @@ jepsen-bites: deps ## Disable each safety rule and check that the fault suite fa
 	    --target-dir target/sabotage && tests/jepsen-style/bites
 
 .PHONY: bench-failover
-bench-failover: ## Compare failover with Patroni and bare PostgreSQL; ROUNDS=30; writes bench/results/failover.json
+bench-failover: ## Compare failover, idle cost and throughput with Patroni and bare PostgreSQL; RUNS=2 ROUNDS=15; writes bench/results/failover.json
 	@scripts/install-deps bench
 	@$(MAKE) --no-print-directory build
 	@servers=$$(scripts/test-servers) && patroni=$$(scripts/patroni-venv target/patroni) && \
 	  cargo build --release --locked --package bench-cluster --bin bench-failover && \
 	  PGCTL_TEST_PG_BINDIRS=$$servers target/release/bench-failover --patroni "$$patroni" \
-	    --runs $(or $(RUNS),1) --rounds $(or $(ROUNDS),30) $(BENCH_ARGS)
+	    --runs $(or $(RUNS),2) --rounds $(or $(ROUNDS),15) $(BENCH_ARGS)
 
 .PHONY: bench-backup
 bench-backup: deps ## Compare backup and restore with pgBackRest; GB=10 FILES=100000; writes bench/results/backup-scale.json

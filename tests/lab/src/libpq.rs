@@ -74,6 +74,7 @@ impl Connection {
         match target {
             Target::Hosts(servers) => connect(servers, "read-write").await,
             Target::One(server) => connect(&[*server], "any").await,
+            Target::Dsn(dsn) => Connection::connect(format!("{dsn} {}", login(application))).await,
             Target::AcrossUpgrade(servers) => {
                 // Try all servers concurrently, each on its own, and use the first writable one.
                 let attempts = servers
@@ -165,14 +166,18 @@ impl Drop for Connection {
 fn conninfo(servers: &[SocketAddr], attributes: &str, application: &str, timeout: Duration) -> String {
     assert!(!servers.is_empty(), "libpq would connect to its default socket");
     let list = |part: fn(&SocketAddr) -> String| servers.iter().map(part).collect::<Vec<_>>().join(",");
-    // GSSAPI is off because the Kerberos library aborts if a thread uses it while the process exits.
     format!(
-        "host={} port={} target_session_attrs={attributes} connect_timeout={} \
-         user=postgres dbname=postgres application_name={application} gssencmode=disable",
+        "host={} port={} target_session_attrs={attributes} connect_timeout={} {}",
         list(|server| server.ip().to_string()),
         list(|server| server.port().to_string()),
         timeout.as_secs().max(2),
+        login(application),
     )
+}
+
+fn login(application: &str) -> String {
+    // GSSAPI is off because the Kerberos library aborts if a thread uses it while the process exits.
+    format!("user=postgres dbname=postgres application_name={application} gssencmode=disable")
 }
 
 /// A `PGconn`, confined to the thread that created it.

@@ -32,6 +32,8 @@ pub enum Target {
     /// work during an upgrade: the inactive cluster rejects clients in `pg_hba.conf`, and libpq then tries no further
     /// host.
     AcrossUpgrade(Vec<SocketAddr>),
+    /// A keyword/value connection string without a user or database, such as the output of `pgctl dsn`.
+    Dsn(String),
 }
 
 /// The clients' settings.

@@ -20,6 +20,7 @@ pub struct Bare {
     lab: Lab,
     bin_dir: PathBuf,
     wal_level: &'static str,
+    tls: bool,
     hosts: Vec<Host>,
     primary: usize,
     /// Each node's `postgres` process, if it was started.
@@ -33,6 +34,7 @@ impl Bare {
             lab: lab.clone(),
             bin_dir: setup.postgres.clone(),
             wal_level: setup.wal_level,
+            tls: setup.tls,
             primary: 0,
             hosts: hosts.collect::<Result<_>>()?,
             servers: (0..setup.data_nodes).map(|_| None).collect(),
@@ -63,6 +65,19 @@ impl Bare {
         self.hosts[node]
             .output(self.lab.servers_run_as(), &program, &args)
             .map(drop)
+    }
+
+    /// Turns TLS on with a self-signed certificate. Clients and standbys prefer TLS by default.
+    fn enable_tls(&self, node: usize) -> Result<()> {
+        let file = |name: &str| self.data_dir(node).join(name).display().to_string();
+        let (key, certificate) = (file("server.key"), file("server.crt"));
+        let request = "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=bench";
+        let args: Vec<&str> = request
+            .split(' ')
+            .chain(["-keyout", &key, "-out", &certificate])
+            .collect();
+        self.hosts[node].output(self.lab.servers_run_as(), Path::new("openssl"), &args)?;
+        append(&self.data_dir(node).join("postgresql.conf"), "ssl = on\n")
     }
 
     async fn start_server(&mut self, node: usize) -> Result<()> {
@@ -163,6 +178,9 @@ impl System for Bare {
             &self.data_dir(0).join("pg_hba.conf"),
             "host all all all trust\nhost replication all all trust\n",
         )?;
+        if self.tls {
+            self.enable_tls(0)?;
+        }
         self.start_server(0).await?;
         for node in 1..self.hosts.len() {
             self.reinitialize_standby(node, 0).await?;
@@ -231,6 +249,10 @@ impl System for Bare {
     /// There is no consensus store, such as etcd.
     fn store_pids(&self) -> Vec<i32> {
         Vec::new()
+    }
+
+    fn server_logs(&self, node: usize) -> Vec<PathBuf> {
+        vec![self.log(node)]
     }
 
     fn logs(&self) -> String {

@@ -46,15 +46,19 @@ impl Clients {
         .await
     }
 
-    /// Stops the clients, and merges their acknowledged writes and those with an unknown outcome into one history.
+    /// Stops the clients, and returns their merged history.
     pub async fn stop(self) -> Result<History> {
-        let mut histories = futures::future::join_all(self.0.into_iter().map(Writer::stop)).await;
-        let mut all = histories.pop().context("there are no servers")?;
-        for history in histories {
-            all.acks.extend(history.acks);
-            all.unknown.extend(history.unknown);
-        }
-        all.acks.sort_by_key(|ack| ack.acked);
-        Ok(all)
+        merge(futures::future::join_all(self.0.into_iter().map(Writer::stop)).await)
     }
+}
+
+/// Merges the acknowledged writes and those with an unknown outcome into one history.
+pub fn merge(mut histories: Vec<History>) -> Result<History> {
+    let mut all = histories.pop().context("there are no clients")?;
+    for history in histories {
+        all.acks.extend(history.acks);
+        all.unknown.extend(history.unknown);
+    }
+    all.acks.sort_by_key(|ack| ack.acked);
+    Ok(all)
 }

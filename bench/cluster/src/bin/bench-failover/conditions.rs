@@ -27,6 +27,10 @@ pub struct Conditions {
     pub runs: u32,
     /// Rounds of each scenario in each run.
     pub rounds: u32,
+    /// Rounds of the faults other than a power loss, if they are not a third of `rounds`.
+    pub other_rounds: Option<u32>,
+    /// The number of runs that include Patroni, if not all do.
+    pub patroni_runs: Option<u32>,
     /// Patroni's rounds, if they differ.
     pub patroni_rounds: Option<u32>,
     /// The target rate of the background pgbench load, or null if there was none.
@@ -58,6 +62,8 @@ impl Conditions {
             etcd: patroni.and_then(|_| version(Path::new("/usr/bin/etcd"))),
             runs,
             rounds: 1,
+            other_rounds: None,
+            patroni_runs: None,
             patroni_rounds: None,
             pgbench_per_second: None,
         }

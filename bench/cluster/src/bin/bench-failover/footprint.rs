@@ -1,77 +1,101 @@
-//! Measures the memory and CPU usage of idle agents for the failover benchmark. The "store" is a separate consensus
-//! service, such as Patroni's etcd.
+//! Measures what an idle cluster costs: memory, CPU time and server log. The "store" is a separate consensus service,
+//! such as Patroni's etcd.
 
-use std::collections::BTreeMap;
+use std::fs;
 use std::time::Duration;
 
 use anyhow::Result;
 use lab::Mono;
 use lab::processes::Footprint;
 
+use crate::cpu::{self, NodeCpu};
 use crate::sample::{Samples, median};
 use crate::system::System;
 
-/// The length of the idle period to measure. It covers two of Patroni's 10 s loops, and makes the kernel's 10 ms
-/// accounting granularity negligible.
-const IDLE: Duration = Duration::from_secs(25);
+pub const SERVER_CPU: &str = "server processor, idle";
 const MIB: f64 = 1024.0 * 1024.0;
+const DAY: Duration = Duration::from_secs(86_400);
+/// The wait before the measurement, which keeps the work that follows a bootstrap or a reload out of it.
+const WARMUP: Duration = Duration::from_secs(5);
 
-/// Measures memory and CPU time over [`IDLE`].
+/// Measures the cluster for `duration`, with connection logging on.
 ///
 /// # Errors
 ///
 /// Fails if an agent exits during the measurement.
-pub async fn measure<S: System>(system: &S, samples: &mut Samples) -> Result<()> {
-    let nodes = system.health().len();
-    let agents: Vec<Vec<i32>> = (0..nodes).map(|node| system.agent_pids(node)).collect();
+pub async fn measure<S: System>(system: &S, duration: Duration, samples: &mut Samples) -> Result<()> {
+    set_connection_logging(system, "on").await?;
+    tokio::time::sleep(WARMUP).await;
+    let measured = measure_idle(system, duration, samples).await;
+    set_connection_logging(system, "off").await?;
+    measured
+}
+
+async fn set_connection_logging<S: System>(system: &S, value: &str) -> Result<()> {
+    system.set_parameter("log_connections", value).await?;
+    system.set_parameter("log_disconnections", value).await
+}
+
+async fn measure_idle<S: System>(system: &S, duration: Duration, samples: &mut Samples) -> Result<()> {
+    let nodes = 0..system.servers().len();
+    let agents: Vec<Vec<i32>> = nodes.clone().map(|node| system.agent_pids(node)).collect();
     let store = system.store_pids();
-    let cpu = |pids: &[i32]| -> Result<BTreeMap<i32, u64>> {
-        pids.iter()
-            .map(|pid| Ok((*pid, Footprint::read(*pid)?.cpu_ms)))
-            .collect()
-    };
-    let all_pids: Vec<i32> = agents.iter().flatten().chain(&store).copied().collect();
-    let (started, before) = (Mono::now(), cpu(&all_pids)?);
-    tokio::time::sleep(IDLE).await;
-    let (after, elapsed) = (cpu(&all_pids)?, Mono::now().since(started).as_secs_f64() * 1000.0);
-    // Returns the CPU usage of the processes, in percent of one core.
-    let cpu_percent = |pids: &[i32]| -> f64 {
-        let ms = pids
-            .iter()
-            .map(|pid| after[pid].saturating_sub(before[pid]) as f64);
-        100.0 * ms.sum::<f64>() / elapsed
-    };
-    // Returns their resident (RSS) and proportional (PSS) memory, in MiB.
-    let memory = |pids: &[i32]| -> Result<(f64, f64)> {
-        let footprints: Result<Vec<Footprint>> = pids.iter().map(|pid| Footprint::read(*pid)).collect();
-        let footprints = footprints?;
-        let sum =
-            |field: fn(&Footprint) -> u64| footprints.iter().map(|f| field(f) as f64).sum::<f64>() / MIB;
-        Ok((sum(|f| f.rss_bytes), sum(|f| f.pss_bytes)))
-    };
-    let per_node: Result<Vec<(f64, f64)>> = agents.iter().map(|pids| memory(pids)).collect();
-    let per_node = per_node?;
-    let median_of = |values: Vec<f64>| median(&values);
+    let logs_before: Vec<usize> = nodes.map(|node| server_log_bytes(system, node)).collect();
+    let (started, cpu_before, store_before) = (Mono::now(), cpu::read(system)?, cpu::of_processes(&store)?);
+    tokio::time::sleep(duration).await;
+    let used = cpu::since(system, &cpu_before)?;
+    let elapsed = Mono::now().since(started);
+    let percent = |time: Duration| 100.0 * time.div_duration_f64(elapsed);
+    let percents =
+        |part: fn(&NodeCpu) -> Duration| -> Vec<f64> { used.iter().map(part).map(percent).collect() };
+
+    if agents.iter().any(|pids| !pids.is_empty()) {
+        let per_node: Result<Vec<(f64, f64)>> = agents.iter().map(|pids| memory(pids)).collect();
+        let (resident, proportional): (Vec<f64>, Vec<f64>) = per_node?.into_iter().unzip();
+        samples.add("agent memory, resident", "MiB", median(&resident));
+        samples.add("agent memory, proportional", "MiB", median(&proportional));
+        let agent_cpu = percents(|node| node.agent);
+        samples.add("agent processor, idle", "% of a core", median(&agent_cpu));
+        let busiest = agent_cpu.into_iter().fold(0.0, f64::max);
+        samples.add("agent processor, idle, busiest node", "% of a core", busiest);
+    }
+    samples.add(SERVER_CPU, "% of a core", median(&percents(|node| node.server)));
+    let logged = logs_before.iter().enumerate();
+    let logged = logged.map(|(node, before)| server_log_bytes(system, node).saturating_sub(*before));
+    let per_day = logged.max().unwrap_or(0) as f64 * DAY.div_duration_f64(elapsed);
     samples.add(
-        "agent memory, resident",
-        "MiB",
-        median_of(per_node.iter().map(|m| m.0).collect()),
-    );
-    samples.add(
-        "agent memory, proportional",
-        "MiB",
-        median_of(per_node.iter().map(|m| m.1).collect()),
-    );
-    samples.add(
-        "agent processor, idle",
-        "% of a core",
-        median_of(agents.iter().map(|pids| cpu_percent(pids)).collect()),
+        "server log, idle, with connection logging",
+        "MB a day",
+        per_day / 1e6,
     );
     if !store.is_empty() {
+        let store_cpu = cpu::of_processes(&store)?.saturating_sub(store_before);
         let (resident, proportional) = memory(&store)?;
         samples.add("store memory, resident", "MiB", resident);
         samples.add("store memory, proportional", "MiB", proportional);
-        samples.add("store processor, idle", "% of a core", cpu_percent(&store));
+        samples.add("store processor, idle", "% of a core", percent(store_cpu));
     }
     Ok(())
+}
+
+/// Returns the resident (RSS) and proportional (PSS) memory of the processes, in MiB.
+fn memory(pids: &[i32]) -> Result<(f64, f64)> {
+    let footprints: Result<Vec<Footprint>> = pids.iter().map(|pid| Footprint::read(*pid)).collect();
+    let footprints = footprints?;
+    let sum = |field: fn(&Footprint) -> u64| footprints.iter().map(|f| field(f) as f64).sum::<f64>() / MIB;
+    Ok((sum(|f| f.rss_bytes), sum(|f| f.pss_bytes)))
+}
+
+/// Returns the size of the server's messages. Patroni logs to the same file, but only PostgreSQL puts two spaces after
+/// the severity.
+fn server_log_bytes<S: System>(system: &S, node: usize) -> usize {
+    let size = |text: String| -> usize {
+        let lines = text.split_inclusive('\n');
+        lines.filter(|line| line.contains(":  ")).map(str::len).sum()
+    };
+    let files = system.server_logs(node).into_iter();
+    files
+        .filter_map(|file| fs::read_to_string(file).ok())
+        .map(size)
+        .sum()
 }

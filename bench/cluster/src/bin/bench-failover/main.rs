@@ -1,15 +1,17 @@
-//! `make bench-failover`: runs pgctl and Patroni in turn through the same faults, with the same machine, servers and
-//! clients. See `bench/README.md` for the method.
+//! `make bench-failover`: runs pgctl, Patroni and bare PostgreSQL in turn through the same faults and loads, with the
+//! same machine, servers and clients. See `bench/README.md` for the method.
 
 #![allow(
     clippy::print_stdout,
     reason = "the table on standard output is what this program is for"
 )]
 
+mod application;
 mod bare;
 mod busy;
 mod clients;
 mod conditions;
+mod cpu;
 mod footprint;
 mod health_load;
 mod patroni;
@@ -19,6 +21,7 @@ mod report;
 mod sample;
 mod scenarios;
 mod system;
+mod throughput;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -36,18 +39,18 @@ use crate::sample::Samples;
 use crate::scenarios::{Plan, Scenario};
 use crate::system::{Setup, System};
 
-/// Compares failover and switchover with Patroni.
+/// Compares failover, switchover, idle cost and throughput with Patroni and bare PostgreSQL.
 #[derive(Parser)]
 struct Args {
     /// Number of runs; the report shows medians.
-    #[arg(long, default_value_t = 1)]
+    #[arg(long, default_value_t = 2)]
     runs: u32,
-    /// Systems to measure, in this order in each run.
+    /// Systems to measure, in this order in the first run. Every second run reverses the order.
     #[arg(
         long,
         value_delimiter = ',',
         value_enum,
-        default_value = "pgctl,pgctl-fastest,bare,patroni"
+        default_value = "pgctl,bare,bare-tls,pgctl-archive,pgctl-fastest,patroni"
     )]
     systems: Vec<SystemKind>,
     /// Scenarios to run.
@@ -65,12 +68,24 @@ struct Args {
     /// How long a healthy cluster runs undisturbed before each fault, in seconds.
     #[arg(long, default_value_t = 2)]
     settle: u64,
-    /// Number of power failures of the primary per cluster; the other faults are repeated a third as often.
-    #[arg(long, default_value_t = 30)]
+    /// Number of power failures of the primary in each run.
+    #[arg(long, default_value_t = 15)]
     rounds: u32,
+    /// Number of each other fault in each run (default: a third of --rounds).
+    #[arg(long)]
+    other_rounds: Option<u32>,
     /// Number of rounds for Patroni, whose failovers take most of the time (default: --rounds).
     #[arg(long)]
     patroni_rounds: Option<u32>,
+    /// Number of runs that include Patroni (default: all).
+    #[arg(long)]
+    patroni_runs: Option<u32>,
+    /// How long to measure an idle cluster, in seconds.
+    #[arg(long, default_value_t = 25)]
+    idle_for: u64,
+    /// Length of each of the six throughput samples per system and run, in seconds.
+    #[arg(long, default_value_t = 10)]
+    throughput_for: u32,
     /// Run pgbench concurrently with the measured clients, at this many transactions per second.
     #[arg(long)]
     pgbench: Option<u32>,
@@ -90,6 +105,10 @@ enum SystemKind {
     PgctlOpen,
     /// PostgreSQL without a manager, with a scripted change of primary.
     Bare,
+    /// PostgreSQL without a manager, with TLS; only for the throughput scenario.
+    BareTls,
+    /// pgctl with a backup repository; only for the throughput scenario.
+    PgctlArchive,
     /// pgctl with the profile `lan-fastest`.
     PgctlFastest,
     /// pgctl with the profile `lan-fast`.
@@ -98,6 +117,24 @@ enum SystemKind {
     PgctlWan,
     /// Patroni with the smallest values that it accepts: ttl 20, loop_wait 1, retry_timeout 3.
     PatroniTight,
+}
+
+/// A group of scenarios that share one cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Section {
+    ThreeNodes,
+    TwoNodes,
+    Throughput,
+}
+
+impl Section {
+    fn of(scenario: Scenario) -> Section {
+        match scenario {
+            Scenario::SilentStandby => Section::TwoNodes,
+            Scenario::Throughput => Section::Throughput,
+            _ => Section::ThreeNodes,
+        }
+    }
 }
 
 #[tokio::main]
@@ -136,27 +173,37 @@ async fn compare(args: &Args) -> Result<()> {
     let mut conditions = conditions::Conditions::detect(&postgres, patroni.as_deref(), args.runs);
     conditions.rounds = args.rounds;
     conditions.patroni_rounds = args.patroni_rounds;
+    conditions.other_rounds = args.other_rounds;
+    conditions.patroni_runs = args.patroni_runs;
     conditions.pgbench_per_second = args.pgbench;
     let mut samples = Samples::default();
     for run in 1..=args.runs {
-        for kind in &args.systems {
-            eprintln!("== run {run} of {}: {}", args.runs, kind.label());
-            // Each system gets two clusters, because the silent-standby scenario needs two data nodes instead of three.
-            // The busy scenario has a logical replication consumer, so it needs `wal_level = logical`.
-            for data_nodes in [3, 2] {
+        let mut systems = args.systems.clone();
+        systems.retain(|kind| !kind.is_patroni() || args.patroni_runs.is_none_or(|runs| run <= runs));
+        if run.is_multiple_of(2) {
+            systems.reverse();
+        }
+        // All systems complete a section before the next begins, so that compared figures are close in time.
+        for section in [Section::ThreeNodes, Section::TwoNodes, Section::Throughput] {
+            for &kind in &systems {
+                let mut scenarios = args.scenarios.clone();
+                scenarios.retain(|scenario| Section::of(*scenario) == section && kind.supports(*scenario));
+                if scenarios.is_empty() {
+                    continue;
+                }
+                eprintln!("== run {run} of {}: {}, {section:?}", args.runs, kind.label());
+                // The busy scenario has a logical replication consumer.
+                let is_logical = section != Section::Throughput && args.scenarios.contains(&Scenario::Busy);
                 let setup = Setup {
                     postgres: postgres.clone(),
-                    wal_level: if args.scenarios.contains(&Scenario::Busy) {
-                        "logical"
-                    } else {
-                        "replica"
-                    },
-                    data_nodes,
+                    wal_level: if is_logical { "logical" } else { "replica" },
+                    data_nodes: if section == Section::TwoNodes { 2 } else { 3 },
+                    tls: kind.uses_tls(),
                 };
-                measure(*kind, args, &setup, patroni.as_deref(), &mut samples).await?;
+                measure(kind, args, scenarios, &setup, patroni.as_deref(), &mut samples).await?;
+                // Write after each cluster, so that an interrupted comparison keeps its results.
+                report::write(&args.out, &conditions, &samples)?;
             }
-            // Write after each system, so that an interrupted comparison keeps its results.
-            report::write(&args.out, &conditions, &samples)?;
         }
     }
     report::print(&samples);
@@ -164,41 +211,42 @@ async fn compare(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Runs the scenarios that apply to this system with this number of data nodes.
+/// Runs the scenarios on a new cluster.
 async fn measure(
     kind: SystemKind,
     args: &Args,
+    scenarios: Vec<Scenario>,
     setup: &Setup,
     patroni: Option<&Path>,
     samples: &mut Samples,
 ) -> Result<()> {
-    let mut scenarios = args.scenarios.clone();
-    // The scenario of a silent standby needs two data nodes, and all others need three.
-    scenarios.retain(|scenario| (*scenario == Scenario::SilentStandby) == (setup.data_nodes == 2));
-    if kind == SystemKind::Bare {
-        scenarios.retain(|scenario| matches!(scenario, Scenario::Switchover | Scenario::PostmasterKill));
-    }
-    if scenarios.is_empty() {
-        return Ok(());
-    }
     let lab = Lab::with_hosts()?;
-    let rounds = args.patroni_rounds.filter(|_| kind.is_patroni());
+    let (rounds, other_rounds) = match args.patroni_rounds.filter(|_| kind.is_patroni()) {
+        Some(rounds) => (rounds, None),
+        None => (args.rounds, args.other_rounds),
+    };
+    let background_rate = args
+        .pgbench
+        .filter(|_| !scenarios.contains(&Scenario::Throughput));
     let plan = Plan {
         lab: lab.clone(),
         scenarios,
         frozen_for: Duration::from_secs(args.frozen_for),
         settle: Duration::from_secs(args.settle),
-        rounds: rounds.unwrap_or(args.rounds),
-        pgbench: args.pgbench.map(|rate| Pgbench::new(&setup.postgres, rate)),
+        idle_for: Duration::from_secs(args.idle_for),
+        throughput_for: args.throughput_for,
+        rounds,
+        other_rounds: other_rounds.unwrap_or(rounds.div_ceil(3)),
+        pgbench: background_rate.map(|rate| Pgbench::new(&setup.postgres, rate)),
         postgres: setup.postgres.clone(),
     };
     // The other systems run here and return. For pgctl, this only selects the timing profile.
     let profile = match kind {
-        SystemKind::Pgctl | SystemKind::PgctlOpen => "default",
+        SystemKind::Pgctl | SystemKind::PgctlOpen | SystemKind::PgctlArchive => "default",
         SystemKind::PgctlFastest => "lan-fastest",
         SystemKind::PgctlFast => "lan-fast",
         SystemKind::PgctlWan => "wan",
-        SystemKind::Bare => {
+        SystemKind::Bare | SystemKind::BareTls => {
             run_system(Bare::new(&lab, setup)?, kind, &plan, samples).await;
             return Ok(());
         }
@@ -212,8 +260,7 @@ async fn measure(
             return Ok(());
         }
     };
-    // The last argument says whether the cluster has a secret.
-    let pgctl_system = PgctlSystem::new(&lab, setup, profile, kind != SystemKind::PgctlOpen)?;
+    let pgctl_system = PgctlSystem::new(&lab, setup, profile, kind == SystemKind::PgctlArchive)?;
     run_system(pgctl_system, kind, &plan, samples).await;
     Ok(())
 }
@@ -234,11 +281,28 @@ impl SystemKind {
             SystemKind::Patroni => "Patroni",
             SystemKind::PgctlOpen => "pgctl without a secret",
             SystemKind::Bare => "bare PostgreSQL",
+            SystemKind::BareTls => "bare PostgreSQL with TLS",
+            SystemKind::PgctlArchive => "pgctl with archiving",
             SystemKind::PgctlFastest => "pgctl lan-fastest",
             SystemKind::PgctlFast => "pgctl lan-fast",
             SystemKind::PgctlWan => "pgctl wan",
             SystemKind::PatroniTight => "Patroni 20/1/3",
         }
+    }
+
+    fn supports(self, scenario: Scenario) -> bool {
+        match self {
+            SystemKind::Bare => matches!(
+                scenario,
+                Scenario::Footprint | Scenario::Switchover | Scenario::PostmasterKill | Scenario::Throughput
+            ),
+            SystemKind::BareTls | SystemKind::PgctlArchive => scenario == Scenario::Throughput,
+            _ => true,
+        }
+    }
+
+    fn uses_tls(self) -> bool {
+        !(self.is_patroni() || matches!(self, SystemKind::Bare | SystemKind::PgctlOpen))
     }
 
     fn is_patroni(self) -> bool {

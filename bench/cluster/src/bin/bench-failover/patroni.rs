@@ -250,6 +250,10 @@ impl System for Patroni {
             .collect()
     }
 
+    fn server_logs(&self, node: usize) -> Vec<PathBuf> {
+        vec![self.log(node)]
+    }
+
     fn logs(&self) -> String {
         (0..self.nodes.len())
             .map(|node| format!("--- p{}\n{}\n", node + 1, tail(&self.log(node))))

@@ -1,4 +1,4 @@
-//! Runs pgbench as a background load, in addition to the measured clients.
+//! Runs pgbench, either to its end or as a background load in addition to the measured clients.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -48,19 +48,8 @@ impl Pgbench {
     ///
     /// Fails with pgbench's output if the initialization fails.
     pub async fn start(&self, servers: &[SocketAddr], primary: SocketAddr) -> Result<Load> {
-        let mut init = self.command(&[primary]);
-        init.args(["--initialize", "--scale=10", "--quiet"]);
-        let output = tokio::time::timeout(INIT_TIMEOUT, init.output())
-            .await
-            .with_context(|| format!("pgbench did not fill its tables within {INIT_TIMEOUT:?}"))?
-            .with_context(|| format!("cannot run {}", self.program.display()))?;
-        if !output.status.success() {
-            bail!(
-                "pgbench --initialize: {}",
-                String::from_utf8_lossy(&output.stderr)
-            );
-        }
-        let mut run = self.command(servers);
+        initialize(&self.program, primary).await?;
+        let mut run = command(&self.program, servers);
         run.args(["--client=4", "--jobs=1", "--time=86400", "--no-vacuum"])
             .arg(format!("--rate={}", self.rate))
             .stdout(std::process::Stdio::null())
@@ -73,20 +62,41 @@ impl Pgbench {
             }
         })))
     }
+}
 
-    fn command(&self, servers: &[SocketAddr]) -> Command {
-        let list = |format_server: &dyn Fn(&SocketAddr) -> String| {
-            servers.iter().map(format_server).collect::<Vec<_>>().join(",")
-        };
-        let mut command = Command::new(&self.program);
-        command
-            .env("PGHOST", list(&|server| server.ip().to_string()))
-            .env("PGPORT", list(&|server| server.port().to_string()))
-            .env("PGUSER", "postgres")
-            .env("PGDATABASE", "postgres")
-            .env("PGTARGETSESSIONATTRS", "read-write")
-            .env("PGCONNECT_TIMEOUT", "2")
-            .kill_on_drop(true);
-        command
+/// Creates and fills pgbench's tables.
+pub async fn initialize(program: &Path, primary: SocketAddr) -> Result<()> {
+    let init = run(program, primary, &["--initialize", "--scale=10", "--quiet"]);
+    tokio::time::timeout(INIT_TIMEOUT, init)
+        .await
+        .with_context(|| format!("pgbench did not fill its tables within {INIT_TIMEOUT:?}"))?
+        .map(drop)
+}
+
+/// Runs pgbench to its end, and returns its report.
+pub async fn run(program: &Path, primary: SocketAddr, args: &[&str]) -> Result<String> {
+    let output = command(program, &[primary]).args(args).output().await;
+    let output = output.with_context(|| format!("cannot run {}", program.display()))?;
+    if !output.status.success() {
+        bail!(
+            "pgbench {}: {}",
+            args.join(" "),
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+fn command(program: &Path, servers: &[SocketAddr]) -> Command {
+    let list = |part: fn(&SocketAddr) -> String| servers.iter().map(part).collect::<Vec<_>>().join(",");
+    let mut command = Command::new(program);
+    command
+        .env("PGHOST", list(|server| server.ip().to_string()))
+        .env("PGPORT", list(|server| server.port().to_string()))
+        .env("PGUSER", "postgres")
+        .env("PGDATABASE", "postgres")
+        .env("PGTARGETSESSIONATTRS", "read-write")
+        .env("PGCONNECT_TIMEOUT", "2")
+        .kill_on_drop(true);
+    command
 }

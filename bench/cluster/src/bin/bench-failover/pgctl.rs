@@ -1,6 +1,8 @@
 //! The [`System`] implementation for pgctl.
 
+use std::fs;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use lab::{Cluster, DEADLINE, Host, Lab, Mono, Node};
@@ -14,22 +16,37 @@ pub struct PgctlSystem {
 }
 
 impl PgctlSystem {
-    /// Creates a stopped cluster with the given timing profile. Without a secret, the agents use neither authentication
-    /// nor encryption.
-    pub fn new(lab: &Lab, setup: &Setup, timing: &str, with_secret: bool) -> Result<PgctlSystem> {
+    /// Creates a stopped cluster with the given timing profile. Without TLS, it has no secret, so the agents do not
+    /// authenticate each other either. With `archives`, it archives its WAL to a local directory.
+    pub fn new(lab: &Lab, setup: &Setup, timing: &str, archives: bool) -> Result<PgctlSystem> {
         let builder = Cluster::builder(lab, "bench")
             .data_nodes(setup.data_nodes)
             .witnesses(3 - setup.data_nodes)
             .postgres(&setup.postgres)
             .timing(timing)
             .parameter("wal_level", setup.wal_level);
-        let builder = match with_secret {
+        let builder = match setup.tls {
             true => builder.with_secret(),
             false => builder.without_secret("the benchmark measures the cost of authentication"),
         };
-        Ok(PgctlSystem {
-            cluster: builder.build()?,
-        })
+        let mut cluster = builder.build()?;
+        let repository = lab.dir().join("repository");
+        lab.servers_run_as().make_dir(&repository)?;
+        let archive = format!(
+            "repositories = [{{ name = 'main', path = '{}' }}]",
+            repository.display()
+        );
+        for name in &cluster.names()[..setup.data_nodes] {
+            let config = &mut cluster.node_mut(name).config;
+            // A host without the packet filter must not produce figures that omit its cost.
+            config
+                .fencing
+                .insert("kernel_lease".to_owned(), "required".into());
+            if archives {
+                config.archive = archive.parse()?;
+            }
+        }
+        Ok(PgctlSystem { cluster })
     }
 
     fn node(&self, node: usize) -> &Node {
@@ -77,6 +94,18 @@ impl System for PgctlSystem {
         self.cluster.nodes().iter().map(Node::http_address).collect()
     }
 
+    async fn dsn(&self, _primary: usize) -> Result<String> {
+        Ok(self.cluster.pgctl_ok(&["dsn"]).await?.trim().to_owned())
+    }
+
+    async fn set_parameter(&self, name: &str, value: &str) -> Result<()> {
+        let setting = format!("postgres.{name}={value}");
+        self.cluster
+            .pgctl_ok(&["config", "set", &setting])
+            .await
+            .map(drop)
+    }
+
     fn power_off(&mut self, node: usize) -> Result<Mono> {
         self.node_mut(node).power_off()
     }
@@ -113,6 +142,12 @@ impl System for PgctlSystem {
 
     fn store_pids(&self) -> Vec<i32> {
         Vec::new()
+    }
+
+    fn server_logs(&self, node: usize) -> Vec<PathBuf> {
+        let files = fs::read_dir(self.host(node).dir().join("data.log"));
+        let files = files.into_iter().flatten().flatten();
+        files.map(|file| file.path()).collect()
     }
 
     fn logs(&self) -> String {

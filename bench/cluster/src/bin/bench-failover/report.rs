@@ -4,10 +4,13 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use serde::Serialize;
 use serde_json::json;
 
 use crate::conditions::Conditions;
+use crate::footprint::SERVER_CPU;
 use crate::sample::{Samples, Summary};
+use crate::throughput::{READS, WRITES};
 
 /// The pairs to compare, by label: a pgctl configuration ("ours") and another system ("theirs"). The suffix of a pgctl
 /// label is its timing profile. `20/1/3` stands for Patroni's `ttl`, `loop_wait` and `retry_timeout`.
@@ -18,8 +21,31 @@ const PAIRS: [(&str, &str); 5] = [
     ("pgctl lan-fast", "Patroni 20/1/3"),
     ("pgctl wan", "Patroni"),
 ];
+/// The measures that are reported as a manager's median minus that of bare PostgreSQL.
+const ADDED_TO_BARE: [&str; 3] = [SERVER_CPU, "switchover: write gap", "postmaster kill: write gap"];
+/// The systems whose throughput is reported as a share of a baseline's. Each pair differs in one thing: the manager
+/// (the first three), TLS or archiving.
+const THROUGHPUT_BASELINES: [(&str, &str); 5] = [
+    ("pgctl", "bare PostgreSQL with TLS"),
+    ("pgctl without a secret", "bare PostgreSQL"),
+    ("Patroni", "bare PostgreSQL"),
+    ("bare PostgreSQL with TLS", "bare PostgreSQL"),
+    ("pgctl with archiving", "pgctl"),
+];
 /// With at least this many values, the table shows the 99th percentile next to the median.
 const MIN_VALUES_FOR_P99: usize = 20;
+
+/// A system's median, relative to that of a baseline.
+#[derive(Serialize)]
+struct Overhead {
+    measure: &'static str,
+    system: &'static str,
+    baseline: &'static str,
+    /// `minus` for a difference, or `of` for a percentage.
+    relation: &'static str,
+    unit: &'static str,
+    value: f64,
+}
 
 /// Writes all results collected so far.
 pub fn write(file: &Path, conditions: &Conditions, samples: &Samples) -> Result<()> {
@@ -41,6 +67,7 @@ pub fn write(file: &Path, conditions: &Conditions, samples: &Samples) -> Result<
         "conditions": conditions,
         "medians": summaries,
         "ratios": ratios,
+        "overheads": overheads(&summaries),
         "failed_runs": failures,
     }))?;
     if let Some(dir) = file.parent() {
@@ -49,45 +76,34 @@ pub fn write(file: &Path, conditions: &Conditions, samples: &Samples) -> Result<
     fs::write(file, text + "\n").with_context(|| format!("cannot write {}", file.display()))
 }
 
-/// Prints medians side by side, each pair with its ratio.
+/// Prints the medians with one column per system, then the overheads.
 pub fn print(samples: &Samples) {
     let summaries = samples.summaries();
-    let was_measured = |system: &str| summaries.iter().any(|summary| summary.system == system);
-    let systems: Vec<[&str; 2]> = PAIRS.map(|(ours, theirs)| [ours, theirs]).into();
-    let is_in_complete_pair = |system: &str| {
-        systems
-            .iter()
-            .any(|pair| pair.contains(&system) && pair.iter().all(|label| was_measured(label)))
-    };
-    // A pair is shown if both systems were measured, or if its one measured system appears in no complete pair.
-    let is_shown = |pair: &&[&str; 2]| {
-        pair.iter().all(|label| was_measured(label))
-            || pair
-                .iter()
-                .any(|label| was_measured(label) && !is_in_complete_pair(label))
-    };
-    let systems: Vec<[&str; 2]> = systems.iter().filter(is_shown).copied().collect();
-    // Print the header, then one row per measure with three columns per pair.
-    print!("{:52}", "median (p99)");
-    for [ours, theirs] in &systems {
-        print!("{ours:>16}{theirs:>16}{:>8}", "ratio");
+    let mut systems: Vec<&str> = Vec::new();
+    for summary in &summaries {
+        if !systems.contains(&summary.system.as_str()) {
+            systems.push(&summary.system);
+        }
+    }
+    let width = |system: &str| system.len().max(14) + 2;
+    print!("{:68}", "median (p99)");
+    for system in &systems {
+        print!("{system:>0$}", width(system));
     }
     println!();
     for (measure, unit) in measures(&summaries) {
-        print!("{:52}", format!("{measure} [{unit}]"));
-        for [ours, theirs] in &systems {
-            print!(
-                "{:>16}{:>16}",
-                cell(&summaries, &measure, ours),
-                cell(&summaries, &measure, theirs)
-            );
-            let ratio = ratio(&summaries, &measure, ours, theirs);
-            print!(
-                "{:>8}",
-                ratio.map_or(String::new(), |ratio| format!("{ratio:.1}"))
-            );
+        print!("{:68}", format!("{measure} [{unit}]"));
+        for system in &systems {
+            print!("{:>1$}", cell(&summaries, &measure, system), width(system));
         }
         println!();
+    }
+    println!();
+    for it in overheads(&summaries) {
+        println!(
+            "{}, {}: {:.2} {} ({} {})",
+            it.measure, it.system, it.value, it.unit, it.relation, it.baseline
+        );
     }
     for (system, why) in samples.failures() {
         println!(
@@ -95,6 +111,35 @@ pub fn print(samples: &Samples) {
             why.lines().next().unwrap_or_default()
         );
     }
+}
+
+/// Returns the overheads for which both systems were measured.
+fn overheads(summaries: &[Summary]) -> Vec<Overhead> {
+    let compare = |measure, system, baseline| {
+        let (ours, theirs) = (
+            find(summaries, measure, system)?,
+            find(summaries, measure, baseline)?,
+        );
+        let (relation, unit, value) = match ours.unit.ends_with("/s") {
+            true => ("of", "%", 100.0 * ours.median / theirs.median),
+            false => ("minus", ours.unit, ours.median - theirs.median),
+        };
+        Some(Overhead {
+            measure,
+            system,
+            baseline,
+            relation,
+            unit,
+            value,
+        })
+    };
+    let added = ADDED_TO_BARE
+        .into_iter()
+        .flat_map(|measure| ["pgctl", "Patroni"].map(|system| compare(measure, system, "bare PostgreSQL")));
+    let shares = [READS, WRITES].into_iter().flat_map(|measure| {
+        THROUGHPUT_BASELINES.map(|(system, baseline)| compare(measure, system, baseline))
+    });
+    added.chain(shares).flatten().collect()
 }
 
 /// Returns the distinct measures with their units, in order of appearance.
@@ -141,4 +186,33 @@ fn ratio(summaries: &[Summary], measure: &str, ours: &str, theirs: &str) -> Opti
         theirs / ours
     };
     (ours > 0.0 && theirs > 0.0).then_some(ratio)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overheads_use_the_matching_baseline() {
+        let mut samples = Samples::default();
+        for (system, gap, reads) in [
+            ("pgctl", 300.0, 90.0),
+            ("bare PostgreSQL", 200.0, 200.0),
+            ("bare PostgreSQL with TLS", 250.0, 100.0),
+        ] {
+            samples.set_system(system);
+            samples.add("switchover: write gap", "ms", gap);
+            samples.add(READS, "transactions/s", reads);
+        }
+        let overheads = overheads(&samples.summaries());
+        let found: Vec<_> = overheads
+            .iter()
+            .map(|it| (it.system, it.unit, it.value))
+            .collect();
+        let tls = "bare PostgreSQL with TLS";
+        assert_eq!(
+            found,
+            [("pgctl", "ms", 100.0), ("pgctl", "%", 90.0), (tls, "%", 50.0)]
+        );
+    }
 }

@@ -12,16 +12,17 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use lab::{History, Lab, Mono, NetworkEndpoint, Target, Verdict, Writer, WriterOptions, verify, wait_until};
 use nix::sys::signal::Signal;
 
-use crate::clients::Clients;
+use crate::application::Applications;
+use crate::clients::{self, Clients};
 use crate::pgbench::Pgbench;
 use crate::sample::Samples;
 use crate::system::System;
-use crate::{busy, footprint, health_load};
+use crate::{busy, footprint, health_load, throughput};
 
 /// The timeout for any step. The slowest known step takes well under a minute.
 const TIMEOUT: Duration = Duration::from_secs(180);
@@ -33,7 +34,7 @@ const BUSY_RATE: u32 = 200;
 /// A fault to inject or a property to measure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Scenario {
-    /// Memory and CPU usage of idle agents.
+    /// Memory, CPU usage and server log of an idle cluster.
     Footprint,
     /// Requests per second and latency of the health endpoint.
     Health,
@@ -43,12 +44,24 @@ pub enum Scenario {
     PostmasterKill,
     /// The primary's machine loses power and is restarted later.
     NodeKill,
+    /// Those three faults, as applications see them through a connection string and through HAProxy.
+    Application,
     /// SIGSTOP to the primary's agent, while its server keeps running.
     AgentFrozen,
     /// Switchover and node kill under pgbench, without and with standby reports and a logical consumer.
     Busy,
     /// The only standby loses power in a cluster of two data nodes and a witness.
     SilentStandby,
+    /// pgbench reads and writes at full speed, on a new cluster.
+    Throughput,
+}
+
+/// A fault of [`Scenario::Application`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    Switchover,
+    PostmasterKill,
+    NodeKill,
 }
 
 /// The scenarios to run and their parameters.
@@ -61,8 +74,14 @@ pub struct Plan {
     /// How long a healthy cluster idles before each fault. A manager may delay a failover that closely follows another
     /// change, and that delay should not be measured.
     pub settle: Duration,
-    /// The number of times that the primary loses power. The other faults are repeated a third as often.
+    /// How long to measure an idle cluster.
+    pub idle_for: Duration,
+    /// The length of each throughput sample, in seconds.
+    pub throughput_for: u32,
+    /// The number of times that the primary loses power.
     pub rounds: u32,
+    /// The number of times that each other fault is repeated.
+    pub other_rounds: u32,
     /// An optional background load.
     pub pgbench: Option<Pgbench>,
     /// The directory of the PostgreSQL binaries.
@@ -102,11 +121,16 @@ async fn run_all<S: System>(system: &mut S, plan: &Plan, samples: &mut Samples) 
     // List each scenario as often as it is to be repeated.
     let rounds = plan.scenarios.iter().flat_map(|scenario| {
         let rounds = match scenario {
-            Scenario::Footprint | Scenario::Health | Scenario::AgentFrozen | Scenario::Busy => 1,
+            Scenario::Footprint
+            | Scenario::Health
+            | Scenario::AgentFrozen
+            | Scenario::Busy
+            | Scenario::Throughput => 1,
             Scenario::NodeKill => plan.rounds,
-            Scenario::Switchover | Scenario::PostmasterKill | Scenario::SilentStandby => {
-                plan.rounds.div_ceil(3)
-            }
+            Scenario::Switchover
+            | Scenario::PostmasterKill
+            | Scenario::SilentStandby
+            | Scenario::Application => plan.other_rounds,
         };
         (0..rounds).map(move |_| scenario)
     });
@@ -130,7 +154,17 @@ async fn run_scenario<S: System>(
     samples: &mut Samples,
 ) -> Result<()> {
     match scenario {
-        Scenario::Footprint => footprint::measure(system, samples).await,
+        Scenario::Footprint => footprint::measure(system, plan.idle_for, samples).await,
+        Scenario::Throughput => {
+            let primary = system.servers()[in_sync(system).await?];
+            throughput::measure(system, primary, &plan.postgres, plan.throughput_for, samples).await
+        }
+        Scenario::Application => {
+            for fault in [Fault::Switchover, Fault::PostmasterKill, Fault::NodeKill] {
+                Box::pin(application_outage(fault, system, plan, samples)).await?;
+            }
+            Ok(())
+        }
         Scenario::Health => {
             health_load::measure(system.health()[in_sync(system).await?], system, samples).await
         }
@@ -291,6 +325,46 @@ async fn node_kill<S: System>(
     samples.add(&format!("{label}: write gap"), "ms", gap);
     check_history(label, system, new, &history, samples).await?;
     Ok(gap)
+}
+
+/// Injects a fault, and measures the write gap of each kind of application.
+async fn application_outage<S: System>(
+    fault: Fault,
+    system: &mut S,
+    plan: &Plan,
+    samples: &mut Samples,
+) -> Result<()> {
+    let old = in_sync(system).await?;
+    empty_table(system, old).await?;
+    let applications = Applications::start(system, old, &plan.lab, TIMEOUT).await?;
+    applications.wait_for_acks(WARMUP_ROWS, TIMEOUT).await?;
+    settle(system, plan).await?;
+    let injected_at = Mono::now();
+    let label = match fault {
+        Fault::Switchover => {
+            system.switchover(old).await?;
+            wait_until("another node is primary", TIMEOUT, || async {
+                ensure!(system.in_sync().await? != old);
+                Ok(())
+            })
+            .await?;
+            "switchover"
+        }
+        Fault::PostmasterKill => system.kill_postmaster(old).await.map(|_| "postmaster kill")?,
+        Fault::NodeKill => power_off(system, old, plan).map(|_| "node kill")?,
+    };
+    let resumed = applications.wait_for_acks(WARMUP_ROWS, TIMEOUT).await;
+    if fault == Fault::NodeKill {
+        power_on(system, old, plan).await?;
+    }
+    let (resumed, new) = (resumed?, in_sync(system).await?);
+    let histories = applications.stop().await;
+    for (name, history) in &histories {
+        let gap = history.longest_gap_between(injected_at, resumed).length();
+        samples.add(&format!("{label}: application's gap, {name}"), "ms", ms(gap));
+    }
+    let all = clients::merge(histories.into_iter().map(|(_, history)| history).collect())?;
+    check_history("application", system, new, &all, samples).await
 }
 
 /// Powers off the only standby and measures how long commits on the primary wait for it.

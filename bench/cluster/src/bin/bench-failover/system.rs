@@ -16,6 +16,8 @@ pub struct Setup {
     pub wal_level: &'static str,
     /// Either three, or two (with a witness).
     pub data_nodes: usize,
+    /// Whether the servers encrypt replication and client connections. pgctl does that if it has a cluster secret.
+    pub tls: bool,
 }
 
 /// A cluster of data nodes, numbered from 0. Each node has an agent and a server on its own host. Methods that return
@@ -38,6 +40,23 @@ pub trait System {
 
     /// Returns each agent's health check address.
     fn health(&self) -> Vec<SocketAddr>;
+
+    /// Returns the connection string that an application gets while `primary` is the primary.
+    fn dsn(&self, primary: usize) -> impl Future<Output = Result<String>> {
+        let dsn = crate::application::dsn_like_pgctl(self.servers(), primary);
+        async { Ok(dsn) }
+    }
+
+    /// Sets a parameter that needs no restart on all servers.
+    fn set_parameter(&self, name: &str, value: &str) -> impl Future<Output = Result<()>> {
+        async move {
+            for server in self.servers() {
+                lab::sql::query(server, &format!("ALTER SYSTEM SET {name} = {value}")).await?;
+                lab::sql::query(server, "SELECT pg_reload_conf()").await?;
+            }
+            Ok(())
+        }
+    }
 
     /// Returns the health check path that HAProxy would request.
     fn health_path(&self) -> &'static str {
@@ -73,6 +92,9 @@ pub trait System {
 
     /// Returns the PIDs of the external store that the agents need, if any.
     fn store_pids(&self) -> Vec<i32>;
+
+    /// Returns the files that a node's server logs to.
+    fn server_logs(&self, node: usize) -> Vec<PathBuf>;
 
     /// Returns the tails of the logs, for diagnosing failures.
     fn logs(&self) -> String;
