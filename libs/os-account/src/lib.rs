@@ -15,7 +15,7 @@ use nix::sys::signal::Signal;
 use nix::unistd::{Gid, Uid, User, getgrouplist, getgroups, setfsgid, setfsuid, setgid, setgroups, setuid};
 use std::ffi::CString;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -32,6 +32,8 @@ struct Account {
     uid: Uid,
     gid: Gid,
     groups: Vec<Gid>,
+    /// The process's own supplementary groups. Reading them takes four system calls, so that is done only once.
+    own_groups: Vec<Gid>,
     /// Whether the process had the kernel's "dumpable" attribute at registration. A change of user ID clears that
     /// attribute.
     process_is_dumpable: bool,
@@ -46,10 +48,12 @@ pub fn register(user: &User) -> io::Result<()> {
         return Ok(());
     }
     let name = CString::new(user.name.as_str())?;
+    let own_groups = getgroups()?;
     let account = ACCOUNT.get_or_init(|| Account {
         uid: user.uid,
         gid: user.gid,
         groups: getgrouplist(&name, user.gid).unwrap_or_else(|_| vec![user.gid]),
+        own_groups,
         process_is_dumpable: prctl::get_dumpable() == Ok(true),
     });
     if account.uid != user.uid {
@@ -81,7 +85,7 @@ pub fn scope<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         return work();
     };
     let _restore = Restore {
-        groups: getgroups()?,
+        groups: &account.own_groups,
         parent_death_signal: prctl::get_pdeathsig()?,
         dumpable: account.process_is_dumpable,
     };
@@ -100,7 +104,7 @@ fn account_to_switch_to() -> Option<&'static Account> {
 
 /// Restores the thread's own IDs and attributes when a scope ends.
 struct Restore {
-    groups: Vec<Gid>,
+    groups: &'static [Gid],
     parent_death_signal: Option<Signal>,
     dumpable: bool,
 }
@@ -108,7 +112,7 @@ struct Restore {
 impl Drop for Restore {
     fn drop(&mut self) {
         // Returning to the effective IDs is always permitted.
-        let _ = switch_thread(Uid::effective(), Gid::effective(), &self.groups);
+        let _ = switch_thread(Uid::effective(), Gid::effective(), self.groups);
         // The kernel clears both of these whenever an ID changes.
         if let Some(signal) = self.parent_death_signal {
             let _ = prctl::set_pdeathsig(signal);
@@ -196,12 +200,12 @@ pub fn create(path: impl AsRef<Path>) -> io::Result<File> {
 
 /// [`fs::read`] in a [`scope`], for files of at most [`limits::FILE_BYTES`].
 pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
-    limits::read_from(open(path)?)
+    limits::read_from(BufReader::new(open(path)?))
 }
 
 /// Like [`read`], for text.
 pub fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
-    limits::text_from(open(path)?)
+    limits::text_from(BufReader::new(open(path)?))
 }
 
 /// Like [`read`] without a size limit, for WAL segments and backup manifests.

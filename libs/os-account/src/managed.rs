@@ -316,7 +316,9 @@ pub fn open(path: &Path, options: &OpenOptions, flags: i32) -> io::Result<File> 
 
 /// Reads one of the server's standard files, regardless of its owner. The caller must not report the raw contents.
 pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
-    limits::read_from(open(path.as_ref(), File::options().read(true), 0)?)
+    let file = open(path.as_ref(), File::options().read(true), 0)?;
+    // Without a buffer, reads would start at 32 bytes.
+    limits::read_from(io::BufReader::new(file))
 }
 
 /// Like [`read`], for text.
