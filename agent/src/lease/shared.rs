@@ -171,7 +171,7 @@ impl Lease {
         }
     }
 
-    /// Returns a counter that increases many times a second unless the lease thread hangs.
+    /// Returns a counter that increases several times a second unless the lease thread hangs.
     #[must_use]
     pub fn iterations(&self) -> u64 {
         self.shared.iterations.load(Ordering::Relaxed)

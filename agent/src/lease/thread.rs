@@ -39,8 +39,10 @@ pub enum StartError {
     Thread(std::io::Error),
 }
 
-/// The longest wait for a datagram. It bounds how late the thread notices changes made by other threads.
+/// A lease holder's longest wait for a datagram. It bounds how late the thread notices changes made by other threads.
 const MAX_WAIT: Duration = Duration::from_millis(50);
+/// The longest wait of other nodes. They have no deadline, and a grant wakes the thread.
+const VOTER_WAIT: Duration = Duration::from_millis(250);
 /// The longest wait while the server is suspended. It is short, so that a guard that fails to freeze the server is
 /// noticed well within `Timing::fence_ms`, the time allowed for silencing a server whose lease has expired.
 const SUSPENDED_WAIT: Duration = Duration::from_millis(5);
@@ -102,8 +104,8 @@ fn run(shared: &Arc<Shared>) {
         shared.iterations.fetch_add(1, Ordering::Relaxed);
         // Do the work that is due, then wait for input or the next deadline.
         let (wait, guard) = do_due_work(shared);
-        let wake_up_at = clock::read().plus(wait.min(MAX_WAIT));
-        wait_for_input(&shared.socket, guard.as_deref(), wait.min(MAX_WAIT));
+        let wake_up_at = clock::read().plus(wait);
+        wait_for_input(&shared.socket, guard.as_deref(), wait);
         // Record a late wake-up as a stall of this node.
         let lateness = clock::read().since_longest(wake_up_at);
         if lateness >= NOTABLE_STALL {
@@ -170,11 +172,18 @@ fn do_due_work(shared: &Shared) -> (Duration, Option<Arc<Socket>>) {
             .filter_map(|(to, datagram)| Some((to, datagram.encode(key.as_ref()?))))
             .collect();
         wait = if outgoing.is_empty() {
-            MAX_WAIT
+            Duration::MAX
         } else {
             now.until_any(lease_state.next_renewal)
         };
     }
+    wait = wait.min(
+        match lease_state.holder.is_some() || lease_state.previous_holder.is_some() {
+            true => MAX_WAIT,
+            // Wake at least once per renewal interval, which limits how much of a stall goes unmeasured.
+            false => VOTER_WAIT.min(lease_state.timing.renew()),
+        },
+    );
     // Wake up no later than the lease expires.
     for deadline in [lease_state.holder.as_ref(), lease_state.previous_holder.as_ref()]
         .into_iter()

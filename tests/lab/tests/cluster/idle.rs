@@ -1,8 +1,9 @@
-//! Tests what the agents of an idle cluster cost its servers. The number of probe rounds serves as the clock.
+//! Tests what the agents of an idle cluster cost. The number of probe rounds serves as the clock.
 
 use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync};
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, Node, sql, wait_until};
+use std::fs;
 use std::time::Duration;
 
 /// The commit probe runs this statement once per round, on every server.
@@ -18,8 +19,25 @@ async fn counters(node: &Node) -> Result<Vec<u64>> {
     text.split(' ').map(|count| Ok(count.parse()?)).collect()
 }
 
-async fn ensure_quiet(node: &Node) -> Result<()> {
-    let before = counters(node).await?;
+/// Returns how often the agent's lease thread has woken up.
+fn lease_wakeups(node: &Node) -> Result<u64> {
+    let pid = node.agent_pid().context("the agent is not running")?;
+    let threads = fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
+    let status = threads
+        .filter_map(|thread| fs::read_to_string(thread.path().join("status")).ok())
+        .find(|status| status.starts_with("Name:\tlease\n"))
+        .context("the agent has no lease thread")?;
+    let count = status
+        .lines()
+        .find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+    Ok(count
+        .context("the kernel reports no context switches")?
+        .trim()
+        .parse()?)
+}
+
+async fn ensure_quiet(node: &Node, is_primary: bool) -> Result<()> {
+    let (before, wakeups_before) = (counters(node).await?, lease_wakeups(node)?);
     // Polling would itself be activity.
     tokio::time::sleep(Duration::from_secs(20)).await;
     let after = counters(node).await?;
@@ -27,6 +45,11 @@ async fn ensure_quiet(node: &Node) -> Result<()> {
     ensure!(
         logins > 1 && logins * 2 <= rounds && plans * 2 <= rounds,
         "{logins} logins and {plans} plans of the status query in {rounds} probe rounds"
+    );
+    let wakeups = lease_wakeups(node)? - wakeups_before;
+    ensure!(
+        is_primary || wakeups <= rounds * 10,
+        "a standby's lease thread woke up {wakeups} times in {rounds} probe rounds"
     );
     Ok(())
 }
@@ -44,7 +67,7 @@ async fn idle_agents_rarely_log_in_or_plan() -> Result<()> {
         .sql("CREATE EXTENSION pg_stat_statements")
         .await?;
     wait_until("every server is quiet", RECOVERY_TIMEOUT, || async {
-        let [n1, n2, n3] = ["n1", "n2", "n3"].map(|name| ensure_quiet(cluster.node(name)));
+        let [n1, n2, n3] = ["n1", "n2", "n3"].map(|name| ensure_quiet(cluster.node(name), name == primary));
         tokio::try_join!(n1, n2, n3).map(drop)
     })
     .await
