@@ -37,7 +37,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How often a follower checks whether it has become the leader.
+/// How often a follower checks whether it has become the leader, if a failover may be near.
 const FOLLOWER_INTERVAL: Duration = Duration::from_millis(100);
 /// The leader's poll interval, and the longer one used while the lease holder is healthy.
 const LEADER_INTERVAL: Duration = Duration::from_millis(50);
@@ -133,13 +133,30 @@ impl Coordinator {
                 self.log_outage(self.blocker_on_follower(&current));
             }
             was_leader = is_leader;
+            let pause = match is_leader {
+                true => self.sleep_duration(&current),
+                false => self.follower_sleep_duration(&current),
+            };
             tokio::select! {
-                () = tokio::time::sleep(if is_leader { self.sleep_duration(&current) } else { FOLLOWER_INTERVAL }) => {}
-                _ = reports.changed(), if is_leader => {}
+                () = tokio::time::sleep(pause) => {}
+                _ = reports.changed() => {}
                 changed = state.changed() => if changed.is_err() { return },
                 _ = stop.wait_for(|stop| *stop) => return,
             }
         }
+    }
+
+    /// Returns how long a follower sleeps unless a report wakes it. While another node leads, there is no hurry until
+    /// this node's promise runs out: a failover before that needs a fence receipt, which arrives in a report.
+    fn follower_sleep_duration(&self, state: &ClusterState) -> Duration {
+        let has_other_leader = self
+            .consensus()
+            .raft_leader()
+            .is_some_and(|leader| leader != self.node.id());
+        if !has_other_leader || state.switchover.is_some() {
+            return FOLLOWER_INTERVAL;
+        }
+        (self.node.lease.bound_for(state.epoch.next(), None) / 2).max(FOLLOWER_INTERVAL)
     }
 
     /// Returns how long the leader sleeps. The loop wakes no later than the expiration of this node's own promise.

@@ -35,6 +35,7 @@ pub mod reporter;
 mod restore;
 mod restore_marker;
 mod retry_log;
+mod rounds;
 mod single_flight;
 mod start;
 mod state;

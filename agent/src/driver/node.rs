@@ -8,6 +8,7 @@
 
 use super::data_state::{DataState, DataStateFile};
 use super::restore_marker::RestoreMarkerFile;
+use super::rounds::Rounds;
 use super::single_flight::SingleFlight;
 use super::state::DriverState;
 use super::{Clock, Reports};
@@ -69,6 +70,8 @@ pub struct Node {
     pub observed: watch::Sender<Option<(MonoTime, Arc<PgObservation>)>>,
     /// When the node loop last started an iteration.
     pub heartbeat: watch::Sender<MonoTime>,
+    /// Paces the periodic tasks.
+    pub(super) rounds: Rounds,
     /// Notified when this node's report has changed and should be sent immediately.
     pub report_now: Notify,
     /// Notified when the node starts or stops accepting writes.
@@ -181,6 +184,7 @@ impl Node {
             poolers: OnceLock::new(),
             observed: watch::channel(None).0,
             heartbeat: watch::channel(clock.now()).0,
+            rounds: Rounds::default(),
             report_now: Notify::new(),
             gate_changed: Notify::new(),
             wake_loop: Notify::new(),

@@ -14,6 +14,7 @@ use super::copy;
 use super::error::TaskError;
 use super::node::{ManagedServer, Node};
 use super::retry_log::warn_if;
+use super::rounds::IDLE_INTERVAL;
 use super::state::BackgroundTask;
 use crate::integrations::HookEvent;
 use agent_core::cluster::{ClusterState, Command, Membership};
@@ -27,8 +28,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How long the loop sleeps if nothing wakes it.
-const IDLE_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the loop sleeps while it waits for a change that raises no event.
 const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 /// How often the replication slots are maintained.
@@ -135,6 +134,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
             running_actions.as_deref(),
             &mut action_task,
         );
+        node.rounds.start_due();
         // On a primary, complete the timeline history files in the operator's archive.
         super::promote::archive_history(&node, server, &cluster_state);
         // Periodic upkeep: maintain the slots, and restore the agent's lines in configuration files that were replaced.

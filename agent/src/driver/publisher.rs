@@ -9,8 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How often the snapshot is refreshed if no event triggers it.
-const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 /// Events within this time are combined into one snapshot.
 const DEBOUNCE: Duration = Duration::from_millis(5);
 
@@ -77,7 +75,7 @@ pub async fn run(
         let previous = Arc::clone(&out.borrow());
         out.send_replace(Arc::new(snapshot(&node, &name, &previous)));
         tokio::select! {
-            () = tokio::time::sleep(REFRESH_INTERVAL) => continue,
+            () = node.rounds.wait() => continue,
             _ = state.changed() => {}
             _ = lease.changed() => {}
             _ = observed.changed() => {}

@@ -19,8 +19,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How often a report is sent if nothing has changed.
-const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(3);
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -202,12 +200,15 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
             );
         }
         tokio::select! {
-            () = tokio::time::sleep(REPORT_INTERVAL) => {}
+            () = node.rounds.wait() => {}
             () = node.report_now.notified() => {}
             _ = state.changed() => {}
             _ = stop.wait_for(|stop| *stop) => return,
         }
-        tokio::time::sleep_until(earliest_next_report).await;
+        // Even an elapsed timer would cost a wake-up.
+        if tokio::time::Instant::now() < earliest_next_report {
+            tokio::time::sleep_until(earliest_next_report).await;
+        }
     }
 }
 

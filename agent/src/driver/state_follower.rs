@@ -16,9 +16,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// How often to check for silent voters, whose addresses may have changed. The first interval applies to the lease
-/// holder, the second to other nodes.
-const HOLDER_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How often to check for silent voters, whose addresses may have changed. The lease holder does so in every round.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The timeout of one Raft proposal.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,13 +45,10 @@ pub async fn follow_state(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
             settle_task.spawn_if_idle(|| complete_voter_change(node.clone(), version));
         }
         let unsettled = state.voters.has_old_sets();
-        let interval = if state.holder == Some(node.id()) {
-            HOLDER_POLL_INTERVAL
-        } else {
-            IDLE_POLL_INTERVAL
-        };
+        let is_holder = state.holder == Some(node.id());
         tokio::select! {
-            () = tokio::time::sleep(interval) => {}
+            () = node.rounds.wait(), if is_holder => {}
+            () = tokio::time::sleep(IDLE_POLL_INTERVAL) => {}
             changed = states.changed() => if changed.is_err() { return },
             // Renewals matter here only during a change of voters.
             _ = leases.changed(), if unsettled => {}
