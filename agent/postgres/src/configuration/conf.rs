@@ -150,14 +150,20 @@ impl ConfigFiles<'_> {
         durable_file::replace(&main, with_include_last(&content), FILE_MODE)
     }
 
-    /// Fsyncs the password file and `pgctl.conf`, which `write_configuration_unsynced` leaves unsynced.
+    /// Makes `pgctl.conf` and the replacement of the password file durable.
+    ///
+    /// The password file's content needs no fsync. Once the directory is flushed, the old passwords are gone. A file
+    /// that lost the new ones only keeps the WAL receiver from logging in, and every start rewrites it.
     pub(crate) fn flush_configuration(self) -> Result<(), PgError> {
-        let include = self.config.data_dir.join(INCLUDE_FILE);
-        for path in [&passfile(self.config), &include] {
-            let flushed = os_account::open(path).and_then(|file| file.sync_all());
-            flushed.map_err(PgError::file("flush", path))?;
-        }
-        durable_file::sync_parent(&include)
+        self.flush_settings_content()?;
+        durable_file::sync_parent(&self.config.data_dir.join(INCLUDE_FILE))
+    }
+
+    /// Fsyncs `pgctl.conf` but not its directory. After a power loss, the file is intact but may be the previous one.
+    pub(crate) fn flush_settings_content(self) -> Result<(), PgError> {
+        let path = self.config.data_dir.join(INCLUDE_FILE);
+        let flushed = os_account::open(&path).and_then(|file| file.sync_all());
+        flushed.map_err(PgError::file("flush", &path))
     }
 
     /// Updates what status reports show: the operator's settings that have no effect, the limits in the control file

@@ -90,10 +90,16 @@ impl Reloader<'_> {
             return Ok(fast_path_applied);
         }
         tracing::debug!(after = ?begun.elapsed(), "wrote the new server configuration");
+        // A power loss may undo a promotion's or a follower's change, because that restores the detached configuration.
+        let ends_detachment =
+            confirmed.as_ref().is_some_and(|it| is_detached(&it.conf)) && !is_detached(conf);
+        let flush = move |instance: &Instance| match ends_detachment {
+            true => instance.config_files().flush_settings_content(),
+            false => instance.config_files().flush_configuration(),
+        };
         // Flush the files to disk while the server reloads.
         let (flushed, applied) = tokio::join!(
-            self.instance
-                .run_blocking(|instance| instance.config_files().flush_configuration()),
+            self.instance.run_blocking(flush),
             self.reload_and_confirm(conf, &postmaster, changed, confirmed)
         );
         applied?;
@@ -434,6 +440,11 @@ impl Reloader<'_> {
         })??;
         self.signal_reload()
     }
+}
+
+/// Returns whether a server with `conf` can neither confirm another server's commits nor acknowledge its own.
+fn is_detached(conf: &ServerConf) -> bool {
+    conf.upstream.is_none() && conf.synchronous_standby_names == SyncRule::unsatisfiable()
 }
 
 /// A managed setting whose current `value` in the server is not the wanted one.
