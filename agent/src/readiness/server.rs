@@ -4,7 +4,7 @@ use super::Group;
 use crate::config::NodeConfig;
 use crate::driver::node::Node;
 use crate::integrations::HookEvent;
-use agent_core::cluster::ClusterState;
+use agent_core::cluster::{ClusterState, SwitchoverPhase};
 use agent_core::readiness::{
     Check, Problem, Readiness, ServerProfile, check_integration, check_slots, is_compared_with,
 };
@@ -12,9 +12,13 @@ use agent_core::shared::Shared;
 use agent_core::view::{ClusterView, Server};
 use agent_postgres::{Instance, ReplayMonitor, ServerChecks};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 
 pub(super) const NAME: &str = "ready-server";
+/// How long a change of primary can postpone the checks.
+const MAX_POSTPONEMENT: Duration = Duration::from_millis(500);
+const POSTPONEMENT_POLL: Duration = Duration::from_millis(20);
 
 pub(super) struct ServerGroup {
     instance: Instance,
@@ -25,6 +29,8 @@ pub(super) struct ServerGroup {
     integrations: Vec<Check>,
     /// The last known profile of the primary. It remains the standard during a failover.
     primary: Option<Shared<ServerProfile>>,
+    /// When the change of primary that is in progress was first seen.
+    change_seen: Option<Instant>,
 }
 
 impl ServerGroup {
@@ -45,7 +51,20 @@ impl ServerGroup {
             replay: ReplayMonitor::default(),
             integrations: integrations.into_iter().flatten().collect(),
             primary: None,
+            change_seen: None,
         }
+    }
+
+    /// Waits briefly for a change of primary to finish. Each of its steps rewrites the configuration, and the trial
+    /// start that follows would take CPU time and disk flushes from the promotion.
+    fn yield_to_change_of_primary(&mut self, node: &Node) {
+        while is_primary_changing(node) {
+            if self.change_seen.get_or_insert_with(Instant::now).elapsed() >= MAX_POSTPONEMENT {
+                return;
+            }
+            std::thread::sleep(POSTPONEMENT_POLL);
+        }
+        self.change_seen = None;
     }
 
     /// Returns the profile that this node must match, or `None` if it is not compared with a primary.
@@ -98,6 +117,19 @@ impl ServerGroup {
     }
 }
 
+/// Returns whether the old primary is stopping for a switchover, this node has pledged, or the new primary does not
+/// accept writes yet.
+fn is_primary_changing(node: &Node) -> bool {
+    let state = node.consensus.state();
+    let is_stopping = state
+        .switchover
+        .as_ref()
+        .is_some_and(|it| it.phase == SwitchoverPhase::Stopping);
+    is_stopping
+        || node.lease.status().pledge > state.epoch
+        || (state.holder.is_some() && state.promotion.is_none())
+}
+
 impl Group for ServerGroup {
     fn name(&self) -> &'static str {
         NAME
@@ -106,6 +138,8 @@ impl Group for ServerGroup {
     fn run(&mut self, node: &Arc<Node>, afresh: bool) -> Readiness {
         if afresh {
             self.checks.clear();
+        } else {
+            self.yield_to_change_of_primary(node);
         }
         let pg = node.observed.borrow().as_ref().map(|(_, pg)| pg.clone());
         let server = pg.as_ref().map_or(&Server::NoData, |pg| &pg.server);
