@@ -141,7 +141,11 @@ fn check_value(assignment: &Assignment, servers: &[&Member]) -> Result<(), Failu
             .collect(),
         name => vec![format!("{name} ")],
     };
-    for server in servers {
+    // A lowered limit, such as `max_connections`, is listed too, but only waits for the primary's restart.
+    let is_lowered = servers
+        .iter()
+        .any(|server| server.lowered.iter().any(|it| it == name));
+    for server in servers.iter().filter(|_| !is_lowered) {
         let mut entries = server.ineffective_settings.iter();
         if let Some(entry) = entries.find(|entry| subjects.iter().any(|subject| entry.starts_with(subject))) {
             return Err(not_in_effect(format!(
