@@ -113,13 +113,13 @@ async fn a_backup_restores_although_its_timelines_predate_the_archive() -> Resul
     let lab = Lab::new()?;
     let (repository, key) = (create_repository_dir(&lab)?, lab.dir().join("repository.key"));
     fs::write(&key, "0f".repeat(32))?;
-    let builder = Cluster::builder(&lab, "late").data_nodes(1);
+    let builder = Cluster::builder(&lab, "late").data_nodes(2).witnesses(1);
     let mut cluster = builder.encrypted_repository("far", &repository, &key).build()?;
     let (primary, address) = start_in_sync(&mut cluster).await?;
     sql::query(address, "CREATE TABLE t AS SELECT 1 AS a").await?;
     for _ in 0..2 {
-        cluster.pgctl_ok(&["restart", "--in-place", "--yes"]).await?;
-        cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
+        cluster.pgctl_ok(&["switchover", "--yes"]).await?;
+        cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     }
     cluster.pgctl_ok(&["backup", "create"]).await?;
     sql::query(address, "INSERT INTO t VALUES (2)").await?;
