@@ -108,7 +108,10 @@ impl ServerGroup {
                 check_slots(state, &node.reports.view(), node.id()),
             ),
             _ => {
-                let unknown = Err(Problem::unknown("the server is not running as a standby"));
+                let unknown = Err(Problem::unknown(match server.answers_queries() {
+                    true => "the server is still replaying its local WAL",
+                    false => "the server is not running as a standby",
+                }));
                 (unknown.clone(), unknown)
             }
         };

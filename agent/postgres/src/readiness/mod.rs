@@ -188,7 +188,7 @@ impl ServerChecks {
             Check::Configuration,
             trial.and_then(|trial| trial.check_memory(&settings)),
         );
-        let facts = self.query_server(matches!(server, Server::Standby(_) | Server::Primary(_)));
+        let facts = self.query_server(server.answers_queries());
         readiness.record_start_requirement(Check::Configuration, facts.clone().map(drop));
         // A primary must keep what its own scan has found.
         let own = matches!(server, Server::Primary(_)).then(|| ServerProfile {

@@ -1,5 +1,6 @@
 //! Tests that procedures neither wait for a standby's replay delay nor shorten it.
 
+use crate::cli_helpers::run_pgctl;
 use crate::fixture::{Fixture, wait_for_value};
 use anyhow::{Result, ensure};
 use lab::{Lab, sql};
@@ -28,6 +29,8 @@ async fn restarts_and_reinit_do_not_wait_for_the_delay() -> Result<()> {
         }
         let is_behind = sql::value(delayed, "SELECT to_regclass('recent') IS NULL").await?;
         ensure!(is_behind == "t", "{command:?} has shortened the delay");
+        let status = run_pgctl(cluster, &["status"]).await?.stdout;
+        ensure!(!status.contains("pgctl reinit"), "{status}");
     }
     cluster
         .pgctl_ok(&["config", "set", "postgres.max_files_per_process=800"])

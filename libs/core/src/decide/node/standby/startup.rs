@@ -93,6 +93,17 @@ fn wait_for_startup(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decis
         if view.conf.as_ref().is_some_and(|conf| conf.upstream.is_some()) {
             return starting;
         }
+        // This server is consistent. A reinitialization would destroy what a delayed standby is kept for.
+        if view.pg.server.phase() == Some(ServerPhase::Replaying) {
+            let hint = match view.state.delay_ms(view.me) {
+                0 => "Wait for replay to finish.",
+                _ => {
+                    "No action is needed. After a restart, a delayed standby takes up to its delay to get there."
+                }
+            };
+            let detail = "the server accepts read-only queries, and follows the primary once it has replayed its local WAL";
+            return starting.with_reason(Reason::blocked("server-has-replayed", detail, hint));
+        }
         return starting.with_reason(Reason::blocked(
             "server-has-replayed",
             "the server is replaying local WAL, and follows the primary only after reaching a consistent state",
