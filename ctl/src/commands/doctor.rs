@@ -96,6 +96,19 @@ const CHECKS: &[Check] = &[
            AND (SELECT size IN (43, 86) FROM pg_ls_waldir() WHERE name LIKE '%.history' ORDER BY name DESC OFFSET 1 LIMIT 1)",
     ),
     server(
+        "slot-left-behind",
+        Severity::Warning,
+        // The slot is at or before the last promotion if it retains a segment of an earlier timeline.
+        r"SELECT format('the consumer of physical slot %I is disconnected, and has not followed the last promotion', slot_name),
+                'Restart the consumer and read its log. If it has WAL that the failover discarded, reset it (barman receive-wal --reset) and take a new base backup.'
+         FROM pg_replication_slots
+         WHERE slot_type = 'physical' AND NOT active AND slot_name NOT LIKE 'pgctl\_%'
+           AND CASE WHEN pg_is_in_recovery() OR restart_lsn IS NULL THEN false ELSE EXISTS (
+               SELECT FROM pg_ls_waldir(), pg_walfile_name(restart_lsn) AS needed
+               WHERE name ~ '^[0-9A-F]{24}' AND left(name, 8) < left(needed, 8)
+                 AND substr(name, 9, 16) >= right(needed, 16)) END",
+    ),
+    server(
         "slot-wal",
         Severity::Warning,
         "SELECT format('inactive replication slot %I retains %s of WAL', slot_name, pg_size_pretty(held)),

@@ -6,7 +6,7 @@
 //! Each test takes a backup, writes a numbered row after each promotion, and then recovers the backup on a server that
 //! no agent manages. That server must end up with all rows.
 
-use crate::cli_helpers::events;
+use crate::cli_helpers::{events, run_pgctl};
 use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync, wait_for_value};
 use crate::plain::PlainServer;
 use crate::site_safety::{conninfo, two_sites};
@@ -261,6 +261,12 @@ async fn an_archive_fed_only_by_pg_receivewal_restores_across_promotions() -> Re
         }
         let server = write_and_archive(&cluster, id).await?;
         assert_eq!(timeline(server).await?, id + 1);
+        let doctor = run_pgctl(&cluster, &["doctor", &socket_conninfo(&cluster).await?]).await?;
+        ensure!(
+            id == 1 || doctor.stdout.contains("physical slot stream"),
+            "{}",
+            doctor.stdout
+        );
         // `pg_receivewal` stops only once it has WAL beyond this position.
         let end = sql::value(server, "SELECT pg_current_wal_lsn()").await?;
         sql::query(server, "CHECKPOINT").await?;
