@@ -1,6 +1,6 @@
 //! Gets every timeline history file into an archive that the operator's `archive_command` manages.
 //!
-//! pgctl's promotions skip timeline IDs, and fill the gaps with placeholder history files. PostgreSQL archives only the
+//! Some of pgctl's promotions skip timeline IDs, and fill the gaps with placeholder history files. PostgreSQL archives only the
 //! history file that it wrote itself, and a restore stops at the first missing ID. Each primary therefore queues the
 //! lower IDs for its archiver. It does so after its own history file is archived, so that the highest file in the
 //! archive is never a placeholder.
@@ -14,7 +14,7 @@
 use crate::configuration::conf_text::{quote_name, sql_literal};
 use crate::sql::session::Session;
 use crate::wal::history_files::{is_placeholder, status_path};
-use crate::{PgError, WalArchiver, data_directory::durable_file, wal::wal_files};
+use crate::{PgError, WalArchiver, data_directory::durable_file, wal::timeline_marks, wal::wal_files};
 use agent_core::pg::TimelineId;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -108,6 +108,15 @@ impl WalArchiver<'_> {
     ///
     /// Fails if the server stops or does not respond, or if `pg_wal` cannot be written. The call can be repeated.
     pub async fn archive_history_files(self, first: TimelineId, current: TimelineId) -> Result<(), PgError> {
+        // An agent that died during the promotion has left its mark in the parent's file.
+        let remove_marks = move |instance: &crate::Instance| {
+            let history = wal_files::history(instance.data_dir(), current);
+            let parent = history.ok().and_then(|it| it.switches.last().copied());
+            parent.map_or(Ok(()), |it| {
+                timeline_marks::remove_appended(instance.data_dir(), it.timeline)
+            })
+        };
+        self.instance.run_blocking(remove_marks).await?;
         // With `wal_commands`, pgctl archives the WAL itself.
         if self.config.wal_commands.is_some() {
             return Ok(());
