@@ -200,7 +200,8 @@ async fn restart(
     due: Option<i64>,
 ) -> Result<(), Failure> {
     // `plan.primary` is empty unless the primary restarts.
-    if !plan.primary.is_empty() && !(plan.in_place && keeps_unlogged_tables(&ctx.session).await) {
+    let keeps_rows = plan.primary.is_empty() || (plan.in_place && keeps_unlogged_tables(&ctx.session).await);
+    if !keeps_rows {
         output::warn_unlogged("the restart");
     }
     confirm(&confirmation_prompt(plan, due), args.yes)?;
