@@ -76,6 +76,8 @@ impl World {
         let agent = self.agent(node);
         (agent.memory.client_gate_epoch, agent.opening, agent.marking) = (None, None, None);
         self.commit_locally(node);
+        // The shutdown checkpoint has recorded the timeline, even if the promotion's checkpoint had not.
+        self.on_server(node, Step::Checkpointed);
         self.server_after(node, 0, Step::Tick);
         let delay = self.draw_duration(MS, 200 * MS);
         self.server_after(node, delay, Step::CheckpointerReloads);
