@@ -5,7 +5,8 @@
 //!
 //! Invariants:
 //!
-//! * A server always starts as a standby. [`Promotion::promote`] is the only way to a primary.
+//! * A server starts as a standby, and [`Promotion::promote`] makes it a primary. The one exception is a primary that
+//!   is restarted in place after a clean shutdown.
 //! * Data that a server has written is renamed, never deleted, except by `pgctl reinit --delete-old-data`.
 //! * The wall clock decides nothing, and every wait has a client-side deadline.
 
