@@ -19,6 +19,7 @@ mod output;
 mod ownership;
 mod pg_tools;
 mod private_output;
+mod progress;
 mod quantity;
 mod recovery_wait;
 #[cfg(test)]

@@ -22,6 +22,7 @@ mod temp_server;
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format, bytes};
+use crate::progress::Progress;
 use crate::repositories::{OpenedRepository, RepositoryArgs, repository_failure};
 use crate::wall_time::utc;
 use account::Account;
@@ -35,6 +36,7 @@ use repository::{
 };
 use serde::Serialize;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 /// Restore a backup into a directory or in place, with point-in-time recovery (PITR)
 ///
@@ -331,14 +333,10 @@ async fn restore(
     let total_bytes = mappings
         .iter()
         .fold(planned.sizes.0, |sum, mapping| sum + mapping.bytes);
-    let mut restored_bytes = 0;
-    let progress = |added_bytes| {
+    let (mut display, started, mut restored_bytes) = (Progress::new("restoring"), Instant::now(), 0);
+    let progress = move |added_bytes| {
         restored_bytes += added_bytes;
-        show_status_line(&format!(
-            "{} of about {}",
-            bytes(restored_bytes),
-            bytes(total_bytes)
-        ));
+        display.update(restored_bytes, Some(total_bytes), started.elapsed());
     };
     let setup = RecoverySetup {
         data: &into,
@@ -367,9 +365,8 @@ async fn restore(
         progress,
         configure_recovery,
     )
-    .await;
-    show_status_line("");
-    let unpacked = unpacked.map_err(repository_failure)?;
+    .await
+    .map_err(repository_failure)?;
     if let Some(account) = account {
         recovery_config::hand_over(&setup, account).await?;
     }
@@ -474,11 +471,4 @@ fn create_destination(into: &Path) -> Result<PathBuf, Failure> {
         .and_then(os_account::create_dir_all)
         .map_err(failed)?;
     into.canonicalize().map_err(failed)
-}
-
-/// Replaces the status line on a terminal, to show progress during slow phases. An empty `text` clears the line.
-fn show_status_line(text: &str) {
-    if std::io::IsTerminal::is_terminal(&std::io::stderr()) {
-        eprint!("\r\x1b[K{text}");
-    }
 }

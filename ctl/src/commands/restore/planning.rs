@@ -1,6 +1,6 @@
 //! Plans a restore from the contents of the repository.
 
-use super::{Args, PreparedPlan, incarnation, show_status_line, target};
+use super::{Args, PreparedPlan, incarnation, target};
 use crate::failure::Failure;
 use crate::repositories::{OpenedRepository, repository_failure};
 use agent_core::pg::TimelineId;
@@ -154,4 +154,11 @@ async fn plan_from_inventory(
         sizes,
         forecast,
     })
+}
+
+/// Replaces the status line on a terminal, to show progress during slow phases. An empty `text` clears the line.
+fn show_status_line(text: &str) {
+    if std::io::IsTerminal::is_terminal(&std::io::stderr()) {
+        eprint!("\r\x1b[K{text}");
+    }
 }
