@@ -18,8 +18,10 @@ use std::time::Duration;
 const CATCH_UP_LEVEL: u64 = 4;
 /// Follows the node name in `application_name`. Listed names end with an epoch or a data directory ID instead.
 const NAME_SUFFIX: &str = "_catchup";
-/// How many former replication passwords are kept.
+/// How many former replication passwords a working cluster keeps.
 const FORMER_PASSWORDS: usize = 3;
+/// How many are kept while rotations may not be reaching the standbys.
+const MAX_FORMER_PASSWORDS: usize = 32;
 /// How long a target that is not connected tries one password.
 const PASSWORD_TRIAL: Duration = Duration::from_millis(750);
 
@@ -76,11 +78,18 @@ impl ClusterState {
     }
 
     /// Keeps the current replication password for [`ClusterState::catch_up_password`], before it is replaced.
+    ///
+    /// Rotations that are repeated during an outage change no server, so they must not displace the older passwords.
     pub(super) fn retire_replication_password(&mut self) {
-        if self.supports_catch_up() {
-            let retired = self.secrets.replication_password.clone();
-            self.former_passwords.insert(0, retired);
+        if !self.supports_catch_up() {
+            return;
+        }
+        let retired = self.secrets.replication_password.clone();
+        self.former_passwords.insert(0, retired);
+        if self.promotion.is_some() && self.procedures.rotation.is_none() {
             self.former_passwords.truncate(FORMER_PASSWORDS);
+        } else if self.former_passwords.len() > MAX_FORMER_PASSWORDS {
+            self.former_passwords.remove(0);
         }
     }
 
