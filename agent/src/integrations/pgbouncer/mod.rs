@@ -117,6 +117,12 @@ impl Poolers {
     /// A pooler refuses, or a transaction does not end in time. The databases are then resumed.
     pub async fn pause(&self, backends: BTreeSet<i32>) -> Result<Hold<'_>, PauseError> {
         let mut local = self.local.lock().await;
+        // A restarted agent's state may lack its own earlier record. It would attribute that pause to an operator, and
+        // replace the record with one that resumes nothing.
+        if !local.is_current && self.consensus.state().level >= POOLER_PAUSE_LEVEL {
+            self.catch_up(RECORD_TIMEOUT).await?;
+            local.is_current = true;
+        }
         let (state, node) = (self.consensus.state(), self.consensus.node_id());
         // Ask each pooler which of its databases lead to this cluster. `Identity` describes the cluster's servers.
         let addresses = state.members.values().filter_map(|member| member.server());
@@ -146,7 +152,6 @@ impl Poolers {
         if state.level >= POOLER_PAUSE_LEVEL {
             self.set_own_pause_record(Some(PoolerPause::new(state.epoch, local.paused.clone())))
                 .await?;
-            local.is_current = true;
             // After a failover, another agent may already have resumed the poolers for this record. So this node must
             // still hold the lease (the permission to be primary), unless an upgrade has stopped the cluster, which
             // rules out a failover.
@@ -184,8 +189,13 @@ impl Poolers {
             let state = states.borrow_and_update().clone();
             // A restarted agent first sees an old state, whose records may be obsolete.
             if !local.is_current && local.paused.is_empty() && !state.pooler_pauses.is_empty() {
-                local.is_current = self.catch_up().await;
+                let next_attempt = tokio::time::Instant::now() + RETRY_INTERVAL;
+                let is_current = self.catch_up(RETRY_INTERVAL).await.is_ok();
+                local.is_current = is_current;
                 drop(local);
+                if !is_current {
+                    tokio::time::sleep_until(next_attempt).await;
+                }
                 if *stop.borrow() {
                     return;
                 }
@@ -340,19 +350,13 @@ impl Poolers {
     }
 
     /// Brings the local cluster state up to date by committing an entry that changes nothing (no pause has epoch 0).
-    /// Returns whether it was committed.
-    async fn catch_up(&self) -> bool {
+    async fn catch_up(&self, timeout: Duration) -> Result<(), ProposeError> {
         let command = Command::RecordPoolerResume {
             owner: self.consensus.node_id(),
             epoch: Epoch(0),
             address: String::new(),
         };
-        let started = tokio::time::Instant::now();
-        let is_committed = self.consensus.propose(command, RETRY_INTERVAL).await.is_ok();
-        if !is_committed {
-            tokio::time::sleep_until(started + RETRY_INTERVAL).await;
-        }
-        is_committed
+        self.consensus.propose(command, timeout).await.map(drop)
     }
 
     /// Replaces this node's pause record in the Raft log. `None` deletes it.

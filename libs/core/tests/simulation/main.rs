@@ -146,6 +146,15 @@ fn no_seed_violates_anything() {
     }
 }
 
+/// Rare seeds in which an operator repeats a password rotation during an outage, or, in the last one, a restarted agent
+/// pauses the pooler again.
+#[test]
+fn repeated_rotations_and_pauses_do_not_block_recovery() {
+    for seed in [9_282, 30_588, 45_620, 54_471, 57_534, 59_622, 16_588] {
+        assert_eq!(run(seed, None).violation, None, "seed {seed}");
+    }
+}
+
 #[test]
 #[ignore = "replays the seed in PGCTL_SIM_SEED"]
 fn replay_one_seed() {

@@ -38,6 +38,8 @@ pub struct Client {
     hold: Option<(Owner, Pause)>,
     /// This agent has paused the database, or is about to.
     paused: bool,
+    /// The end of the Raft log at this agent's first request for a pause. Its state is stale until it has applied that.
+    current_from: Option<usize>,
     /// The records for which this agent has resumed the database.
     resumed: BTreeMap<NodeId, PoolerPause>,
     /// The last `Upgrade::new_cluster_sequence` (the number of a change of client access) in which the new cluster
@@ -67,6 +69,11 @@ impl World {
         // Below this feature level (protocol version), agents pause the whole pooler, which is not modeled.
         if state.level < POOLER_PAUSE_LEVEL {
             return Pause::Held;
+        }
+        let last_index = self.raft.last_index();
+        let current_from = *self.tasks(node).pooler.current_from.get_or_insert(last_index);
+        if self.agent(node).applied < current_from {
+            return Pause::Pending;
         }
         let hold = self.tasks(node).pooler.hold;
         // Only one procedure holds the pause at a time, and a new pause waits for any pending proposal.
