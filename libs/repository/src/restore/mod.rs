@@ -8,6 +8,7 @@ pub(super) mod abandoned;
 #[cfg(test)]
 mod abandoned_tests;
 pub(super) mod delta_restore;
+pub(super) mod direct_io;
 pub(super) mod recovery;
 pub(super) mod recovery_setup;
 pub(super) mod restore_estimate;

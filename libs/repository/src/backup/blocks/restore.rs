@@ -18,6 +18,7 @@ use crate::error::{Damage, Error};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::restore::delta_restore::{CONTROL_FILE, NEXT_CONTROL_FILE};
+use crate::restore::direct_io::DirectWriter;
 use crate::restore::tablespaces;
 use crate::restore::{Destination, RestoreStats};
 use futures::{StreamExt, TryStreamExt};
@@ -25,7 +26,7 @@ use nix::fcntl::{OFlag, PosixFadviseAdvice, posix_fadvise};
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File, Permissions};
 use std::io;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -33,11 +34,14 @@ use tokio::sync::Semaphore;
 
 /// The number of blocks that are decompressed, checked and written together, while they are in the CPU cache.
 const WINDOW_BLOCKS: usize = 64;
-/// Bounds on the number of parts fetched concurrently. Within these bounds, a restore fetches as many parts as fit into
-/// `FETCH_BYTES` at their average stored size.
-const CONCURRENT_FETCHES: Range<u64> = 4..12;
-const FETCH_BYTES: u64 = 96 << 20;
-const MAX_THREADS: usize = 8;
+/// Bounds on the number of threads, which is otherwise half the number of cores. A small host needs more threads than
+/// it has cores, because they wait for the disk.
+const THREADS: RangeInclusive<u64> = 8..=32;
+/// The memory for fetched parts, per thread.
+const FETCH_BYTES: u64 = 12 << 20;
+/// A full backup is written with direct I/O unless newer backups have replaced more than one in this many blocks. Its
+/// remaining runs would be too short for synchronous writes.
+const DIRECT_IO_RUN_BLOCKS: u64 = 32;
 
 /// An old data directory from which matching blocks are copied. It is only read.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,13 +79,14 @@ pub(crate) async fn restore(
     // `incarnation` builds the keys of this database cluster's objects in the repository.
     let incarnation = &IncarnationKey::new(&last.cluster, last.system_id);
     let items = file_list::read(repository, last).await?;
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    let cores = std::thread::available_parallelism().map_or(1, usize::from) as u64;
+    let threads = (cores / 2).clamp(*THREADS.start(), *THREADS.end());
     let disk = Arc::new(RestoreDisk {
         target_dir: destination.data_dir.to_owned(),
         is_delta: destination.delta,
         seed: destination.seed.clone(),
         files: target_files(&items),
-        threads: Semaphore::new(threads.clamp(2, MAX_THREADS)),
+        threads: Semaphore::new(threads as usize),
         is_canceled: RwLock::new(false),
     });
     let _cancel = CancelOnDrop(&disk);
@@ -108,12 +113,16 @@ pub(crate) async fn restore(
         }
         let average_part_bytes = backup.stored_bytes / backup.parts.len().max(1) as u64;
         let concurrent_fetches =
-            (FETCH_BYTES / average_part_bytes.max(1)).clamp(CONCURRENT_FETCHES.start, CONCURRENT_FETCHES.end);
+            (threads * FETCH_BYTES / average_part_bytes.max(1)).clamp(threads / 2, threads * 3 / 2);
+        // Local blocks are read and copied through the page cache, which must not be mixed with direct I/O.
+        let is_direct = backup.parent.is_none()
+            && !disk.has_local_blocks()
+            && claims.count() * DIRECT_IO_RUN_BLOCKS <= claims.capacity();
         let disk = &disk;
         let mut parts = index::read_all(repository, incarnation, &backup.id, &backup.parts, part_numbers)
             .map_ok(|(number, runs)| {
                 let runs = claims.claim(&disk.files, &runs);
-                restore_part(repository, incarnation, backup, number, runs, disk)
+                restore_part(repository, incarnation, backup, number, runs, disk, is_direct)
             })
             .try_buffer_unordered(concurrent_fetches as usize)
             .boxed();
@@ -161,10 +170,11 @@ async fn restore_part(
     number: usize,
     mut runs: Vec<Run>,
     disk: &Arc<RestoreDisk>,
+    is_direct: bool,
 ) -> Result<(u64, u64), Error> {
     let size_of_runs = |runs: &[Run]| runs.iter().map(Run::bytes).sum::<u64>();
     let total = size_of_runs(&runs);
-    if total > 0 && (disk.is_delta || disk.seed.is_some()) {
+    if total > 0 && disk.has_local_blocks() {
         runs = disk.run(move |disk| disk.reuse_local_blocks(&runs)).await?;
     }
     let missing = size_of_runs(&runs);
@@ -175,7 +185,7 @@ async fn restore_part(
         // Decrypt the part and write its blocks. The outer error is a local failure, and the inner one is damage in the
         // part.
         let written = disk.run(move |disk| match fetched.open() {
-            Ok(mut reader) => disk.write(&runs, &mut reader),
+            Ok(mut reader) => disk.write(&runs, &mut reader, is_direct),
             Err(damage) => Ok(Err(damage)),
         });
         written
@@ -228,6 +238,15 @@ impl ClaimedBlocks {
             .values()
             .map(|file| file.first_bit + file.bytes.div_ceil(BLOCK));
         ClaimedBlocks(vec![0; ends.max().unwrap_or(0).div_ceil(64) as usize])
+    }
+
+    fn count(&self) -> u64 {
+        self.0.iter().map(|word| u64::from(word.count_ones())).sum()
+    }
+
+    /// Returns the number of blocks, rounded up to whole words.
+    fn capacity(&self) -> u64 {
+        self.0.len() as u64 * 64
     }
 
     fn is_set(&self, bit: u64) -> bool {
@@ -285,6 +304,10 @@ impl Drop for CancelOnDrop<'_> {
 }
 
 impl RestoreDisk {
+    fn has_local_blocks(&self) -> bool {
+        self.is_delta || self.seed.is_some()
+    }
+
     /// Runs `work` on a blocking thread as soon as one is free, unless the restore was canceled.
     async fn run<T: Send + 'static>(
         self: &Arc<RestoreDisk>,
@@ -378,6 +401,9 @@ impl RestoreDisk {
                 .seed
                 .as_ref()
                 .and_then(|seed| os_account::open(seed.path_of(path)).ok());
+            if self.is_delta {
+                advise(&file, runs, PosixFadviseAdvice::POSIX_FADV_WILLNEED);
+            }
             for run in runs {
                 // First keep what the destination already has, and then look for the remaining blocks in the seed.
                 let mut differing = vec![run.clone()];
@@ -401,10 +427,19 @@ impl RestoreDisk {
     }
 
     /// Writes `runs` from the part to their files. The inner error describes damage in the part.
-    fn write(&self, runs: &[Run], reader: &mut PartReader) -> io::Result<Result<(), Damage>> {
+    fn write(
+        &self,
+        runs: &[Run],
+        reader: &mut PartReader,
+        is_direct: bool,
+    ) -> io::Result<Result<(), Damage>> {
         for runs in runs.chunk_by(|a, b| a.path == b.path) {
             let path = &runs[0].path;
             let file = self.open(path).map_err(with_path(path))?;
+            let mut direct = match self.files.get(&**path).filter(|_| is_direct) {
+                Some(target) => DirectWriter::new(&file, target.bytes).map_err(with_path(path))?,
+                None => None,
+            };
             for run in runs {
                 // All-zero blocks are not stored in the part.
                 let zeros;
@@ -415,21 +450,35 @@ impl RestoreDisk {
                         Ok(zeros.as_slice())
                     }
                 };
-                match content.and_then(|content| run.check(content).map(|()| content)) {
-                    Ok(content) => file
-                        .write_all_at(content, run.file_range().start)
-                        .map_err(with_path(path))?,
+                let content = match content.and_then(|content| run.check(content).map(|()| content)) {
+                    Ok(content) => content,
                     Err(damage) => return Ok(Err(damage)),
+                };
+                let offset = run.file_range().start;
+                match &mut direct {
+                    Some(direct) => direct.write_at(content, offset),
+                    None => file.write_all_at(content, offset),
                 }
+                .map_err(with_path(path))?;
             }
-            if runs.len() > 1 {
+            if direct.is_none() {
                 // Start the writeback now, so that the final flush has less to do. That flush reports any error.
-                let (start, end) = (runs[0].file_range().start, runs[runs.len() - 1].file_range().end);
-                let (start, length) = (start.cast_signed(), end.saturating_sub(start).cast_signed());
-                let _ = posix_fadvise(&file, start, length, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+                advise(&file, runs, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
             }
         }
         Ok(Ok(()))
+    }
+}
+
+/// Gives the kernel `advice` about the range of `file` that several `runs` span. A single run is not worth the call.
+fn advise(file: &File, runs: &[Run], advice: PosixFadviseAdvice) {
+    if let [first, .., last] = runs {
+        let (start, end) = (first.file_range().start, last.file_range().end);
+        // A sparse selection, as from an incremental backup, must not make the kernel read the blocks between its runs.
+        let is_dense = runs.iter().map(Run::bytes).sum::<u64>() * 2 >= end.saturating_sub(start);
+        if start < end && (is_dense || advice != PosixFadviseAdvice::POSIX_FADV_WILLNEED) {
+            let _ = posix_fadvise(file, start.cast_signed(), (end - start).cast_signed(), advice);
+        }
     }
 }
 
