@@ -1,35 +1,52 @@
-//! Progress of a long copy, with its rate and the time left.
+//! Shows the progress of long operations, with the rate and the time left.
 
-use crate::output::{Meter, bytes};
+use crate::output::{self, Meter};
 use crate::wall_time::format_duration;
+use agent_core::cluster::{ProcedureKind, WorkProgress, WorkUnit};
+use proto::Named;
+use proto::procedure::{self as wire, Unit};
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
-/// A rate that was measured over less time is not shown.
-const MIN_SAMPLE: Duration = Duration::from_secs(1);
 /// The time between progress lines when standard error is not a terminal.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Describes a copy that has processed `done` bytes in `elapsed`. `total` is an estimate: if it is unknown or has been
-/// reached, neither a percentage nor the time left is shown.
-pub fn describe(done: u64, total: Option<u64>, elapsed: Duration) -> String {
-    let total = total.filter(|total| done < *total);
-    let mut text = match total {
-        Some(total) => {
-            let percent = u128::from(done) * 100 / u128::from(total);
-            format!("{} of {} ({percent}%)", bytes(done), bytes(total))
-        }
-        None => bytes(done),
+/// Formats the amount done, the total, the rate and the time left, omitting unknown values.
+pub fn describe(progress: &wire::Progress) -> String {
+    let amount = |count: u64| match progress.unit() {
+        Unit::Bytes => output::bytes(count),
+        _ => format!("{count} {}", Unit::name_of(progress.unit)),
     };
-    if done > 0 && elapsed >= MIN_SAMPLE {
-        let rate = done as f64 / elapsed.as_secs_f64();
-        text += &format!(", {}/s", bytes(rate as u64));
-        if let Some(total) = total {
-            let seconds_left = ((total - done) as f64 / rate).ceil() as u64;
-            text += &format!(", {} left", format_duration(seconds_left.saturating_mul(1000)));
-        }
-    }
+    let mut text = amount(progress.done);
+    text.extend(progress.total.map(|total| format!(" of {}", amount(total))));
+    text.extend(progress.per_second.map(|rate| format!(", {}/s", amount(rate))));
+    text.extend(
+        progress
+            .time_left_ms
+            .map(|left| format!(", {} left", format_duration(left))),
+    );
     text
+}
+
+/// Returns the progress of a copy that has processed `done` bytes in `elapsed`. `total` is an estimate, which is
+/// dropped once it has been reached.
+fn of_bytes(done: u64, total: Option<u64>, elapsed: Duration) -> wire::Progress {
+    let work = WorkProgress {
+        // The kind does not affect the rate.
+        kind: ProcedureKind::Restore,
+        unit: WorkUnit::Bytes,
+        done,
+        total: total.filter(|total| done < *total),
+        initial: 0,
+        elapsed,
+    };
+    wire::Progress {
+        unit: Unit::Bytes.into(),
+        done,
+        total: work.total,
+        per_second: work.per_second(),
+        time_left_ms: work.time_left().and_then(|left| left.as_millis().try_into().ok()),
+    }
 }
 
 /// Shows progress on standard error: one redrawn line on a terminal, and otherwise a line every [`LOG_INTERVAL`].
@@ -48,14 +65,18 @@ impl Progress {
         }
     }
 
-    /// Takes the arguments of [`describe`].
-    pub fn update(&mut self, done: u64, total: Option<u64>, elapsed: Duration) {
-        let text = describe(done, total, elapsed);
+    pub fn show(&mut self, progress: &wire::Progress) {
+        let text = describe(progress);
         if !std::io::stderr().is_terminal() && self.last_logged.elapsed() >= LOG_INTERVAL {
             self.last_logged = Instant::now();
-            eprintln!("{}: {text}", self.name);
+            eprintln!("{}: {text}", output::escape_control(&self.name));
         }
         self.meter.update(text);
+    }
+
+    /// Shows that `done` bytes of an estimated `total` were processed in `elapsed`.
+    pub fn update(&mut self, done: u64, total: Option<u64>, elapsed: Duration) {
+        self.show(&of_bytes(done, total, elapsed));
     }
 }
 
@@ -63,33 +84,26 @@ impl Progress {
 mod tests {
     use super::*;
 
-    const MB: u64 = 1 << 20;
+    const GB: u64 = 1 << 30;
+
+    fn text(done: u64, total: Option<u64>, seconds: u64) -> String {
+        describe(&of_bytes(done, total, Duration::from_secs(seconds)))
+    }
 
     #[test]
     fn shows_rate_and_time_left() {
         assert_eq!(
-            describe(100 * MB, Some(400 * MB), Duration::from_secs(10)),
-            format!(
-                "{} of {} (25%), {}/s, {} left",
-                bytes(100 * MB),
-                bytes(400 * MB),
-                bytes(10 * MB),
-                format_duration(30_000)
-            )
+            text(GB, Some(4 * GB), 8),
+            format!("1.0 GB of 4.0 GB, 128.0 MB/s, {} left", format_duration(24_000))
         );
     }
 
     #[test]
     fn omits_what_is_unknown() {
-        let minute = Duration::from_secs(60);
-        for total in [None, Some(0), Some(MB), Some(60 * MB)] {
-            assert_eq!(
-                describe(60 * MB, total, minute),
-                format!("{}, {}/s", bytes(60 * MB), bytes(MB))
-            );
+        for total in [None, Some(0), Some(GB)] {
+            assert_eq!(text(GB, total, 8), "1.0 GB, 128.0 MB/s");
         }
-        for (done, elapsed) in [(0, minute), (MB, Duration::ZERO)] {
-            assert!(describe(done, Some(2 * MB), elapsed).ends_with("%)"));
-        }
+        assert_eq!(text(GB, Some(4 * GB), 0), "1.0 GB of 4.0 GB");
+        assert!(!text(0, Some(GB), 8).contains("left"));
     }
 }

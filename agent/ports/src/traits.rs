@@ -232,6 +232,9 @@ pub struct RestoreDestination {
     pub previous: Option<(PathBuf, String)>,
 }
 
+/// Receives the number of bytes restored so far, and the estimated total.
+pub type RestoreProgress = Box<dyn Fn(u64, u64) + Send + Sync>;
+
 /// Restores backups from the repositories to this node.
 pub trait Restores: Send + Sync + 'static {
     /// Describes each repository relative to `own`, the end of this node's WAL, or gives its error for display.
@@ -261,6 +264,7 @@ pub trait Restores: Send + Sync + 'static {
         system_id: SystemId,
         id: String,
         destination: RestoreDestination,
+        progress: RestoreProgress,
     ) -> BoxFuture<'_, Result<(), PortError>>;
     /// Plans a recovery to `target`. Fails with the reason if the target is unreachable.
     fn plan(

@@ -12,8 +12,10 @@ use super::state::BackgroundTask;
 use agent_core::cluster::{ClusterState, ProcedureKind, WorkUnit};
 use agent_core::decide::node::{CopySource, RestorableBackup};
 use agent_core::ids::Epoch;
+use agent_core::pg::SystemId;
 use agent_core::time::MonoTime;
 use agent_core::view::Upstream;
+use agent_ports::Restores;
 use agent_ports::failpoint;
 use agent_postgres::PgError;
 use std::sync::Arc;
@@ -106,19 +108,21 @@ pub(super) async fn restore(node: Arc<Node>, backup: String, epoch: Epoch) -> Re
     let (restores, system_id) = source.ok_or(PgError::NotRunning {
         action: "restore without a repository",
     })?;
-    let id = backup.clone();
-    let restored = server
-        .instance
-        .data_directory()
-        .restore_with(|target_dir| async move { restores.restore(system_id, id, target_dir).await })
-        .await;
+    let restored = restore_files(
+        &node,
+        &*restores,
+        system_id,
+        backup.clone(),
+        ProcedureKind::Reinit,
+    )
+    .await;
     if let Err(error) = restored {
         let mut driver_state = node.lock_state();
         driver_state
             .memory
             .failed_copy_sources
             .insert(CopySource::Repository);
-        return Err(error.into());
+        return Err(error);
     }
     record_event(
         &node,
@@ -128,6 +132,25 @@ pub(super) async fn restore(node: Arc<Node>, backup: String, epoch: Epoch) -> Re
     record_copy(&node, epoch, Some(CopySource::Repository)).await?;
     failpoint::reach("standby-restored");
     Ok(())
+}
+
+/// Restores the files of `backup` as the data directory, and reports the progress as that of a procedure of `kind`.
+pub(super) async fn restore_files(
+    node: &Node,
+    restores: &dyn Restores,
+    system_id: SystemId,
+    backup: String,
+    kind: ProcedureKind,
+) -> Result<(), PerformError> {
+    let meters = node.meters.clone();
+    let progress = Box::new(move |done, total| meters.update(kind, WorkUnit::Bytes, done, Some(total)));
+    let restored = server_of(node)?
+        .instance
+        .data_directory()
+        .restore_with(|destination| restores.restore(system_id, backup, destination, progress))
+        .await;
+    node.meters.clear(kind);
+    Ok(restored?)
 }
 
 /// Durably records whose history the new data directory follows. A `copy_source` of `None` is the primary.

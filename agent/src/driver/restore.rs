@@ -13,7 +13,7 @@ use super::data_state::DataState;
 use super::error::PerformError;
 use super::node::{Node, run_blocking, server_of};
 use super::restore_marker::{AsideCondition, RestoreMarker};
-use agent_core::cluster::{Command, RestoreCommand, RestoreTarget};
+use agent_core::cluster::{Command, ProcedureKind, RestoreCommand, RestoreTarget};
 use agent_core::decide::node::RestoredData;
 use agent_core::ids::RequestId;
 use agent_ports::{ActiveRecoveryPlan, Restores};
@@ -197,11 +197,7 @@ async fn try_restore(
         })
         .await?;
         let backup = planned.backup.clone();
-        server
-            .instance
-            .data_directory()
-            .restore_with(|dir| async move { restores.restore(system_id, backup, dir).await })
-            .await?;
+        super::copy::restore_files(node, &**restores, system_id, backup, ProcedureKind::Restore).await?;
     }
     // The data is in place, so the server may now start and fetch the WAL of the plan.
     marker.data.ready = true;

@@ -6,7 +6,8 @@ mod display;
 use super::CommandContext;
 use crate::arg_error::ArgError;
 use crate::failure::Failure;
-use crate::output::{self, Format, Meter, confirm};
+use crate::output::{self, Format, confirm};
+use crate::progress::Progress;
 use crate::session::{Intent, Session};
 use proto::Named;
 use proto::procedure::procedures_client::ProceduresClient;
@@ -228,7 +229,7 @@ async fn find(session: &Session, target: &Target) -> Result<Procedure, Failure> 
 }
 
 /// Polls the procedure until it has ended, and returns it. Calls `changed` with each new step, state or error, and
-/// shows the progress in between on a terminal. Unlike a stream, polling can continue with another agent if one fails.
+/// shows the progress in between. Unlike a stream, polling can continue with another agent if one fails.
 pub(super) async fn watch(
     session: &Session,
     selector: GetRequest,
@@ -250,8 +251,8 @@ pub(super) async fn watch(
                 }
                 if let Some(progress) = &current.progress {
                     meter
-                        .get_or_insert_with(|| Meter::new(&current.step))
-                        .update(display::progress(progress));
+                        .get_or_insert_with(|| Progress::new(&current.step))
+                        .show(progress);
                 }
             }
             Err(failure) if last_response.elapsed() > RECONNECT_TIMEOUT => {

@@ -13,7 +13,8 @@ use agent_core::cluster::{ClusterState, RestoreTarget};
 use agent_core::decide::node::RestorableBackup;
 use agent_core::pg::{SystemId, WalEnd};
 use agent_ports::{
-    ActiveRecoveryPlan, PlannedRestore, PortError, RestoreDestination, Restores, TablespaceDirFactory,
+    ActiveRecoveryPlan, PlannedRestore, PortError, RestoreDestination, RestoreProgress, Restores,
+    TablespaceDirFactory,
 };
 use futures::future::{BoxFuture, FutureExt};
 use repository::{
@@ -54,6 +55,7 @@ impl Archive {
         system_id: SystemId,
         id: &str,
         restore_destination: RestoreDestination,
+        progress: &RestoreProgress,
     ) -> Result<(), RestoreError> {
         let RestoreDestination {
             target_dir: into,
@@ -77,7 +79,7 @@ impl Archive {
                 delta: false,
                 seed: seed.clone(),
             };
-            match restore_with_retries(&opened.plain, &entry, destination).await {
+            match restore_with_retries(&opened.plain, &entry, destination, progress).await {
                 Ok(stats) => {
                     tracing::info!(
                         backup = id,
@@ -108,6 +110,7 @@ async fn restore_with_retries(
     repository: &Repository,
     entry: &BackupMetadata,
     destination: Destination<'_>,
+    progress: &RestoreProgress,
 ) -> Result<RestoreStats, Error> {
     // An attempt makes progress only if it restores more bytes than every earlier attempt.
     let (mut most_bytes, mut last_progress) = (0, None);
@@ -117,7 +120,10 @@ async fn restore_with_retries(
             repository,
             entry,
             destination.clone(),
-            |bytes| restored_bytes += bytes,
+            |bytes| {
+                restored_bytes += bytes;
+                progress(restored_bytes, entry.source_bytes());
+            },
             |_| Ok(()),
         )
         .await;
@@ -249,9 +255,10 @@ impl Restores for Archive {
         system_id: SystemId,
         id: String,
         target: RestoreDestination,
+        progress: RestoreProgress,
     ) -> BoxFuture<'_, Result<(), PortError>> {
         async move {
-            self.restore_backup(system_id, &id, target)
+            self.restore_backup(system_id, &id, target, &progress)
                 .await
                 .map_err(PortError::from)
         }

@@ -2,9 +2,10 @@
 
 use crate::failure::Failure;
 use crate::output::{self, Format, or_dash};
-use crate::wall_time::{format_duration, utc};
+use crate::progress::describe;
+use crate::wall_time::utc;
 use proto::Named;
-use proto::procedure::{ErrorClass, Kind, ListReply, Procedure, Progress, State, Unit};
+use proto::procedure::{ErrorClass, Kind, ListReply, Procedure, State};
 
 pub(super) fn title(procedure: &Procedure) -> String {
     format!(
@@ -20,23 +21,6 @@ fn step(procedure: &Procedure) -> String {
         Some((done, total)) => format!("{} ({done} of {total} done)", procedure.step),
         None => procedure.step.clone(),
     }
-}
-
-/// Formats the amount done, the total, the rate and the time left, omitting unknown values.
-pub(super) fn progress(progress: &Progress) -> String {
-    let amount = |count: u64| match progress.unit() {
-        Unit::Bytes => output::bytes(count),
-        _ => format!("{count} {}", Unit::name_of(progress.unit)),
-    };
-    let mut text = amount(progress.done);
-    text.extend(progress.total.map(|total| format!(" of {}", amount(total))));
-    text.extend(progress.per_second.map(|rate| format!(", {}/s", amount(rate))));
-    text.extend(
-        progress
-            .time_left_ms
-            .map(|left| format!(", {} left", format_duration(left))),
-    );
-    text
 }
 
 /// Summarizes the state, step and latest error or detail in one line.
@@ -69,7 +53,7 @@ pub(super) fn list(format: Format, reply: &ListReply) -> Result<(), Failure> {
             procedure.subject.clone(),
             State::name_of(procedure.state).to_owned(),
             step(procedure),
-            or_dash(procedure.progress.as_ref().map(progress)),
+            or_dash(procedure.progress.as_ref().map(describe)),
             or_dash(procedure.started_unix_ms.map(utc)),
         ]
     };
@@ -92,7 +76,7 @@ pub(super) fn show(format: Format, procedure: &Procedure) -> Result<(), Failure>
     let error = procedure.error.as_ref();
     let facts = [
         ("step", Some(step(procedure))),
-        ("progress", procedure.progress.as_ref().map(progress)),
+        ("progress", procedure.progress.as_ref().map(describe)),
         ("detail", text(&procedure.detail)),
         (
             "last error",
@@ -105,25 +89,4 @@ pub(super) fn show(format: Format, procedure: &Procedure) -> Result<(), Failure>
     ];
     let mut known = facts.into_iter().filter_map(|(name, value)| Some((name, value?)));
     known.try_for_each(|(name, value)| output::one_line(format!("  {name:<12} {value}")))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unknown_parts_of_the_progress_are_left_out() {
-        let mut copied = Progress {
-            unit: Unit::Bytes.into(),
-            done: 1 << 30,
-            ..Progress::default()
-        };
-        assert_eq!(progress(&copied), "1.0 GB");
-        (copied.total, copied.per_second, copied.time_left_ms) =
-            (Some(4 << 30), Some(100 << 20), Some(30_000));
-        assert_eq!(
-            progress(&copied),
-            format!("1.0 GB of 4.0 GB, 100.0 MB/s, {} left", format_duration(30_000))
-        );
-    }
 }

@@ -8,11 +8,13 @@
 
 use super::{Args, target};
 use crate::commands::backup::schedule;
+use crate::commands::procedure;
 use crate::commands::safety;
 use crate::commands::select_agent;
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format, confirm};
+use crate::progress::Progress;
 use crate::recovery_wait::RecoveryWait;
 use crate::request_error::RequestError;
 use crate::session::{NO_TIMEOUT, Session};
@@ -20,6 +22,7 @@ use crate::wall_time::utc;
 use proto::archive::archive_client::ArchiveClient;
 use proto::archive::{RestoreClusterReply, RestoreClusterRequest, RestoreClusterTarget};
 use proto::control::{Cluster, Member};
+use proto::procedure::Kind;
 use repository::RecoveryTarget;
 use std::time::{Duration, Instant};
 
@@ -255,7 +258,7 @@ async fn send_to_member(
 
 /// Prints progress until the restored server is ready for inspection or the restore has ended.
 async fn follow(globals: &Globals, session: &Session, cluster: &Cluster) -> Result<(), Failure> {
-    let mut last_printed = String::new();
+    let (mut last_printed, mut display) = (String::new(), None);
     let mut last_response = Instant::now();
     loop {
         match latest_status(session, cluster).await {
@@ -264,6 +267,7 @@ async fn follow(globals: &Globals, session: &Session, cluster: &Cluster) -> Resu
                 // `trouble` is the current error, if any.
                 let line = format!("{} {}", status.phase, status.trouble);
                 if line != last_printed {
+                    display = None;
                     eprintln!("{}", line.trim_end());
                     last_printed = line;
                 }
@@ -276,6 +280,12 @@ async fn follow(globals: &Globals, session: &Session, cluster: &Cluster) -> Resu
                 }
                 if !matches!(status.phase.as_str(), "stopping" | "restoring") {
                     return show(globals.output, &status);
+                }
+                let restore = procedure::newest(session, Kind::Restore).await;
+                if let Some(progress) = restore.and_then(|restore| restore.progress) {
+                    display
+                        .get_or_insert_with(|| Progress::new("restoring"))
+                        .show(&progress);
                 }
             }
             Err(failure) if last_response.elapsed() > NO_RESPONSE_TIMEOUT => return Err(failure),
