@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-const MANUAL: &str = include_str!("../../../docs/postgresql-settings.md");
+const MANUAL: &str = include_str!("../../../docs/operations.md");
 /// Reads `reset_val`, because `setting` is 0 for the TCP parameters on a Unix socket.
 const SETTINGS: &str = "SELECT name, reset_val FROM pg_settings \
     WHERE (context <> 'internal' OR name = 'data_checksums') AND name NOT IN ('config_file', 'data_directory')";
