@@ -135,7 +135,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.name }} has found damaged WAL or data pages"
-          action: "Run `pgctl events`, and see docs/backup-verification.md."
+          action: "Run `pgctl events`, and see docs/repository-maintenance.md."
       - alert: PgctlUpgradeAtRisk
         expr: pgctl_upgrade_replication_failing == 1 or pgctl_upgrade_rollback_possible == 0
         for: 5m

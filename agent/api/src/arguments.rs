@@ -94,7 +94,7 @@ fn too_large(subject: &str, limit: usize) -> Status {
     invalid(
         "too-large",
         format!("{subject} exceeds the size limit of {}", Size(limit as u64)),
-        "Shorten the input. See docs/size-limits.md.",
+        "Shorten the input. See docs/values.md.",
     )
 }
 
