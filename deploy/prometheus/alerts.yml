@@ -123,6 +123,12 @@ groups:
         annotations:
           summary: "A repository of cluster {{ $labels.scope }} has damage that could not be repaired"
           action: "Run `pgctl backup verify`."
+      - alert: PgctlDataDiffers
+        expr: max by (scope, subject) (pgctl_comparison_differences) > 0
+        labels: { severity: page }
+        annotations:
+          summary: "Cluster {{ $labels.scope }}: {{ $value }} objects of {{ $labels.subject }} differ from the primary"
+          action: "Run `pgctl status`, which names the tables."
       - alert: PgctlPortOpen
         expr: pgctl_port_open == 1
         for: 1h

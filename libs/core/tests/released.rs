@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 const LEVEL_0_RELEASE: &str = include_str!("released/0b0d566.txt");
 
 /// Variants that are written only above feature level 0. The comments name the code that enforces this.
-const LATER_VARIANTS: [&str; 21] = [
+const LATER_VARIANTS: [&str; 22] = [
     // Raises the level. Proposed only when every agent has reported that it supports the new level.
     "Command::RaiseLevel",
     // From level 2 on: the upgrade services check the level.
@@ -43,6 +43,8 @@ const LATER_VARIANTS: [&str; 21] = [
     // From level 4 on: `ClusterState::stop_reason_command` checks the level.
     "Command::RecordStop",
     "Command::RecordRepository",
+    // From level 4 on: `Findings::publish` checks the level.
+    "DutyChange::Compared",
     // Only in a cluster of one agent, whose level it raises to 4.
     "Command::Import",
     // From level 4 on: a recovery raises the level.

@@ -455,7 +455,10 @@ impl ClusterState {
                  status\"",
             ));
         }
-        if self.level < 2 && !settings.is_known_to_level_1() {
+        let needs_comparisons = !super::settings::is_default_compare_ms(&settings.drill_compare_ms);
+        if (self.level < 2 && !settings.is_known_to_level_1())
+            || (self.level < super::COMPARISON_LEVEL && needs_comparisons)
+        {
             return Err(conflict(
                 "not-understood-by-all",
                 "some agents do not support these settings; upgrade the agents listed by \"pgctl status\"",

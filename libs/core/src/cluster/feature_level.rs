@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 ///   options, inheritance and port forwarding in upgrades.
 /// * 4: a manual failover to the lease holder itself; catching up before a grant; a replaced member keeps its place in
 ///   the synchronous rules and the history; the reason why a primary stopped; repository IDs; imported state;
-///   consecutive timelines; restarting the primary within its epoch.
+///   consecutive timelines; restarting the primary within its epoch; comparisons with the primary.
 pub const FEATURE_LEVEL: u64 = 4;
 
 /// The result of the coordinator's promotion gate, and the revision of the state that it was based on.

@@ -10,7 +10,7 @@
 //! The stored format and the public event and error IDs say `duty` for a job and `order` for a request.
 
 use super::outcome::{Outcome, conflict};
-use super::{Applied, ClusterState, MemberKind, Settings};
+use super::{Applied, ClusterState, ComparisonRecord, MemberKind, Settings};
 use crate::ids::NodeId;
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
@@ -137,6 +137,9 @@ pub struct ScheduledJobs {
     pub requested: BTreeMap<JobKind, JobRequest>,
     /// The latest finished runs, oldest first.
     pub records: VecDeque<JobRecord>,
+    /// At most one for the backups, and one for each standby. Requires feature level 4.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub comparisons: Vec<ComparisonRecord>,
 }
 
 /// A change to the state of the scheduled jobs.
@@ -166,6 +169,8 @@ pub enum JobCommand {
         why: String,
         at: WallTime,
     },
+    /// A restored backup or a standby was compared with the primary. Requires feature level 4.
+    Compared { record: ComparisonRecord },
 }
 
 impl JobKind {
@@ -214,6 +219,7 @@ impl JobCommand {
             JobCommand::Claim { job } => Some(job.claimed_at),
             JobCommand::Seal { .. } => None,
             JobCommand::End { record } => Some(record.ended),
+            JobCommand::Compared { record } => Some(record.ended),
             JobCommand::Request { at, .. } | JobCommand::Skip { at, .. } => Some(*at),
         }
     }
@@ -223,6 +229,7 @@ impl JobCommand {
             JobCommand::Claim { job } => job.claimed_at = now,
             JobCommand::Seal { .. } => {}
             JobCommand::End { record } => record.ended = now,
+            JobCommand::Compared { record } => record.ended = now,
             JobCommand::Request { at, .. } | JobCommand::Skip { at, .. } => *at = now,
         }
     }
@@ -261,6 +268,7 @@ impl ClusterState {
             JobCommand::Claim { job } => self.claim_job(job),
             JobCommand::Seal { kind, id, node } => self.seal_job(*kind, id, *node),
             JobCommand::End { record } => self.end_job(record),
+            JobCommand::Compared { record } => self.record_comparison(record),
             JobCommand::Request { kind, why, at } => Ok(self.request_job(*kind, why, *at)),
             JobCommand::Skip { kind, due, why, at } => {
                 if self.jobs.is_handled(*kind, *due, *at) {

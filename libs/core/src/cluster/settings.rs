@@ -127,6 +127,9 @@ pub struct Settings {
     pub drill_sql: String,
     /// The database in which `drill_sql` runs.
     pub drill_database: String,
+    /// How long a comparison may read the primary's tables; 0 disables it. Requires feature level 4.
+    #[serde(default = "default_compare_ms", skip_serializing_if = "is_default_compare_ms")]
+    pub drill_compare_ms: u64,
     /// The schedule of logical dumps.
     pub dump_schedule: String,
     /// The databases to dump, separated by commas. If empty, all databases and the globals are dumped.
@@ -164,6 +167,16 @@ pub struct Settings {
     pub restart_schedule: String,
 }
 
+fn default_compare_ms() -> u64 {
+    300_000
+}
+
+/// The default is not serialized, so that older agents can read the settings.
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+pub(super) fn is_default_compare_ms(ms: &u64) -> bool {
+    *ms == default_compare_ms()
+}
+
 impl Default for Settings {
     fn default() -> Self {
         Settings {
@@ -190,6 +203,7 @@ impl Default for Settings {
             drill_schedule: String::new(),
             drill_sql: String::new(),
             drill_database: "postgres".to_owned(),
+            drill_compare_ms: default_compare_ms(),
             dump_schedule: String::new(),
             dump_databases: String::new(),
             dump_keep: 0,
@@ -367,6 +381,13 @@ impl Settings {
         }
         let full_every = u64::from(self.backup_full_every);
         within("backup_full_every", full_every, 1, 100, "1 to 100")?;
+        within(
+            "drill_compare_ms",
+            self.drill_compare_ms,
+            0,
+            86_400_000,
+            "0 to 86400000",
+        )?;
         within("dump_jobs", u64::from(self.dump_jobs), 1, 16, "1 to 16")?;
         let share = u64::from(self.verify_share_percent);
         within("verify_share_percent", share, 1, 100, "1 to 100")?;

@@ -331,6 +331,14 @@ pub const SETTING_KEYS: &[SettingKey] = &[
             !settings.drill_database.is_empty()
         },
     },
+    number!(
+        "drill_compare_ms",
+        "a duration (default unit: ms), at most 1 day; 0 disables",
+        "How long a drill may read the primary's tables, to compare them with the restored backup or a \
+         standby. The next drill continues with the remaining tables. The comparison holds a snapshot on \
+         the primary for this time, as `pg_dump` does.",
+        drill_compare_ms
+    ),
     SettingKey {
         name: "dump_schedule",
         allowed: "a schedule, as for backup_schedule",

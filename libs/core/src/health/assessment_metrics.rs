@@ -103,3 +103,29 @@ pub(super) fn takeover_checks(page: &mut MetricsPage, context: &RequestContext<'
         series.map(|(check, fails)| (vec![("check", check.to_owned())], from_bool(fails))),
     );
 }
+
+/// Adds the results of comparing the backups and the standbys with the primary.
+pub(super) fn comparisons(page: &mut MetricsPage, context: &RequestContext<'_>) {
+    let state = &context.snapshot.state;
+    let records = || {
+        state
+            .comparisons()
+            .map(|(subject, it)| (vec![("subject", subject)], it))
+    };
+    page.labeled(
+        "pgctl_comparison_differences",
+        "Number of tables, sequences and indexes in which the backups or a standby are known to differ from \
+         the primary.",
+        records().map(|(labels, it)| (labels, count(it.differences.len() as u64))),
+    );
+    page.labeled(
+        "pgctl_comparison_rotation_timestamp_seconds",
+        "Unix time at which the last complete rotation through all tables began.",
+        records().filter_map(|(labels, it)| Some((labels, count(it.completed?.began.0 / 1_000)))),
+    );
+    page.labeled(
+        "pgctl_comparison_not_compared",
+        "Number of objects that the last complete rotation could not compare.",
+        records().filter_map(|(labels, it)| Some((labels, count(it.completed?.not_compared)))),
+    );
+}

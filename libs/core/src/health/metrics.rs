@@ -27,6 +27,7 @@ pub(super) fn text(snapshot: &HealthSnapshot, now: RequestTime) -> String {
     archive(&mut page, &context);
     cluster(&mut page, &context);
     assessment_metrics::cluster(&mut page, &context);
+    assessment_metrics::comparisons(&mut page, &context);
     assessment_metrics::logical_slots(&mut page, &context);
     assessment_metrics::takeover_checks(&mut page, &context);
     procedures(&mut page, &context);

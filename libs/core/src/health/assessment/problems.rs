@@ -83,6 +83,7 @@ pub(super) fn find(evidence: &Evidence<'_>) -> Vec<Problem> {
     problems.extend(reduced_protection(evidence));
     problems.extend(procedures(evidence));
     problems.extend(backups(evidence));
+    problems.extend(differing_data(evidence));
     problems
 }
 
@@ -426,4 +427,36 @@ fn backups(evidence: &Evidence<'_>) -> Vec<Problem> {
         }
     }
     problems
+}
+
+/// Reports the backups and standbys that differ from the primary. Only the cause names tables.
+fn differing_data(evidence: &Evidence<'_>) -> Vec<Problem> {
+    let records = evidence.state.comparisons().map(|(_, record)| record);
+    let differing = records.filter(|record| !record.differences.is_empty());
+    let problems = differing.map(|record| {
+        let problem = match record.standby {
+            Some(node) => {
+                let name = evidence.state.name_of(node);
+                let remedy = format!(
+                    "Find out which node is right. If the primary is, run \"pgctl reinit {name}\", then \
+                     \"pgctl backup drill --standby {name}\"."
+                );
+                evidence.problem(
+                    node,
+                    "standby-differs",
+                    "has data that differs from the primary",
+                    &remedy,
+                )
+            }
+            None => Problem::new(
+                "backup-differs",
+                "a restored backup differs from the primary",
+                "Take a full backup on the primary with \"pgctl backup create --node\", then run \"pgctl \
+                 backup drill\". Check each standby with \"pgctl backup drill --standby\".",
+            ),
+        };
+        let texts: Vec<&str> = record.differences.iter().map(|it| it.text.as_str()).collect();
+        problem.with_cause(texts.join("; "))
+    });
+    problems.collect()
 }
