@@ -1,7 +1,7 @@
 //! Collects the evidence for the cluster's assessment, and converts the result to protobuf. Every caller of the gRPC
 //! API is authenticated, so causes and remedies are included.
 
-use agent_core::cluster::ClusterState;
+use agent_core::cluster::{ClusterState, ComparisonRecord};
 use agent_core::decide::node::HEALTH_CHECKS;
 use agent_core::health::{Answer, Assessment, Evidence, Loss, Outcome, Problem, Severity, Verdict};
 use agent_core::ids::NodeId;
@@ -60,6 +60,17 @@ pub(super) fn describe(state: &ClusterState, assessment: &Assessment) -> wire::S
         backups_unix_ms: backups.map(|at| at.0).collect(),
         // A drill is a test restore of a backup.
         last_drill_unix_ms: assessment.last_drill.map(|at| at.0),
+        comparisons: state.comparisons().map(comparison).collect(),
+    }
+}
+
+fn comparison((subject, record): (String, &ComparisonRecord)) -> wire::ComparisonStatus {
+    wire::ComparisonStatus {
+        subject,
+        ended_unix_ms: record.ended.0,
+        summary: record.summary.clone(),
+        rotation_unix_ms: record.completed.map(|it| it.began.0),
+        rotation_not_compared: record.completed.map(|it| it.not_compared),
     }
 }
 

@@ -292,7 +292,7 @@ pub(crate) fn required_role(path: &str) -> (Role, String) {
             "Switchover" | "PlanSwitchover" | "Failover" | "Pause" | "Resume" | "Maintenance" | "FenceNode"
             | "UnfenceNode" | "TestFence" | "RestartServers" | "ReloadServer" | "CopyAnew",
         )
-        | ("pgctl.archive.v1.Archive", "CreateBackup" | "Drill" | "CreateDump")
+        | ("pgctl.archive.v1.Archive", "CreateBackup" | "Drill" | "CompareStandby" | "CreateDump")
         // The service requires an administrator for the kinds that only an administrator can start.
         | ("pgctl.procedure.v1.Procedures", "Pause" | "Resume" | "Cancel")
         | ("pgctl.rollout.v1.Rollout", "Schema" | "Versions")
@@ -341,7 +341,7 @@ mod tests {
             let path = format!("{}/../../proto/proto/{name}.proto", env!("CARGO_MANIFEST_DIR"));
             rpc_paths(&std::fs::read_to_string(path).expect("a definition"))
         };
-        let agent_only = ["SwitchWal", "FetchWal", "Admit", "Inherit"];
+        let agent_only = ["SwitchWal", "FetchWal", "ReadDigests", "Admit", "Inherit"];
         for path in ["control", "archive", "procedure", "rollout", "upgrade"]
             .into_iter()
             .flat_map(proto)

@@ -10,6 +10,7 @@
 //! | `backup`, `dump` | Base backups and logical dumps |
 //! | `restore` | Restoring a standby, or the whole cluster in place |
 //! | `drill` | Restore drills (test restores) on a temporary server |
+//! | `compare` | Comparing a restored backup or a standby with the primary |
 //! | `repositories`, `repository_ids` | Opening the repositories; the IDs of those used before |
 //! | `cluster_record` | Recording the repositories' IDs in the cluster, and its configuration in them |
 //! | `scheduled_jobs`, `schedule`, `maintenance` | Scheduled jobs, including retention and verification |
@@ -27,6 +28,7 @@
 mod backup;
 mod cluster_record;
 mod cluster_view;
+mod compare;
 mod disk_space;
 mod drill;
 mod dump;

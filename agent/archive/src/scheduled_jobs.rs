@@ -236,8 +236,10 @@ fn start_job(
         }
         JobKind::Drill => {
             let repository_order = drill::repository_rotation(&archive, state);
+            let consensus = Arc::clone(consensus);
             async move {
-                let (text, drilled) = drill::run_scheduled(&archive, &job.id, repository_order).await?;
+                let (text, drilled) =
+                    drill::run_scheduled(&archive, consensus.as_ref(), &job.id, repository_order).await?;
                 Ok(JobResult {
                     text,
                     drilled,

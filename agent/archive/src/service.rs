@@ -5,6 +5,7 @@
 //! own task and streams its progress to the client.
 
 use super::backup::{archiving, backups};
+use super::compare;
 use super::drill::drill_target::DrillTarget;
 use super::drill::{self, DrillResult};
 use super::dump::dumps::{self, DumpOptions};
@@ -24,6 +25,7 @@ use proto::archive::{
     RestoreClusterRequest, ScheduleReply, ScheduleRequest, StatusRequest, SwitchWalReply, SwitchWalRequest,
     WalPiece,
 };
+use proto::archive::{CompareStandbyRequest, Comparison, DigestMessage};
 use repository::WalName;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -147,6 +149,7 @@ impl From<DrillResult> for DrillOutcome {
             // The latest of the timestamps that the primary writes every second, as found in the restored data.
             canary_unix_ms: result.canary_unix_ms,
             reached_unix_ms: result.reached_unix_ms,
+            comparison: result.comparison,
         }
     }
 }
@@ -318,7 +321,7 @@ impl ArchiveRpc for ArchiveService {
                 let _ = sender.try_send(Ok(progress));
             };
             let result = tokio::select! {
-                result = drill::run(&archive, &id, target, &rotation, phase) => result,
+                result = drill::run(&archive, consensus.as_ref(), &id, target, &rotation, phase) => result,
                 () = sender.closed() => return,
             };
             if result.succeeded {
@@ -339,6 +342,49 @@ impl ArchiveRpc for ArchiveService {
             };
             let _ = sender.send(Ok(last)).await;
         });
+        Ok(Response::new(ReceiverStream::new(receiver)))
+    }
+
+    type CompareStandbyStream = ReceiverStream<Result<Comparison, Status>>;
+
+    async fn compare_standby(
+        &self,
+        _: Request<CompareStandbyRequest>,
+    ) -> Result<Response<Self::CompareStandbyStream>, Status> {
+        let (archive, consensus) = (Arc::clone(self.archive()?), Arc::clone(&self.consensus));
+        if (archive.view)().is_holder {
+            return Err(refuse(
+                Code::FailedPrecondition,
+                "not-a-standby",
+                format!("node \"{}\" is the primary", archive.config.node),
+                "Specify a standby.",
+            ));
+        }
+        let (sender, receiver) = mpsc::channel(1);
+        let handle = archive.runtime.handle().cloned();
+        let handle = handle.ok_or_else(|| Status::unavailable("the agent is shutting down"))?;
+        handle.spawn(async move {
+            tokio::select! {
+                result = compare::standby::compare(&archive, consensus.as_ref()) => drop(sender.send(Ok(result)).await),
+                () = sender.closed() => {}
+            }
+        });
+        Ok(Response::new(ReceiverStream::new(receiver)))
+    }
+
+    type ReadDigestsStream = ReceiverStream<Result<DigestMessage, Status>>;
+
+    async fn read_digests(
+        &self,
+        request: Request<DigestMessage>,
+    ) -> Result<Response<Self::ReadDigestsStream>, Status> {
+        let request = serde_json::from_slice(&request.into_inner().json);
+        let request = request.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let archive = Arc::clone(self.archive()?);
+        let (sender, receiver) = mpsc::channel(8);
+        let handle = archive.runtime.handle().cloned();
+        let handle = handle.ok_or_else(|| Status::unavailable("the agent is shutting down"))?;
+        handle.spawn(compare::remote::serve(archive, request, sender));
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
 

@@ -93,11 +93,13 @@ Examples:
     ///
     /// The drill runs on a standby's node, at the lowest priority and without network access. Repositories are tested
     /// in rotation. The report is stored under drills/ in the repository. Exits with 1 if the backup could not be
-    /// restored.
+    /// restored, or differs from the primary. With --standby, exits with 1 if the standby differs or nothing could be
+    /// compared.
     #[command(after_help = "\
 Examples:
-  pgctl backup drill                      # the newest backup, to the end of the archive
+  pgctl backup drill                      # the newest backup, compared with the primary
   pgctl backup drill --random             # an older backup, to an intermediate target
+  pgctl backup drill --standby n2         # compare a standby with the primary
   pgctl backup drill --node n3 -o json
   pgctl config set drill_sql='SELECT count(*) FROM orders' drill_database=shop")]
     Drill(drill::Args),

@@ -268,6 +268,18 @@ pub(super) fn facts(safety: &Safety, detail: Detail) -> Vec<(&'static str, Strin
                 .map_or_else(|| "none scheduled has passed".to_owned(), utc),
         ));
     }
+    for it in &safety.comparisons {
+        facts.push(("compared", format!("{}: {}", utc(it.ended_unix_ms), it.summary)));
+        let coverage = match it.rotation_unix_ms.zip(it.rotation_not_compared) {
+            Some((at, 0)) => format!("every table was equal at {} or later", utc(at)),
+            Some((at, skipped)) => format!(
+                "the last rotation through all tables began at {}; objects not compared: {skipped}",
+                utc(at)
+            ),
+            None => "no rotation through all tables has passed".to_owned(),
+        };
+        facts.push(("proved", format!("{}: {coverage}", it.subject)));
+    }
     facts
 }
 

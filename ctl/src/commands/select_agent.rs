@@ -27,6 +27,12 @@ pub struct SelectedAgent {
 }
 
 impl NodeSelection {
+    pub fn named(node: &str) -> NodeSelection {
+        NodeSelection {
+            node: Some(node.to_owned()),
+        }
+    }
+
     /// Selects a node and connects to its agent.
     ///
     /// # Errors

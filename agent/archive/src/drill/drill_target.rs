@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 /// Selects the backup and the recovery target of a drill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DrillTarget {
-    /// The newest backup, recovered to the end of the archive.
+    /// The newest backup, recovered to the present if it can be compared, and else to the end of the archive.
     Newest,
     /// An older backup, if there is one, recovered to a random point for which a restore would choose it.
     Older,

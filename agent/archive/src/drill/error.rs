@@ -50,6 +50,9 @@ pub(crate) enum DrillError {
     /// The operator's own check, the setting `drill_sql`, failed.
     #[error("drill_sql: {0}")]
     DrillSql(#[source] QueryError),
+    /// The summary of a comparison that found a difference.
+    #[error("{0}")]
+    Differs(String),
     #[error("invalid LSN {0:?}")]
     InvalidLsn(String),
     #[error("recovery ended at {reached}, before the required LSN {expected}")]

@@ -3,15 +3,18 @@
 //!
 //! `run` takes the node's drill lock and stores the result, and `execute` performs the steps. The checks are that the
 //! files match the manifest, that recovery reached the expected LSN, that the latest promotion is in the restored data,
-//! that `pg_amcheck` finds no corruption, and that the operator's `drill_sql` runs.
+//! that the data equals the primary's, that `pg_amcheck` finds no corruption, and that the operator's `drill_sql`
+//! runs.
 //!
 //! An `incarnation` is the part of a repository that belongs to one cluster name and system identifier.
 
+mod comparison;
 pub(super) mod drill_target;
 mod error;
 pub(super) mod temp_server;
 pub(super) mod temp_server_client;
 
+use super::compare::report::{DIFFERENT, Findings, Subject};
 use super::disk_space::free_bytes;
 use super::error::FileError;
 use super::program::run_to_completion;
@@ -20,18 +23,20 @@ use agent_core::cluster::{ClusterState, DrilledBackup, JobKind};
 use agent_core::pg::Lsn;
 use agent_core::time::WallTime;
 use agent_core::units::{HumanDuration, Size};
+use agent_ports::Consensus;
 use agent_ports::wall_time::stamp;
 use drill_target::{DrillTarget, choose, rotate_after};
 use error::DrillError;
+use proto::archive::Comparison;
 use repository::{
-    IncarnationKey, RecoverySetup, RecoveryTarget, Repository, backups, chain, inventory, restore_into,
-    restored_sizes, show_time,
+    IncarnationKey, RecoverySetup, RecoveryTarget, Repository, RestorePlan, backups, chain, inventory,
+    restore_into, restored_sizes, show_time,
 };
 use serde::Serialize;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use temp_server::{PORT, TempServer};
+use temp_server::{HBA_FILE, PORT, TempServer, settings};
 use temp_server_client::{TempServerClient, wait_for_recovery};
 use tokio::sync::OwnedMutexGuard;
 
@@ -39,8 +44,6 @@ use tokio::sync::OwnedMutexGuard;
 const RESERVED_BYTES: u64 = 1 << 30;
 /// How long a drill waits for the previous one to finish and remove its files.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
-/// The name of the `pg_hba.conf` replacement for the temporary server.
-const HBA_FILE: &str = "pgctl-drill-hba.conf";
 
 /// The result of a drill, which is the operator's proof that a backup can be restored.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -83,6 +86,8 @@ pub(super) struct DrillResult {
     pub query_rows: Vec<String>,
     /// Known risks of this backup that a drill cannot detect.
     pub warnings: Vec<String>,
+    /// `None` for an older backup, which is not recovered to the present.
+    pub comparison: Option<Comparison>,
 }
 
 /// The result of a drill that did not succeed, as an error.
@@ -103,19 +108,27 @@ fn prefix_unless_empty(prefix: &str, text: &str) -> String {
 /// then an older one to a random point. Returns a summary and the results.
 pub(super) async fn run_scheduled(
     archive: &Arc<Archive>,
+    consensus: &dyn Consensus,
     id: &str,
     rotation: Vec<String>,
 ) -> Result<(String, Vec<DrilledBackup>), FailedDrill> {
-    let newest = run(archive, id, DrillTarget::Newest, &rotation, |_| ())
+    let newest = run(archive, consensus, id, DrillTarget::Newest, &rotation, |_| ())
         .await
         .into_result()?;
     // The disk may hold only one restore, so wait until the first is removed.
     drop(archive.drill_lock.lock().await);
     let same_repository = [newest.repository.clone()];
     let id = format!("{id}-older");
-    let older = run(archive, &id, DrillTarget::Older, &same_repository, |_| ())
-        .await
-        .into_result()?;
+    let older = run(
+        archive,
+        consensus,
+        &id,
+        DrillTarget::Older,
+        &same_repository,
+        |_| (),
+    )
+    .await
+    .into_result()?;
     let description = format!("{}; {}", newest.summary(), older.summary());
     Ok((description, vec![newest.to_record(), older.to_record()]))
 }
@@ -133,6 +146,7 @@ pub(super) fn repository_rotation(archive: &Archive, state: &ClusterState) -> Ve
 /// Runs a drill on the first usable of these repositories. Any failure is part of the result.
 pub(super) async fn run(
     archive: &Arc<Archive>,
+    consensus: &dyn Consensus,
     id: &str,
     which: DrillTarget,
     repositories: &[String],
@@ -152,15 +166,15 @@ pub(super) async fn run(
     };
     // The result is stored even if the drill fails, provided that it got as far as choosing a repository.
     let mut result_destination = None;
-    let outcome = execute(
+    let outcome = Box::pin(execute(
         archive,
-        which,
-        repositories,
+        consensus,
+        (which, repositories),
         lock,
         &mut result,
         &mut result_destination,
         on_phase,
-    )
+    ))
     .await;
     result.succeeded = outcome.is_ok();
     result.error = outcome.err().map(|error| error.to_string()).unwrap_or_default();
@@ -184,6 +198,15 @@ pub(super) async fn run(
 }
 
 impl DrillResult {
+    fn set_plan(&mut self, plan: &RestorePlan, required_lsn: Lsn) {
+        self.timeline = plan.timeline.0;
+        self.wal_segments = plan.segments;
+        self.expected_lsn = required_lsn.to_string();
+        if let RecoveryTarget::Lsn(lsn) = &plan.target {
+            self.target_lsn = lsn.to_string();
+        }
+    }
+
     fn into_result(self) -> Result<DrillResult, FailedDrill> {
         if self.succeeded {
             Ok(self)
@@ -207,7 +230,7 @@ impl DrillResult {
         let until = until.map_or_else(String::new, |at| format!(" ({})", show_time(at)));
         format!(
             "the {} backup {} of {} restored in {} and recovered in {} to {}{until} on timeline {}; \
-             pg_verifybackup: {}; pg_amcheck: {}{}",
+             pg_verifybackup: {}; pg_amcheck: {}{}{}",
             self.which,
             self.backup,
             self.repository,
@@ -217,6 +240,7 @@ impl DrillResult {
             self.timeline,
             self.verified,
             self.amcheck,
+            prefix_unless_empty("; ", self.comparison.as_ref().map_or("", |it| &it.summary)),
             self.warnings
                 .iter()
                 .flat_map(|warning| ["; warning: ", warning.as_str()])
@@ -229,8 +253,8 @@ impl DrillResult {
 /// repository is chosen.
 async fn execute(
     archive: &Arc<Archive>,
-    which: DrillTarget,
-    candidates: &[String],
+    consensus: &dyn Consensus,
+    (which, candidates): (DrillTarget, &[String]),
     lock: OwnedMutexGuard<()>,
     result: &mut DrillResult,
     result_target: &mut Option<(Repository, IncarnationKey)>,
@@ -255,19 +279,14 @@ async fn execute(
     // least `required_lsn`.
     let archived = inventory(&repository, &incarnation).await?;
     let all_backups = backups(&repository, &incarnation).await?;
-    let (plan, required_lsn) = choose(&all_backups, &archived, which, rand::random_range)?;
+    let (plan, mut required_lsn) = choose(&all_backups, &archived, which, rand::random_range)?;
     let entry = all_backups.iter().find(|entry| entry.id == plan.backup);
     let entry = entry.ok_or(DrillError::BackupMissing)?;
     result.backup.clone_from(&entry.id);
     result
         .warnings
         .extend(repository::unreliable(&all_backups, &entry.id).map(|found| found.to_string()));
-    result.timeline = plan.timeline.0;
-    result.wal_segments = plan.segments;
-    result.expected_lsn = required_lsn.to_string();
-    if let RecoveryTarget::Lsn(lsn) = &plan.target {
-        result.target_lsn = lsn.to_string();
-    }
+    result.set_plan(&plan, required_lsn);
     // Prepare the temporary directory, and check that the restored data will fit.
     let mut temp_server = TempServer::create(&archive.config, archive.source.superuser(), lock)?;
     let backup_chain = chain(&all_backups, &entry.id).ok_or(DrillError::ParentMissing)?;
@@ -278,7 +297,7 @@ async fn execute(
         .max(entry.source_bytes());
     let mut configs = archive.config.repositories.iter();
     let config = configs.find(|config| config.name == repository.name());
-    let setup = RecoverySetup {
+    let mut setup = RecoverySetup {
         data: &temp_server.data(),
         config: config.ok_or(DrillError::RepositoryRemoved)?,
         repository: &repository,
@@ -307,17 +326,57 @@ async fn execute(
     (result.files, result.bytes) = (restored.files, restored.bytes);
     result.verified = verify(archive, &temp_server.data()).await?;
     result.restore_ms = elapsed_ms(begun);
+    // Read the primary's tables, and recover to their position. If that fails, recover to the end of the archive.
+    let subject = Subject::Backup {
+        id: entry.id.clone(),
+        chain: backup_chain.first().map_or(&entry.id, |full| &full.id).clone(),
+    };
+    let state = consensus.state();
+    let start = Findings::continuing(&state, &subject);
+    let mut reference = None;
+    if which == DrillTarget::Newest {
+        on_phase("comparing");
+        reference = Some(comparison::read_primary(archive, &state, &setup, start.from).await);
+    }
+    if let Some(Ok(reference)) = &reference {
+        (setup.plan, setup.inventory, required_lsn) = (&reference.plan, &reference.inventory, reference.lsn);
+        result.set_plan(setup.plan, required_lsn);
+        check_free_space(&setup, 0)?;
+    }
+    let pauses = matches!(reference, Some(Ok(_)));
     // Configure the recovery. `trust` is safe, because only the server's account can reach the socket directory.
     os_account::write(setup.data.join(HBA_FILE), "local all all trust\n")
         .map_err(FileError::at(Path::new(HBA_FILE)))?;
-    setup.configure(&pgctl, None, settings(&temp_server, &plan.target))?;
+    setup.configure(&pgctl, None, settings(&temp_server, &setup.plan.target, pauses))?;
     on_phase("recovering");
     let begun = Instant::now();
     // Give the recovering server access to the WAL that it needs.
     setup.hand_over().await?;
     temp_server.start(archive.source.as_ref())?;
-    let server = wait_for_recovery(&mut temp_server).await?;
-    result.recovery_ms = elapsed_ms(begun);
+    let (server, findings, comparing) = match reference {
+        Some(Ok(reference)) => {
+            let (server, findings, took) =
+                comparison::recover_and_compare(&mut temp_server, reference, start, &on_phase).await?;
+            (server, Some(findings), took)
+        }
+        other => {
+            let findings = other.and_then(Result::err).map(|why| start.failed(&why));
+            (
+                wait_for_recovery(&mut temp_server).await?,
+                findings,
+                Duration::ZERO,
+            )
+        }
+    };
+    result.recovery_ms = elapsed_ms(begun + comparing);
+    if let Some(findings) = findings {
+        let comparison = result
+            .comparison
+            .insert(findings.publish(consensus, &subject).await);
+        if comparison.outcome == DIFFERENT {
+            return Err(DrillError::Differs(comparison.summary.clone()));
+        }
+    }
     on_phase("checking");
     let begun = Instant::now();
     let reached = server.value("SELECT pg_last_wal_replay_lsn()").await?;
@@ -492,40 +551,4 @@ async fn find_newest_commit(server: &TempServerClient, result: &mut DrillResult)
     let replayed: Option<u64> = server.value(replayed).await?.parse().ok();
     result.reached_unix_ms = replayed.max(result.canary_unix_ms);
     Ok(())
-}
-
-/// Returns settings that override the restored configuration: no network, no background work, little memory and no
-/// durability.
-fn settings(temp_server: &TempServer, target: &RecoveryTarget) -> Vec<(&'static str, String)> {
-    let text = str::to_owned;
-    let mut all = vec![
-        ("cluster_name", text("drill")),
-        ("listen_addresses", String::new()),
-        ("port", PORT.to_string()),
-        (
-            "unix_socket_directories",
-            temp_server.sockets().display().to_string(),
-        ),
-        (
-            "hba_file",
-            temp_server.data().join(HBA_FILE).display().to_string(),
-        ),
-        ("ssl", text("off")),
-        ("logging_collector", text("off")),
-        ("log_destination", text("stderr")),
-        // Preloaded libraries and subscriptions could otherwise run their jobs on this copy too.
-        ("shared_preload_libraries", String::new()),
-        ("session_preload_libraries", String::new()),
-        ("max_logical_replication_workers", text("0")),
-        ("autovacuum", text("off")),
-        ("shared_buffers", text("32MB")),
-        ("huge_pages", text("off")),
-        ("max_wal_size", text("1GB")),
-        ("fsync", text("off")),
-        ("full_page_writes", text("off")),
-    ];
-    if *target != RecoveryTarget::Latest {
-        all.push(("recovery_target_action", text("promote")));
-    }
-    all
 }

@@ -6,7 +6,7 @@
 use crate::ArchiveConfig;
 use agent_ports::BackupSource;
 use pg_temp_server::{StopPolicy, TempServerError};
-use repository::{Tablespace, TablespaceError, TablespaceMapping, TablespaceRemap};
+use repository::{RecoveryTarget, Tablespace, TablespaceError, TablespaceMapping, TablespaceRemap};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
@@ -15,6 +15,8 @@ use tokio::sync::OwnedMutexGuard;
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of log lines in the error for a server that has exited.
 const LOG_LINES: usize = 6;
+/// The name of the `pg_hba.conf` replacement for the temporary server.
+pub(super) const HBA_FILE: &str = "pgctl-drill-hba.conf";
 pub(crate) use pg_temp_server::PORT;
 
 /// The temporary directory, and the server in it once it is started.
@@ -128,4 +130,49 @@ pub(crate) fn temp_dir_path(config: &ArchiveConfig) -> PathBuf {
 /// Stops any server that still runs in `dir`, and removes the directory.
 pub(crate) fn stop_and_remove(dir: &Path) -> Result<(), TempServerError> {
     pg_temp_server::stop_and_remove(dir, STOP_TIMEOUT)
+}
+
+/// Returns settings that override the restored configuration: no network, no background work, little memory and no
+/// durability. With `pauses`, the server waits in hot standby at its recovery target.
+pub(super) fn settings(
+    temp_server: &TempServer,
+    target: &RecoveryTarget,
+    pauses: bool,
+) -> Vec<(&'static str, String)> {
+    let text = str::to_owned;
+    let mut all = vec![
+        ("cluster_name", text("drill")),
+        ("listen_addresses", String::new()),
+        ("port", PORT.to_string()),
+        (
+            "unix_socket_directories",
+            temp_server.sockets().display().to_string(),
+        ),
+        (
+            "hba_file",
+            temp_server.data().join(HBA_FILE).display().to_string(),
+        ),
+        ("ssl", text("off")),
+        ("logging_collector", text("off")),
+        ("log_destination", text("stderr")),
+        // Preloaded libraries and subscriptions could otherwise run their jobs on this copy too.
+        ("shared_preload_libraries", String::new()),
+        ("session_preload_libraries", String::new()),
+        ("max_logical_replication_workers", text("0")),
+        ("autovacuum", text("off")),
+        ("shared_buffers", text("32MB")),
+        ("huge_pages", text("off")),
+        ("max_wal_size", text("1GB")),
+        ("fsync", text("off")),
+        ("full_page_writes", text("off")),
+    ];
+    if pauses {
+        all.extend([
+            ("hot_standby", text("on")),
+            ("recovery_target_action", text("pause")),
+        ]);
+    } else if *target != RecoveryTarget::Latest {
+        all.push(("recovery_target_action", text("promote")));
+    }
+    all
 }

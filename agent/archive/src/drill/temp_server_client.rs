@@ -2,6 +2,7 @@
 
 use crate::drill::error::{DrillError, QueryError};
 use crate::drill::temp_server::{PORT, TempServer};
+use agent_core::pg::Lsn;
 use pg_client::{Client, Rows, Target};
 use std::time::Duration;
 
@@ -72,6 +73,33 @@ pub(crate) async fn wait_for_recovery(temp_server: &mut TempServer) -> Result<Te
                 .is_ok_and(|value| value == "f")
         {
             return Ok(server);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Waits until recovery has paused after `lsn`, and connects to the server. Returns `None` if recovery has ended
+/// instead, which happens if the server could not enter hot standby.
+pub(crate) async fn wait_for_pause(
+    temp_server: &mut TempServer,
+    lsn: Lsn,
+) -> Result<Option<TempServerClient>, DrillError> {
+    let state = format!(
+        "SELECT CASE WHEN NOT pg_is_in_recovery() THEN 'ended' WHEN NOT pg_is_wal_replay_paused() THEN 'running' \
+         WHEN pg_last_wal_replay_lsn() > '{lsn}' THEN 'reached' ELSE 'early' END"
+    );
+    loop {
+        if let Some(error) = temp_server.exit_error() {
+            return Err(error.into());
+        }
+        if let Ok(server) = TempServerClient::connect(temp_server, "postgres").await {
+            match server.value(&state).await.as_deref() {
+                Ok("ended") => return Ok(None),
+                Ok("reached") => return Ok(Some(server)),
+                // A setting is lower than on the primary. Resuming makes the server exit with that error.
+                Ok("early") => drop(server.rows("SELECT pg_wal_replay_resume()").await),
+                _ => {}
+            }
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

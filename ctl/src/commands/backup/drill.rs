@@ -8,23 +8,29 @@ use crate::globals::Globals;
 use crate::output::{self, Format, bytes, or_dash, text_or_dash};
 use crate::wall_time::{format_duration, utc};
 use clap::ArgGroup;
-use proto::archive::{DrillOutcome, DrillRequest};
+use proto::archive::{CompareStandbyRequest, Comparison, DrillOutcome, DrillRequest};
 use std::io::IsTerminal;
 
 #[derive(Debug, clap::Args)]
 #[command(group = ArgGroup::new("which").args(["latest", "random"]))]
 pub struct Args {
-    /// Restore the newest backup and recover to the end of the archive (default)
+    /// Restore the newest backup, recover it to the present, and compare it with the primary (default)
     #[arg(long)]
     latest: bool,
     /// Restore an older backup, if available, and recover to an intermediate target
     #[arg(long)]
     random: bool,
+    /// Restore nothing, and compare this standby with the primary instead
+    #[arg(long, value_name = "NODE", conflicts_with_all = ["which", "node"])]
+    standby: Option<String>,
     #[command(flatten)]
     through: NodeSelection,
 }
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
+    if let Some(standby) = &args.standby {
+        return compare_standby(globals, standby).await;
+    }
     let mut agent = args.through.connect(globals).await?;
     let request = DrillRequest {
         id: format!("drill-{}", new_backup_id()),
@@ -44,7 +50,30 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     Err(agent.stream_closed())
 }
 
+async fn compare_standby(globals: &Globals, standby: &str) -> Result<(), Failure> {
+    let mut agent = NodeSelection::named(standby).connect(globals).await?;
+    let response = agent.client.compare_standby(CompareStandbyRequest {}).await;
+    let mut stream = response.map_err(|status| agent.failed(&status))?.into_inner();
+    eprintln!("comparing node \"{standby}\" with the primary");
+    let message = stream.message().await.map_err(|status| agent.failed(&status))?;
+    let comparison = message.ok_or_else(|| agent.stream_closed())?;
+    warn_not_compared(&comparison);
+    match comparison.outcome.as_str() {
+        "equal" if globals.output == Format::Json => output::json(&comparison),
+        "equal" => output::line(comparison.summary),
+        "different" => Err(Failure::refused("standby-differs", comparison.summary)),
+        _ => Err(Failure::refused("not-compared", comparison.summary)),
+    }
+}
+
+fn warn_not_compared(comparison: &Comparison) {
+    for object in &comparison.not_compared {
+        eprintln!("warning: not compared: {object}");
+    }
+}
+
 fn print_outcome(format: Format, outcome: &DrillOutcome) -> Result<(), Failure> {
+    outcome.comparison.iter().for_each(warn_not_compared);
     for warning in &outcome.warnings {
         eprintln!("warning: {warning}");
     }
@@ -95,6 +124,10 @@ fn print_outcome(format: Format, outcome: &DrillOutcome) -> Result<(), Failure> 
         ),
         ("pg_verifybackup", outcome.verified.clone()),
         ("pg_amcheck", outcome.amcheck.clone()),
+        (
+            "comparison",
+            or_dash(outcome.comparison.as_ref().map(|it| it.summary.clone())),
+        ),
         (
             "newest epoch",
             format!(

@@ -10,6 +10,7 @@
 
 mod mixed_raft;
 mod workload;
+mod wrong_chain;
 
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT, check_history, stop_writer};
 use anyhow::{Context, Result, ensure};

@@ -18,6 +18,7 @@ mod catch_up;
 mod cli_helpers;
 mod clones;
 mod combinations;
+mod comparison;
 mod damage;
 mod ddl_differential;
 mod ddl_migrate;

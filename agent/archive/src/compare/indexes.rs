@@ -1,0 +1,143 @@
+//! Checks a replica's indexes against their tables: amcheck looks up every row in each B-tree, and `pg_visibility`
+//! finds pages that an index-only scan would wrongly take for all-visible.
+
+use super::CompareError;
+use super::replica::EqualTable;
+use super::report::Findings;
+use super::server::{Server, Session, column, first};
+use agent_core::cluster::TablePosition;
+use std::time::Instant;
+
+#[derive(Clone, Copy)]
+pub(super) enum Extensions {
+    /// The server is a promoted, idle copy.
+    Install,
+    /// The server is a live standby, on which the visibility map cannot be checked reliably.
+    Existing { deadline: Instant },
+}
+
+struct Checker {
+    session: Session,
+    /// The quoted schemas of the extensions, if they can be used.
+    amcheck: Option<String>,
+    visibility: Option<String>,
+    extensions: Extensions,
+}
+
+pub(super) async fn check(
+    server: &Server,
+    tables: &[EqualTable],
+    extensions: Extensions,
+    findings: &mut Findings,
+) {
+    for tables in tables.chunk_by(|a, b| a.at.database == b.at.database) {
+        let Some(EqualTable { database, at, .. }) = tables.first() else {
+            continue;
+        };
+        let result = async {
+            let checker = Checker::open(server, database, extensions).await?;
+            for table in tables {
+                checker.check_table(table, findings).await?;
+            }
+            Ok::<(), CompareError>(())
+        };
+        if let Err(why) = result.await {
+            let at = TablePosition {
+                table: 0,
+                block: 0,
+                ..*at
+            };
+            findings
+                .not_compared
+                .push((at, format!("indexes in database \"{database}\": {why}")));
+        }
+    }
+}
+
+impl Checker {
+    async fn open(server: &Server, database: &str, extensions: Extensions) -> Result<Checker, CompareError> {
+        let mut checker = Checker {
+            session: server.connect(database).await?,
+            amcheck: None,
+            visibility: None,
+            extensions,
+        };
+        checker.amcheck = checker.schema_of("amcheck").await?;
+        // A prepared transaction can make correctly marked rows look too recent.
+        let is_idle = "SELECT (NOT EXISTS (SELECT FROM pg_prepared_xacts))::text";
+        if matches!(extensions, Extensions::Install) && checker.session.value(is_idle).await? {
+            checker.visibility = checker.schema_of("pg_visibility").await?;
+        }
+        Ok(checker)
+    }
+
+    async fn schema_of(&self, extension: &str) -> Result<Option<String>, CompareError> {
+        let available = format!("SELECT FROM pg_available_extensions WHERE name = '{extension}'");
+        if matches!(self.extensions, Extensions::Install) && !self.session.query(&available).await?.is_empty()
+        {
+            let create = format!("CREATE EXTENSION IF NOT EXISTS {extension} SCHEMA pg_catalog");
+            self.session.query(&create).await?;
+        }
+        let schema =
+            format!("SELECT extnamespace::regnamespace FROM pg_extension WHERE extname = '{extension}'");
+        let rows = self.session.query(&schema).await?;
+        rows.first().map(|row| column(row, 0)).transpose()
+    }
+
+    /// Returns the statement that limits a query to the remaining time.
+    fn time_limit(&self) -> Result<String, CompareError> {
+        let Extensions::Existing { deadline } = self.extensions else {
+            return Ok(String::new());
+        };
+        match deadline.saturating_duration_since(Instant::now()).as_millis() {
+            0 => Err(CompareError::OutOfTime),
+            left => Ok(format!("SET LOCAL statement_timeout = {left}; ")),
+        }
+    }
+
+    async fn check_table(&self, table: &EqualTable, findings: &mut Findings) -> Result<(), CompareError> {
+        let (oid, at) = (table.relation.oid, table.at);
+        let described = table.relation.describe("table", &table.database);
+        let indexes = format!(
+            "SELECT c.oid, relname, (amname = 'btree')::text FROM pg_index JOIN pg_class c ON c.oid = indexrelid \
+             JOIN pg_am a ON a.oid = relam WHERE indisvalid AND indisready \
+             AND indrelid IN ({oid}, (SELECT reltoastrelid FROM pg_class WHERE oid = {oid}))"
+        );
+        for row in self.session.query(&indexes).await? {
+            let (index, name, is_btree): (u32, String, bool) =
+                (column(&row, 0)?, column(&row, 1)?, column(&row, 2)?);
+            let Some(schema) = self.amcheck.as_ref().filter(|_| is_btree) else {
+                findings.unchecked_indexes += 1;
+                continue;
+            };
+            // Exact argument types, so that no other function of that name can be chosen.
+            let check = format!(
+                "{}SELECT {schema}.bt_index_check('{index}'::regclass, true)",
+                self.time_limit()?
+            );
+            let text = |error| format!("index \"{name}\" of {described}: {error}");
+            match self.session.query(&check).await {
+                Ok(_) => findings.indexes += 1,
+                Err(error) if error.is_corruption() => findings.differences.push((at, text(error))),
+                Err(error) => findings.not_compared.push((at, text(error))),
+            }
+        }
+        if let Some(schema) = &self.visibility {
+            let check = format!("SELECT count(*) FROM {schema}.pg_check_visible('{oid}'::regclass)");
+            let object = format!("visibility map of {described}");
+            match self
+                .session
+                .query(&check)
+                .await
+                .and_then(|rows| first::<u64>(&rows, 0))
+            {
+                Ok(0) => {}
+                Ok(rows) => findings
+                    .differences
+                    .push((at, format!("{object}: {rows} rows are wrongly marked as visible"))),
+                Err(why) => findings.not_compared.push((at, format!("{object}: {why}"))),
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,407 @@
+//! The primary's part of a comparison: takes the snapshots, and reads tables until the time budget is used up.
+
+use super::CompareError;
+use super::server::{MAINTENANCE_DATABASE, Reader, Server, Session, column, first};
+use super::snapshot::Snapshot;
+use super::tables::{Blocks, Digest, Relation, SEQUENCES, TABLES, Table};
+use crate::Archive;
+use agent_core::cluster::TablePosition;
+use agent_core::pg::{Lsn, TimelineId};
+use serde::{Deserialize, Serialize};
+use std::time::{Duration, Instant};
+use tokio::sync::mpsc;
+
+/// The blocks that one query reads, which is 16 MiB by default.
+const RANGE_BLOCKS: u32 = 2048;
+/// Each database needs a connection from the start. A comparison takes at most this many, and a quarter of the free
+/// ones.
+const MAX_DATABASES: usize = 32;
+/// How long to wait for the transactions that are older than the pin. The import fails if the oldest of them ends
+/// between the snapshot and the replica's position.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
+const SETTLE_INTERVAL: Duration = Duration::from_millis(10);
+/// How long after the budget a standby may still use the snapshot.
+pub(super) const STANDBY_GRACE: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Purpose {
+    /// Read several databases, and complete the WAL segment so that it is archived.
+    Drill,
+    /// Read one database, and keep its snapshot until the caller leaves.
+    Standby,
+    /// Read only the sequences of one database, without a snapshot.
+    Sequences,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Request {
+    pub purpose: Purpose,
+    pub from: TablePosition,
+    pub budget: Duration,
+}
+
+/// The position P, and the transaction that is open there.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Position {
+    pub timeline: TimelineId,
+    pub lsn: Lsn,
+    /// A position after the record at which a recovery to `lsn` stops.
+    pub end: Lsn,
+    pub pin: u32,
+}
+
+/// What the primary has read. Sequences and ranges belong to the preceding database.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Reading {
+    /// Precedes the first database.
+    Position(Position),
+    Database {
+        oid: u32,
+        name: String,
+        snapshot: Snapshot,
+        pin: u32,
+    },
+    /// The logged value of a sequence before P and, for a drill, after it.
+    Sequence {
+        relation: Relation,
+        before: i128,
+        after: Option<i128>,
+    },
+    Range {
+        table: Table,
+        blocks: Blocks,
+        digest: Digest,
+        names_changed: bool,
+    },
+    NotCompared {
+        at: TablePosition,
+        text: String,
+    },
+    /// The last message. `next` is `None` at the end of the last database.
+    Finished {
+        next: Option<TablePosition>,
+    },
+}
+
+/// A database in which a snapshot is about to be taken.
+struct Opened {
+    session: Session,
+    sequences: Vec<(Relation, Result<i128, CompareError>)>,
+}
+
+/// Sends the readings for `request` until they end or the receiver is dropped.
+pub(crate) async fn read(
+    archive: &Archive,
+    request: Request,
+    out: mpsc::Sender<Reading>,
+) -> Result<(), CompareError> {
+    let server = Server::of_node(archive, request.budget + 2 * STANDBY_GRACE)?;
+    let run = Run {
+        server: &server,
+        request,
+        out: &out,
+    };
+    tokio::select! {
+        result = server.watched(Box::pin(run.read_databases())) => result,
+        () = out.closed() => Ok(()),
+    }
+}
+
+struct Run<'a> {
+    server: &'a Server,
+    request: Request,
+    out: &'a mpsc::Sender<Reading>,
+}
+
+impl Run<'_> {
+    async fn send(&self, reading: Reading) {
+        // `read` notices that the receiver is gone.
+        drop(self.out.send(reading).await);
+    }
+
+    async fn skip(&self, database: u32, table: u32, object: String, why: &CompareError) {
+        let at = TablePosition {
+            database,
+            table,
+            block: 0,
+        };
+        let text = format!("{object}: {why}");
+        self.send(Reading::NotCompared { at, text }).await;
+    }
+
+    async fn read_databases(&self) -> Result<(), CompareError> {
+        let purpose = self.request.purpose;
+        let control = self.server.connect(MAINTENANCE_DATABASE).await?;
+        if control.value("SELECT pg_is_in_recovery()::text").await? {
+            return Err(CompareError::PrimaryInRecovery);
+        }
+        let (opened, mut next) = self.open_databases(&control).await?;
+        if purpose == Purpose::Sequences {
+            for (relation, before) in opened.into_iter().flat_map(|(_, _, it)| it.sequences) {
+                if let Ok(before) = before {
+                    self.send(Reading::Sequence {
+                        relation,
+                        before,
+                        after: None,
+                    })
+                    .await;
+                }
+            }
+            self.send(Reading::Finished { next }).await;
+            return Ok(());
+        }
+        let pin_database = opened
+            .first()
+            .map_or(MAINTENANCE_DATABASE, |(_, name, _)| name.as_str());
+        let pin_session = self.server.connect(pin_database).await?;
+        let pin = open_pin(&pin_session, &control).await?;
+        let mut readers = Vec::new();
+        for (oid, name, Opened { session, sequences }) in opened {
+            match session.into_reader().await {
+                Ok(reader) => readers.push((oid, name, reader, sequences)),
+                Err(why) => self.skip(oid, 0, format!("database \"{name}\""), &why).await,
+            }
+        }
+        let running = "SELECT backend_xid FROM pg_stat_activity WHERE backend_xid IS NOT NULL";
+        let running = control.query(running).await?;
+        let running: Vec<u32> = running
+            .iter()
+            .map(|row| column(row, 0))
+            .collect::<Result<_, _>>()?;
+        for (_, _, reader, _) in &mut readers {
+            reader.snapshot.add_running(&running);
+        }
+        let mut position = mark_position(&control, pin).await?;
+        // A restored backup stops at P, so it needs the pin no longer.
+        let _pin_session = (purpose == Purpose::Standby).then_some(pin_session);
+        let mut databases = Vec::new();
+        for (oid, name, reader, sequences) in readers {
+            let mut readings = Vec::new();
+            for (relation, before) in sequences {
+                let after = match purpose {
+                    Purpose::Drill => {
+                        logged_value(reader.query(&relation.logged_value_query()).await).map(Some)
+                    }
+                    Purpose::Standby | Purpose::Sequences => Ok(None),
+                };
+                match (before, after) {
+                    (Ok(before), Ok(after)) => readings.push(Reading::Sequence {
+                        relation,
+                        before,
+                        after,
+                    }),
+                    (Err(why), _) | (_, Err(why)) => {
+                        self.skip(oid, relation.oid, relation.describe("sequence", &name), &why)
+                            .await;
+                    }
+                }
+            }
+            databases.push((oid, name, reader, readings));
+        }
+        if purpose == Purpose::Drill {
+            // In an empty segment, this returns the start of that segment.
+            position.end = position.end.min(control.value("SELECT pg_switch_wal()").await?);
+        }
+        self.send(Reading::Position(position)).await;
+        let deadline = Instant::now() + self.request.budget;
+        let mut kept = None;
+        for (index, (oid, name, reader, sequences)) in databases.into_iter().enumerate() {
+            if index > 0 && Instant::now() >= deadline {
+                next = Some(start_of(oid));
+                break;
+            }
+            let stopped_at = self
+                .read_database(oid, &name, &reader, pin, sequences, deadline)
+                .await;
+            kept = (purpose == Purpose::Standby).then_some(reader);
+            match stopped_at {
+                Ok(None) => {}
+                Ok(at @ Some(_)) => {
+                    next = at;
+                    break;
+                }
+                Err(why) => self.skip(oid, 0, format!("database \"{name}\""), &why).await,
+            }
+        }
+        self.send(Reading::Finished { next }).await;
+        if kept.is_some() {
+            tokio::time::sleep_until((deadline + STANDBY_GRACE).into()).await;
+        }
+        Ok(())
+    }
+
+    /// Connects to the databases of this run, and reads their sequences. Also returns the start of the next database.
+    async fn open_databases(
+        &self,
+        control: &Session,
+    ) -> Result<(Vec<(u32, String, Opened)>, Option<TablePosition>), CompareError> {
+        let share = "SELECT greatest(1, (current_setting('max_connections')::int - count(*)) / 4) \
+                     FROM pg_stat_activity WHERE backend_type = 'client backend'";
+        let limit = match self.request.purpose {
+            Purpose::Drill => MAX_DATABASES.min(control.value(share).await?),
+            Purpose::Standby | Purpose::Sequences => 1,
+        };
+        let databases = format!(
+            "SELECT oid, datname, datallowconn::text FROM pg_database \
+             WHERE oid >= {} AND (datallowconn OR datname <> 'template0') ORDER BY oid",
+            self.request.from.database
+        );
+        let mut opened = Vec::new();
+        for row in control.query(&databases).await? {
+            let (oid, name): (u32, String) = (column(&row, 0)?, column(&row, 1)?);
+            if opened.len() == limit {
+                return Ok((opened, Some(start_of(oid))));
+            }
+            let result = if column(&row, 2)? {
+                self.open(&name).await
+            } else {
+                Err(CompareError::NoConnections)
+            };
+            match result {
+                Ok(database) => opened.push((oid, name, database)),
+                Err(why) => self.skip(oid, 0, format!("database \"{name}\""), &why).await,
+            }
+        }
+        Ok((opened, None))
+    }
+
+    async fn open(&self, database: &str) -> Result<Opened, CompareError> {
+        let session = self.server.connect(database).await?;
+        let mut sequences = Vec::new();
+        for relation in Relation::list(&session.query(SEQUENCES).await?)? {
+            let value = logged_value(session.query(&relation.logged_value_query()).await);
+            sequences.push((relation, value));
+        }
+        Ok(Opened { session, sequences })
+    }
+
+    /// Reads at least one range. Returns where to continue, unless the database was read to its end.
+    async fn read_database(
+        &self,
+        database: u32,
+        name: &str,
+        reader: &Reader,
+        pin: u32,
+        sequences: Vec<Reading>,
+        deadline: Instant,
+    ) -> Result<Option<TablePosition>, CompareError> {
+        let from = self.request.from.max(start_of(database));
+        // This query also proves that the snapshot was still held after P.
+        let mut relations = Relation::list(&reader.query(TABLES).await?)?;
+        relations.retain(|relation| relation.oid >= from.table);
+        self.send(Reading::Database {
+            oid: database,
+            name: name.to_owned(),
+            snapshot: reader.snapshot.clone(),
+            pin,
+        })
+        .await;
+        for sequence in sequences {
+            self.send(sequence).await;
+        }
+        for (index, relation) in relations.into_iter().enumerate() {
+            let at = from.max(TablePosition {
+                database,
+                table: relation.oid,
+                block: 0,
+            });
+            if index > 0 && Instant::now() >= deadline {
+                return Ok(Some(at));
+            }
+            let object = relation.describe("table", name);
+            match self.read_table(reader, relation, at.block, deadline).await {
+                Ok(None) => {}
+                Ok(Some(block)) => return Ok(Some(TablePosition { block, ..at })),
+                Err(why) => {
+                    self.skip(database, at.table, object, &why).await;
+                    // The watchdog has ended the snapshot, so the remaining tables need a new one.
+                    if reader.query("SELECT").await.is_err() {
+                        let table = at.table.saturating_add(1);
+                        return Ok(Some(TablePosition {
+                            database,
+                            table,
+                            block: 0,
+                        }));
+                    }
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads at least one range. Returns the next block, unless the table was read to its end.
+    async fn read_table(
+        &self,
+        reader: &Reader,
+        relation: Relation,
+        mut first: u32,
+        deadline: Instant,
+    ) -> Result<Option<u32>, CompareError> {
+        let (table, size) = Table::load(reader, relation).await?;
+        loop {
+            let end = first.checked_add(RANGE_BLOCKS).filter(|end| *end < size);
+            let blocks = Blocks { first, end };
+            let digest = table.digest(reader, blocks).await;
+            if table.relation.is_redefined(reader).await? {
+                return Err(CompareError::Redefined);
+            }
+            let range = Reading::Range {
+                digest: digest?,
+                names_changed: table.names_changed(reader).await?,
+                table: table.clone(),
+                blocks,
+            };
+            self.send(range).await;
+            match end {
+                Some(end) if Instant::now() < deadline => first = end,
+                _ => return Ok(end),
+            }
+        }
+    }
+}
+
+fn start_of(database: u32) -> TablePosition {
+    TablePosition {
+        database,
+        ..TablePosition::default()
+    }
+}
+
+/// Parses the result of [`Relation::logged_value_query`], which is empty if another sequence has taken the name.
+pub(super) fn logged_value(result: Result<pg_client::Rows, CompareError>) -> Result<i128, CompareError> {
+    match result? {
+        rows if rows.is_empty() => Err(CompareError::Redefined),
+        rows => first(&rows, 0),
+    }
+}
+
+/// Opens the pin, and returns its transaction ID.
+async fn open_pin(session: &Session, control: &Session) -> Result<u32, CompareError> {
+    let begin =
+        "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT pg_current_xact_id(), pg_current_xact_id()::xid";
+    let pin = session.query(begin).await?;
+    // A snapshot lists the pin only after a later transaction has ended.
+    control.query("SELECT pg_current_xact_id()").await?;
+    let is_oldest = format!(
+        "SELECT (pg_snapshot_xmin(pg_current_snapshot()) >= '{}')::text",
+        first::<u64>(&pin, 0)?
+    );
+    let begun = Instant::now();
+    while !control.value::<bool>(&is_oldest).await? && begun.elapsed() < SETTLE_TIMEOUT {
+        tokio::time::sleep(SETTLE_INTERVAL).await;
+    }
+    first(&pin, 1)
+}
+
+/// Returns P. The query's own commit record follows it, so a recovery can stop there before the pin ends.
+async fn mark_position(control: &Session, pin: u32) -> Result<Position, CompareError> {
+    let mark = "SELECT lsn, ('x' || left(pg_walfile_name(lsn), 8))::bit(32)::bigint, pg_current_xact_id() \
+                FROM pg_current_wal_insert_lsn() AS lsn";
+    let rows = control.query(mark).await?;
+    Ok(Position {
+        lsn: first(&rows, 0)?,
+        end: control.value("SELECT pg_current_wal_insert_lsn()").await?,
+        timeline: TimelineId(first(&rows, 1)?),
+        pin,
+    })
+}

@@ -1,0 +1,297 @@
+//! The replica's part of a comparison: repeats each reading of the primary, and judges the result.
+
+use super::CompareError;
+use super::indexes::{self, Extensions};
+use super::primary::{Reading, logged_value};
+use super::report::Findings;
+use super::server::{Reader, Server};
+use super::tables::{Blocks, Digest, Relation, Table};
+use agent_core::cluster::TablePosition;
+use std::time::Instant;
+
+/// The result for one object, unless it could not be compared.
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    Equal,
+    Different(String),
+}
+
+struct Database {
+    oid: u32,
+    name: String,
+    reader: Reader,
+}
+
+impl Database {
+    fn position(&self, relation: &Relation, block: u32) -> TablePosition {
+        TablePosition {
+            database: self.oid,
+            table: relation.oid,
+            block,
+        }
+    }
+}
+
+/// A sequence whose value on the replica is known, but not yet the primary's later value.
+struct OpenSequence {
+    at: TablePosition,
+    object: String,
+    before: i128,
+    found: i128,
+}
+
+/// A table that was read to its end, and whose indexes are still to be checked.
+pub(super) struct EqualTable {
+    pub database: String,
+    pub relation: Relation,
+    /// The position of its last range.
+    pub at: TablePosition,
+}
+
+pub(crate) struct Replica {
+    server: Server,
+    /// `None` if the current database cannot be read.
+    database: Option<Database>,
+    /// The OID of a table that has a result, so that its remaining ranges are ignored.
+    abandoned: Option<u32>,
+    open_sequences: Vec<OpenSequence>,
+    equal_tables: Vec<EqualTable>,
+    pub findings: Findings,
+}
+
+impl Replica {
+    pub(crate) fn new(server: Server, findings: Findings) -> Replica {
+        Replica {
+            server,
+            database: None,
+            abandoned: None,
+            open_sequences: Vec::new(),
+            equal_tables: Vec::new(),
+            findings,
+        }
+    }
+
+    /// Repeats a reading. The server must have replayed to the primary's position.
+    pub(crate) async fn compare(&mut self, reading: Reading) {
+        match reading {
+            Reading::Position(position) => self.findings.lsn = Some(position.lsn),
+            Reading::Database {
+                oid,
+                name,
+                snapshot,
+                pin,
+            } => {
+                (self.database, self.abandoned) = (None, None);
+                match self.server.import(&name, &snapshot, pin).await {
+                    Ok(reader) => self.database = Some(Database { oid, name, reader }),
+                    Err(why) => {
+                        let at = TablePosition {
+                            database: oid,
+                            ..TablePosition::default()
+                        };
+                        self.findings
+                            .not_compared
+                            .push((at, format!("database \"{name}\": {why}")));
+                    }
+                }
+            }
+            Reading::Sequence {
+                relation,
+                before,
+                after,
+            } => self.compare_sequence(&relation, before, after).await,
+            Reading::Range {
+                table,
+                blocks,
+                digest,
+                names_changed,
+            } => {
+                self.compare_range(table, blocks, &digest, names_changed).await;
+            }
+            Reading::NotCompared { at, text } => self.findings.not_compared.push((at, text)),
+            Reading::Finished { next } => {
+                self.database = None;
+                self.findings.next = next;
+            }
+        }
+    }
+
+    /// Records anything but equality, and returns whether the object is equal.
+    fn record(&mut self, at: TablePosition, object: &str, result: Result<Verdict, CompareError>) -> bool {
+        match result {
+            Ok(Verdict::Equal) => return true,
+            Ok(Verdict::Different(how)) => self.findings.differences.push((at, format!("{object}: {how}"))),
+            Err(why) => self.findings.not_compared.push((at, format!("{object}: {why}"))),
+        }
+        false
+    }
+
+    async fn compare_range(&mut self, table: Table, blocks: Blocks, expected: &Digest, names_changed: bool) {
+        let is_wanted = self.abandoned != Some(table.relation.oid);
+        let Some(database) = self.database.as_ref().filter(|_| is_wanted) else {
+            return;
+        };
+        let result = judge_range(&database.reader, &table, blocks, expected, names_changed).await;
+        let (at, name) = (
+            database.position(&table.relation, blocks.first),
+            database.name.clone(),
+        );
+        if !self.record(at, &table.relation.describe("table", &name), result) {
+            self.abandoned = Some(at.table);
+            return;
+        }
+        self.findings.rows += expected.rows;
+        if blocks.end.is_none() {
+            self.findings.tables += 1;
+            self.equal_tables.push(EqualTable {
+                database: name,
+                relation: table.relation,
+                at,
+            });
+        }
+    }
+
+    async fn compare_sequence(&mut self, relation: &Relation, before: i128, after: Option<i128>) {
+        let Some(database) = &self.database else {
+            return;
+        };
+        let (at, object) = (
+            database.position(relation, 0),
+            relation.describe("sequence", &database.name),
+        );
+        let found = logged_value(database.reader.query(&relation.logged_value_query()).await);
+        let result = match (relation.is_redefined(&database.reader).await, found, after) {
+            (Ok(true), ..) => Err(CompareError::Redefined),
+            (Err(why), ..) => Err(why),
+            (_, Err(error), _) => judge_error(error),
+            (_, Ok(found), None) if found != before => {
+                self.open_sequences.push(OpenSequence {
+                    at,
+                    object,
+                    before,
+                    found,
+                });
+                return;
+            }
+            (_, Ok(found), after) => judge_sequence(before, found, after.unwrap_or(before)),
+        };
+        let is_equal = self.record(at, &object, result);
+        self.findings.sequences += u64::from(is_equal);
+    }
+
+    /// Returns the database whose sequences must be read again on the primary, for [`Replica::settle_sequences`].
+    pub(super) fn unsettled_database(&self) -> Option<u32> {
+        self.open_sequences.first().map(|sequence| sequence.at.database)
+    }
+
+    pub(super) fn settle_sequences(&mut self, later: &[Reading]) {
+        for open in std::mem::take(&mut self.open_sequences) {
+            let after = later.iter().find_map(|reading| match reading {
+                Reading::Sequence { relation, before, .. } if relation.oid == open.at.table => Some(*before),
+                _ => None,
+            });
+            let result = after
+                .ok_or(CompareError::Redefined)
+                .and_then(|after| judge_sequence(open.before, open.found, after));
+            let is_equal = self.record(open.at, &open.object, result);
+            self.findings.sequences += u64::from(is_equal);
+        }
+    }
+
+    /// Checks the indexes of the equal tables of a standby, with the extension that its databases already have.
+    pub(super) async fn check_standby_indexes(&mut self, deadline: Instant) {
+        let (tables, extensions) = (
+            std::mem::take(&mut self.equal_tables),
+            Extensions::Existing { deadline },
+        );
+        indexes::check(&self.server, &tables, extensions, &mut self.findings).await;
+    }
+
+    /// Checks the indexes and visibility maps of the equal tables of a restored backup, after its promotion.
+    pub(crate) async fn check_restored_indexes(mut self) -> Findings {
+        indexes::check(
+            &self.server,
+            &self.equal_tables,
+            Extensions::Install,
+            &mut self.findings,
+        )
+        .await;
+        self.findings
+    }
+}
+
+async fn judge_range(
+    reader: &Reader,
+    table: &Table,
+    blocks: Blocks,
+    expected: &Digest,
+    names_changed: bool,
+) -> Result<Verdict, CompareError> {
+    let found = table.digest(reader, blocks).await;
+    if table.relation.is_redefined(reader).await? {
+        return Err(CompareError::Redefined);
+    }
+    let found = match found {
+        Ok(found) => found,
+        Err(error) => return judge_error(error),
+    };
+    if found == *expected {
+        Ok(Verdict::Equal)
+    } else if found.filenode != expected.filenode {
+        // Rewriting `pg_class` leaves no other trace. A wrong file name is found in the rows of that catalog.
+        Err(CompareError::Redefined)
+    } else if found.rows != expected.rows {
+        Ok(Verdict::Different(format!(
+            "{} rows instead of {} in the range that begins at block {}",
+            found.rows, expected.rows, blocks.first
+        )))
+    } else if names_changed || table.names_changed(reader).await? {
+        Err(CompareError::NamesChanged)
+    } else {
+        Ok(Verdict::Different(format!(
+            "other row contents in the range that begins at block {}",
+            blocks.first
+        )))
+    }
+}
+
+/// Judges the failure of a query that succeeded on the primary.
+fn judge_error(error: CompareError) -> Result<Verdict, CompareError> {
+    if error.is_damage() {
+        Ok(Verdict::Different(error.to_string()))
+    } else {
+        Err(error)
+    }
+}
+
+/// Judges the replica's value of a sequence by the primary's values before and after the replica's position.
+fn judge_sequence(before: i128, found: i128, after: i128) -> Result<Verdict, CompareError> {
+    if (before.min(after)..=before.max(after)).contains(&found) {
+        Ok(Verdict::Equal)
+    } else if before == after {
+        Ok(Verdict::Different(format!(
+            "logged value {found} instead of {before}"
+        )))
+    } else {
+        Err(CompareError::SequenceMoved)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sequence_differs_only_if_it_stood_still_on_the_primary() {
+        for (before, found, after) in [(33, 33, 33), (33, 66, 99), (33, 99, 99), (-33, -66, -99)] {
+            assert_eq!(judge_sequence(before, found, after).ok(), Some(Verdict::Equal));
+        }
+        for found in [1, 66] {
+            assert!(matches!(judge_sequence(33, found, 33), Ok(Verdict::Different(_))));
+        }
+        assert!(matches!(
+            judge_sequence(33, 1, 66),
+            Err(CompareError::SequenceMoved)
+        ));
+    }
+}

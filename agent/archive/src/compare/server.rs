@@ -1,0 +1,239 @@
+//! The sessions of one comparison on one server, and the watchdog that makes them yield to everything else.
+
+use super::CompareError;
+use super::snapshot::Snapshot;
+use crate::Archive;
+use crate::error::FileError;
+use pg_client::{Client, Rows, Target};
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::Duration;
+use tokio::sync::oneshot;
+
+/// The database for queries about the whole server.
+pub(super) const MAINTENANCE_DATABASE: &str = "postgres";
+const WATCH_INTERVAL: Duration = Duration::from_millis(20);
+/// `DROP DATABASE` and `CREATE DATABASE` wait five seconds for sessions to end, without a wait event. So the locks are
+/// also read after this many intervals without any waiter.
+const INTERVALS_PER_LOCK_CHECK: u32 = 25;
+
+/// Overrides whatever a database or role sets: how values are printed, timeouts, and the planner's choices.
+const SETTINGS: [&str; 22] = [
+    "role=none",
+    "DateStyle=ISO,YMD",
+    "IntervalStyle=postgres",
+    "TimeZone=UTC",
+    "extra_float_digits=3",
+    "bytea_output=hex",
+    "lc_monetary=C",
+    "lc_messages=C",
+    "quote_all_identifiers=off",
+    "row_security=off",
+    "default_transaction_isolation=read committed",
+    "default_transaction_read_only=off",
+    "synchronous_commit=off",
+    "lock_timeout=250ms",
+    "statement_timeout=0",
+    "exit_on_error=off",
+    "jit=off",
+    "max_parallel_workers_per_gather=0",
+    "constraint_exclusion=off",
+    "enable_tidscan=on",
+    "maintenance_work_mem=64MB",
+    "client_min_messages=error",
+];
+
+/// Applies the settings that only some versions have, and returns the version.
+const NEWER_SETTINGS: &str = "SELECT current_setting('server_version_num'), count(set_config(name, wanted, false)) \
+     FROM pg_settings JOIN (VALUES ('transaction_timeout', '0'), ('idle_session_timeout', '0'), \
+     ('restrict_nonsystem_relation_kind', 'view, foreign-table')) AS newer (name, wanted) USING (name)";
+
+/// A server on this machine.
+#[derive(Clone)]
+pub(crate) struct Server {
+    target: Target,
+    data_dir: PathBuf,
+    /// The `application_name`, by which the watchdog finds the sessions.
+    name: String,
+}
+
+impl Server {
+    /// The server ends a snapshot that is unused for `idle_limit`, in case this agent hangs.
+    pub(crate) fn new(target: Target, data_dir: &Path, idle_limit: Duration) -> Server {
+        let name = format!("pgctl-compare-{:08x}", rand::random::<u32>());
+        let idle_limit = format!("idle_in_transaction_session_timeout={}", idle_limit.as_millis());
+        let target = target
+            .with("application_name", &name)
+            .with("connect_timeout", "30")
+            .with_settings(&SETTINGS)
+            .with_settings(&[&idle_limit]);
+        Server {
+            target,
+            data_dir: data_dir.to_owned(),
+            name,
+        }
+    }
+
+    /// Returns the node's own server. The archive's socket is next to the server's, with the port as its extension.
+    pub(crate) fn of_node(archive: &Archive, idle_limit: Duration) -> Result<Server, CompareError> {
+        let socket = &archive.config.socket;
+        let port = socket.extension().and_then(|port| port.to_str()?.parse().ok());
+        let (dir, port) = socket.parent().zip(port).ok_or(CompareError::NoSocket)?;
+        let target = Target::socket(dir, port, archive.source.superuser());
+        Ok(Server::new(target, &archive.config.data_dir, idle_limit))
+    }
+
+    pub(super) async fn connect(&self, database: &str) -> Result<Session, CompareError> {
+        let failed = |error| CompareError::Connect(Box::new(error));
+        let target = self.target.clone().with("dbname", database);
+        let connection = Box::pin(target.connect()).await;
+        let connection = connection.map_err(|error| failed(error.last))?;
+        let client = Client::new(connection).await.map_err(failed)?;
+        let version = first(&client.rows_with_user_path(NEWER_SETTINGS).await?, 0)?;
+        Ok(Session { client, version })
+    }
+
+    /// Opens a session on this replica that reads with a snapshot of the primary.
+    pub(super) async fn import(
+        &self,
+        database: &str,
+        snapshot: &Snapshot,
+        pin: u32,
+    ) -> Result<Reader, CompareError> {
+        let (anchor, session) = (self.connect(database).await?, self.connect(database).await?);
+        let (anchor_id, anchor_file) = anchor.export().await?;
+        let id = format!("{anchor_id}-C");
+        let path = self.data_dir.join("pg_snapshots").join(&id);
+        os_account::write(&path, snapshot.file_for(&anchor_file, pin)?).map_err(FileError::at(&path))?;
+        let import = format!(
+            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT {}; SAVEPOINT unlocked",
+            pg_quote::literal(&id)
+        );
+        let imported = session.query(&import).await;
+        os_account::remove_file(&path).map_err(FileError::at(&path))?;
+        imported?;
+        let snapshot = snapshot.clone();
+        Ok(Reader { session, snapshot })
+    }
+
+    /// Runs `work` under the watchdog. All sessions are terminated when it ends or is dropped.
+    pub(super) async fn watched<T>(
+        &self,
+        work: impl Future<Output = Result<T, CompareError>>,
+    ) -> Result<T, CompareError> {
+        let session = self.connect(MAINTENANCE_DATABASE).await?;
+        let (_running, ended) = oneshot::channel::<()>();
+        let watchdog = tokio::spawn(watch(session, self.name.clone(), ended));
+        tokio::select! {
+            result = work => result,
+            _ = watchdog => Err(CompareError::WatchdogEnded),
+        }
+    }
+}
+
+/// Cancels a read whose lock another process waits for. Terminates a session whose snapshot or connection is waited
+/// for, as by `CREATE INDEX CONCURRENTLY`, `DROP DATABASE` or replay.
+async fn watch(session: Session, name: String, mut ended: oneshot::Receiver<()>) {
+    const CONFLICTS: &str = "'RecoveryConflictSnapshot', 'RecoveryConflictTablespace'";
+    let ours = format!(
+        "SELECT pid, datid FROM pg_stat_activity WHERE application_name = {} AND usename = session_user \
+         AND pid <> pg_backend_pid()",
+        pg_quote::literal(&name)
+    );
+    // Reading `pg_locks` briefly stops the lock manager, so it is done only if some process waits.
+    let waiters = format!(
+        "SELECT FROM pg_stat_get_activity(NULL) WHERE wait_event IN ('relation', 'virtualxid', {CONFLICTS}) LIMIT 1"
+    );
+    let give_way = format!(
+        "WITH ours AS MATERIALIZED ({ours}), locks AS MATERIALIZED (SELECT * FROM pg_locks), \
+         held AS (SELECT * FROM locks WHERE granted AND pid IN (SELECT pid FROM ours)), \
+         others AS (SELECT * FROM locks WHERE pid NOT IN (SELECT pid FROM ours)) \
+         SELECT pg_cancel_backend(held.pid) FROM held JOIN others USING (locktype, database, relation) \
+          WHERE locktype = 'relation' AND NOT others.granted AND others.mode = 'AccessExclusiveLock' \
+         UNION ALL SELECT pg_terminate_backend(held.pid) FROM held JOIN others USING (virtualxid) \
+          WHERE NOT others.granted \
+         UNION ALL SELECT pg_terminate_backend(ours.pid) FROM ours JOIN others ON others.objid = ours.datid \
+          WHERE others.classid = 'pg_database'::regclass AND others.mode IN ('ShareLock', 'AccessExclusiveLock') \
+         UNION ALL SELECT pg_terminate_backend(pid) FROM ours \
+          WHERE EXISTS (SELECT FROM pg_stat_get_activity(NULL) WHERE wait_event IN ({CONFLICTS}))"
+    );
+    for round in (0..INTERVALS_PER_LOCK_CHECK).cycle() {
+        if tokio::time::timeout(WATCH_INTERVAL, &mut ended).await.is_ok() {
+            break;
+        }
+        let checked = match session.query(&waiters).await {
+            Ok(rows) if round == 0 || !rows.is_empty() => session.query(&give_way).await,
+            other => other,
+        };
+        if let Err(error) = checked {
+            tracing::warn!(%error, "could not check whether a comparison blocks other sessions");
+            break;
+        }
+    }
+    // A query continues after its client has left. This fails if the server has stopped, which ends the sessions too.
+    let terminate = format!("SELECT pg_terminate_backend(pid) FROM ({ours}) ours");
+    drop(session.query(&terminate).await);
+}
+
+/// A superuser session whose `search_path` is `pg_catalog`.
+pub(super) struct Session {
+    client: Client,
+    /// The value of `server_version_num`.
+    pub version: u32,
+}
+
+impl Session {
+    pub(super) async fn query(&self, sql: &str) -> Result<Rows, CompareError> {
+        Ok(self.client.rows_with_user_path(sql).await?)
+    }
+
+    pub(super) async fn value<T: FromStr>(&self, sql: &str) -> Result<T, CompareError> {
+        first(&self.query(sql).await?, 0)
+    }
+
+    /// Begins a transaction, and returns the ID and the file of its snapshot.
+    async fn export(&self) -> Result<(String, String), CompareError> {
+        let export = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; \
+                      SELECT id, pg_read_file('pg_snapshots/' || id) FROM pg_export_snapshot() AS id; \
+                      SAVEPOINT unlocked";
+        let rows = self.query(export).await?;
+        Ok((first(&rows, 0)?, first(&rows, 1)?))
+    }
+
+    pub(super) async fn into_reader(self) -> Result<Reader, CompareError> {
+        let snapshot = Snapshot::parse(&self.export().await?.1)?;
+        Ok(Reader {
+            session: self,
+            snapshot,
+        })
+    }
+}
+
+/// A session that keeps one snapshot, but no lock between its queries.
+pub(super) struct Reader {
+    session: Session,
+    pub snapshot: Snapshot,
+}
+
+impl Reader {
+    /// The first rollback clears an earlier error, and fails if the snapshot is gone. The second releases the locks.
+    pub(super) async fn query(&self, sql: &str) -> Result<Rows, CompareError> {
+        let sql = format!("ROLLBACK TO unlocked; {sql}; ROLLBACK TO unlocked");
+        self.session.query(&sql).await
+    }
+
+    pub(super) fn version(&self) -> u32 {
+        self.session.version
+    }
+}
+
+/// Parses a column that must not be NULL.
+pub(super) fn column<T: FromStr>(row: &[Option<String>], index: usize) -> Result<T, CompareError> {
+    let value = row.get(index).and_then(|text| text.as_deref()?.parse().ok());
+    value.ok_or(CompareError::UnexpectedResult)
+}
+
+/// Parses a column of the first row.
+pub(super) fn first<T: FromStr>(rows: &Rows, index: usize) -> Result<T, CompareError> {
+    column(rows.first().ok_or(CompareError::UnexpectedResult)?, index)
+}

@@ -1,0 +1,103 @@
+//! The steps by which a drill compares its restored backup with the primary. See [`crate::compare`].
+
+use super::error::DrillError;
+use super::temp_server::{PORT, TempServer};
+use super::temp_server_client::{TempServerClient, wait_for_pause, wait_for_recovery};
+use crate::Archive;
+use crate::compare::CompareError;
+use crate::compare::primary::{Position, Purpose, Reading, Request};
+use crate::compare::remote::Readings;
+use crate::compare::replica::Replica;
+use crate::compare::report::Findings;
+use crate::compare::server::Server;
+use agent_core::cluster::{ClusterState, TablePosition};
+use agent_core::pg::Lsn;
+use repository::{Inventory, RecoverySetup, RecoveryTarget, RestorePlan, backups, inventory, plan};
+use std::time::{Duration, Instant};
+
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
+const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The primary's readings, and the recovery that leads to their position.
+pub(super) struct Reference {
+    readings: Vec<Reading>,
+    pub lsn: Lsn,
+    pub plan: RestorePlan,
+    pub inventory: Inventory,
+}
+
+/// Reads the primary's tables, and waits until their position is archived.
+pub(super) async fn read_primary(
+    archive: &Archive,
+    state: &ClusterState,
+    setup: &RecoverySetup<'_>,
+    from: TablePosition,
+) -> Result<Reference, CompareError> {
+    let budget = Duration::from_millis(state.settings.drill_compare_ms);
+    if budget.is_zero() {
+        return Err(CompareError::Disabled);
+    }
+    let request = Request {
+        purpose: Purpose::Drill,
+        from,
+        budget,
+    };
+    let readings = Readings::request(archive, request).await?.collect().await?;
+    let position = readings.iter().find_map(|reading| match reading {
+        Reading::Position(position) => Some(*position),
+        _ => None,
+    });
+    let Position {
+        timeline, lsn, end, ..
+    } = position.ok_or(CompareError::NoReply)?;
+    let all_backups = backups(setup.repository, setup.incarnation).await?;
+    let begun = Instant::now();
+    loop {
+        if (archive.view)().epoch != state.epoch.0 {
+            return Err(CompareError::PrimaryChanged);
+        }
+        let inventory = inventory(setup.repository, setup.incarnation).await?;
+        let planned = |target| plan(&all_backups, &inventory, &target, Some(&setup.backup.id), None);
+        let latest = planned(RecoveryTarget::Latest)?;
+        let needed = inventory.segment_number(Lsn(end.0.saturating_sub(1)));
+        if latest.reach_at.0 == timeline && latest.reach_at.1 >= needed {
+            let plan = planned(RecoveryTarget::Lsn(lsn))?;
+            return Ok(Reference {
+                readings,
+                lsn,
+                plan,
+                inventory,
+            });
+        }
+        if begun.elapsed() >= ARCHIVE_TIMEOUT {
+            return Err(CompareError::NotArchived(lsn));
+        }
+        tokio::time::sleep(ARCHIVE_POLL_INTERVAL).await;
+    }
+}
+
+/// Waits for the end of recovery. On the way, compares the data while the server is paused at the position of
+/// `reference`. Returns a session on the promoted server, the findings, and the time that the comparison took.
+pub(super) async fn recover_and_compare(
+    temp_server: &mut TempServer,
+    reference: Reference,
+    start: Findings,
+    on_phase: impl Fn(&str),
+) -> Result<(TempServerClient, Findings, Duration), DrillError> {
+    let Some(paused) = wait_for_pause(temp_server, reference.lsn).await? else {
+        let findings = start.failed(&CompareError::NotReplayed(reference.lsn));
+        return Ok((wait_for_recovery(temp_server).await?, findings, Duration::ZERO));
+    };
+    on_phase("comparing");
+    let begun = Instant::now();
+    let target = pg_client::Target::socket(temp_server.sockets(), PORT, &temp_server.superuser);
+    // Nothing waits for this server, so its snapshots need no time limit.
+    let mut replica = Replica::new(Server::new(target, &temp_server.data(), Duration::ZERO), start);
+    for reading in reference.readings {
+        replica.compare(reading).await;
+    }
+    paused.rows("SELECT pg_wal_replay_resume()").await?;
+    let server = wait_for_recovery(temp_server).await?;
+    let findings = replica.check_restored_indexes().await;
+    Ok((server, findings, begun.elapsed()))
+}
