@@ -416,6 +416,7 @@ impl Agent<'_> {
             owner: instance.server_account(),
             repositories: self.config.repositories.clone(),
             connector: self.connector.clone(),
+            workers: self.config.backup_workers,
         };
         let (consensus, lease) = (Arc::clone(consensus), lease.clone());
         let read_archive_view = move || {

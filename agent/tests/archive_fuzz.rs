@@ -3,7 +3,7 @@
 
 use agent_archive::{Archive, ArchiveConfig, ArchiveView};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
-use agent_ports::{ArchiveStream, BackupSource, PortError, SourceFacts};
+use agent_ports::{BackupSession, BackupSource, PortError, SourceFacts};
 use futures::future::BoxFuture;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
@@ -42,7 +42,7 @@ impl BackupSource for EmptySource {
     fn facts(&self) -> BoxFuture<'_, Result<SourceFacts, PortError>> {
         no_server()
     }
-    fn stream(&self, _: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, PortError>> {
+    fn start_backup(&self) -> BoxFuture<'_, Result<Box<dyn BackupSession>, PortError>> {
         no_server()
     }
     fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, PortError>> {
@@ -111,6 +111,7 @@ fn garbage_is_not_archived_and_causes_no_outage() {
         ),
         repositories: vec![RepositoryConfig::directory("near", &repository)],
         connector: Default::default(),
+        workers: None,
     };
     let socket = config.socket.clone();
     // The node is the primary (the lease holder).

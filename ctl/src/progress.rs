@@ -9,7 +9,7 @@ use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 /// The time between progress lines when standard error is not a terminal.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
+pub const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Formats the amount done, the total, the rate and the time left, omitting unknown values.
 pub fn describe(progress: &wire::Progress) -> String {

@@ -20,6 +20,8 @@
 //! Invariants:
 //!
 //! * The archive has its own runtime. The node loop, the lease and promotions never wait for it.
+//! * A base backup has another runtime, at low priority, and its own connections to the repositories. WAL archiving
+//!   never waits for it.
 //! * A standby's request for WAL is answered from memory. It gets no WAL while its node is about to be promoted or has
 //!   pledged, that is, durably committed to stop supporting the current primary.
 //! * A file is reported as archived only if every repository has stored it durably, if the operator's queue limit was
@@ -44,6 +46,7 @@ mod scheduled_jobs;
 mod service;
 mod wal;
 
+pub use backup::backup_runtime::default_workers;
 pub use cluster_record::RecordSource;
 pub use cluster_view::ArchiveView;
 pub use service::ArchiveService;
@@ -89,6 +92,8 @@ pub struct ArchiveConfig {
     pub repositories: Vec<RepositoryConfig>,
     /// Opens connections to the other agents.
     pub connector: Connector,
+    /// The number of threads that copy a base backup. `None` follows the number of cores.
+    pub workers: Option<std::num::NonZeroUsize>,
 }
 
 /// The WAL archiving and backup subsystem of this node.

@@ -425,6 +425,7 @@ mod tests {
             owner: (0, 0),
             repositories: vec![RepositoryConfig::directory("near", &store)],
             connector: Default::default(),
+            workers: None,
         };
         let view = || ArchiveView {
             cluster_id: "c".to_owned(),

@@ -57,6 +57,25 @@ pub fn raise_thread_priority() {
     }
 }
 
+/// Gives this thread a small share of a saturated processor or disk: nice level 10, and the lowest best-effort I/O
+/// priority. The idle classes could stall it indefinitely, also while it holds a lock that other threads need.
+#[allow(unsafe_code)]
+pub fn lower_thread_priority() {
+    const NICE: libc::c_int = 10;
+    const IOPRIO_WHO_PROCESS: libc::c_int = 1;
+    const BEST_EFFORT_LEVEL_7: libc::c_int = (2 << 13) | 7;
+    // SAFETY: the calls take only integers. On Linux, 0 means the calling thread.
+    let results = unsafe {
+        (
+            libc::setpriority(libc::PRIO_PROCESS, 0, NICE),
+            libc::syscall(libc::SYS_ioprio_set, IOPRIO_WHO_PROCESS, 0, BEST_EFFORT_LEVEL_7),
+        )
+    };
+    if results != (0, 0) {
+        tracing::debug!("could not lower the thread's priority");
+    }
+}
+
 /// Keeps a real-time thread at normal priority until dropped. Used for long waits, which must not starve the processes
 /// being waited for.
 pub struct NormalPriorityGuard {

@@ -196,8 +196,8 @@ pub trait BackupSource: Send + Sync + 'static {
     fn segment_before_start(&self) -> BoxFuture<'_, Result<Option<String>, PortError>> {
         Box::pin(async { Ok(None) })
     }
-    /// Streams a copy of the data directory as one tar archive that includes the server's backup manifest.
-    fn stream(&self, max_rate_kb: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, PortError>>;
+    /// Runs a checkpoint and starts a base backup, during which the data directory may be copied.
+    fn start_backup(&self) -> BoxFuture<'_, Result<Box<dyn BackupSession>, PortError>>;
     /// Closes the current WAL segment. Works only on a primary.
     fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, PortError>>;
     /// Runs a checkpoint, or a restartpoint on a standby.
@@ -391,12 +391,33 @@ pub struct SourceFacts {
     pub min_recovery: Lsn,
 }
 
-/// A base backup in progress. Dropping the stream aborts its producer.
-pub trait ArchiveStream: Send {
-    /// Returns the server's warnings about pages with incorrect checksums. Call it after the stream has ended.
-    fn checksum_failures(&mut self) -> Vec<String> {
-        Vec::new()
-    }
-    /// Returns the next chunk, or `None` at the end. An error means that the archive is incomplete.
-    fn next(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, PortError>>;
+/// A base backup in progress on the server. Dropping the session aborts the backup.
+pub trait BackupSession: Send + Sync {
+    fn started(&self) -> &BackupStarted;
+    /// Completes once the backup cannot succeed any more, because the server has stopped or was promoted.
+    fn failure(&self) -> BoxFuture<'_, PortError>;
+    /// Ends the backup, without waiting for its WAL to be archived. Success proves that the same server has run in the
+    /// same role since the start.
+    fn stop(&self) -> BoxFuture<'_, Result<BackupStopped, PortError>>;
+}
+
+/// What the server reports at the start of a backup.
+#[derive(Debug, Clone)]
+pub struct BackupStarted {
+    pub lsn: Lsn,
+    /// The name of the server's directory in each tablespace.
+    pub tablespace_dir: String,
+    /// Whether pages have checksums, and the default page and file sizes.
+    pub has_checksums: bool,
+}
+
+/// What the server reports at the end of a backup.
+#[derive(Debug, Clone)]
+pub struct BackupStopped {
+    /// The content of `backup_label`.
+    pub label: String,
+    /// The WAL that a restore needs, oldest timeline first.
+    pub wal: Vec<(TimelineId, std::ops::Range<Lsn>)>,
+    /// Whether pages still have checksums.
+    pub has_checksums: bool,
 }

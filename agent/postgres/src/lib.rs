@@ -25,7 +25,7 @@ mod sql;
 mod wal;
 
 pub use backup::DataCopy;
-pub use backup::base_backup_stream::{BaseBackupOptions, BaseBackupStream};
+pub use backup::backup_session::ServerBackup;
 pub use config::{
     Credentials, InstanceConfig, OverriddenSetting, Recovery, RewindReport, ServerConf, SlotView, StopMode,
     Stopped,

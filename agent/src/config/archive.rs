@@ -5,8 +5,21 @@ use super::reader::Reader;
 use agent_core::redact;
 use repository::RepositoryConfig;
 use std::collections::BTreeSet;
+use std::num::NonZeroUsize;
 
 const REPOSITORIES: &str = "archive.repositories";
+const WORKERS: &str = "archive.workers";
+const MAX_WORKERS: usize = 256;
+
+/// Returns the number of backup workers, if it is set. Records a problem in `reader` if it is invalid.
+pub(super) fn workers(reader: &mut Reader) -> Option<NonZeroUsize> {
+    let workers = reader.scalar(WORKERS)?.parse::<NonZeroUsize>().ok();
+    let workers = workers.filter(|workers| workers.get() <= MAX_WORKERS);
+    if workers.is_none() {
+        reader.reject_value(WORKERS);
+    }
+    workers
+}
 
 /// Returns the valid entries, and records a problem in `reader` for each of the others.
 pub(super) fn repositories(reader: &mut Reader) -> Vec<RepositoryConfig> {
@@ -61,6 +74,18 @@ listen = "10.0.0.1:5432"
 
     fn read(archive: &str) -> Result<Loaded, ConfigError> {
         parse("node.toml", &format!("{BASE_CONFIG}{archive}"), [])
+    }
+
+    #[test]
+    fn workers_are_optional_and_bounded() {
+        let workers =
+            |text: &str| read(text).map(|loaded| loaded.config.backup_workers.map(NonZeroUsize::get));
+        assert_eq!(workers("").ok(), Some(None));
+        assert_eq!(workers("[archive]\nworkers = 12\n").ok(), Some(Some(12)));
+        for value in ["0", "257", "-1", "\"many\""] {
+            let error = workers(&format!("[archive]\nworkers = {value}\n")).expect_err(value);
+            assert!(error.to_string().contains("1 to 256"), "{error}");
+        }
     }
 
     const TWO_REPOSITORIES: &str = r#"

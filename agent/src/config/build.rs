@@ -79,6 +79,7 @@ pub(super) fn build(reader: &mut Reader) -> Option<(NodeConfig, Vec<String>)> {
         bootstrap,
         log: log?,
         omits_secrets: reader.boolean("archive.omit_secrets"),
+        backup_workers: super::archive::workers(reader),
         shared: super::shared::supplied(reader),
     };
     cross_checks::check(reader, &config, own_member.as_ref());

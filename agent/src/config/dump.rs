@@ -214,6 +214,10 @@ pub(super) fn effective(config: &NodeConfig) -> Vec<(String, toml::Value)> {
     values.push(("fencing.devices", fencing::to_toml(&config.fencing.devices)));
     values.push(("archive.repositories", archive::to_toml(&config.repositories)));
     values.push(("archive.omit_secrets", config.omits_secrets.into()));
+    let workers = config
+        .backup_workers
+        .and_then(|workers| i64::try_from(workers.get()).ok());
+    values.extend(workers.map(|workers| ("archive.workers", workers.into())));
     values.extend(
         config
             .rollout_role

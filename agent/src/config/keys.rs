@@ -417,6 +417,14 @@ const KEYS: &[(&str, Scope, &str, &str, &str)] = &[
          cluster. [Disaster recovery](disaster-recovery.md) then lists these items instead of restoring them.",
     ),
     (
+        "archive.workers",
+        Scope::Node,
+        "1 to 256",
+        "a quarter of the cores, and at least 2",
+        "Number of threads that read and compress a [base backup](backup.md#speed-and-load) on this node. Each can \
+         keep one core busy, at low priority.",
+    ),
+    (
         "rollout.role",
         Scope::Shared(SharedBy::AllNodes),
         "a role name",

@@ -38,6 +38,8 @@ pub struct NodeConfig {
     pub repositories: Vec<RepositoryConfig>,
     /// Whether even encrypted repositories get the cluster record without its secrets.
     pub omits_secrets: bool,
+    /// `None` follows the number of cores.
+    pub backup_workers: Option<std::num::NonZeroUsize>,
     /// `[rollout]`: the role that executes schema changes. `None` disables them.
     pub rollout_role: Option<String>,
     /// `[[hooks.run]]`: commands that run on events such as a promotion, in this order.

@@ -3,7 +3,7 @@
 
 use agent_archive::{Archive, ArchiveConfig, ArchiveView};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
-use agent_ports::{ArchiveStream, BackupSource, PortError, SourceFacts};
+use agent_ports::{BackupSession, BackupSource, PortError, SourceFacts};
 use futures::future::BoxFuture;
 use repository::{RepositoryConfig, Segment, WalName};
 use std::fs;
@@ -35,7 +35,7 @@ impl BackupSource for WalOnlySource {
     fn facts(&self) -> BoxFuture<'_, Result<SourceFacts, PortError>> {
         no_server()
     }
-    fn stream(&self, _: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, PortError>> {
+    fn start_backup(&self) -> BoxFuture<'_, Result<Box<dyn BackupSession>, PortError>> {
         no_server()
     }
     fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, PortError>> {
@@ -99,6 +99,7 @@ impl TestNode {
             ),
             repositories,
             connector: Default::default(),
+            workers: None,
             tablespace_map: std::collections::BTreeMap::new(),
         };
         Archive::start(config, source, view).expect("start the archive")

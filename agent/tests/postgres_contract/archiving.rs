@@ -6,7 +6,7 @@
 
 use crate::fixture::{Node, TIMEOUT, conf, on_each_version};
 use agent_core::pg::TimelineId;
-use agent_ports::{ArchiveStream, BackupSource, WalCommands};
+use agent_ports::{BackupSource, WalCommands};
 use std::time::Duration;
 
 /// Returns WAL commands that always fail.
@@ -17,14 +17,6 @@ fn failing_wal_commands() -> Option<WalCommands> {
         recover: "false".to_owned(),
         exact: "false".to_owned(),
     })
-}
-
-async fn read_all(mut stream: Box<dyn ArchiveStream>) -> Vec<u8> {
-    let mut archive = Vec::new();
-    while let Some(piece) = stream.next().await.unwrap() {
-        archive.extend(piece);
-    }
-    archive
 }
 
 #[test]
@@ -48,27 +40,81 @@ fn base_backup_does_not_wait_for_failing_archiver() {
         if version >= 170_000 {
             assert_eq!(node.value("SHOW summarize_wal").await, "off");
         }
-        let streamed = BackupSource::stream(&node.pg, None).await.unwrap();
-        // Servers before version 15 are copied with `pg_basebackup`.
-        let by_program = node.pg.programs().stream_with_pg_basebackup(None, ()).unwrap();
-        for (method, stream) in [("streamed", streamed), ("by program", by_program)] {
-            let copied = tokio::time::timeout(TIMEOUT, read_all(stream)).await;
-            let archive = copied.expect("the backup must not wait for the archiver");
-            // Without `backup_label`, a server would treat the copy as consistent and lose the changes after its
-            // checkpoint.
-            for name in ["backup_label", "backup_manifest", "global/pg_control"] {
-                let present = archive
-                    .windows(name.len())
-                    .any(|window| window == name.as_bytes());
-                assert!(present, "{method}: the copy has no {name}");
-            }
-        }
+        let backup = node.pg.start_backup().await.unwrap();
+        let stopped = tokio::time::timeout(TIMEOUT, backup.stop()).await;
+        let stopped = stopped
+            .expect("the backup must not wait for the archiver")
+            .unwrap();
+        // Without `backup_label`, a server would treat the copy as consistent and lose the changes after its checkpoint.
+        let start = backup.started().lsn;
+        assert!(
+            stopped.label.starts_with("START WAL LOCATION: "),
+            "{}",
+            stopped.label
+        );
+        assert!(matches!(&stopped.wal[..], [(TimelineId(2), wal)] if wal.start == start && wal.end > start));
         let pending: u64 = node
             .value("SELECT count(*) FROM pg_ls_archive_statusdir()")
             .await
             .parse()
             .unwrap();
         assert!(pending > 0, "no WAL was awaiting archiving");
+    });
+}
+
+#[test]
+fn a_standby_backup_follows_a_timeline_switch_but_not_its_own_promotion() {
+    on_each_version(|fixture| async move {
+        let primary = fixture.primary("n1", 2).await;
+        let (next, other) = (fixture.standby_of(&primary, "n2").await, fixture.node("n3"));
+        let source = next.upstream("n3");
+        other
+            .pg
+            .data_copy()
+            .base_backup(&primary.upstream("copy"), |_, _| {})
+            .await
+            .unwrap();
+        let end = primary.pg.checkpoints().current_wal_flush().await.unwrap();
+        next.until_standby(|view| view.replay >= end).await;
+        other.pg.lifecycle().start(&conf(Some(source))).await.unwrap();
+        other.until_streaming().await;
+        let (promoted, following) = (
+            next.pg.start_backup().await.unwrap(),
+            other.pg.start_backup().await.unwrap(),
+        );
+
+        next.pg
+            .promotion()
+            .promote(TimelineId(3), None, TIMEOUT)
+            .await
+            .unwrap();
+        let failure = tokio::time::timeout(TIMEOUT, promoted.failure()).await.unwrap();
+        assert!(failure.to_string().contains("promoted"), "{failure}");
+        assert!(promoted.stop().await.is_err());
+
+        // A restartpoint writes the new row, so the backup must end on the new timeline.
+        next.pg
+            .sessions()
+            .run_sql("INSERT INTO public.t VALUES (1); CHECKPOINT")
+            .await
+            .unwrap();
+        let end = next.pg.checkpoints().current_wal_flush().await.unwrap();
+        other.until_standby(|view| view.replay >= end).await;
+        other.pg.sessions().run_sql("CHECKPOINT").await.unwrap();
+        let wal = following.stop().await.unwrap().wal;
+        let fork = next
+            .pg
+            .history_of(TimelineId(3))
+            .unwrap()
+            .switches
+            .last()
+            .unwrap()
+            .end;
+        assert!(
+            matches!(&wal[..], [(TimelineId(2), old), (TimelineId(3), new)]
+                if *old == (following.started().lsn..fork) && new.start == fork && new.end > fork),
+            "{wal:?}"
+        );
     });
 }
 

@@ -6,11 +6,14 @@
 
 use agent_archive::{Archive, ArchiveConfig, ArchiveView};
 use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
-use agent_ports::{ArchiveStream, BackupSource, PortError, SourceFacts};
-use agent_postgres::{BaseBackupOptions, BaseBackupStream};
+use agent_ports::{BackupSession, BackupSource, PortError, SourceFacts};
+use agent_postgres::{NO_TIMEOUT, ServerBackup, Session};
 use anyhow::{Context, Result};
 use futures::future::BoxFuture;
-use repository::{BackupIdentity, BackupWriter, IncarnationKey, Repository, RepositoryConfig, inventory};
+use repository::{
+    BackupIdentity, BackupWriter, CopyOptions, IncarnationKey, Repository, RepositoryConfig, WalRange,
+    inventory,
+};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,6 +78,7 @@ pub fn run(args: &Args) -> Result<()> {
         ),
         repositories: vec![args.repository()],
         connector: Default::default(),
+        workers: None,
     };
     // The archive acts as on a primary (the lease holder).
     let primary_view = ArchiveView {
@@ -89,7 +93,6 @@ pub fn run(args: &Args) -> Result<()> {
     println!("ready");
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
-        .max_blocking_threads(6)
         .enable_all()
         .build()?;
     // Each input line requests a backup with that ID.
@@ -103,7 +106,7 @@ pub fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Takes a backup as the agent does: streams the base backup into the repository, then waits until its WAL is archived.
+/// Takes a backup as the agent does: copies the data directory into the repository, then waits until its WAL is archived.
 async fn back_up(repository: &RepositoryConfig, source: &UnmanagedServer, id: String) -> Result<()> {
     let facts = source.facts().await?;
     // An incarnation is the part of a repository that belongs to one cluster name and system identifier.
@@ -121,12 +124,25 @@ async fn back_up(repository: &RepositoryConfig, source: &UnmanagedServer, id: St
         parent: None,
     };
     let mut writer = BackupWriter::begin(std::slice::from_ref(&repository), facts).await?;
-    let mut stream = source.stream(None).await?;
-    while let Some(chunk) = stream.next().await? {
-        writer.write(&chunk).await?;
-    }
-    // The argument is the end time in milliseconds. Like `begun_ms`, it is only a placeholder.
-    let entry = writer.finish(1).await?;
+    let session = source.start_backup().await?;
+    let started = session.started();
+    let options = CopyOptions {
+        data_dir: source.data.clone(),
+        tablespace_dir: started.tablespace_dir.clone(),
+        verify_pages_before: started.has_checksums.then_some(started.lsn),
+        workers: agent_archive::default_workers(),
+        bytes_per_second: None,
+    };
+    let copied = writer.copy_files(options).await?;
+    let stopped = session.stop().await?;
+    let wal = stopped.wal.into_iter().map(|(timeline, range)| WalRange {
+        timeline,
+        start: range.start,
+        stop: range.end,
+    });
+    let wal: Vec<WalRange> = wal.collect();
+    // The last argument is the end time in milliseconds. Like `begun_ms`, it is only a placeholder.
+    let entry = writer.finish_copy(copied, &stopped.label, &wal, 1).await?;
     source.switch_wal().await?;
     while !entry
         .missing_wal(&inventory(&repository, &incarnation).await?)
@@ -203,12 +219,14 @@ impl BackupSource for UnmanagedServer {
         Some(16 << 20)
     }
 
-    fn stream(&self, max_rate_kb: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, PortError>> {
-        let options = BaseBackupOptions {
-            target: pg_client::Target::socket(&self.sockets, self.port, "postgres"),
-            max_rate_kb,
-        };
-        Box::pin(async move { Ok(Box::new(BaseBackupStream::begin(options, ())) as Box<dyn ArchiveStream>) })
+    fn start_backup(&self) -> BoxFuture<'_, Result<Box<dyn BackupSession>, PortError>> {
+        Box::pin(async move {
+            let target =
+                pg_client::Target::socket(&self.sockets, self.port, "postgres").with("dbname", "postgres");
+            let session = Session::open(&target, self.sockets.display().to_string(), NO_TIMEOUT).await;
+            let backup = ServerBackup::start(session.map_err(PortError::retry)?).await;
+            Ok(Box::new(backup.map_err(PortError::retry)?) as Box<dyn BackupSession>)
+        })
     }
 
     fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, PortError>> {

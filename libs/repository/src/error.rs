@@ -8,6 +8,7 @@ mod key;
 mod object;
 mod refusal;
 mod restore;
+mod source;
 
 pub use archive::{ArchiveError, IncrementalError};
 pub use config::{ConfigError, ConnectError, PeriodError};
@@ -17,6 +18,7 @@ pub(crate) use object::Damage;
 pub use object::EncodeError;
 pub use refusal::{Refusal, SegmentError};
 pub use restore::{DestinationError, RemapError, TablespaceError};
+pub use source::SourceError;
 
 use agent_core::units::HumanDuration;
 use std::io::ErrorKind;

@@ -54,10 +54,12 @@ pub use backup::backup_metadata::{
     readable_backups,
 };
 pub use backup::blocks::{InterruptedBackup, Seed, find_interrupted};
-pub use backup::control_file::ControlCheck;
+pub use backup::files::{CopiedFiles, CopyOptions, DamagedPage};
 pub use backup::finish_backup::finish_backup;
+pub use backup::manifest::WalRange;
+pub use backup::progress::{Progress, ProgressMeter};
 pub use backup::unreliable::{Unreliable, unreliable};
-pub use backup::{BackupIdentity, BackupWriter, BlockReuse, Progress};
+pub use backup::{BackupIdentity, BackupWriter, BlockReuse};
 pub use cluster_record::{LatestRecord, has_record, latest_record, store_record};
 pub use config::{RepositoryConfig, StoreLocation};
 pub use copy::{CopyReport, SkippedObject, copy};
@@ -65,7 +67,8 @@ pub use dump::directory_dump::{extract_directory_dump, write_directory_dump};
 pub use dump::{Dump, DumpWriter, Format as DumpFormat, dumps, expire_dumps, read_dump};
 pub use error::{
     ArchiveError, ConfigError, ConnectError, DestinationError, EncodeError, Error, FileError,
-    IncrementalError, KeyError, KeyProblem, PeriodError, Refusal, RemapError, SegmentError, TablespaceError,
+    IncrementalError, KeyError, KeyProblem, PeriodError, Refusal, RemapError, SegmentError, SourceError,
+    TablespaceError,
 };
 pub use format::cipher::Secret;
 pub use format::codec::Codec;

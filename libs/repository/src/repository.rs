@@ -57,7 +57,7 @@ pub(crate) struct RepositoryMarker {
 pub struct Repository {
     pub(crate) store: Store,
     /// The compression, and the data key if any, with which this handle writes.
-    encoding: Encoding,
+    pub(crate) encoding: Encoding,
     repository_key: Option<Secret>,
     id: Arc<str>,
     /// The IDs of the lost repositories that this one replaces.

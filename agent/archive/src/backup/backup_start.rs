@@ -1,10 +1,10 @@
-//! Starts a base backup: decides which already stored blocks it can reuse, and asks the server to stream its data
-//! directory.
+//! Prepares a base backup: decides which already stored blocks it can reuse, and opens its writer.
 //!
 //! An incremental backup reuses blocks of its chain: its parent and the parent's ancestors. An `incarnation` is the
 //! part of a repository that belongs to one cluster name and system identifier.
 
-use crate::backup::backups::{BackupJob, StartedBackup};
+use crate::backup::backup_runtime::BackupRuntime;
+use crate::backup::backups::BackupJob;
 use crate::backup::error::BackupError;
 use crate::backup::incremental::{self, BackupScope};
 use agent_ports::wall_time::now_ms;
@@ -16,21 +16,17 @@ use repository::{
 use std::sync::PoisonError;
 
 impl BackupJob {
-    /// Starts the copy. `previous` holds the parts that an earlier attempt of this job has already stored.
-    pub(crate) async fn start(
+    /// Returns a writer that must be used on `runtime`.
+    pub(super) async fn open_writer(
         &self,
+        runtime: &BackupRuntime,
         repositories: &[Repository],
         incarnation: &IncarnationKey,
         mut source: SourceFacts,
-        max_rate_kb: Option<u32>,
-        previous: Option<InterruptedBackup>,
-    ) -> Result<StartedBackup, BackupError> {
+    ) -> Result<BackupWriter, BackupError> {
         let config = &self.archive.config;
         let mut chain = self.parent_chain(repositories, incarnation).await?;
-        let interrupted = match previous {
-            Some(previous) => Some(previous),
-            None => self.find_resumable(repositories, incarnation).await,
-        };
+        let interrupted = self.find_resumable(repositories, incarnation).await;
         // Whether this server has replayed past the end of each backup in the chain that another node took.
         let has_replayed_chain = |source: &SourceFacts, chain: &[BackupMetadata]| {
             let mut from_other_nodes = chain.iter().filter(|entry| entry.node != config.node);
@@ -81,18 +77,31 @@ impl BackupJob {
             interrupted,
             ..no_reuse.clone()
         };
+        let begin = |identity: BackupIdentity, reuse: BlockReuse| {
+            // `open_all` returns the repositories in the order of the configuration.
+            let (shared, configs, workers) = (
+                repositories.to_vec(),
+                config.repositories.clone(),
+                runtime.workers.get(),
+            );
+            runtime.run(async move {
+                let mut own = Vec::new();
+                for (repository, config) in shared.iter().zip(&configs) {
+                    own.push(repository.with_own_connection(config, workers).await?);
+                }
+                BackupWriter::begin_with_reuse(&own, identity, reuse).await
+            })
+        };
         // If an earlier backup cannot be read, start again as a full backup that reuses nothing.
-        let writer = match BackupWriter::begin_with_reuse(repositories, identity.clone(), reuse).await {
+        Ok(match begin(identity.clone(), reuse).await? {
             Err(error @ (Error::Damaged { .. } | Error::Missing { .. })) => {
                 self.fall_back_to_full(format!("could not read an earlier backup: {error}"));
                 (identity.id, identity.parent) = (self.id.clone(), None);
                 self.set_resumed_id(None);
-                BackupWriter::begin_with_reuse(repositories, identity, no_reuse).await
+                begin(identity, no_reuse).await?
             }
             writer => writer,
-        }?;
-        let stream = self.archive.source.stream(max_rate_kb).await?;
-        Ok(StartedBackup { writer, stream })
+        }?)
     }
 
     /// Returns whether this standby's backup would need WAL from before archiving was enabled.

@@ -10,24 +10,20 @@
 use crate::Archive;
 use crate::backup::archiving::{self, StallTimer};
 use crate::backup::backup_wal_wait::{self, BackupWalStatus};
-use crate::backup::damaged_pages;
 use crate::backup::error::{BackupError, Busy, SwitchWalError};
 use crate::backup::incremental::{self, BackupScope};
-use agent_core::cluster::{JobKind, ProcedureKind, Rejected, WorkUnit};
+use agent_core::cluster::Rejected;
 use agent_core::units::Size;
-use agent_ports::wall_time::{now_ms, stamp};
-use agent_ports::{ArchiveStream, SourceFacts};
+use agent_ports::wall_time::stamp;
 use futures::future::BoxFuture;
 use proto::archive::archive_client::ArchiveClient;
 use proto::archive::{BackupOutcome, BackupProgress, SwitchWalRequest};
-use repository::{BackupMetadata, BackupWriter, ControlCheck, IncarnationKey, Repository, finish_backup};
+use repository::{BackupMetadata, IncarnationKey, Repository, finish_backup};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tonic::transport::Endpoint;
 
-/// How often progress is reported.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// After this long, a WAL switch is requested to close the segment that contains the backup's end.
 const SWITCH_AFTER: Duration = Duration::from_secs(1);
 /// After this long, the archivers are asked why the WAL has not arrived.
@@ -38,10 +34,7 @@ const POLL_INTERVAL_STEP: Duration = Duration::from_secs(1);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a backup waits for an unavailable object store.
-const OUTAGE_TIMEOUT: Duration = Duration::from_secs(900);
-
-/// The number of copy attempts before an invalid control file fails the backup.
-const CONTROL_FILE_ATTEMPTS: u32 = 3;
+pub(super) const OUTAGE_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Tracks the running or most recent backup of this node.
 #[derive(Default)]
@@ -186,12 +179,6 @@ pub(crate) fn begin(
     receiver
 }
 
-/// A backup that is ready to copy: `stream` yields the server's data, and `writer` stores it.
-pub(crate) struct StartedBackup {
-    pub writer: BackupWriter,
-    pub stream: Box<dyn ArchiveStream>,
-}
-
 /// One run of a base backup, from copying the data to waiting for its WAL.
 pub(crate) struct BackupJob {
     pub archive: Arc<Archive>,
@@ -202,16 +189,16 @@ pub(crate) struct BackupJob {
     pub extent: BackupScope,
     /// The reason for taking a full backup when an incremental one was expected.
     full_reason: OnceLock<String>,
-    /// The server's warnings about damaged pages.
-    warnings: OnceLock<Vec<String>>,
+    /// The descriptions of damaged pages.
+    pub warnings: OnceLock<Vec<String>>,
     /// `None` for a manual backup.
-    scheduled: Option<ScheduledBackup>,
+    pub scheduled: Option<ScheduledBackup>,
     /// Whether an interrupted backup may be resumed.
     pub resume: bool,
 }
 
 impl BackupJob {
-    fn update_progress(&self, change: impl FnOnce(&mut BackupProgress)) {
+    pub(super) fn update_progress(&self, change: impl FnOnce(&mut BackupProgress)) {
         self.progress_sender.send_modify(|progress| {
             progress.elapsed_ms = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
             change(progress);
@@ -294,90 +281,6 @@ impl BackupJob {
                 result => return Ok(result?),
             }
         }
-    }
-
-    /// Streams the server's data into the repositories and finishes the backup. Repeats the copy if `pg_control` was
-    /// torn (read while the server was writing it), reusing the parts that are already stored.
-    async fn copy(
-        &self,
-        repositories: &[Repository],
-        incarnation: &IncarnationKey,
-        server_facts: SourceFacts,
-        max_rate_kb: Option<u32>,
-    ) -> Result<BackupMetadata, BackupError> {
-        // Each round of this loop is one attempt to copy all data. `start` opens the server's backup stream and the
-        // writer for the repositories, and continues `interrupted_attempt` if there is one.
-        let (mut interrupted_attempt, mut attempt) = (None, 1);
-        let (mut writer, mut stream) = loop {
-            let StartedBackup {
-                mut writer,
-                mut stream,
-            } = self
-                .start(
-                    repositories,
-                    incarnation,
-                    server_facts,
-                    max_rate_kb,
-                    interrupted_attempt,
-                )
-                .await?;
-            writer.tolerate_outages(OUTAGE_TIMEOUT);
-            let (mut last_report, mut received) = (Instant::now(), 0);
-            while let Some(piece) = stream.next().await? {
-                received += piece.len() as u64;
-                writer.write(&piece).await?;
-                if last_report.elapsed() >= PROGRESS_INTERVAL {
-                    last_report = Instant::now();
-                    let done = writer.progress();
-                    if let Some(scheduled) = &self.scheduled {
-                        let kind = ProcedureKind::Job(JobKind::Backup);
-                        scheduled.meters.update(kind, WorkUnit::Bytes, received, None);
-                    }
-                    self.update_progress(|progress| {
-                        progress.bytes = done.bytes;
-                        progress.stored_bytes = done.stored_bytes;
-                    });
-                }
-            }
-            // Reusing parts needs the packed backup format. `packs_backups` means that all agents understand it.
-            let can_repeat = attempt < CONTROL_FILE_ATTEMPTS && (self.archive.view)().packs_backups;
-            match writer.check_control_file() {
-                ControlCheck::Valid => break (writer, stream),
-                ControlCheck::Torn if can_repeat => tracing::warn!(
-                    backup = self.id,
-                    "file \"global/pg_control\" has an incorrect checksum; repeating the base backup"
-                ),
-                ControlCheck::Torn | ControlCheck::Unrecognized => {
-                    return Err(BackupError::InvalidControlFile);
-                }
-            }
-            // Keep what this attempt has stored, for the next one.
-            drop(stream);
-            interrupted_attempt = Some(writer.interrupt().await?);
-            attempt += 1;
-        };
-        // Damaged pages do not fail the backup. They are reported, and the backup is marked.
-        let warnings =
-            damaged_pages::describe(self.archive.source.as_ref(), stream.checksum_failures()).await;
-        if let Some(first) = warnings.first() {
-            let text = format!(
-                "{}: backup \"{}\" contains damaged pages: {first}",
-                self.archive.config.node, self.id
-            );
-            self.archive.pusher.report_damage("data-damaged", text);
-            writer.mark_damaged();
-        }
-        self.warnings.get_or_init(|| warnings);
-        if let Some(scheduled) = &self.scheduled {
-            // Finish the backup only if the job is still assigned to this node.
-            (scheduled.check_claim)().await.map_err(BackupError::ClaimLost)?;
-        }
-        let entry = writer.finish(now_ms()).await?;
-        self.update_progress(|progress| {
-            progress.bytes = entry.bytes;
-            progress.stored_bytes = entry.stored_bytes;
-        });
-        Ok(entry)
     }
 
     /// Records and reports why this backup is full although an incremental one was expected.

@@ -19,10 +19,10 @@ pub(crate) enum BackupError {
     /// The job is no longer assigned to this node.
     #[error(transparent)]
     ClaimLost(Rejected),
-    #[error(
-        "the server sent an invalid \"global/pg_control\"; check that node's disk, and repeat the backup"
-    )]
-    InvalidControlFile,
+    #[error("could not start the backup's threads (check the thread limit): {0}")]
+    Threads(#[source] std::io::Error),
+    #[error("a task of the backup ended unexpectedly: {0}")]
+    Task(#[from] tokio::task::JoinError),
     /// WAL that the backup needs will never be archived.
     #[error(
         "backup \"{backup}\" can never be restored: {why}; {}",

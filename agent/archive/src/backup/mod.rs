@@ -1,9 +1,11 @@
 //! Takes base backups.
 
 pub(super) mod archiving;
+pub(super) mod backup_runtime;
 pub(super) mod backup_start;
 pub(super) mod backup_wal_wait;
 pub(super) mod backups;
+mod copy;
 pub(super) mod damaged_pages;
 pub(super) mod error;
 pub(super) mod incremental;

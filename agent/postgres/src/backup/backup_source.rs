@@ -1,11 +1,11 @@
-//! Implements [`BackupSource`] for the local server, which streams its data directory as one archive.
+//! Implements [`BackupSource`] for the local server.
 
-use crate::backup::base_backup_stream::{BaseBackupOptions, BaseBackupStream};
+use crate::backup::backup_session::ServerBackup;
 use crate::configuration::conf_text::sql_literal;
 use crate::processes::postmaster::set_oom_score;
 use crate::{Backups, Instance, PgError};
 use agent_core::pg::{ControlState, Lsn, SystemId, TimelineHistory, TimelineId};
-use agent_ports::{ArchiveStream, BackupSource, PortError, SourceFacts};
+use agent_ports::{BackupSession, BackupSource, PortError, SourceFacts};
 use futures::future::BoxFuture;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -14,8 +14,6 @@ use std::time::Duration;
 const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Used to run programs at idle I/O priority.
 const IONICE: &str = "/usr/bin/ionice";
-/// The first version that sends all of its archives in one stream.
-const SINGLE_STREAM_VERSION: u32 = 15;
 
 impl Backups<'_> {
     async fn source_facts(self) -> Result<SourceFacts, PgError> {
@@ -74,14 +72,6 @@ impl Backups<'_> {
             == Some("t"))
     }
 
-    /// Returns whether a backup includes its WAL.
-    ///
-    /// Normally WAL comes from the archive, so that no WAL rate can fail a backup. Before version 15 the copy is made
-    /// by `pg_basebackup`, which would then wait indefinitely for this node's archiver.
-    fn backs_up_wal(self) -> bool {
-        self.instance.major() < SINGLE_STREAM_VERSION
-    }
-
     /// Names the relation and database of a data file such as `base/5/16384.1`, for a message about damaged pages.
     async fn relation_of_file(self, file: &str) -> Option<String> {
         let parts: Vec<&str> = file.split('/').collect();
@@ -106,49 +96,6 @@ impl Backups<'_> {
             .ok()?;
         let relation = session.text(action, &relation, SQL_TIMEOUT).await.ok()??;
         Some(format!("relation \"{relation}\" in database \"{database}\""))
-    }
-
-    /// Starts a base backup and returns its archive stream.
-    async fn archive_stream(self, max_rate_kb: Option<u32>) -> Result<Box<dyn ArchiveStream>, PgError> {
-        let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
-        let external_tablespaces = "SELECT string_agg(spcname, ', ' ORDER BY spcname) FROM pg_tablespace \
-                       WHERE pg_tablespace_location(oid) <> ''";
-        let external_tablespaces = session
-            .text("list the tablespaces", external_tablespaces, SQL_TIMEOUT)
-            .await?;
-        let external_tablespaces = external_tablespaces.filter(|names| !names.is_empty());
-        if let Some(names) = &external_tablespaces
-            && self.instance.major() < SINGLE_STREAM_VERSION
-        {
-            return Err(PgError::Unusable {
-                path: self.config.data_dir.clone(),
-                why: format!(
-                    "backing up external tablespaces ({names}) requires PostgreSQL {SINGLE_STREAM_VERSION} or \
-                     later; move their contents (ALTER TABLE ... SET TABLESPACE pg_default) and drop \
-                     them, or back up with pg_basebackup"
-                ),
-            });
-        }
-        if self.backs_up_wal() {
-            // The slot is temporary, so it is dropped with the session.
-            let slot =
-                "SELECT pg_create_physical_replication_slot('pgctlbackup_' || pg_backend_pid(), true, true)";
-            session
-                .execute("retain WAL for a backup", slot, SQL_TIMEOUT)
-                .await?;
-        }
-        if self.instance.major() < SINGLE_STREAM_VERSION {
-            return self
-                .instance
-                .programs()
-                .stream_with_pg_basebackup(max_rate_kb, session);
-        }
-        let config = self.config;
-        let options = BaseBackupOptions {
-            target: pg_client::Target::socket(&config.socket_dir, config.port, &config.superuser),
-            max_rate_kb,
-        };
-        Ok(Box::new(BaseBackupStream::begin(options, session)))
     }
 
     async fn switch_segment(self) -> Result<Lsn, PgError> {
@@ -192,10 +139,15 @@ impl BackupSource for Instance {
         })
     }
 
-    fn stream(&self, max_rate_kb: Option<u32>) -> BoxFuture<'_, Result<Box<dyn ArchiveStream>, PortError>> {
+    fn start_backup(&self) -> BoxFuture<'_, Result<Box<dyn BackupSession>, PortError>> {
         Box::pin(async move {
-            let stream = self.backups().archive_stream(max_rate_kb).await;
-            stream.map_err(PortError::retry)
+            let session = self
+                .sessions()
+                .session(&[], SQL_TIMEOUT)
+                .await
+                .map_err(PortError::retry)?;
+            let backup = ServerBackup::start(session).await.map_err(PortError::retry)?;
+            Ok(Box::new(backup) as Box<dyn BackupSession>)
         })
     }
 

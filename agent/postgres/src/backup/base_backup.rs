@@ -6,7 +6,6 @@
 //! `DataCopy` is a small handle to the local PostgreSQL `instance` and to the `CopyAttempts`, through which earlier
 //! failures affect the next attempt.
 
-use super::pg_basebackup::CHECKSUM_FAILURE;
 use crate::configuration::certificates::conninfo_pairs;
 use crate::configuration::conf_text::write_conninfo;
 use crate::data_directory::control_file;
@@ -16,6 +15,8 @@ use agent_core::view::Upstream;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
+/// The last message of `pg_basebackup` if a page checksum is incorrect.
+const CHECKSUM_FAILURE: &str = "checksum error occurred";
 /// Only the owner may access configuration files.
 const CONF_MODE: u32 = 0o600;
 /// An interrupted copy is discarded after this many attempts to resume it have failed with an error other than a

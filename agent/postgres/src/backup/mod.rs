@@ -1,10 +1,8 @@
 //! Base backups of a running server.
 
+pub(crate) mod backup_session;
 pub(crate) mod backup_source;
 pub(crate) mod base_backup;
-pub(crate) mod base_backup_stream;
-pub(crate) mod merged_archive;
-pub(crate) mod pg_basebackup;
 mod resume;
 
 use crate::{Instance, InstanceConfig};
@@ -17,7 +15,7 @@ pub struct DataCopy<'a> {
     pub(crate) attempts: &'a CopyAttempts,
 }
 
-/// Reads base backups of this server for a repository.
+/// Starts base backups of this server for a repository.
 #[derive(Clone, Copy)]
 pub(crate) struct Backups<'a> {
     pub(crate) instance: &'a Instance,

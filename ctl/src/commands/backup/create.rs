@@ -8,12 +8,14 @@ use crate::commands::select_agent::NodeSelection;
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format, bytes};
+use crate::progress::{self, LOG_INTERVAL};
 use crate::quantity::quantity;
 use crate::wall_time::format_duration;
 use agent_core::units::Unit;
 use proto::archive::{BackupOutcome, BackupProgress, CreateBackupRequest};
 use serde::Serialize;
 use std::io::IsTerminal;
+use std::time::Duration;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -69,7 +71,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     if !args.order {
         eprintln!("backing up node \"{}\" ({})", member.name, member.role);
     }
-    let mut logged = String::new();
+    let mut logged = Logged::default();
     while let Some(progress) = stream.message().await.map_err(to_failure)? {
         if progress.phase == "ordered" {
             if agent.is_paused {
@@ -102,30 +104,53 @@ pub fn new_backup_id() -> String {
     format!("{date}T{clock}Z-{}", &random[..4])
 }
 
-/// Redraws the progress line. Without a terminal, prints each message that differs from the last one, `logged`.
-fn print_progress(progress: &BackupProgress, logged: &mut String) {
-    if progress.outcome.is_some() {
-        return;
-    }
-    if !std::io::stderr().is_terminal() {
-        if progress.message != *logged && !progress.message.is_empty() {
-            eprintln!(
-                "{}: {}",
-                progress.phase,
-                output::escape_control(&progress.message)
-            );
-            logged.clone_from(&progress.message);
-        }
-        return;
-    }
-    eprint!(
-        "\r\x1b[K{} {} ({} stored), {} {}",
-        progress.phase,
-        bytes(progress.bytes),
-        bytes(progress.stored_bytes),
-        format_duration(progress.elapsed_ms),
-        progress.message
+/// What was last printed when standard error is not a terminal.
+#[derive(Default)]
+struct Logged {
+    message: String,
+    /// The backup's elapsed time at the last progress line.
+    elapsed: Duration,
+}
+
+/// Describes how far the backup has come. An agent reports no total before it has listed the files, or if it is older.
+fn describe(backup: &BackupProgress) -> String {
+    let stored = bytes(backup.stored_bytes);
+    let Some(total) = backup.total_bytes.filter(|_| backup.phase == "copying") else {
+        let elapsed = format_duration(backup.elapsed_ms);
+        return format!("{} ({stored} stored), {elapsed}", bytes(backup.bytes));
+    };
+    // Unchanged files take no time, so counting them would inflate the rate.
+    let to_read = total.saturating_sub(backup.unchanged_bytes);
+    let read = progress::describe(
+        backup.read_bytes,
+        Some(to_read),
+        Duration::from_millis(backup.copy_elapsed_ms),
     );
+    match backup.unchanged_bytes {
+        0 => format!("{read}; {stored} stored"),
+        unchanged => format!("{read}; {} unchanged, {stored} stored", bytes(unchanged)),
+    }
+}
+
+/// Redraws the progress line. Without a terminal, prints each new message, and the progress of a long copy.
+fn print_progress(backup: &BackupProgress, logged: &mut Logged) {
+    if backup.outcome.is_some() {
+        return;
+    }
+    let (phase, message) = (&backup.phase, output::escape_control(&backup.message));
+    if std::io::stderr().is_terminal() {
+        eprint!("\r\x1b[K{phase} {} {message}", describe(backup));
+        return;
+    }
+    if backup.message != logged.message && !backup.message.is_empty() {
+        eprintln!("{phase}: {message}");
+        logged.message.clone_from(&backup.message);
+    }
+    let elapsed = Duration::from_millis(backup.elapsed_ms);
+    if phase == "copying" && elapsed >= logged.elapsed + LOG_INTERVAL {
+        eprintln!("{phase}: {}", describe(backup));
+        logged.elapsed = elapsed;
+    }
 }
 
 fn print_outcome(format: Format, progress: &BackupProgress, outcome: &BackupOutcome) -> Result<(), Failure> {
@@ -161,5 +186,27 @@ fn print_outcome(format: Format, progress: &BackupProgress, outcome: &BackupOutc
             outcome.timeline,
             format_duration(progress.elapsed_ms)
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rate_and_time_left_count_only_the_files_that_are_read() {
+        let mut backup = BackupProgress {
+            phase: "copying".to_owned(),
+            elapsed_ms: 70_000,
+            copy_elapsed_ms: 10_000,
+            total_bytes: Some(900 << 20),
+            unchanged_bytes: 500 << 20,
+            read_bytes: 100 << 20,
+            ..BackupProgress::default()
+        };
+        let expected = format!("(25%), {}/s, {} left", bytes(10 << 20), format_duration(30_000));
+        assert!(describe(&backup).contains(&expected), "{}", describe(&backup));
+        backup.total_bytes = None;
+        assert!(!describe(&backup).contains("left"), "{}", describe(&backup));
     }
 }

@@ -1,7 +1,7 @@
 //! The metadata of base backups: its format, how to list it, and the WAL and parent backups that a backup needs.
 //!
-//! A backup's data is stored as numbered objects, called parts. Concatenated, they form the tar archive that the server
-//! sent, unless the backup is packed: then they hold only file blocks, which a block index for each part locates.
+//! A backup's data is stored as numbered objects, called parts. Concatenated, they form a tar archive of the data
+//! directory, unless the backup is packed: then they hold only file blocks, which a block index for each part locates.
 //!
 //! To find the WAL that a backup needs, the methods consult an `Inventory`, the list of WAL segments and timeline
 //! histories in the repository. A history has one entry in `switches` for each ancestor: its `timeline`, and the LSN
@@ -57,7 +57,7 @@ pub struct BackupMetadata {
     /// The tablespaces outside the data directory.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tablespaces: Vec<Tablespace>,
-    /// The server found incorrect page checksums. Such a backup is never the basis of a standby or an incremental
+    /// Pages had incorrect checksums. Such a backup is never the basis of a standby or an incremental
     /// backup.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub damaged_pages: bool,
@@ -74,7 +74,7 @@ pub struct BlockIndexInfo {
     pub files_hash: String,
     /// The parts contain only blocks, and do not form a tar archive.
     pub packed: bool,
-    /// Size of the archive that the server sent.
+    /// The size of all files as a tar archive.
     pub source_bytes: u64,
     /// The number of leading parts that interrupted attempts wrote.
     pub resumed_parts: usize,
@@ -182,7 +182,7 @@ impl BackupMetadata {
         self.blocks.as_ref().is_some_and(|blocks| blocks.packed)
     }
 
-    /// Returns the size of the archive that the server sent.
+    /// Returns the size of all files as a tar archive.
     #[must_use]
     pub fn source_bytes(&self) -> u64 {
         self.blocks

@@ -1,13 +1,13 @@
 //! Checks the CRC of `pg_control` in a base backup.
 //!
-//! Some PostgreSQL versions read the file for a backup while a checkpoint overwrites it. The manifest then has the
-//! checksum of the torn content, and the restored server does not start.
+//! A read that overlaps a checkpoint's write can return torn content. The manifest would then have the checksum of that
+//! content, and the restored server would not start.
 
 use agent_core::pg::layout::ControlLayout;
 
 /// The result of checking a control file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ControlCheck {
+pub(crate) enum ControlCheck {
     Valid,
     /// The CRC is incorrect.
     Torn,

@@ -5,12 +5,10 @@
 //! included in full. Dropped files are simply absent.
 
 use crate::backup::backup_metadata::BackupMetadata;
+use crate::backup::manifest::{Manifest, checksum_digits, serialize_manifest};
 use crate::error::{ArchiveError, FileError, IncrementalError};
 use crate::restore::tablespaces::LOST_AND_FOUND;
 use agent_core::pg::Lsn;
-use ring::digest::{SHA256, digest};
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -258,35 +256,6 @@ pub(crate) fn convert_to_full(data_dir: &Path, changed: &BTreeSet<String>) -> Re
     os_account::write(&path, serialized).map_err(FileError::at(MANIFEST))
 }
 
-/// PostgreSQL's `backup_manifest`, without its trailing checksum.
-#[derive(Deserialize)]
-struct Manifest {
-    #[serde(rename = "PostgreSQL-Backup-Manifest-Version")]
-    version: Option<Value>,
-    #[serde(rename = "System-Identifier")]
-    system_id: Option<Value>,
-    #[serde(rename = "Files")]
-    files: Vec<ManifestFile>,
-    #[serde(rename = "WAL-Ranges")]
-    ranges: Vec<Value>,
-}
-
-#[derive(Serialize, Deserialize)]
-struct ManifestFile {
-    #[serde(rename = "Path", skip_serializing_if = "Option::is_none")]
-    path: Option<String>,
-    #[serde(rename = "Encoded-Path", skip_serializing_if = "Option::is_none")]
-    encoded_path: Option<String>,
-    #[serde(rename = "Size")]
-    bytes: u64,
-    #[serde(rename = "Last-Modified", skip_serializing_if = "Option::is_none")]
-    modified: Option<String>,
-    #[serde(rename = "Checksum-Algorithm", skip_serializing_if = "Option::is_none")]
-    algorithm: Option<String>,
-    #[serde(rename = "Checksum", skip_serializing_if = "Option::is_none")]
-    checksum: Option<String>,
-}
-
 /// Returns a file's size and CRC32C, in the manifest's encoding.
 fn size_and_checksum(path: &Path) -> std::io::Result<(u64, String)> {
     let mut file = os_account::open(path)?;
@@ -300,44 +269,7 @@ fn size_and_checksum(path: &Path) -> std::io::Result<(u64, String)> {
         bytes += length as u64;
         sum = crc32c::crc32c_append(sum, &piece[..length]);
     }
-    let digits = sum
-        .to_le_bytes()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
-    Ok((bytes, digits))
-}
-
-/// Serializes a manifest in PostgreSQL's format. The last line has the hash of all preceding lines.
-fn serialize_manifest(manifest: &Manifest) -> serde_json::Result<String> {
-    fn list(text: &mut String, name: &str, items: &[impl Serialize]) -> serde_json::Result<()> {
-        text.push_str(&format!("\"{name}\": ["));
-        for (number, item) in items.iter().enumerate() {
-            text.push_str(if number == 0 { "\n" } else { ",\n" });
-            text.push_str(&serde_json::to_string(item)?);
-        }
-        text.push_str("\n],\n");
-        Ok(())
-    }
-    let mut text = String::from("{");
-    let head = [
-        ("PostgreSQL-Backup-Manifest-Version", &manifest.version),
-        ("System-Identifier", &manifest.system_id),
-    ];
-    for (name, value) in head {
-        if let Some(value) = value {
-            text.push_str(&format!(" \"{name}\": {value},\n"));
-        }
-    }
-    list(&mut text, "Files", &manifest.files)?;
-    list(&mut text, "WAL-Ranges", &manifest.ranges)?;
-    let hash: String = digest(&SHA256, text.as_bytes())
-        .as_ref()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
-    text.push_str(&format!("\"Manifest-Checksum\": \"{hash}\"}}\n"));
-    Ok(text)
+    Ok((bytes, checksum_digits(sum)))
 }
 
 #[cfg(test)]

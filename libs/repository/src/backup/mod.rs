@@ -1,21 +1,23 @@
-//! Writes a base backup. The server's tar archive is split into objects, called parts, which are uploaded to all
-//! repositories concurrently, in bounded memory. Each part has a block index, which lists the hashes of its file
-//! blocks.
+//! Writes a base backup. Its content is split into objects, called parts, which are uploaded to all repositories
+//! concurrently, in bounded memory. Each part has a block index, which lists the hashes of its file blocks.
 //!
-//! `BackupWriter::write` feeds the archive to a tar parser. The parser passes it on to the `Splitter`, which cuts it
-//! into parts, and `Uploads` stores each finished part in the background. `BackupWriter::finish` writes the metadata
-//! last, which marks the backup as finished.
+//! `BackupWriter::copy_files` lets workers read the data directory, each into its own parts. `BackupWriter::write` adds
+//! tar entries from memory, such as the label and the manifest. `BackupWriter::finish` writes the metadata last, which
+//! marks the backup as finished.
 //!
-//! A full backup stores the archive unchanged. An incremental or resumed backup is packed: it stores only the blocks
+//! The parts of a full backup form a tar archive. An incremental or resumed backup is packed: it stores only the blocks
 //! that are not stored yet, and finds those through the block indexes of the earlier backups.
 
 pub(super) mod backup_metadata;
 pub(super) mod blocks;
 pub(super) mod control_file;
 pub(super) mod drill_results;
+pub(super) mod files;
 pub(super) mod finish_backup;
 pub(super) mod incremental;
+pub(super) mod manifest;
 pub(super) mod part_reader;
+pub(super) mod progress;
 pub(super) mod tar;
 pub(super) mod unreliable;
 pub(super) mod uploads;
@@ -24,14 +26,14 @@ use crate::error::{ArchiveError, EncodeError, Error, Refusal};
 use crate::format::envelope::{CONTENT_MAX, Kind, hash};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::restore::delta_restore::CONTROL_FILE;
 use crate::restore::tablespaces;
 use crate::store::WRITE_MAX;
 use agent_core::pg::{Lsn, SystemId, TimelineId};
 use backup_metadata::{BackupMetadata, BlockIndexInfo, combined_hash};
-use blocks::{BlockMap, InterruptedBackup, MANIFEST, Mode, Splitter};
-use control_file::ControlCheck;
+use blocks::{BlockMap, InterruptedBackup, MANIFEST, PartContext, Splitter};
 use futures::future::OptionFuture;
+use manifest::WalRange;
+use progress::{Progress, ProgressMeter};
 use serde::Deserialize;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -55,15 +57,6 @@ pub struct BackupIdentity {
     pub parent: Option<String>,
 }
 
-/// The progress of a running backup.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct Progress {
-    /// Bytes of the archive that are durable in every repository.
-    pub bytes: u64,
-    /// The size of those bytes as stored in the first repository.
-    pub stored_bytes: u64,
-}
-
 /// The already stored blocks that a new backup can reuse.
 #[derive(Debug, Clone, Default)]
 pub struct BlockReuse {
@@ -80,26 +73,27 @@ pub struct BlockReuse {
     pub temp_dir: PathBuf,
 }
 
-/// Receives the server's tar archive and stores it as a backup.
+/// Stores one backup in every repository.
 pub struct BackupWriter {
     identity: BackupIdentity,
     /// The repositories that receive this backup.
     stores: UploadTargets,
     /// The uploads in progress, and the list of the parts that are already stored.
     uploads: Uploads,
-    /// Parses the archive and passes its entries to `visitors`.
+    context: Arc<PartContext>,
+    /// Parses the input of `write`, and passes its entries to `visitors`.
     tar_parser: TarParser,
     visitors: ArchiveVisitors,
     /// Describes the block indexes for the metadata. `finish` fills in `files_hash` and `source_bytes`. `None` if the
     /// parent's block indexes are not known, because this backup's indexes would then be incomplete.
     blocks: Option<BlockIndexInfo>,
-    /// The number of archive bytes received from the server so far.
+    /// The size that the entries so far have in a tar archive.
     bytes: u64,
     damaged_pages: bool,
 }
 
 impl BackupWriter {
-    /// Begins a backup that stores the server's archive unchanged.
+    /// Begins a backup that stores every block.
     ///
     /// # Errors
     /// Fails if a data key cannot be written.
@@ -120,9 +114,8 @@ impl BackupWriter {
         // the chain has them.
         let is_indexed = reuse.chain.last().map(|parent| &parent.id) == identity.parent.as_ref()
             && reuse.chain.iter().all(|entry| entry.blocks.is_some());
-        // With a parent or an interrupted attempt, only changed blocks are stored. Otherwise the archive is stored
-        // unchanged.
-        let mode = match (repositories.first(), reuse.chain.last()) {
+        // With a parent or an interrupted attempt, only changed blocks are stored.
+        let stored_blocks = match (repositories.first(), reuse.chain.last()) {
             (Some(repository), parent) if parent.is_some() || reuse.interrupted.is_some() => {
                 // A page in another node's backup can be reused if its LSN is the same. The checksum setting must be
                 // known and equal, because pg_checksums rewrites pages without changing their LSNs.
@@ -140,11 +133,12 @@ impl BackupWriter {
                     chain,
                     interrupted,
                     trusts_lsns,
+                    reuse.follows_chain,
                     &reuse.temp_dir,
                 );
-                Mode::Changes(stored_blocks.await?)
+                Some(stored_blocks.await?)
             }
-            _ => Mode::Archive,
+            _ => None,
         };
         // Each repository gets a new data key for this backup.
         let mut keyed_repositories = Vec::new();
@@ -160,18 +154,19 @@ impl BackupWriter {
             .interrupted
             .map(|it| (it.parts, it.stored_bytes))
             .unwrap_or_default();
-        let splitter = Splitter::new(mode);
+        let stores = UploadTargets {
+            repositories: Arc::new(keyed_repositories),
+            incarnation: identity.incarnation.clone(),
+            id: identity.id.clone(),
+            outage_timeout: Duration::ZERO,
+        };
+        let context = Arc::new(PartContext::new(stores.clone(), stored_blocks, parts.len()));
         Ok(BackupWriter {
-            stores: UploadTargets {
-                repositories: Arc::new(keyed_repositories),
-                incarnation: identity.incarnation.clone(),
-                id: identity.id.clone(),
-                outage_timeout: Duration::ZERO,
-            },
+            stores,
             identity,
             blocks: is_indexed.then(|| BlockIndexInfo {
                 files_hash: String::new(),
-                packed: splitter.is_packed(),
+                packed: context.is_packed(),
                 source_bytes: 0,
                 resumed_parts: parts.len(),
                 checksums: reuse.checksums,
@@ -179,34 +174,32 @@ impl BackupWriter {
             uploads: Uploads::new(parts, stored_bytes),
             tar_parser: TarParser::default(),
             visitors: ArchiveVisitors {
-                splitter,
+                splitter: Splitter::new(Arc::clone(&context)),
                 manifest: ManifestCollector::default(),
-                control_file: Vec::new(),
             },
+            context,
             bytes: 0,
             damaged_pages: false,
         })
     }
 
-    /// Repeats each write for up to `outage` while an object store is unavailable. The server waits meanwhile.
+    /// Repeats each write for up to `outage` while an object store is unavailable. Reading pauses meanwhile.
     pub fn tolerate_outages(&mut self, outage: Duration) {
         self.stores.outage_timeout = outage;
     }
 
-    /// Records in the backup metadata that the server has found incorrect page checksums.
+    /// Records in the backup metadata that pages have incorrect checksums.
     pub fn mark_damaged(&mut self) {
         self.damaged_pages = true;
     }
 
+    /// Returns the counters of this backup, which can be read while it runs.
     #[must_use]
-    pub fn progress(&self) -> Progress {
-        Progress {
-            bytes: self.uploads.parts.iter().map(|part| part.bytes).sum(),
-            stored_bytes: self.uploads.stored_bytes,
-        }
+    pub fn meter(&self) -> Arc<ProgressMeter> {
+        Arc::clone(&self.uploads.meter)
     }
 
-    /// Appends bytes of the archive. Waits while too many uploads are in progress.
+    /// Appends entries in tar format. The last one must be the manifest. Waits while too many uploads are in progress.
     ///
     /// # Errors
     /// Fails if a part cannot be written or the input is not a valid tar archive.
@@ -220,43 +213,13 @@ impl BackupWriter {
         Ok(())
     }
 
-    /// Starts to upload the parts that the splitter has finished, and hands buffers that are no longer needed back to
-    /// it.
+    /// Starts to upload the parts that the splitter has finished.
     async fn upload_finished_parts(&mut self) -> Result<(), Error> {
-        let splitter = &mut self.visitors.splitter;
-        while let Some(part) = splitter.finished.pop_front() {
-            splitter
-                .spare_buffers
-                .extend(self.uploads.send(&self.stores, part).await?);
+        while let Some(part) = self.visitors.splitter.finished.pop_front() {
+            let part = part.map_err(|why| self.stores.refused(why))?;
+            self.uploads.send(&self.stores, part).await?;
         }
         Ok(())
-    }
-
-    /// Checks the control file that the archive contained.
-    #[must_use]
-    pub fn check_control_file(&self) -> ControlCheck {
-        ControlCheck::of(&self.visitors.control_file)
-    }
-
-    /// Stores the remaining parts without finishing the backup, so that another attempt can reuse them.
-    ///
-    /// # Errors
-    /// Fails if a part cannot be written.
-    pub async fn interrupt(mut self) -> Result<InterruptedBackup, Error> {
-        self.flush().await?;
-        Ok(InterruptedBackup {
-            id: self.identity.id,
-            parts: std::mem::take(&mut self.uploads.parts),
-            stored_bytes: self.uploads.stored_bytes,
-        })
-    }
-
-    /// Ends the current part, and waits until all parts are stored.
-    async fn flush(&mut self) -> Result<(), Error> {
-        self.visitors.splitter.finish_part();
-        self.upload_finished_parts().await?;
-        self.visitors.splitter.spare_buffers.clear();
-        self.uploads.wait_for_all(&self.stores).await
     }
 
     /// Waits until the whole archive is durable, then writes the backup metadata. The backup is complete only once its
@@ -267,7 +230,9 @@ impl BackupWriter {
     /// remain, without metadata.
     pub async fn finish(mut self, ended_ms: i64) -> Result<BackupMetadata, Error> {
         self.tar_parser.finish().map_err(|why| self.stores.refused(why))?;
-        self.flush().await?;
+        self.visitors.splitter.finish_part();
+        self.upload_finished_parts().await?;
+        self.uploads.wait_for_all(&self.stores).await?;
         let range = self.visitors.manifest.range();
         let (range, manifest_hash) = range.map_err(|why| self.stores.refused(why))?;
         let (incarnation, id) = (&self.identity.incarnation, &self.identity.id);
@@ -287,7 +252,9 @@ impl BackupWriter {
         );
         manifest?;
         let blocks = self.blocks.clone().zip(files_hash.transpose()?);
-        let Progress { bytes, stored_bytes } = self.progress();
+        let Progress {
+            bytes, stored_bytes, ..
+        } = self.uploads.meter.read();
         let parts = std::mem::take(&mut self.uploads.parts);
         let metadata = BackupMetadata {
             id: id.clone(),
@@ -367,11 +334,10 @@ impl BackupWriter {
     }
 }
 
-/// Passes the server's archive to both the splitter and the manifest collector, and keeps a copy of `pg_control`.
+/// Passes tar entries to both the splitter and the manifest collector.
 struct ArchiveVisitors {
     splitter: Splitter,
     manifest: ManifestCollector,
-    control_file: Vec<u8>,
 }
 
 impl Visitor for ArchiveVisitors {
@@ -381,9 +347,6 @@ impl Visitor for ArchiveVisitors {
     }
 
     fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), ArchiveError> {
-        if entry.path == CONTROL_FILE {
-            self.control_file.extend_from_slice(piece);
-        }
         self.manifest.content(entry, piece)?;
         self.splitter.content(entry, piece)
     }
@@ -431,13 +394,6 @@ impl Visitor for ManifestCollector {
     fn end(&mut self, _: &Entry) -> Result<(), ArchiveError> {
         Ok(())
     }
-}
-
-#[derive(Debug, PartialEq, Eq)]
-struct WalRange {
-    timeline: TimelineId,
-    start: Lsn,
-    stop: Lsn,
 }
 
 impl ManifestCollector {

@@ -3,6 +3,7 @@
 use super::archive::ArchiveError;
 use super::object::EncodeError;
 use super::restore::{DestinationError, TablespaceError};
+use super::source::SourceError;
 use crate::wal::wal_check::WalDamage;
 use agent_core::pg::{Lsn, SystemId};
 use tokio::task::JoinError;
@@ -41,6 +42,8 @@ pub enum Refusal {
     #[error(transparent)]
     Archive(#[from] ArchiveError),
     #[error(transparent)]
+    Source(#[from] SourceError),
+    #[error(transparent)]
     Destination(#[from] DestinationError),
     #[error(transparent)]
     Tablespace(#[from] TablespaceError),
@@ -56,6 +59,7 @@ impl Refusal {
     pub(super) fn is_retryable(&self) -> bool {
         match self {
             Self::Archive(error) => error.is_retryable(),
+            Self::Source(error) => error.is_retryable(),
             Self::Destination(error) => error.is_retryable(),
             Self::Tablespace(error) => error.is_retryable(),
             // A new backup starts from scratch, and chooses its parent again.

@@ -97,22 +97,32 @@ pub(crate) fn sealed_length(bytes: usize) -> usize {
     bytes + TAG_BYTES * bytes.div_ceil(CHUNK_BYTES).max(1)
 }
 
-/// Encrypts `plain`, with `header` as associated data.
-pub(crate) fn seal(key: &Secret, salt: &str, header: &[u8], plain: &[u8]) -> Option<Vec<u8>> {
+/// Encrypts the bytes of `buffer` from `start` on, in place, with `header` as associated data.
+pub(crate) fn seal_in_place(
+    key: &Secret,
+    salt: &str,
+    header: &[u8],
+    buffer: &mut Vec<u8>,
+    start: usize,
+) -> Option<()> {
     let key = key.object_key(&from_hex(salt)?)?;
-    let total_chunks = plain.len().div_ceil(CHUNK_BYTES).max(1);
-    let mut sealed = Vec::with_capacity(sealed_length(plain.len()));
-    for index in 0..total_chunks {
-        let plain_start = index * CHUNK_BYTES;
-        let sealed_start = sealed.len();
-        sealed.extend_from_slice(&plain[plain_start..plain.len().min(plain_start + CHUNK_BYTES)]);
+    let plain_bytes = buffer.len() - start;
+    let total_chunks = plain_bytes.div_ceil(CHUNK_BYTES).max(1);
+    buffer.resize(start + sealed_length(plain_bytes), 0);
+    let payload = &mut buffer[start..];
+    // Each chunk moves up by the tags before it, so the last one must move first.
+    for index in (0..total_chunks).rev() {
+        let plain = index * CHUNK_BYTES..plain_bytes.min((index + 1) * CHUNK_BYTES);
+        let (length, sealed_start) = (plain.len(), index * (CHUNK_BYTES + TAG_BYTES));
+        payload.copy_within(plain, sealed_start);
+        let (chunk, rest) = payload[sealed_start..].split_at_mut(length);
         let nonce = nonce(index, index + 1 == total_chunks);
         let tag = key
-            .seal_in_place_separate_tag(nonce, Aad::from(header), &mut sealed[sealed_start..])
+            .seal_in_place_separate_tag(nonce, Aad::from(header), chunk)
             .ok()?;
-        sealed.extend_from_slice(tag.as_ref());
+        rest[..TAG_BYTES].copy_from_slice(tag.as_ref());
     }
-    Some(sealed)
+    Some(())
 }
 
 /// Decrypts a payload. Returns `None` if authentication fails.
@@ -199,6 +209,12 @@ fn from_hex(text: &str) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn seal(key: &Secret, salt: &str, header: &[u8], plain: &[u8]) -> Option<Vec<u8>> {
+        let mut buffer = [b"room", plain].concat();
+        seal_in_place(key, salt, header, &mut buffer, 4)?;
+        Some(buffer.split_off(4))
+    }
 
     #[test]
     fn encryption_round_trips_and_detects_tampering() {

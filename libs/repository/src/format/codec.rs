@@ -43,24 +43,7 @@ impl Codec {
     pub(crate) fn compress(self, content: &[u8], level: i32) -> std::io::Result<Vec<u8>> {
         match self {
             Codec::None => Ok(content.to_vec()),
-            Codec::Zstd => COMPRESSOR.with_borrow_mut(|cached| {
-                // Reuse the compressor: creating one takes as long as compressing a megabyte.
-                let compressor = match cached {
-                    Some((cached_level, compressor)) if *cached_level == level => compressor,
-                    other => {
-                        let mut compressor = Compressor::new(level)?;
-                        if level <= MAX_FAST_LEVEL {
-                            compressor.set_parameter(CParameter::WindowLog(FAST_WINDOW_LOG))?;
-                        }
-                        if level == DEFAULT_LEVEL {
-                            compressor.set_parameter(CParameter::HashLog(DEFAULT_TABLE_LOG))?;
-                            compressor.set_parameter(CParameter::ChainLog(DEFAULT_TABLE_LOG))?;
-                        }
-                        &mut other.insert((level, compressor)).1
-                    }
-                };
-                compressor.compress(content)
-            }),
+            Codec::Zstd => with_compressor(level, |compressor| compressor.compress(content)),
             Codec::Lz4 => {
                 let mut encoder = lz4_flex::frame::FrameEncoder::new(Vec::with_capacity(content.len() / 2));
                 encoder.write_all(content)?;
@@ -77,9 +60,7 @@ impl Codec {
         }
         let (mut payload, mut lengths) = (Vec::with_capacity(content.len()), Vec::new());
         for frame in content.chunks(FRAME_BYTES) {
-            let compressed = self.compress(frame, level)?;
-            lengths.push(u32::try_from(compressed.len()).map_err(std::io::Error::other)?);
-            payload.extend(compressed);
+            lengths.push(append_zstd_frame(frame, level, &mut payload)?);
         }
         Ok((payload, lengths))
     }
@@ -127,6 +108,39 @@ impl Codec {
         }
         Ok(content)
     }
+}
+
+/// Runs `work` with this thread's compressor. Creating one takes as long as compressing a megabyte.
+fn with_compressor<T>(
+    level: i32,
+    work: impl FnOnce(&mut Compressor<'static>) -> std::io::Result<T>,
+) -> std::io::Result<T> {
+    COMPRESSOR.with_borrow_mut(|cached| match cached {
+        Some((cached_level, compressor)) if *cached_level == level => work(compressor),
+        other => {
+            let mut compressor = Compressor::new(level)?;
+            if level <= MAX_FAST_LEVEL {
+                compressor.set_parameter(CParameter::WindowLog(FAST_WINDOW_LOG))?;
+            }
+            if level == DEFAULT_LEVEL {
+                compressor.set_parameter(CParameter::HashLog(DEFAULT_TABLE_LOG))?;
+                compressor.set_parameter(CParameter::ChainLog(DEFAULT_TABLE_LOG))?;
+            }
+            work(&mut other.insert((level, compressor)).1)
+        }
+    })
+}
+
+/// Compresses `content` as one Zstandard frame at the end of `into`, and returns the frame's length.
+pub(super) fn append_zstd_frame(content: &[u8], level: i32, into: &mut Vec<u8>) -> std::io::Result<u32> {
+    let start = into.len();
+    into.reserve(zstd::zstd_safe::compress_bound(content.len()));
+    let mut end = std::io::Cursor::new(into);
+    end.set_position(start as u64);
+    let length = with_compressor(level, |compressor| {
+        compressor.compress_to_buffer(content, &mut end)
+    })?;
+    u32::try_from(length).map_err(std::io::Error::other)
 }
 
 #[cfg(test)]

@@ -117,41 +117,47 @@ pub(crate) fn seal(
         true => encoding.codec.compress_frames(content, encoding.level),
         false => (encoding.codec.compress(content, encoding.level)).map(|payload| (payload, Vec::new())),
     };
-    let (payload, frames) = compressed.map_err(EncodeError::Compress)?;
-    let (cipher, stored) = match &encoding.key {
-        None => (None, payload.len()),
-        Some((key, _)) => {
-            let salt = cipher::salt().ok_or(EncodeError::Random)?;
-            let key = key.clone();
-            (
-                Some(CipherHeader { key, salt }),
-                cipher::sealed_length(payload.len()),
-            )
-        }
-    };
+    let (mut payload, frames) = compressed.map_err(EncodeError::Compress)?;
     let header = Header {
         kind,
         name: name.to_owned(),
         bytes: content.len() as u64,
         hash: known_hash.unwrap_or_else(|| hash(content)),
-        stored: stored as u64,
+        stored: 0,
         codec: encoding.codec,
         frames,
-        cipher,
+        cipher: None,
         about,
     };
+    let line = seal_payload(header, encoding, &mut payload, 0)?;
+    Ok([line.as_bytes(), &payload].concat())
+}
+
+/// Encrypts the compressed content in `buffer[start..]` if `encoding` has a key, and returns the object's header line.
+/// Sets `stored` and `cipher` of `header`.
+pub(super) fn seal_payload(
+    mut header: Header,
+    encoding: &Encoding,
+    buffer: &mut Vec<u8>,
+    start: usize,
+) -> Result<String, EncodeError> {
+    let compressed_bytes = buffer.len() - start;
+    header.stored = compressed_bytes as u64;
+    if let Some((key, _)) = &encoding.key {
+        let (key, salt) = (key.clone(), cipher::salt().ok_or(EncodeError::Random)?);
+        header.cipher = Some(CipherHeader { key, salt });
+        header.stored = cipher::sealed_length(compressed_bytes) as u64;
+    }
     let json = serde_json::to_string(&header)?;
     let line = format!("{MAGIC}{:08x} {json}\n", crc32c::crc32c(json.as_bytes()));
     if line.len() > HEADER_MAX {
         return Err(EncodeError::HeaderTooLong(line.len() as u64));
     }
-    let payload = match (&encoding.key, &header.cipher) {
-        (Some((_, key)), Some(cipher)) => {
-            cipher::seal(key, &cipher.salt, line.as_bytes(), &payload).ok_or(EncodeError::Encrypt)?
-        }
-        _ => payload,
-    };
-    Ok([line.as_bytes(), &payload].concat())
+    if let (Some((_, key)), Some(cipher)) = (&encoding.key, &header.cipher) {
+        cipher::seal_in_place(key, &cipher.salt, line.as_bytes(), buffer, start)
+            .ok_or(EncodeError::Encrypt)?;
+    }
+    Ok(line)
 }
 
 /// Parses the header at the start of `object`. Returns it with the offset of the payload.

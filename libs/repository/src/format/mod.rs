@@ -8,4 +8,5 @@ mod encryption_tests;
 pub(super) mod envelope;
 pub(super) mod keys;
 pub(super) mod layout;
+pub(super) mod part_encoder;
 pub(super) mod rekey;

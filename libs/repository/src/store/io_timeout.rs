@@ -42,6 +42,11 @@ impl CallLimiter {
         }
     }
 
+    /// Allows `calls` more concurrent calls.
+    pub(crate) fn widen(&self, calls: usize) {
+        self.permits.add_permits(calls);
+    }
+
     /// Runs `work`. Waits for at most `deadline` for a permit, and then for at most `deadline` again for the result.
     /// After a timeout, work that has started continues in the background and keeps its permit.
     pub(crate) async fn run<T: Send + 'static>(

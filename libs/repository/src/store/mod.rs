@@ -120,6 +120,11 @@ impl Store {
         }
     }
 
+    /// Allows `calls` more concurrent calls into a directory. A bucket has no limit.
+    pub(crate) fn allow_more_calls(&self, calls: usize) {
+        self.limiter.iter().for_each(|limiter| limiter.widen(calls));
+    }
+
     pub(crate) fn is_directory(&self) -> bool {
         self.limiter.is_some()
     }

@@ -156,7 +156,9 @@ async fn canceled_job_stops_and_restored_rollout_is_not_repeated() -> Result<()>
     let source = cluster
         .node(job["node"].as_str().context("a node")?)
         .pg_address()?;
-    wait_for_value(source, "SELECT count(*) FROM pg_stat_progress_basebackup", "0").await?;
+    let backup_sessions = "SELECT count(*) FROM pg_stat_activity \
+                           WHERE query ~ 'pg_backup_start|during_backup' AND pid <> pg_backend_pid()";
+    wait_for_value(source, backup_sessions, "0").await?;
     cluster.pgctl_ok(&["config", "set", "backup_rate_mb=0"]).await?;
     ensure_none_in_progress(&cluster).await?;
 

@@ -8,7 +8,7 @@ use crate::repository::Repository;
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Item {
+pub(crate) struct Item {
     pub path: String,
     #[serde(flatten)]
     pub kind: ItemKind,
@@ -16,7 +16,7 @@ pub(super) struct Item {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
-pub(super) enum ItemKind {
+pub(crate) enum ItemKind {
     Directory,
     Link {
         target: String,
@@ -28,12 +28,23 @@ pub(super) enum ItemKind {
         /// checksum in the server's manifest does not apply.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         combined: bool,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        source: Option<SourceState>,
     },
+}
+
+/// Lets the next incremental backup skip a file that has not changed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SourceState {
+    /// The file's stamp before it was read; see `files::stamp`.
+    pub stamp: String,
+    /// The checksum in the manifest.
+    pub crc32c: u32,
 }
 
 impl Item {
     /// Appends this item to an encoded file list.
-    pub(super) fn append_to(&self, list: &mut Vec<u8>) -> Result<(), ArchiveError> {
+    pub(crate) fn append_to(&self, list: &mut Vec<u8>) -> Result<(), ArchiveError> {
         serde_json::to_writer(&mut *list, self).map_err(ArchiveError::FileList)?;
         list.push(b'\n');
         Ok(())

@@ -4,7 +4,7 @@
 //! The digests take 0.3% of the database's size, so they are kept in an unlinked temporary file.
 
 use super::BLOCK;
-use super::file_list::{self, ItemKind};
+use super::file_list::{self, ItemKind, SourceState};
 use super::index::{self, Digest, Run};
 use super::resume::InterruptedBackup;
 use crate::backup::backup_metadata::BackupMetadata;
@@ -15,6 +15,7 @@ use futures::TryStreamExt;
 use std::collections::HashMap;
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
@@ -28,6 +29,8 @@ pub(crate) struct BlockMap {
     table: File,
     /// The number of bytes allocated in `table`.
     end: u64,
+    /// The parent's files that need not be read if their stamp is still the same, and whether each is `combined`.
+    stamped: HashMap<Box<str>, (SourceState, bool)>,
 }
 
 /// The region of `table` that holds one file's digests: its byte offset and the number of digests.
@@ -39,14 +42,16 @@ struct Slot {
 
 impl BlockMap {
     /// Loads the blocks of the last backup in `chain`, and then those of `interrupted`, an unfinished backup that is
-    /// being resumed. Page LSNs are kept only for the backups that `trusts_lsns` accepts. `incarnation` locates the
-    /// cluster's objects in the repository, and `directory` holds the temporary file.
+    /// being resumed. Page LSNs are kept only for the backups that `trusts_lsns` accepts. Files with another node's
+    /// hint bits are kept unread only with `follows_chain`. `incarnation` locates the cluster's objects in the
+    /// repository, and `directory` holds the temporary file.
     pub(crate) async fn load(
         repository: &Repository,
         incarnation: &IncarnationKey,
         chain: &[BackupMetadata],
         interrupted: Option<&InterruptedBackup>,
         trusts_lsns: impl Fn(&BackupMetadata) -> bool,
+        follows_chain: bool,
         directory: &Path,
     ) -> Result<BlockMap, Error> {
         let temp_file_error = |error| Error::file("write a temporary file in", directory)(error);
@@ -54,10 +59,23 @@ impl BlockMap {
             slots: HashMap::new(),
             table: temporary_file(directory).map_err(temp_file_error)?,
             end: 0,
+            stamped: HashMap::new(),
         };
         if let Some(parent) = chain.last() {
-            for (path, blocks) in BlockMap::block_counts(repository, parent).await? {
-                map.allocate(path, blocks);
+            for item in file_list::read(repository, parent).await? {
+                let ItemKind::File {
+                    bytes,
+                    combined,
+                    source,
+                    ..
+                } = item.kind
+                else {
+                    continue;
+                };
+                if let Some(source) = source.filter(|_| follows_chain || !combined) {
+                    map.stamped.insert(item.path.as_str().into(), (source, combined));
+                }
+                map.allocate(item.path.into(), bytes.div_ceil(BLOCK));
             }
             map.table.set_len(map.end).map_err(temp_file_error)?;
         }
@@ -80,6 +98,8 @@ impl BlockMap {
             let mut indexes = index::read_all(repository, incarnation, id, parts, (0..parts.len()).collect());
             while let Some((_, runs)) = indexes.try_next().await? {
                 for run in runs {
+                    // A restore prefers these blocks to the parent's, so the file must be compared with them.
+                    map.stamped.remove(&*run.path);
                     map.grow(&run)
                         .and_then(|()| map.insert(&run, 0))
                         .map_err(temp_file_error)?;
@@ -89,32 +109,27 @@ impl BlockMap {
         Ok(map)
     }
 
-    /// Returns the number of blocks in each file of `backup`.
-    async fn block_counts(
-        repository: &Repository,
-        backup: &BackupMetadata,
-    ) -> Result<HashMap<Box<str>, u64>, Error> {
-        let items = file_list::read(repository, backup).await?.into_iter();
-        let files = items.filter_map(|item| match item.kind {
-            ItemKind::File { bytes, .. } => Some((item.path.into(), bytes.div_ceil(BLOCK))),
-            ItemKind::Directory | ItemKind::Link { .. } => None,
-        });
-        Ok(files.collect())
+    /// If the file had `stamp` in the parent too, returns its checksum there, and whether it is `combined`.
+    pub(crate) fn unchanged(&self, path: &str, stamp: &str) -> Option<(u32, bool)> {
+        let (source, combined) = self.stamped.get(path)?;
+        (source.stamp == stamp).then_some((source.crc32c, *combined))
     }
 
-    /// Returns the digests of a file by block number. The list is empty for an unknown file.
-    pub(super) fn digests(&self, path: &str) -> io::Result<Vec<Digest>> {
-        let encoded = self.encoded(path)?;
+    /// Returns the digests of these blocks of a file. The list ends where the stored file does.
+    pub(super) fn digests(&self, path: &str, blocks: Range<u64>) -> io::Result<Vec<Digest>> {
+        let encoded = self.encoded(path, blocks)?;
         let mut input = encoded.as_slice();
         Ok(std::iter::from_fn(|| Digest::decode(&mut input)).collect())
     }
 
-    fn encoded(&self, path: &str) -> io::Result<Vec<u8>> {
+    fn encoded(&self, path: &str, blocks: Range<u64>) -> io::Result<Vec<u8>> {
         let Some(slot) = self.slots.get(path) else {
             return Ok(Vec::new());
         };
-        let mut encoded = vec![0; usize::try_from(slot.blocks * DIGEST_BYTES).map_err(io::Error::other)?];
-        self.table.read_exact_at(&mut encoded, slot.offset)?;
+        let count = blocks.end.min(slot.blocks).saturating_sub(blocks.start);
+        let mut encoded = vec![0; usize::try_from(count * DIGEST_BYTES).map_err(io::Error::other)?];
+        self.table
+            .read_exact_at(&mut encoded, slot.offset + blocks.start * DIGEST_BYTES)?;
         Ok(encoded)
     }
 
@@ -136,7 +151,7 @@ impl BlockMap {
         {
             return Ok(());
         }
-        let existing = self.encoded(&run.path)?;
+        let existing = self.encoded(&run.path, 0..u64::MAX)?;
         let offset = self.allocate(run.path.as_str().into(), blocks);
         self.table.set_len(self.end)?;
         self.table.write_all_at(&existing, offset)

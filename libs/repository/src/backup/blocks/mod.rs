@@ -6,9 +6,10 @@
 //! blocks that differ.
 
 mod check;
-mod file_list;
+pub(super) mod file_list;
 mod index;
 mod map;
+mod part_builder;
 mod restore;
 mod resume;
 mod splitter;
@@ -18,10 +19,11 @@ mod tests;
 pub(crate) use check::check_part;
 pub(crate) use index::read as read_index;
 pub(crate) use map::BlockMap;
+pub(crate) use part_builder::{BlockSource, PART_BYTES, PartBuilder, PartContext};
 pub use restore::Seed;
 pub(crate) use restore::restore;
 pub use resume::{InterruptedBackup, find_interrupted};
-pub(crate) use splitter::{FinishedPart, Mode, Splitter};
+pub(crate) use splitter::Splitter;
 
 /// Size of a block. Only the last block of a file can be shorter.
 pub(crate) const BLOCK: u64 = 8192;

@@ -1,6 +1,6 @@
 //! Finds an interrupted backup whose parts a new backup can reuse.
 //!
-//! The new backup takes over the ID and adds parts. It reuses a block only if the server sends the same content again,
+//! The new backup takes over the ID and adds parts. It reuses a block only if the file has the same content again,
 //! and it deletes nothing. If the earlier writer is still running, one of the two writers fails when it creates an
 //! object that already exists.
 

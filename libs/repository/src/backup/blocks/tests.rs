@@ -6,7 +6,6 @@
 
 use super::{Seed, find_interrupted};
 use crate::backup::backup_metadata::{BackupMetadata, backups, chain};
-use crate::backup::control_file::ControlCheck;
 use crate::backup::control_file::tests::control_file;
 use crate::backup::tar::tests::entry;
 use crate::backup::{BackupIdentity, BackupWriter, BlockReuse};
@@ -563,7 +562,7 @@ async fn lost_index_is_reported_but_full_backup_restores() {
 }
 
 #[tokio::test]
-async fn a_torn_control_file_is_detected_and_replaced_by_the_next_attempt() {
+async fn verification_reports_a_torn_control_file() {
     let fixture = Fixture::new(Codec::Zstd, true).await;
     let mut valid = data(20);
     valid.insert("global/pg_control".to_owned(), control_file(1800, 292));
@@ -571,19 +570,7 @@ async fn a_torn_control_file_is_detected_and_replaced_by_the_next_attempt() {
     torn.get_mut("global/pg_control")
         .expect("the control file should exist")[40] ^= 1;
     for (id, parent) in [("full", None), ("next", Some("full"))] {
-        let mut writer = fixture.writer(id, "n1", parent, BlockReuse::default()).await;
-        for piece in archive(&torn).chunks(101) {
-            writer.write(piece).await.expect("write the archive");
-        }
-        assert_eq!(writer.check_control_file(), ControlCheck::Torn);
-        let reuse = BlockReuse {
-            interrupted: Some(writer.interrupt().await.expect("interrupt the backup")),
-            ..BlockReuse::default()
-        };
-        let mut writer = fixture.writer(id, "n1", parent, reuse).await;
-        writer.write(&archive(&valid)).await.expect("write the archive");
-        assert_eq!(writer.check_control_file(), ControlCheck::Valid);
-        let backup = writer.finish(2).await.expect("finish the backup");
+        let backup = fixture.back_up_with_defaults(id, parent, &valid).await;
         fixture.assert_restores_to(&backup, &valid).await;
     }
     assert_eq!(fixture.damaged_backup_keys().await, [""; 0]);

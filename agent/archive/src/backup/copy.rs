@@ -1,0 +1,138 @@
+//! Copies the data directory into the repositories while a backup is in progress on the server, and reports the
+//! progress. The copy runs on a `BackupRuntime`; the archive's own thread only supervises it.
+
+use crate::backup::backup_runtime::BackupRuntime;
+use crate::backup::backups::{BackupJob, OUTAGE_TIMEOUT};
+use crate::backup::damaged_pages;
+use crate::backup::error::BackupError;
+use agent_core::cluster::{JobKind, ProcedureKind, WorkUnit};
+use agent_ports::SourceFacts;
+use agent_ports::wall_time::now_ms;
+use repository::{
+    BackupMetadata, CopyOptions, IncarnationKey, Progress, ProgressMeter, Repository, WalRange,
+};
+use std::convert::Infallible;
+use std::num::NonZeroU64;
+use std::time::{Duration, Instant};
+
+/// How often progress is reported.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+
+impl BackupJob {
+    /// Stores a backup of the server, without waiting for its WAL. Dropping the future cancels it.
+    pub(super) async fn copy(
+        &self,
+        repositories: &[Repository],
+        incarnation: &IncarnationKey,
+        server_facts: SourceFacts,
+        max_rate_kb: Option<u32>,
+    ) -> Result<BackupMetadata, BackupError> {
+        let (config, source) = (&self.archive.config, self.archive.source.as_ref());
+        let runtime = BackupRuntime::start(config.workers)?;
+        let mut writer = self
+            .open_writer(&runtime, repositories, incarnation, server_facts)
+            .await?;
+        writer.tolerate_outages(OUTAGE_TIMEOUT);
+        let meter = writer.meter();
+
+        let session = source.start_backup().await?;
+        let started = session.started();
+        let options = CopyOptions {
+            data_dir: config.data_dir.clone(),
+            tablespace_dir: started.tablespace_dir.clone(),
+            verify_pages_before: started.has_checksums.then_some(started.lsn),
+            workers: runtime.workers,
+            bytes_per_second: max_rate_kb.and_then(|rate| NonZeroU64::new(u64::from(rate) * 1024)),
+        };
+        let begun = Instant::now();
+        let copying =
+            runtime.run(async move { writer.copy_files(options).await.map(|copied| (writer, copied)) });
+        let (mut writer, copied) = tokio::select! {
+            copied = copying => copied??,
+            error = session.failure() => return Err(error.into()),
+            never = self.keep_reporting(&meter, begun) => match never {},
+        };
+        let stopped = session.stop().await?;
+        drop(session);
+        self.report_copy(meter.read(), begun);
+        if !copied.skipped.is_empty() {
+            let skipped = copied.skipped.join(", ");
+            tracing::info!(
+                backup = self.id,
+                skipped,
+                "skipped symbolic links and special files"
+            );
+        }
+
+        // Damaged pages do not fail the backup. They are reported, and the backup is marked. If checksums were turned
+        // off meanwhile, an incorrect one means nothing.
+        let damaged = if stopped.has_checksums {
+            &copied.damaged_pages[..]
+        } else {
+            &[]
+        };
+        let warnings = damaged_pages::describe(source, damaged).await;
+        if let Some(first) = warnings.first() {
+            let text = format!(
+                "{}: backup \"{}\" contains damaged pages: {first}",
+                config.node, self.id
+            );
+            self.archive.pusher.report_damage("data-damaged", text);
+            writer.mark_damaged();
+        }
+        self.warnings.get_or_init(|| warnings);
+        if let Some(scheduled) = &self.scheduled {
+            // Finish the backup only if the job is still assigned to this node.
+            (scheduled.check_claim)().await.map_err(BackupError::ClaimLost)?;
+        }
+        let finishing = runtime.run(async move {
+            let wal = stopped.wal.into_iter().map(|(timeline, range)| WalRange {
+                timeline,
+                start: range.start,
+                stop: range.end,
+            });
+            let wal: Vec<WalRange> = wal.collect();
+            writer.finish_copy(copied, &stopped.label, &wal, now_ms()).await
+        });
+        let entry = finishing.await??;
+        let progress = meter.read();
+        self.report_copy(progress, begun);
+        tracing::info!(
+            backup = entry.id,
+            workers = runtime.workers.get(),
+            read = progress.read_bytes,
+            unchanged = progress.unchanged_bytes,
+            "copied the data directory"
+        );
+        Ok(entry)
+    }
+
+    async fn keep_reporting(&self, meter: &ProgressMeter, begun: Instant) -> Infallible {
+        loop {
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
+            self.report_copy(meter.read(), begun);
+        }
+    }
+
+    fn report_copy(&self, done: Progress, begun: Instant) {
+        if let Some(scheduled) = &self.scheduled {
+            let to_read = done
+                .total_bytes
+                .map(|total| total.saturating_sub(done.unchanged_bytes).max(done.read_bytes));
+            scheduled.meters.update(
+                ProcedureKind::Job(JobKind::Backup),
+                WorkUnit::Bytes,
+                done.read_bytes,
+                to_read,
+            );
+        }
+        self.update_progress(|progress| {
+            progress.bytes = done.bytes;
+            progress.stored_bytes = done.stored_bytes;
+            progress.total_bytes = done.total_bytes;
+            progress.read_bytes = done.read_bytes;
+            progress.unchanged_bytes = done.unchanged_bytes;
+            progress.copy_elapsed_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+        });
+    }
+}

@@ -1,0 +1,227 @@
+//! Starts and stops a base backup with PostgreSQL's low-level functions. The backup belongs to one session, so the
+//! server aborts it when that session ends, and a restart of the server cannot go unnoticed.
+
+use crate::{NO_TIMEOUT, PgError, Session};
+use agent_core::pg::{Lsn, TimelineHistory, TimelineId};
+use agent_ports::{BackupSession, BackupStarted, BackupStopped, PortError};
+use futures::future::BoxFuture;
+use std::ops::Range;
+use std::str::FromStr;
+use std::time::Duration;
+
+const START: &str = "start the base backup";
+const STOP: &str = "stop the base backup";
+/// The first major version with `pg_backup_start` and `pg_backup_stop`.
+const RENAMED_IN: u32 = 15;
+/// How often the server is checked while the files are copied.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The alias identifies the backup's session in `pg_stat_activity`.
+const CHECK: &str = "SELECT pg_is_in_recovery() AS during_backup";
+/// Whether pages have checksums, and the sizes that pgctl's verification assumes.
+const HAS_CHECKSUMS: &str = "(current_setting('data_checksums') = 'on' AND current_setting('block_size') = '8192' \
+                             AND current_setting('segment_size') = '1GB')::text";
+
+#[derive(Debug, thiserror::Error)]
+#[error("the standby was promoted during the backup")]
+struct Promoted;
+
+/// A base backup in progress on the server. No statement has a timeout, because a checkpoint or a stalled disk can
+/// delay each of them.
+pub struct ServerBackup {
+    session: Session,
+    major: u32,
+    is_standby: bool,
+    started: BackupStarted,
+}
+
+/// The first row of a result.
+struct Row {
+    action: &'static str,
+    values: Vec<Option<String>>,
+}
+
+impl Row {
+    async fn query(session: &Session, action: &'static str, sql: &str) -> Result<Row, PgError> {
+        let rows = session.rows(action, sql, NO_TIMEOUT).await?;
+        let values = rows.into_iter().next().unwrap_or_default();
+        Ok(Row { action, values })
+    }
+
+    fn get<T: FromStr>(&self, column: usize) -> Result<T, PgError> {
+        let value = self
+            .values
+            .get(column)
+            .and_then(|text| text.as_deref()?.parse().ok());
+        value.ok_or_else(|| PgError::unexpected(self.action, format!("unexpected result {:?}", self.values)))
+    }
+}
+
+impl ServerBackup {
+    /// Starts a backup in a superuser's `session`, with an immediate checkpoint.
+    ///
+    /// # Errors
+    /// Fails if the server refuses the backup or closes the connection.
+    pub async fn start(session: Session) -> Result<ServerBackup, PgError> {
+        let sql = format!(
+            "SELECT current_setting('server_version_num')::int / 10000, catalog_version_no, \
+             pg_is_in_recovery()::text, {HAS_CHECKSUMS} FROM pg_control_system()"
+        );
+        let server = Row::query(&session, START, &sql).await?;
+        let (major, catalog_version, is_standby): (u32, u32, bool) =
+            (server.get(0)?, server.get(1)?, server.get(2)?);
+        if is_standby {
+            // A function call holds a snapshot, which can delay replay. `CHECKPOINT` holds none, so let it do the work.
+            session.execute(START, "CHECKPOINT", NO_TIMEOUT).await?;
+        }
+        let sql = match major >= RENAMED_IN {
+            true => "SELECT pg_backup_start('pgctl', true)",
+            // The last argument selects a non-exclusive backup.
+            false => "SELECT pg_start_backup('pgctl', true, false)",
+        };
+        let started = BackupStarted {
+            lsn: Row::query(&session, START, sql).await?.get(0)?,
+            tablespace_dir: format!("PG_{major}_{catalog_version}"),
+            has_checksums: server.get(3)?,
+        };
+        Ok(ServerBackup {
+            session,
+            major,
+            is_standby,
+            started,
+        })
+    }
+
+    async fn stop_backup(&self) -> Result<BackupStopped, PgError> {
+        // The last argument turns off the wait for the archiver.
+        let function = match self.major >= RENAMED_IN {
+            true => "pg_backup_stop(false)",
+            false => "pg_stop_backup(false, false)",
+        };
+        let sql = format!("SELECT lsn, labelfile, {HAS_CHECKSUMS} FROM {function}");
+        let stopped = Row::query(&self.session, STOP, &sql).await?;
+        let (wal, label): (Range<Lsn>, String) = (self.started.lsn..stopped.get(0)?, stopped.get(1)?);
+        let first = label
+            .lines()
+            .find_map(|line| line.strip_prefix("START TIMELINE: ")?.parse().ok());
+        let first =
+            TimelineId(first.ok_or_else(|| PgError::unexpected(STOP, "the label names no timeline"))?);
+        // A primary keeps its timeline, but a standby may have followed a promotion.
+        let mut history = TimelineHistory::new(first, Vec::new());
+        if self.is_standby {
+            let sql = "SELECT min_recovery_end_timeline FROM pg_control_recovery()";
+            match TimelineId(Row::query(&self.session, STOP, sql).await?.get(0)?) {
+                last if last == first => {}
+                // The end of recovery clears the field.
+                TimelineId(0) => return Err(PgError::unexpected(STOP, Promoted)),
+                last => history = self.history(last).await?,
+            }
+        }
+        let unrelated = || {
+            PgError::unexpected(
+                STOP,
+                format!("the server's history does not contain timeline {first}"),
+            )
+        };
+        Ok(BackupStopped {
+            wal: split_by_timeline(first, wal, &history).ok_or_else(unrelated)?,
+            label,
+            has_checksums: stopped.get(2)?,
+        })
+    }
+
+    async fn history(&self, timeline: TimelineId) -> Result<TimelineHistory, PgError> {
+        let path = format!("pg_wal/{:08X}.history", timeline.0);
+        let content: String = Row::query(&self.session, STOP, &format!("SELECT pg_read_file('{path}')"))
+            .await?
+            .get(0)?;
+        TimelineHistory::parse(timeline, &content)
+            .ok_or_else(|| PgError::unexpected(STOP, format!("invalid file \"{path}\"")))
+    }
+}
+
+/// Divides `wal`, which starts on timeline `first`, among the timelines of `history`. Returns `None` if it does not
+/// start in that history.
+fn split_by_timeline(
+    first: TimelineId,
+    wal: Range<Lsn>,
+    history: &TimelineHistory,
+) -> Option<Vec<(TimelineId, Range<Lsn>)>> {
+    let ends = history
+        .switches
+        .iter()
+        .map(|switch| (switch.timeline, switch.end));
+    let ends = ends
+        .chain([(history.timeline, wal.end)])
+        .skip_while(|(timeline, _)| *timeline != first);
+    let (mut ranges, mut start) = (Vec::new(), wal.start);
+    for (timeline, end) in ends {
+        if end < start {
+            return None;
+        }
+        ranges.push((timeline, start..end.min(wal.end)));
+        if wal.end <= end {
+            return Some(ranges);
+        }
+        start = end;
+    }
+    None
+}
+
+impl BackupSession for ServerBackup {
+    fn started(&self) -> &BackupStarted {
+        &self.started
+    }
+
+    fn failure(&self) -> BoxFuture<'_, PortError> {
+        Box::pin(async move {
+            loop {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+                let action = "check the server during the base backup";
+                match self.session.text(action, CHECK, NO_TIMEOUT).await {
+                    Ok(answer) if self.is_standby && answer.as_deref() == Some("f") => {
+                        return PortError::retry(Promoted);
+                    }
+                    Err(error) if self.session.is_closed() => return PortError::retry(error),
+                    // A canceled statement does not end the backup.
+                    Ok(_) | Err(_) => {}
+                }
+            }
+        })
+    }
+
+    fn stop(&self) -> BoxFuture<'_, Result<BackupStopped, PortError>> {
+        Box::pin(async move { self.stop_backup().await.map_err(PortError::retry) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_ends_on_the_timeline_that_contains_its_last_record() {
+        // Timeline 1 ends at 0x100, and timeline 3 at 0x200.
+        let history =
+            TimelineHistory::parse(TimelineId(5), "1\t0/100\tx\n3\t0/200\tx\n").expect("a valid history");
+        let split = |first, start, stop| {
+            let ranges = split_by_timeline(TimelineId(first), Lsn(start)..Lsn(stop), &history)?;
+            Some(Vec::from_iter(
+                ranges
+                    .into_iter()
+                    .map(|(timeline, wal)| (timeline.0, wal.start.0, wal.end.0)),
+            ))
+        };
+        assert_eq!(split(5, 0x210, 0x300), Some(vec![(5, 0x210, 0x300)]));
+        assert_eq!(split(1, 0x10, 0x100), Some(vec![(1, 0x10, 0x100)]));
+        assert_eq!(
+            split(3, 0x110, 0x208),
+            Some(vec![(3, 0x110, 0x200), (5, 0x200, 0x208)])
+        );
+        assert_eq!(
+            split(1, 0x10, 0x180),
+            Some(vec![(1, 0x10, 0x100), (3, 0x100, 0x180)])
+        );
+        assert_eq!(split(2, 0x110, 0x300), None, "another timeline");
+        assert_eq!(split(1, 0x110, 0x300), None, "a start after the fork");
+    }
+}

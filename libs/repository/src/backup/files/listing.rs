@@ -1,0 +1,168 @@
+//! Lists the directories, tablespace links and files of a running server. Entries may vanish meanwhile; WAL replay
+//! removes them too.
+
+use super::exclusions::{is_emptied, is_omitted, is_required};
+use crate::backup::tar::{Entry, EntryKind};
+use crate::backup::uploads::UploadTargets;
+use crate::error::{Error, SourceError};
+use crate::restore::delta_restore::CONTROL_FILE;
+use crate::restore::tablespaces::{PG_TBLSPC, split_path};
+use agent_core::pg::tar_header::NAME_MAX;
+use std::collections::BTreeMap;
+use std::fs::{self, Metadata};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+/// The first `server_version_num` with the directory `pg_wal/summaries`.
+const SUMMARIES_SINCE: u32 = 170_000;
+
+/// The contents of a backup, without the control file.
+#[derive(Debug, Default)]
+pub(super) struct Listing {
+    /// In archive order: the tablespace links come first, and a directory precedes its contents.
+    pub entries: Vec<Entry>,
+    /// The symbolic links and special files that are left out.
+    pub skipped: Vec<String>,
+}
+
+pub(super) struct Lister<'a> {
+    pub data_dir: &'a Path,
+    /// The name of this server's directory in each tablespace.
+    pub tablespace_dir: &'a str,
+    pub server_version: u32,
+    pub targets: &'a UploadTargets,
+}
+
+/// Converts "not found" to `None`.
+pub(super) fn unless_vanished<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+impl Lister<'_> {
+    pub(super) fn list(&self) -> Result<Listing, Error> {
+        let mut listing = Listing::default();
+        // The device and inode of each location. One may be inside the data directory, and must not be copied twice.
+        let mut locations = Vec::new();
+        let mut version_dirs = Vec::new();
+        for (name, metadata) in self.read_directory(PG_TBLSPC)?.unwrap_or_default() {
+            let path = format!("{PG_TBLSPC}/{name}");
+            if split_path(&path).is_none() {
+                continue;
+            }
+            if !metadata.is_symlink() {
+                return Err(self.targets.refused(SourceError::InPlaceTablespace(path)));
+            }
+            let Some(target) = self.access("read link", &path, |link| fs::read_link(link))? else {
+                continue;
+            };
+            if target.is_relative() {
+                return Err(self.targets.refused(SourceError::InPlaceTablespace(path)));
+            }
+            let target = self.text(target.as_os_str())?;
+            if target.len() > NAME_MAX {
+                return Err(self.targets.refused(SourceError::PathTooLong(target)));
+            }
+            let location = self.access("stat", &path, |link| fs::metadata(link))?;
+            locations.extend(location.map(|it| (it.dev(), it.ino())));
+            version_dirs.push(format!("{path}/{}", self.tablespace_dir));
+            self.add(&mut listing, path, EntryKind::Link(target), 0)?;
+        }
+        for directory in version_dirs {
+            self.walk(&mut listing, &directory, &[])?;
+        }
+        self.walk(&mut listing, "", &locations)?;
+        Ok(listing)
+    }
+
+    /// Adds `directory` and its contents. Does not enter the directories in `locations`.
+    fn walk(&self, listing: &mut Listing, directory: &str, locations: &[(u64, u64)]) -> Result<(), Error> {
+        let Some(children) = self.read_directory(directory)? else {
+            return Ok(());
+        };
+        if !directory.is_empty() {
+            self.add(listing, directory.to_owned(), EntryKind::Directory, 0)?;
+        }
+        for (name, metadata) in &children {
+            let path = match directory {
+                "" => name.clone(),
+                _ => format!("{directory}/{name}"),
+            };
+            let is_tablespace = directory == PG_TBLSPC && split_path(&path).is_some();
+            if is_tablespace || path == CONTROL_FILE || is_omitted(&path, |name| children.contains_key(name))
+            {
+                continue;
+            }
+            if is_emptied(&path) || locations.contains(&(metadata.dev(), metadata.ino())) {
+                self.add(listing, path.clone(), EntryKind::Directory, 0)?;
+                if path == "pg_wal" {
+                    self.add(listing, format!("{path}/archive_status"), EntryKind::Directory, 0)?;
+                    if self.server_version >= SUMMARIES_SINCE {
+                        self.add(listing, format!("{path}/summaries"), EntryKind::Directory, 0)?;
+                    }
+                }
+            } else if metadata.is_dir() {
+                self.walk(listing, &path, locations)?;
+            } else if metadata.is_file() {
+                self.add(listing, path, EntryKind::File, metadata.len())?;
+            } else if is_required(&path) {
+                return Err(self.targets.refused(SourceError::RequiredLink(path)));
+            } else {
+                listing.skipped.push(path);
+            }
+        }
+        Ok(())
+    }
+
+    fn add(&self, listing: &mut Listing, path: String, kind: EntryKind, bytes: u64) -> Result<(), Error> {
+        if path.len() > NAME_MAX {
+            return Err(self.targets.refused(SourceError::PathTooLong(path)));
+        }
+        // A file's mode is taken when it is opened.
+        listing.entries.push(Entry {
+            path,
+            kind,
+            mode: 0o700,
+            bytes,
+        });
+        Ok(())
+    }
+
+    /// Returns the entries of `directory` by name, without following links.
+    fn read_directory(&self, directory: &str) -> Result<Option<BTreeMap<String, Metadata>>, Error> {
+        let children = self.access("list", directory, |path| {
+            let mut children = Vec::new();
+            for child in fs::read_dir(path)? {
+                let child = child?;
+                children.extend(unless_vanished(child.metadata())?.map(|it| (child.file_name(), it)));
+            }
+            Ok(children)
+        })?;
+        let named = |(name, metadata): (std::ffi::OsString, Metadata)| Ok((self.text(&name)?, metadata));
+        children
+            .map(|children| children.into_iter().map(named).collect())
+            .transpose()
+    }
+
+    /// Runs `work` on `path` with the rights of the server's account. Returns `None` if the path has vanished.
+    fn access<T>(
+        &self,
+        action: &'static str,
+        path: &str,
+        work: impl FnOnce(&Path) -> io::Result<T>,
+    ) -> Result<Option<T>, Error> {
+        let path = self.data_dir.join(path);
+        unless_vanished(os_account::scope(|| work(&path))).map_err(Error::file(action, &path))
+    }
+
+    fn text(&self, name: &std::ffi::OsStr) -> Result<String, Error> {
+        let invalid = || {
+            self.targets
+                .refused(SourceError::NameEncoding(name.display().to_string()))
+        };
+        name.to_str().map(str::to_owned).ok_or_else(invalid)
+    }
+}

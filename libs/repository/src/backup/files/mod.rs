@@ -1,0 +1,344 @@
+//! Copies the files of a running server with several workers, between `pg_backup_start` and `pg_backup_stop`.
+//!
+//! The files are listed once. Each worker then takes batches of about one part from the `Planner`, and turns them into
+//! encoded parts without sharing any content with another thread. What remains serial costs a few system calls for each
+//! file or part, and nothing for each byte.
+//!
+//! The control file is read after all other files, because a backup of a standby is consistent at the minimum recovery
+//! point in that file. It is stored at the end, with the label and the manifest.
+
+mod exclusions;
+mod listing;
+mod planner;
+mod source_file;
+mod stamp;
+mod tar_entry;
+#[cfg(test)]
+mod tests;
+mod throttle;
+mod worker;
+
+use super::BackupWriter;
+use super::backup_metadata::BackupMetadata;
+use super::blocks::file_list::{Item, ItemKind, SourceState};
+use super::blocks::{MANIFEST, PartContext};
+use super::control_file::ControlCheck;
+use super::manifest::{Manifest, ManifestFile, WalRange, serialize_manifest};
+use super::progress::ProgressMeter;
+use super::tar::{Entry, EntryKind, Visitor};
+use crate::error::{ArchiveError, EncodeError, Error, SourceError};
+use crate::restore::delta_restore::CONTROL_FILE;
+use agent_core::pg::Lsn;
+use agent_core::pg::tar_header::BLOCK_BYTES;
+use listing::{Lister, Listing};
+use planner::Planner;
+use source_file::{REREAD_DELAYS, SourceFile};
+use std::num::{NonZeroU64, NonZeroUsize};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+use throttle::Throttle;
+use tokio::sync::mpsc;
+use tokio::task::{JoinSet, spawn_blocking};
+use worker::{Piece, Worker, WorkerReport};
+
+/// The maximum number of damaged pages that are reported.
+const MAX_DAMAGED_PAGES: usize = 20;
+/// How often a throttled worker checks whether the backup was canceled.
+const CANCEL_POLL: Duration = Duration::from_millis(100);
+
+/// What [`BackupWriter::copy_files`] reads, and how.
+#[derive(Debug, Clone)]
+pub struct CopyOptions {
+    pub data_dir: PathBuf,
+    /// The name of the server's directory in each tablespace, such as `PG_18_202506291`.
+    pub tablespace_dir: String,
+    /// The start of the backup, if pages have checksums.
+    pub verify_pages_before: Option<Lsn>,
+    pub workers: NonZeroUsize,
+    /// The limit on reading, for all workers together.
+    pub bytes_per_second: Option<NonZeroU64>,
+}
+
+/// A page with an incorrect checksum. The backup contains it as it was read.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DamagedPage {
+    pub path: String,
+    /// The block number within the file.
+    pub block: u32,
+}
+
+/// The result of [`BackupWriter::copy_files`], which [`BackupWriter::finish_copy`] needs.
+pub struct CopiedFiles {
+    /// Up to 20 of the damaged pages.
+    pub damaged_pages: Vec<DamagedPage>,
+    /// The symbolic links and special files that the backup lacks.
+    pub skipped: Vec<String>,
+    manifest_files: Vec<ManifestFile>,
+    control_file: Vec<u8>,
+}
+
+/// What the workers share.
+struct CopyJob {
+    options: CopyOptions,
+    entries: Vec<Entry>,
+    context: Arc<PartContext>,
+    meter: Arc<ProgressMeter>,
+    planner: Mutex<Planner>,
+    throttle: Option<Mutex<Throttle>>,
+    boot_id: Option<String>,
+    begun: Instant,
+    /// The modification time of directories in the archive, in Unix seconds.
+    begun_seconds: i64,
+    is_canceled: AtomicBool,
+}
+
+/// Stops the workers when the copy fails or is dropped.
+struct CancelOnDrop(Arc<CopyJob>);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.is_canceled.store(true, Ordering::Relaxed);
+    }
+}
+
+impl CopyJob {
+    fn open(&self, path: &str) -> Result<Option<SourceFile>, Error> {
+        let data_dir = &self.options.data_dir;
+        SourceFile::open(data_dir, path, self.boot_id.as_deref())
+            .map_err(|error| Error::file("open", &data_dir.join(path))(error))
+    }
+
+    /// Waits until `bytes` may be read. Fails if the backup was canceled.
+    fn pace(&self, bytes: u64) -> Result<(), Error> {
+        let due = self.throttle.as_ref().filter(|_| bytes > 0).map(|throttle| {
+            let mut throttle = throttle.lock().unwrap_or_else(PoisonError::into_inner);
+            throttle.reserve(bytes, self.begun.elapsed())
+        });
+        while !self.is_canceled.load(Ordering::Relaxed) {
+            match due.and_then(|due| due.checked_sub(self.begun.elapsed())) {
+                Some(wait) => std::thread::sleep(wait.min(CANCEL_POLL)),
+                None => return Ok(()),
+            }
+        }
+        Err(self.context.targets.refused(SourceError::Canceled))
+    }
+
+    /// Reads the control file, again if a checkpoint was writing it.
+    fn read_control_file(&self) -> Result<Vec<u8>, Error> {
+        let path = self.options.data_dir.join(CONTROL_FILE);
+        for delay in REREAD_DELAYS.repeat(3) {
+            std::thread::sleep(delay);
+            let content = os_account::read(&path).map_err(Error::file("read", &path))?;
+            if ControlCheck::of(&content) == ControlCheck::Valid {
+                return Ok(content);
+            }
+        }
+        Err(self.context.targets.refused(SourceError::InvalidControlFile))
+    }
+}
+
+impl BackupWriter {
+    /// Stores the files of a server on which a backup has been started. The workers run on blocking threads of the
+    /// current runtime, and stop when this future is dropped.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read or backed up, or a part cannot be written.
+    pub async fn copy_files(&mut self, options: CopyOptions) -> Result<CopiedFiles, Error> {
+        let listing = self.list_files(&options).await?;
+        self.copy_listed(options, listing).await
+    }
+
+    async fn list_files(&self, options: &CopyOptions) -> Result<Listing, Error> {
+        let (options, targets, server_version) =
+            (options.clone(), self.stores.clone(), self.identity.server_version);
+        let listing = spawn_blocking(move || {
+            let (data_dir, tablespace_dir, targets) = (&options.data_dir, &options.tablespace_dir, &targets);
+            Lister {
+                data_dir,
+                tablespace_dir,
+                server_version,
+                targets,
+            }
+            .list()
+        });
+        listing.await.map_err(|error| self.stores.refused(error))?
+    }
+
+    async fn copy_listed(&mut self, options: CopyOptions, listing: Listing) -> Result<CopiedFiles, Error> {
+        self.uploads.meter.lock().total_bytes = Some(listing.entries.iter().map(|entry| entry.bytes).sum());
+        self.uploads.scale_to(options.workers.get());
+        let job = Arc::new(CopyJob {
+            throttle: options
+                .bytes_per_second
+                .map(|rate| Mutex::new(Throttle::new(rate))),
+            options,
+            entries: listing.entries,
+            context: Arc::clone(&self.context),
+            meter: self.meter(),
+            planner: Mutex::default(),
+            boot_id: stamp::boot_id(),
+            begun: Instant::now(),
+            begun_seconds: self.identity.begun_ms / 1000,
+            is_canceled: AtomicBool::new(false),
+        });
+        let WorkerReport {
+            pieces,
+            mut damaged_pages,
+        } = self.run_workers(&job).await?;
+        damaged_pages.sort();
+        damaged_pages.truncate(MAX_DAMAGED_PAGES);
+        let manifest_files = self.record_entries(&job.entries, pieces);
+        let manifest_files = manifest_files.map_err(|why| self.stores.refused(why))?;
+        let control_file = spawn_blocking(move || job.read_control_file()).await;
+        Ok(CopiedFiles {
+            damaged_pages,
+            skipped: listing.skipped,
+            manifest_files,
+            control_file: control_file.map_err(|error| self.stores.refused(error))??,
+        })
+    }
+
+    /// Uploads the workers' parts until all have ended, and returns their combined reports. The last uploads may still
+    /// be running.
+    async fn run_workers(&mut self, job: &Arc<CopyJob>) -> Result<WorkerReport, Error> {
+        let _cancel = CancelOnDrop(Arc::clone(job));
+        let (sender, mut parts) = mpsc::channel(1);
+        let mut workers = JoinSet::new();
+        for _ in 0..job.options.workers.get() {
+            let worker = Worker::new(Arc::clone(job), sender.clone());
+            workers.spawn_blocking(move || worker.run());
+        }
+        drop(sender);
+        let (mut all, mut has_parts) = (WorkerReport::default(), true);
+        while has_parts || !workers.is_empty() {
+            tokio::select! {
+                part = parts.recv(), if has_parts => match part {
+                    Some(part) => self.uploads.send(&self.stores, part).await?,
+                    None => has_parts = false,
+                },
+                Some(report) = workers.join_next() => {
+                    let report = report.map_err(|error| self.stores.refused(error))??;
+                    all.pieces.extend(report.pieces);
+                    all.damaged_pages.extend(report.damaged_pages);
+                }
+                uploaded = self.uploads.wait_for_one(&self.stores), if self.uploads.is_busy() => uploaded?,
+            }
+        }
+        Ok(all)
+    }
+
+    /// Adds the copied entries to the file list, and returns the manifest's entries. A file without pieces has vanished.
+    fn record_entries(
+        &mut self,
+        entries: &[Entry],
+        mut pieces: Vec<Piece>,
+    ) -> Result<Vec<ManifestFile>, ArchiveError> {
+        pieces.sort_unstable_by_key(|piece| (piece.entry, piece.range.start));
+        let mut pieces = pieces.into_iter().peekable();
+        let mut manifest_files = Vec::new();
+        for (position, entry) in entries.iter().enumerate() {
+            let mut entry = entry.clone();
+            let kind = match &entry.kind {
+                EntryKind::Directory => ItemKind::Directory,
+                EntryKind::Link(target) => ItemKind::Link {
+                    target: target.clone(),
+                },
+                EntryKind::File => {
+                    let first = pieces.next_if(|piece| piece.entry == position);
+                    let Some(Piece {
+                        mut crc32c,
+                        mut combined,
+                        state: Some(state),
+                        ..
+                    }) = first
+                    else {
+                        continue;
+                    };
+                    while let Some(piece) = pieces.next_if(|piece| piece.entry == position) {
+                        let length = (piece.range.end - piece.range.start) as usize;
+                        crc32c = crc32c::crc32c_combine(crc32c, piece.crc32c, length);
+                        combined |= piece.combined;
+                    }
+                    entry.bytes = state.bytes;
+                    manifest_files.push(ManifestFile::new(
+                        &entry.path,
+                        state.bytes,
+                        state.modified,
+                        crc32c,
+                    ));
+                    let source = state.stamp.map(|stamp| SourceState { stamp, crc32c });
+                    ItemKind::File {
+                        bytes: state.bytes,
+                        mode: state.mode,
+                        combined,
+                        source,
+                    }
+                }
+            };
+            self.bytes += tar_entry::archived_size(entry.bytes);
+            self.visitors.manifest.begin(&entry)?;
+            Item {
+                path: entry.path,
+                kind,
+            }
+            .append_to(&mut self.visitors.splitter.list)?;
+        }
+        Ok(manifest_files)
+    }
+
+    /// Stores the control file, the `label` that `pg_backup_stop` has returned and the manifest, and then calls
+    /// [`BackupWriter::finish`]. `wal` is the WAL that the backup needs, in timeline order.
+    ///
+    /// # Errors
+    /// Fails like [`BackupWriter::finish`].
+    pub async fn finish_copy(
+        mut self,
+        copied: CopiedFiles,
+        label: &str,
+        wal: &[WalRange],
+        ended_ms: i64,
+    ) -> Result<BackupMetadata, Error> {
+        let (mut files, modified) = (copied.manifest_files, ended_ms / 1000);
+        for (path, content) in [
+            (CONTROL_FILE, &copied.control_file[..]),
+            ("backup_label", label.as_bytes()),
+        ] {
+            files.push(ManifestFile::new(
+                path,
+                content.len() as u64,
+                modified,
+                crc32c::crc32c(content),
+            ));
+            self.write_file(path, content, modified).await?;
+        }
+        let manifest = serialize_manifest(&Manifest::new(
+            self.identity.server_version,
+            self.identity.system_id,
+            files,
+            wal,
+        ));
+        let manifest = manifest.map_err(|error| self.stores.refused(EncodeError::Json(error)))?;
+        self.write_file(MANIFEST, manifest.as_bytes(), modified).await?;
+        drop(manifest);
+        // Two empty blocks end a tar archive.
+        self.write(&[0; 2 * BLOCK_BYTES]).await?;
+        self.finish(ended_ms).await
+    }
+
+    async fn write_file(&mut self, path: &str, content: &[u8], modified: i64) -> Result<(), Error> {
+        let (path, bytes) = (path.to_owned(), content.len() as u64);
+        let entry = Entry {
+            path,
+            kind: EntryKind::File,
+            mode: 0o600,
+            bytes,
+        };
+        let header = tar_entry::header(&entry, modified).map_err(|why| self.stores.refused(why))?;
+        for piece in [&header[..], content, tar_entry::padding(bytes)] {
+            self.write(piece).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,159 @@
+//! Reads a file that the server may be writing, extending, truncating or removing.
+//!
+//! WAL replay repeats every such change since the start of the backup. So a file is copied with the size that it had at
+//! some time after the start, bytes that have gone since are stored as zeros, and a page with a later LSN may be torn.
+
+use super::listing::unless_vanished;
+use super::stamp::{self, Clocks};
+use agent_core::pg::page::is_intact;
+use agent_core::pg::{Lsn, relation_file};
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+use std::time::Duration;
+
+/// The pauses before each further read of a page or a control file with an incorrect checksum.
+pub(super) const REREAD_DELAYS: [Duration; 3] = [
+    Duration::ZERO,
+    Duration::from_millis(10),
+    Duration::from_millis(100),
+];
+
+/// A file as the backup records it.
+#[derive(Debug, Clone)]
+pub(super) struct FileState {
+    pub bytes: u64,
+    pub mode: u32,
+    /// In Unix seconds.
+    pub modified: i64,
+    pub stamp: Option<String>,
+}
+
+pub(super) struct SourceFile {
+    pub file: File,
+    pub state: FileState,
+    /// The device and inode.
+    identity: (u64, u64),
+}
+
+impl SourceFile {
+    /// Opens `path` with the rights of the server's account. Returns `None` if it has vanished.
+    pub(super) fn open(data_dir: &Path, path: &str, boot_id: Option<&str>) -> io::Result<Option<SourceFile>> {
+        let Some(file) = unless_vanished(os_account::open(data_dir.join(path)))? else {
+            return Ok(None);
+        };
+        let (clocks, metadata) = (Clocks::read(), file.metadata()?);
+        if !metadata.is_file() {
+            return Err(io::Error::new(ErrorKind::InvalidInput, "not a regular file"));
+        }
+        // The advice only enlarges the kernel's read-ahead.
+        let _ = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_SEQUENTIAL);
+        let evidence = boot_id
+            .zip(clocks)
+            .filter(|_| relation_file::parse(path).is_some());
+        let state = FileState {
+            bytes: metadata.len(),
+            mode: metadata.mode() & 0o777,
+            modified: metadata.mtime(),
+            stamp: evidence.and_then(|(boot_id, clocks)| stamp::stamp(boot_id, clocks, &file, &metadata)),
+        };
+        Ok(Some(SourceFile {
+            file,
+            state,
+            identity: (metadata.dev(), metadata.ino()),
+        }))
+    }
+
+    /// Opens the same file again, if it still has its path. The kernel reads ahead for each descriptor, so workers that
+    /// shared one would disturb each other.
+    pub(super) fn reopen(&self, data_dir: &Path, path: &str) -> Option<File> {
+        let other = SourceFile::open(data_dir, path, None).ok()??;
+        (other.identity == self.identity).then_some(other.file)
+    }
+}
+
+/// Fills `buffer` from `offset`, with zeros after the end of the file.
+pub(super) fn read_padded(file: &File, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+    let mut filled = 0;
+    while filled < buffer.len() {
+        match file.read_at(&mut buffer[filled..], offset + filled as u64) {
+            Ok(0) => break,
+            Ok(length) => filled += length,
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    buffer[filled..].fill(0);
+    Ok(())
+}
+
+/// Returns whether page `number` of a relation is damaged. A read that overlaps a write can return a torn page with its
+/// old LSN, so a page with an incorrect checksum is first replaced through `reread`.
+pub(super) fn is_damaged(
+    page: &mut [u8],
+    number: u32,
+    backup_start: Lsn,
+    mut reread: impl FnMut(&mut [u8]) -> io::Result<()>,
+) -> io::Result<bool> {
+    let mut delays = REREAD_DELAYS.into_iter();
+    while is_intact(page, number, backup_start) == Some(false) {
+        let Some(delay) = delays.next() else {
+            return Ok(true);
+        };
+        std::thread::sleep(delay);
+        reread(page)?;
+    }
+    Ok(false)
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use agent_core::pg::page::{PAGE_SIZE, checksum};
+
+    /// Returns page `number` with a valid checksum. Its content is derived from `lsn` and `number`.
+    pub(crate) fn page(number: u32, lsn: u32) -> Vec<u8> {
+        let mut page = vec![0; PAGE_SIZE];
+        let seed = [number.to_le_bytes(), lsn.to_le_bytes()].concat();
+        blake3::Hasher::new().update(&seed).finalize_xof().fill(&mut page);
+        page[..4].fill(0);
+        page[4..8].copy_from_slice(&lsn.to_le_bytes());
+        // A nonzero `pd_upper` marks the page as used.
+        page[14] = 1;
+        let sum = checksum(&page, number);
+        page[8..10].copy_from_slice(&sum.to_le_bytes());
+        page
+    }
+
+    #[test]
+    fn a_torn_page_is_read_again_and_only_lasting_damage_is_reported() {
+        let tear = |first: &[u8], second: &[u8]| [&first[..4096], &second[4096..]].concat();
+        let (old, hinted, new) = (page(7, 80), page(7, 88), page(7, 800));
+        let torn = tear(&old, &new);
+        // Each case has the results of consecutive reads, all of which must be used, and the verdict.
+        let cases = [
+            (vec![old.clone()], false),
+            (vec![tear(&new, &old)], false),
+            (vec![torn.clone(), new.clone()], false),
+            (vec![torn.clone(), torn.clone(), hinted], false),
+            (vec![torn.clone(), vec![0; PAGE_SIZE]], false),
+            (vec![torn; 4], true),
+            (vec![page(8, 80); 4], true),
+        ];
+        for (number, (reads, expected)) in cases.into_iter().enumerate() {
+            let (mut page, mut later) = (reads[0].clone(), reads[1..].iter());
+            let reread = |page: &mut [u8]| {
+                page.copy_from_slice(later.next().expect("no further read is needed"));
+                Ok(())
+            };
+            assert_eq!(
+                is_damaged(&mut page, 7, Lsn(400), reread).ok(),
+                Some(expected),
+                "{number}"
+            );
+            assert!(later.next().is_none() && Some(&page) == reads.last(), "{number}");
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! A backup worker: takes batches from the planner, and reads, verifies, hashes and compresses them window by window.
+
+use super::planner::{GROWTH_BYTES, Work};
+use super::source_file::{FileState, SourceFile, is_damaged, read_padded};
+use super::stamp::wait_for_writes;
+use super::{CopyJob, DamagedPage, MAX_DAMAGED_PAGES, tar_entry};
+use crate::backup::blocks::{BlockSource, PartBuilder};
+use crate::backup::tar::Entry;
+use crate::backup::uploads::EncodedPart;
+use crate::error::{Error, Refusal, SourceError};
+use agent_core::pg::page::{PAGE_SIZE, first_page};
+use agent_core::pg::relation_file;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::sync::{Arc, PoisonError};
+use tokio::sync::mpsc;
+
+/// The size of one read. It is small enough to stay in a core's cache through all steps.
+const WINDOW_BYTES: usize = 128 << 10;
+
+/// A range of a file that a worker has copied.
+#[derive(Debug)]
+pub(super) struct Piece {
+    /// The position of the file in the listing.
+    pub entry: usize,
+    pub range: Range<u64>,
+    pub crc32c: u32,
+    pub combined: bool,
+    /// Set in the file's first piece.
+    pub state: Option<FileState>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct WorkerReport {
+    pub pieces: Vec<Piece>,
+    pub damaged_pages: Vec<DamagedPage>,
+}
+
+pub(super) struct Worker {
+    job: Arc<CopyJob>,
+    builder: PartBuilder,
+    parts: mpsc::Sender<EncodedPart>,
+    report: WorkerReport,
+}
+
+impl Worker {
+    pub(super) fn new(job: Arc<CopyJob>, parts: mpsc::Sender<EncodedPart>) -> Worker {
+        Worker {
+            builder: PartBuilder::new(Arc::clone(&job.context)),
+            job,
+            parts,
+            report: WorkerReport::default(),
+        }
+    }
+
+    /// Copies batches until none is left. Blocks the calling thread.
+    pub(super) fn run(mut self) -> Result<WorkerReport, Error> {
+        let job = Arc::clone(&self.job);
+        let mut window = vec![0; WINDOW_BYTES];
+        let next_batch = || {
+            job.planner
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .next_batch(&job)
+        };
+        while let Some(batch) = next_batch()? {
+            let mut spare_bytes = GROWTH_BYTES;
+            for (position, work) in batch.steps {
+                job.pace(0)?;
+                let entry = &job.entries[position];
+                match work {
+                    Work::Header => self.add_header(entry, job.begun_seconds)?,
+                    Work::File { bytes } => {
+                        let Some(mut source) = job.open(&entry.path)? else {
+                            continue;
+                        };
+                        limit_size(&mut source.state, &entry.path, bytes, &mut spare_bytes);
+                        self.copy(position, &source, 0..source.state.bytes, &mut window)?;
+                    }
+                    Work::Range(source, range) => self.copy(position, &source, range, &mut window)?,
+                }
+            }
+            if let Some(number) = batch.number {
+                self.send_part(number)?;
+            }
+        }
+        if !self.builder.is_empty() {
+            self.send_part(job.context.take_number())?;
+        }
+        Ok(self.report)
+    }
+
+    /// Copies `range` of a file, unless the file has not changed since the parent.
+    fn copy(
+        &mut self,
+        position: usize,
+        source: &SourceFile,
+        range: Range<u64>,
+        window: &mut [u8],
+    ) -> Result<(), Error> {
+        let job = Arc::clone(&self.job);
+        let (path, state) = (job.entries[position].path.as_str(), &source.state);
+        let mut piece = Piece {
+            entry: position,
+            range: range.clone(),
+            crc32c: 0,
+            combined: false,
+            state: (range.start == 0).then(|| state.clone()),
+        };
+        let stored = job.context.stored.as_ref().zip(state.stamp.as_deref());
+        if let Some((crc32c, combined)) = stored.and_then(|(stored, stamp)| stored.unchanged(path, stamp)) {
+            job.meter.lock().unchanged_bytes += range.end - range.start;
+            if range.start == 0 {
+                self.report.pieces.push(Piece {
+                    range: 0..state.bytes,
+                    crc32c,
+                    combined,
+                    ..piece
+                });
+            }
+            return Ok(());
+        }
+        if range.start == 0 {
+            let entry = Entry {
+                mode: state.mode,
+                bytes: state.bytes,
+                ..job.entries[position].clone()
+            };
+            self.add_header(&entry, state.modified)?;
+        }
+        let reopened = (range.start > 0)
+            .then(|| source.reopen(&job.options.data_dir, path))
+            .flatten();
+        let file = reopened.as_ref().unwrap_or(&source.file);
+        let (blocks, first_page) = (BlockSource::new(path, state.bytes), first_page(path));
+        for offset in range.clone().step_by(WINDOW_BYTES) {
+            let content = &mut window[..(range.end - offset).min(WINDOW_BYTES as u64) as usize];
+            job.pace(content.len() as u64)?;
+            let read = read_padded(file, offset, content).and_then(|()| match first_page {
+                Some(first_page) => self.verify_pages(file, path, first_page, offset, content),
+                None => Ok(()),
+            });
+            read.map_err(|error| Error::file("read", &job.options.data_dir.join(path))(error))?;
+            piece.crc32c = crc32c::crc32c_append(piece.crc32c, content);
+            if job.context.is_packed() && self.builder.room() < content.len() {
+                self.send_part(job.context.take_number())?;
+            }
+            let added = self.builder.add_blocks(blocks, offset, content);
+            piece.combined |= added.map_err(|why| self.refused(why))?;
+            job.meter.lock().read_bytes += content.len() as u64;
+        }
+        if range.end == state.bytes {
+            self.builder.add_framing(tar_entry::padding(state.bytes));
+        }
+        self.report.pieces.push(piece);
+        Ok(())
+    }
+
+    /// Verifies the checksums in `content`, which is at `offset` of a relation file, and replaces torn pages.
+    fn verify_pages(
+        &mut self,
+        file: &File,
+        path: &str,
+        first_page: u32,
+        offset: u64,
+        content: &mut [u8],
+    ) -> io::Result<()> {
+        let Some(start) = self.job.options.verify_pages_before else {
+            return Ok(());
+        };
+        let blocks = (offset / PAGE_SIZE as u64) as u32..;
+        for (block, page) in blocks.zip(content.chunks_exact_mut(PAGE_SIZE)) {
+            // Each damaged page costs a pause, and further ones would change nothing.
+            if self.report.damaged_pages.len() >= MAX_DAMAGED_PAGES {
+                break;
+            }
+            let reread = |page: &mut [u8]| {
+                wait_for_writes(file);
+                read_padded(file, u64::from(block) * PAGE_SIZE as u64, page)
+            };
+            if is_damaged(page, first_page.wrapping_add(block), start, reread)? {
+                self.report.damaged_pages.push(DamagedPage {
+                    path: path.to_owned(),
+                    block,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    fn add_header(&mut self, entry: &Entry, modified: i64) -> Result<(), Error> {
+        let header = tar_entry::header(entry, modified).map_err(|why| self.refused(why))?;
+        self.builder.add_framing(&header);
+        Ok(())
+    }
+
+    /// Hands the current part over for upload. Waits while the uploads are behind.
+    fn send_part(&mut self, number: usize) -> Result<(), Error> {
+        let part = self.builder.finish(number).map_err(|why| self.refused(why))?;
+        self.parts
+            .blocking_send(part)
+            .map_err(|_| self.refused(SourceError::Canceled))
+    }
+
+    fn refused(&self, why: impl Into<Refusal>) -> Error {
+        self.job.context.targets.refused(why)
+    }
+}
+
+/// Keeps a file that has grown since it was planned within its batch. A file that WAL replay does not extend is copied
+/// completely while the batch has `spare_bytes`.
+fn limit_size(state: &mut FileState, path: &str, planned_bytes: u64, spare_bytes: &mut u64) {
+    if state.bytes <= planned_bytes {
+        return;
+    }
+    let growth = tar_entry::archived_size(state.bytes) - tar_entry::archived_size(planned_bytes);
+    if growth <= *spare_bytes && relation_file::parse(path).is_none() {
+        *spare_bytes -= growth;
+    } else {
+        // The stamp describes the whole file, which this backup does not have.
+        (state.bytes, state.stamp) = (planned_bytes, None);
+    }
+}
