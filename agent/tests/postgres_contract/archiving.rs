@@ -45,7 +45,8 @@ fn base_backup_does_not_wait_for_failing_archiver() {
         let stopped = stopped
             .expect("the backup must not wait for the archiver")
             .unwrap();
-        // Without `backup_label`, a server would treat the copy as consistent and lose the changes after its checkpoint.
+        // Without `backup_label`, a server would treat the copy as consistent and lose the changes after its
+        // checkpoint.
         let start = backup.started().lsn;
         assert!(
             stopped.label.starts_with("START WAL LOCATION: "),

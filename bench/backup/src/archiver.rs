@@ -106,7 +106,7 @@ pub fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Takes a backup as the agent does: copies the data directory into the repository, then waits until its WAL is archived.
+/// Takes a backup as the agent does: copies the files into the repository, then waits until its WAL is archived.
 async fn back_up(repository: &RepositoryConfig, source: &UnmanagedServer, id: String) -> Result<()> {
     let facts = source.facts().await?;
     // An incarnation is the part of a repository that belongs to one cluster name and system identifier.

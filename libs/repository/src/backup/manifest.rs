@@ -55,7 +55,8 @@ impl Manifest {
     ) -> Manifest {
         let is_format_2 = server_version >= FORMAT_2_SINCE;
         let ranges = wal.iter().rev().map(|range| {
-            json!({"Timeline": range.timeline.0, "Start-LSN": range.start.to_string(), "End-LSN": range.stop.to_string()})
+            let (start, stop) = (range.start.to_string(), range.stop.to_string());
+            json!({"Timeline": range.timeline.0, "Start-LSN": start, "End-LSN": stop})
         });
         Manifest {
             version: Some(json!(if is_format_2 { 2 } else { 1 })),

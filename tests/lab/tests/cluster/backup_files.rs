@@ -34,8 +34,10 @@ const LOAD: [&str; 7] = [
     "CHECKPOINT",
 ];
 const IS_CONSISTENT: &str = "SELECT count(*) = 20000 AND sum(balance) = 0 FROM accounts";
-const CONTENT: &str = "SELECT count(*) || ' ' || sum(hashtext(r)) FROM (SELECT a::text FROM accounts a UNION ALL
-    SELECT q::text FROM queue q UNION ALL SELECT h::text FROM history h UNION ALL SELECT p::text FROM passing p) rows (r)";
+const CONTENT: &str =
+    "SELECT count(*) || ' ' || sum(hashtext(r)) FROM (SELECT a::text FROM accounts a UNION ALL
+    SELECT q::text FROM queue q UNION ALL SELECT h::text FROM history h
+    UNION ALL SELECT p::text FROM passing p) rows (r)";
 /// The commands of `docs/repository.md`, for the backup `$1`, the directory `$2` and the tablespace `$3`.
 const EXTRACT: &str = r#"set -eo pipefail; mkdir -p "$2/pg_tblspc/$3"
 for part in "$1"/parts/*; do tail -n +2 "$part" | zstd -d; done | tar -x --skip-old-files -C "$2""#;

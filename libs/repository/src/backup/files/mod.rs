@@ -229,7 +229,7 @@ impl BackupWriter {
         Ok(all)
     }
 
-    /// Adds the copied entries to the file list, and returns the manifest's entries. A file without pieces has vanished.
+    /// Adds the entries to the file list, and returns those of the manifest. A file without pieces has vanished.
     fn record_entries(
         &mut self,
         entries: &[Entry],
