@@ -283,7 +283,7 @@ pub(crate) fn required_role(path: &str) -> (Role, String) {
             | "GetServerAuthorities",
         )
         | ("pgctl.control.v1.Recovery", "GetRecovery")
-        | ("pgctl.archive.v1.Archive", "Status" | "Schedule")
+        | ("pgctl.archive.v1.Archive", "Status" | "Schedule" | "ListBackups")
         | ("pgctl.procedure.v1.Procedures", "List" | "Get" | "Watch" | "PlanRestart")
         | ("pgctl.rollout.v1.Rollout", "GetStatus" | "History")
         | ("pgctl.upgrade.v1.Upgrade", "GetStatus") => Role::Viewer,

@@ -15,7 +15,7 @@
 //! | `cluster_record` | Recording the repositories' IDs in the cluster, and its configuration in them |
 //! | `scheduled_jobs`, `schedule`, `maintenance` | Scheduled jobs, including retention and verification |
 //! | `cluster_view`, `report` | The relevant part of the replicated state; this node's report to the cluster |
-//! | `service` | The gRPC service for `pgctl` |
+//! | `service`, `backup_list` | The gRPC service for `pgctl` |
 //!
 //! Invariants:
 //!
@@ -28,6 +28,7 @@
 //!   exceeded and that is recorded durably, or if the file is invalid and no recovery needs it.
 
 mod backup;
+mod backup_list;
 mod cluster_record;
 mod cluster_view;
 mod compare;

@@ -261,6 +261,7 @@ impl ArchiveRpc for ArchiveService {
             fetch_error: fetch_counters.error,
             running_backup: archive.backups.running().unwrap_or_default(),
             archiving: archiving.ok().and_then(Result::ok),
+            running_drill: Some(archive.drill_lock.try_lock().is_err()),
         }))
     }
 
@@ -286,6 +287,14 @@ impl ArchiveRpc for ArchiveService {
         let reply =
             restore_in_place::handle_request(self.archive.as_ref(), &self.consensus, request.into_inner());
         reply.await.map(Response::new)
+    }
+
+    async fn list_backups(
+        &self,
+        request: Request<proto::archive::ListBackupsRequest>,
+    ) -> Result<Response<proto::archive::BackupList>, Status> {
+        let list = crate::backup_list::handle_request(self.archive()?, request.into_inner()).await;
+        list.map(Response::new)
     }
 
     type DrillStream = ReceiverStream<Result<DrillProgress, Status>>;

@@ -1,10 +1,12 @@
 //! `pgctl backup`: base backups.
 
 pub mod create;
+mod delete;
 mod drill;
 mod expire;
 mod list;
 mod pin;
+mod remote_list;
 pub mod schedule;
 mod verify;
 
@@ -40,7 +42,10 @@ enum Verb {
         after_help = "Examples:\n  pgctl backup create\n  pgctl backup create --incremental\n  pgctl backup create --node n2 -o json"
     )]
     Create(create::Args),
-    /// List the backups in a repository (no agent required)
+    /// List the backups in a repository
+    ///
+    /// Reads the repository directly, so no agent is required. If /etc/pgctl/node.toml is absent or unreadable, or
+    /// names no repository, asks an agent instead, which requires the viewer role. `backup show` does the same.
     #[command(after_help = "Examples:\n  pgctl backup list\n  pgctl backup list --repository far -o json")]
     List {
         #[command(flatten)]
@@ -58,6 +63,17 @@ Examples:
   pgctl backup expire --preview --last 3 --within 14d --monthly 12    # try another policy
   pgctl backup expire --repository far -o json | jq '.[].deleted'")]
     Expire(expire::Args),
+    /// Delete one backup from every repository, without a grace period (no agent required)
+    ///
+    /// Refuses the newest complete backup, the newest backup that passed a restore drill, a pinned backup, and the
+    /// parent of an incremental backup. Also removes the objects of an unfinished backup. Deletes no WAL. If the
+    /// command is interrupted, repeat it.
+    #[command(after_help = "\
+Examples:
+  pgctl backup delete 20261121T074242Z-3f2a --preview    # show the remaining recovery window
+  pgctl backup delete 20261121T074242Z-3f2a
+  pgctl backup delete 20261121T074242Z-3f2a --repository near --yes")]
+    Delete(delete::Args),
     /// Verify hashes, encryption, archives, manifests, page checksums and WAL continuity
     ///
     /// Requires no agent or server. Exits with 1 if any problem remains unrepaired.
@@ -131,14 +147,15 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     match &args.verb {
         Verb::Create(args) => create::run(globals, args).await,
         Verb::Expire(args) => expire::run(globals, args).await,
+        Verb::Delete(args) => delete::run(globals, args).await,
         Verb::Verify(args) => verify::run(globals.output, args).await,
         Verb::Pin(args) => pin::pin(globals.output, args).await,
         Verb::Unpin(args) => pin::unpin(globals.output, args).await,
-        Verb::List { which } => list::list(globals.output, which).await,
+        Verb::List { which } => list::list(globals, which).await,
         Verb::Drill(args) => drill::run(globals, args).await,
         Verb::Schedule {
             verb: ScheduleVerb::Show,
         } => schedule::show(globals).await,
-        Verb::Show { id, which } => list::show(globals.output, which, id).await,
+        Verb::Show { id, which } => list::show(globals, which, id).await,
     }
 }

@@ -141,7 +141,10 @@ fn a_clone_changes_nothing_until_it_takes_over() {
         [Some("production"), Some("staging"), None].map(|id| site.file(id, "old.key"));
     // The staging clone can read production's archive but not change it, even with a file that describes no node.
     let before = site.contents();
-    for arguments in CHANGES.into_iter().chain(["backup pin b", "backup unpin b"]) {
+    for arguments in CHANGES
+        .into_iter()
+        .chain(["backup pin b", "backup unpin b", "backup delete b --yes"])
+    {
         is_refused(&staging, &staging, arguments);
         is_refused(&staging, &workstation, arguments);
     }

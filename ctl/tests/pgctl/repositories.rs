@@ -36,6 +36,25 @@ fn write_dump(paths: [&Path; 2]) {
     });
 }
 
+#[test]
+fn listing_without_a_configuration_file_needs_a_current_agent() {
+    // Like a released agent, the mock reports the cluster's status but cannot list backups.
+    let agent = scripted(Script {
+        cluster: cluster(),
+        ..Script::default()
+    });
+    let too_old = pgctl(&[agent.address], &["backup", "list", "-o", "json"]);
+    assert_eq!(code(&too_old), 1);
+    assert!(err(&too_old).contains("id: agent-too-old"), "{}", err(&too_old));
+    for wrong in [["--cluster", "other"], ["--config", "/nonexistent/node.toml"]] {
+        let output = pgctl(&[agent.address], &[["backup", "list"], wrong].concat());
+        assert_eq!(code(&output), 2, "{}", err(&output));
+    }
+    let unreachable = pgctl(&[unused_address()], &["backup", "list"]);
+    assert_eq!(code(&unreachable), 4);
+    assert!(err(&unreachable).contains("--config"), "{}", err(&unreachable));
+}
+
 /// Follows the procedure in `docs/backup.md`.
 #[test]
 fn emptied_repository_is_reinitialized_and_refilled() {

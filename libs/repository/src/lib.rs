@@ -21,7 +21,7 @@
 //!
 //! Invariants:
 //!
-//! * An object is overwritten only to repair it or to change its encryption key. Only expiration deletes backups and
+//! * An object is overwritten only to repair it or to change its encryption key. Only `retention` deletes backups and
 //!   WAL.
 //! * Content is returned only after its hash was verified.
 //! * An object is reported missing only if the store was reached and is known to be the right one.
@@ -58,6 +58,7 @@ pub use backup::files::{CopiedFiles, CopyOptions, DamagedPage};
 pub use backup::finish_backup::finish_backup;
 pub use backup::manifest::WalRange;
 pub use backup::progress::{Progress, ProgressMeter};
+pub use backup::summary::{BackupList, BackupSummary, list_backups};
 pub use backup::unreliable::{Unreliable, unreliable};
 pub use backup::{BackupIdentity, BackupWriter, BlockReuse};
 pub use cluster_record::{LatestRecord, has_record, latest_record, store_record};
@@ -90,6 +91,9 @@ pub use restore::tablespaces::{
 pub use restore::target_search::{check_commit_after_target, plan_with_wal_search};
 pub use restore::timeline_choice::{Ambiguous, TimelineNote};
 pub use restore::{Destination, RestoreStats, restore, restore_delta, restore_into};
+pub use retention::expiry::single_backup::{
+    DeletionPlan, Obstacle, RunningWork, delete_backup, plan_deletion,
+};
 pub use retention::expiry::{
     AuxiliaryKind, DeferredDeletion, DeletionSummary, ExpiringBackup, ExpiringItem, ExpiryReport,
     deletion_due_times, expire, expire_with_progress,

@@ -258,7 +258,7 @@ fn print(result: &RepositoryExpiry) -> Result<(), Failure> {
     Ok(())
 }
 
-fn format_window(window: &RestoreWindow) -> String {
+pub(super) fn format_window(window: &RestoreWindow) -> String {
     // Show the window's end as a time if that is known, and otherwise as the name of its last WAL segment.
     let to = window.to_ms.map_or_else(|| window.to.clone(), time);
     format!(

@@ -38,7 +38,7 @@ pub async fn has_backup_since(globals: &Globals, since_unix_ms: u64) -> Result<b
     }))
 }
 
-async fn fetch_schedule(globals: &Globals) -> Result<ScheduleReply, Failure> {
+pub(super) async fn fetch_schedule(globals: &Globals) -> Result<ScheduleReply, Failure> {
     let session = globals.session()?;
     let cluster = session.cluster().await?;
     let mut errors = Vec::new();

@@ -18,6 +18,7 @@ pub(super) mod incremental;
 pub(super) mod manifest;
 pub(super) mod part_reader;
 pub(super) mod progress;
+pub(super) mod summary;
 pub(super) mod tar;
 pub(super) mod unreliable;
 pub(super) mod uploads;

@@ -30,6 +30,7 @@ const VIEWER: &[&str] = &[
     "Recovery/GetRecovery",
     "Archive/Status",
     "Archive/Schedule",
+    "Archive/ListBackups",
     "Procedures/List",
     "Procedures/Get",
     "Procedures/Watch",

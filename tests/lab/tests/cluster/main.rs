@@ -10,6 +10,7 @@ mod agents;
 mod archive;
 mod archive_kills;
 mod assessment;
+mod backup_deletion;
 mod backup_files;
 mod bad_data;
 mod bad_input;

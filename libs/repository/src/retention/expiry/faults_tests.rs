@@ -7,6 +7,7 @@
 //! marked backups that are retained after all.
 
 mod races;
+mod single_backup;
 
 use super::*;
 use crate::backup::backup_metadata::{BackupMetadata, backups};

@@ -15,9 +15,11 @@
 //! * WAL deletions are recorded before they happen, so that they never look like gaps.
 //!
 //! This module creates only markers. It deletes only what the policy has expired, obsolete pins, the leftovers of
-//! abandoned backups, and the objects that `auxiliary_objects` selects.
+//! abandoned backups, the objects that `auxiliary_objects` selects, and a backup that an operator names
+//! (`single_backup`).
 
 mod auxiliary_objects;
+pub(crate) mod single_backup;
 mod snapshot;
 mod sweep;
 mod wal;
@@ -173,17 +175,24 @@ async fn expire_until_done(
             progress,
         )
     };
-    let mut outcome = run().await;
-    while let Err(error) = &outcome
-        && error.is_full()
-        && repository.release_ballast_file().await?
-    {
-        outcome = run().await;
-    }
+    let outcome = retry_while_full(repository, run).await;
     if !dry_run {
         repository.refill_ballast().await;
     }
     outcome
+}
+
+/// Repeats `run` while it fails on a full store and a ballast file can be deleted.
+async fn retry_while_full<T, F: Future<Output = Result<T, Error>>>(
+    repository: &Repository,
+    run: impl Fn() -> F,
+) -> Result<T, Error> {
+    loop {
+        match run().await {
+            Err(error) if error.is_full() && repository.release_ballast_file().await? => {}
+            outcome => return outcome,
+        }
+    }
 }
 
 async fn expire_once(
@@ -219,10 +228,7 @@ async fn expire_once(
         return Ok(report);
     }
     // The markers of a run that cannot delete would stay, block pins, and declare stored WAL expired.
-    repository
-        .store
-        .check_may_delete(&incarnation.backup_dir("delete-probe"))
-        .await?;
+    repository.check_may_delete(incarnation).await?;
     // Finish the deletions of interrupted runs, update the marks, and delete the backups that are due.
     let mut sweeper = Sweeper {
         repository,
@@ -234,7 +240,7 @@ async fn expire_once(
         progress: progress.unwrap_or(&|_| {}),
     };
     sweeper
-        .resume_interrupted_deletions(&snapshot, &report.rescued)
+        .resume_interrupted_deletions(&snapshot, &report.going)
         .await?;
     sweeper.mark(&snapshot, &report).await?;
     sweeper.sweep_backups(&snapshot, &report.going).await?;
@@ -246,6 +252,14 @@ async fn expire_once(
     report.deleted = sweeper.deleted;
     report.put_off = sweeper.deferred;
     Ok(report)
+}
+
+impl Repository {
+    /// Fails if the store denies deletions in `incarnation`. Changes nothing.
+    pub async fn check_may_delete(&self, incarnation: &IncarnationKey) -> Result<(), Error> {
+        let unused_key = incarnation.backup_dir("delete-probe");
+        self.store.check_may_delete(&unused_key).await
+    }
 }
 
 /// Returns when each marked backup may be deleted, in Unix milliseconds.

@@ -113,18 +113,19 @@ impl RetentionSnapshot {
     }
 
     fn apply_policy(&self, policy: &RetentionPolicy, now_ms: i64) -> RetentionDecision {
-        decide(
-            policy,
-            &RetentionInput {
-                backups: &self.backups,
-                successors: &self.successors,
-                inventory: &self.inventory,
-                pins: &self.pins,
-                proofs: &self.drill_proofs,
-                running_backups: &self.running_backups,
-                now_ms,
-            },
-        )
+        decide(policy, &self.input(now_ms))
+    }
+
+    pub(super) fn input(&self, now_ms: i64) -> RetentionInput<'_> {
+        RetentionInput {
+            backups: &self.backups,
+            successors: &self.successors,
+            inventory: &self.inventory,
+            pins: &self.pins,
+            proofs: &self.drill_proofs,
+            running_backups: &self.running_backups,
+            now_ms,
+        }
     }
 
     /// Returns the restore windows before and after the decision is executed. Gaps can be anywhere, so this lists all

@@ -28,6 +28,9 @@ const CHECK_TIME_LIMIT: Duration = Duration::from_secs(60);
 /// A deletion that began this long ago counts as abandoned.
 const ABANDONED_DELETION_MS: i64 = 3_600_000;
 
+/// Decides whether a backup may be deleted.
+type MayDelete<'a> = &'a (dyn Fn(&RetentionInput<'_>) -> bool + Sync);
+
 /// The state of one retention run while it marks and deletes objects.
 pub(super) struct Sweeper<'a> {
     pub repository: &'a Repository,
@@ -46,14 +49,16 @@ impl Sweeper<'_> {
     pub(super) async fn resume_interrupted_deletions(
         &mut self,
         snapshot: &RetentionSnapshot,
-        rescued: &[String],
+        expiring: &[ExpiringBackup],
     ) -> Result<(), Error> {
         for (id, begun_ms) in &snapshot.deletions_begun {
             if !snapshot.backups.iter().any(|entry| entry.id == *id) {
                 // The backup's writer may be about to write the metadata. That is safe: the writer then finds the
                 // deletion marker, and deletes the metadata again.
                 self.delete_remains(id).await?;
-            } else if rescued.contains(id) && begun_ms.saturating_add(ABANDONED_DELETION_MS) < self.now_ms {
+            } else if expiring.iter().all(|it| it.backup != *id)
+                && begun_ms.saturating_add(ABANDONED_DELETION_MS) < self.now_ms
+            {
                 self.repository
                     .delete(&self.incarnation.deletion_marker(id))
                     .await?;
@@ -104,16 +109,26 @@ impl Sweeper<'_> {
         expiring: &[ExpiringBackup],
     ) -> Result<(), Error> {
         // Delete the newest first, so that an incremental backup is deleted before its parent.
-        let now_ms = self.now_ms;
+        let (now_ms, policy) = (self.now_ms, self.policy);
         for expiring in expiring.iter().rev().filter(|expiring| expiring.due_ms <= now_ms) {
-            self.sweep(snapshot, expiring).await?;
+            let is_expired = |input: &RetentionInput<'_>| {
+                let expired = decide(policy, input).expired;
+                expired.iter().any(|it| it.backup == expiring.backup)
+            };
+            self.sweep(snapshot, expiring, &is_expired).await?;
         }
         Ok(())
     }
 
     /// Deletes one backup: creates the deletion marker, checks again that the backup is not needed, and then deletes
-    /// the metadata before the content. Defers the deletion if the check objects or takes too long.
-    async fn sweep(&mut self, snapshot: &RetentionSnapshot, expiring: &ExpiringBackup) -> Result<(), Error> {
+    /// the metadata before the content. Defers the deletion if the check objects or takes too long. `may_delete`
+    /// decides about a finished backup, from the repository's current state.
+    pub(super) async fn sweep(
+        &mut self,
+        snapshot: &RetentionSnapshot,
+        expiring: &ExpiringBackup,
+        may_delete: MayDelete<'_>,
+    ) -> Result<(), Error> {
         let (id, marker_key) = (
             &expiring.backup,
             self.incarnation.deletion_marker(&expiring.backup),
@@ -128,7 +143,7 @@ impl Sweeper<'_> {
             .repository
             .create_json(marker_key.clone(), Kind::Mark, id, &tombstone)
             .await?;
-        let keep_reason = self.reason_to_keep(snapshot, expiring).await?;
+        let keep_reason = self.reason_to_keep(snapshot, expiring, may_delete).await?;
         let elapsed = check_started.elapsed();
         let deferred = keep_reason.map(str::to_owned).or_else(|| {
             (elapsed > CHECK_TIME_LIMIT).then(|| {
@@ -160,12 +175,13 @@ impl Sweeper<'_> {
         Ok(())
     }
 
-    /// Returns the reason to keep a backup after all, if any. Evaluates the policy again with the current pins, drill
+    /// Returns the reason to keep a backup after all, if any. Calls `may_delete` with the current pins, drill
     /// results and backups, which may include new incremental backups based on it.
     async fn reason_to_keep(
         &self,
         snapshot: &RetentionSnapshot,
         expiring: &ExpiringBackup,
+        may_delete: MayDelete<'_>,
     ) -> Result<Option<&'static str>, Error> {
         let current = backups(self.repository, self.incarnation).await?;
         if !expiring.finished {
@@ -183,19 +199,12 @@ impl Sweeper<'_> {
             pins(self.repository, self.incarnation).await?,
             drill_proofs(self.repository, self.incarnation).await?,
         );
-        let decision = decide(
-            self.policy,
-            &RetentionInput {
-                backups: &current,
-                successors: &snapshot.successors,
-                inventory: &snapshot.inventory,
-                pins: &pins,
-                proofs: &proofs,
-                running_backups: &snapshot.running_backups,
-                now_ms: self.now_ms,
-            },
-        );
-        let expired = decision.expired.iter().any(|it| it.backup == expiring.backup);
+        let expired = may_delete(&RetentionInput {
+            backups: &current,
+            pins: &pins,
+            proofs: &proofs,
+            ..snapshot.input(self.now_ms)
+        });
         // If a concurrent run has deleted the metadata, the remaining objects must still be deleted.
         let gone = !current.iter().any(|entry| entry.id == expiring.backup);
         Ok((!expired && !gone).then_some("the backup is now pinned or retained by the policy"))
@@ -203,7 +212,7 @@ impl Sweeper<'_> {
 
     /// Deletes the remains of a backup whose metadata is gone: its content, data keys and expired pins, and finally its
     /// markers.
-    async fn delete_remains(&mut self, id: &str) -> Result<(), Error> {
+    pub(super) async fn delete_remains(&mut self, id: &str) -> Result<(), Error> {
         let mut keys = Vec::new();
         for listed in self.repository.list(&self.incarnation.backup_dir(id)).await? {
             // If metadata has appeared meanwhile, its writer deletes it again.
@@ -213,7 +222,8 @@ impl Sweeper<'_> {
             }
         }
         for listed in self.repository.list(&self.incarnation.keys()).await? {
-            if is_key_of(&listed.key, id) {
+            // A client can choose the ID "wal", whose data keys are named like those of the WAL.
+            if id != "wal" && is_key_of(&listed.key, id) {
                 keys.push(listed.key);
             }
         }

@@ -1,0 +1,220 @@
+//! `pgctl backup delete`: deletes one backup. Every repository is checked before any is changed.
+
+use super::expire::format_window;
+use super::schedule;
+use crate::commands::wal::status::fetch_archive_status;
+use crate::failure::Failure;
+use crate::globals::Globals;
+use crate::output::{self, Format, bytes};
+use crate::repositories::{OpenedRepository, RepositoryArgs, repository_failure};
+use crate::request_error::RequestError;
+use crate::wall_time::now_ms;
+use repository::{DeletionPlan, Obstacle, RunningWork, delete_backup, foreign_owner, plan_deletion};
+use serde::Serialize;
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Backup ID, as shown by `pgctl backup list`
+    #[arg(value_name = "BACKUP")]
+    id: String,
+    /// Check the deletion and show the remaining recovery window, without changing anything
+    #[arg(long)]
+    preview: bool,
+    /// Do not prompt for confirmation
+    #[arg(long, short = 'y')]
+    yes: bool,
+    #[command(flatten)]
+    which: RepositoryArgs,
+}
+
+#[derive(Serialize)]
+struct Deletion<'a> {
+    repository: &'a str,
+    backup: &'a str,
+    preview: bool,
+    #[serde(flatten)]
+    plan: DeletionPlan,
+    #[serde(skip)]
+    opened: &'a OpenedRepository,
+}
+
+pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
+    let id = args.id.as_str();
+    let repositories = match args.preview {
+        true => args.which.open_each().await?,
+        false => args.which.open_each_to_change().await?,
+    };
+    let running = running_work(globals, &repositories).await?;
+    if !running.is_complete {
+        eprintln!(
+            "warning: could not ask every agent of the cluster for running backups, drills and restores"
+        );
+    }
+    let mut deletions = Vec::new();
+    for opened in &repositories {
+        let (repository, name) = (&opened.repository, opened.config.name.as_str());
+        let planning = plan_deletion(repository, &opened.incarnation_key, id, &running, now_ms());
+        if let Some(plan) = Box::pin(planning).await.map_err(repository_failure)? {
+            deletions.push(Deletion {
+                repository: name,
+                backup: id,
+                preview: args.preview,
+                plan: plan.map_err(|obstacle| refusal(id, name, &obstacle))?,
+                opened,
+            });
+        }
+    }
+    if deletions.is_empty() {
+        let message = format!("backup \"{id}\" does not exist: see `pgctl backup list`");
+        return Err(Failure::refused("no-such-backup", message));
+    }
+    if !args.preview {
+        Box::pin(execute(globals, args, &repositories, &deletions)).await?;
+    }
+    if globals.output == Format::Json {
+        return output::json(&deletions);
+    }
+    let verb = if args.preview { "would delete" } else { "deleted" };
+    let mut lines = deletions.iter().flat_map(|deletion| describe(deletion, verb));
+    lines.try_for_each(output::one_line)
+}
+
+/// Asks for confirmation, and deletes the backup from one repository after another.
+async fn execute(
+    globals: &Globals,
+    args: &Args,
+    repositories: &[OpenedRepository],
+    deletions: &[Deletion<'_>],
+) -> Result<(), Failure> {
+    for Deletion { opened, .. } in deletions {
+        let permitted = opened.repository.check_may_delete(&opened.incarnation_key).await;
+        permitted.map_err(repository_failure)?;
+    }
+    if !args.yes {
+        for line in deletions.iter().flat_map(|it| describe(it, "will delete")) {
+            eprintln!("{}", output::escape_control(&line));
+        }
+    }
+    output::confirm(&format!("Permanently delete backup \"{}\"?", args.id), args.yes)?;
+    // The confirmation can take any time.
+    let running = running_work(globals, repositories).await?;
+    for (index, deletion) in deletions.iter().enumerate() {
+        let (repository, key) = (&deletion.opened.repository, &deletion.opened.incarnation_key);
+        let failure = match delete_backup(repository, key, &args.id, &running, now_ms()).await {
+            Ok(Ok(())) => continue,
+            Ok(Err(obstacle)) => refusal(&args.id, deletion.repository, &obstacle),
+            Err(error) => Failure::Refused {
+                id: "repository".to_owned(),
+                message: format!("could not delete backup \"{}\": {error}", args.id),
+                hint: "Fix the cause, then repeat the command.".to_owned(),
+            },
+        };
+        for done in &deletions[..index] {
+            eprintln!("deleted the backup from repository \"{}\"", done.repository);
+        }
+        return Err(failure);
+    }
+    Ok(())
+}
+
+fn describe(deletion: &Deletion<'_>, verb: &str) -> Vec<String> {
+    let plan = &deletion.plan;
+    let kind = if plan.finished {
+        "backup"
+    } else {
+        "unfinished backup"
+    };
+    let mut lines = vec![format!(
+        "repository {}: {verb} {kind} {}, {}",
+        deletion.repository,
+        deletion.backup,
+        bytes(plan.stored_bytes)
+    )];
+    for (when, windows) in [("before", &plan.before), ("after", &plan.after)] {
+        let none = windows.is_empty().then(|| "none".to_owned());
+        let texts = windows.iter().map(format_window).chain(none);
+        lines.extend(texts.map(|text| format!("  recovery window {when} deletion: {text}")));
+    }
+    lines
+}
+
+fn refusal(backup: &str, repository: &str, obstacle: &Obstacle) -> Failure {
+    let (id, hint) = match obstacle {
+        Obstacle::Held => (
+            "backup-pinned",
+            "Remove the hold with \"pgctl backup unpin --hold\".",
+        ),
+        Obstacle::Pinned => ("backup-pinned", "Remove the pin with \"pgctl backup unpin\"."),
+        Obstacle::Dependents(_) => (
+            "backup-has-dependents",
+            "Delete those backups first, in that order.",
+        ),
+        Obstacle::Newest => (
+            "backup-is-newest",
+            "Take a full backup with \"pgctl backup create\" first.",
+        ),
+        Obstacle::NewestProven => (
+            "backup-is-newest",
+            "Test a newer backup with \"pgctl backup drill\" first.",
+        ),
+        Obstacle::Running => (
+            "backup-under-way",
+            "Repeat the command when no backup is running and every agent responds.",
+        ),
+        Obstacle::Changed(_) => ("backup-changed", "Repeat the command."),
+    };
+    Failure::Refused {
+        id: id.to_owned(),
+        message: format!("cannot delete backup \"{backup}\" from repository \"{repository}\": {obstacle}"),
+        hint: hint.to_owned(),
+    }
+}
+
+/// Asks the agents for running backups. Fails during an in-place restore or a drill, which may read any backup. Agents
+/// that do not respond, or that belong to another cluster, make the result incomplete.
+async fn running_work(globals: &Globals, repositories: &[OpenedRepository]) -> Result<RunningWork, Failure> {
+    let session = globals.session()?;
+    let Ok(cluster) = session.cluster().await else {
+        return Ok(RunningWork::default());
+    };
+    for opened in repositories {
+        let (key, ids) = (&opened.incarnation_key, std::slice::from_ref(&cluster.cluster_id));
+        let other_owner = foreign_owner(&opened.repository, key, ids).await;
+        if key.cluster() != cluster.name || other_owner.map_err(repository_failure)?.is_some() {
+            return Ok(RunningWork::default());
+        }
+    }
+    let busy = |id: &str, work: String| Failure::Refused {
+        id: id.to_owned(),
+        message: format!("cannot delete a backup during {work}"),
+        hint: "Repeat the command afterward.".to_owned(),
+    };
+    if !cluster.restore.is_empty() {
+        return Err(busy("restore-under-way", "an in-place restore".to_owned()));
+    }
+    let drill = |node: &str| busy("drill-under-way", format!("the restore drill on node \"{node}\""));
+    let schedule = schedule::fetch_schedule(globals).await;
+    let mut running = RunningWork {
+        backups: Vec::new(),
+        is_complete: schedule.is_ok(),
+    };
+    for work in schedule.into_iter().flat_map(|reply| reply.work) {
+        match (work.kind.as_str(), work.running) {
+            ("backup", Some(job)) => running.backups.push(job.id),
+            ("drill", Some(job)) => return Err(drill(&job.node)),
+            _ => {}
+        }
+    }
+    // Only its own agent knows of a manual backup or drill.
+    for member in cluster.members.iter().filter(|member| member.kind != "witness") {
+        match fetch_archive_status(&session, &member.peer).await {
+            Ok(status) if status.running_drill == Some(true) => return Err(drill(&member.name)),
+            Ok(status) if status.running_backup.is_empty() => {}
+            Ok(status) => running.backups.push(status.running_backup),
+            // The node has no repository.
+            Err(RequestError::Status(status)) if status.code() == tonic::Code::FailedPrecondition => {}
+            Err(_) => running.is_complete = false,
+        }
+    }
+    Ok(running)
+}

@@ -1,0 +1,205 @@
+//! Deletes one backup that an operator names, with the markers and the order of steps of an expiration.
+//!
+//! The operator overrides the retention policy, but not the backups that every policy keeps. In particular, the newest
+//! complete backup stays. Concurrent deletions and expirations therefore cannot together remove every backup, and the
+//! cluster's record of its last backup stays true. No WAL is deleted, so the other backups keep all of theirs.
+
+use super::snapshot::RetentionSnapshot;
+use super::sweep::Sweeper;
+use super::{DeletionSummary, ExpiringBackup, retry_while_full};
+use crate::backup::backup_metadata::{chain, complete_backups};
+use crate::error::Error;
+use crate::format::layout::IncarnationKey;
+use crate::repository::Repository;
+use crate::retention::{
+    ExpiredBackup, KeepReason, RestoreWindow, RetentionDecision, RetentionInput, RetentionPolicy, decide,
+};
+use serde::Serialize;
+
+/// The backups that the cluster's agents report as running.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RunningWork {
+    pub backups: Vec<String>,
+    /// Whether every data node's agent has answered.
+    pub is_complete: bool,
+}
+
+/// The reason why a backup must not be deleted.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Obstacle {
+    #[error("the backup is on legal hold")]
+    Held,
+    #[error("the backup is pinned")]
+    Pinned,
+    /// The dependent backups, in the order in which they can be deleted.
+    #[error("incremental backups depend on the backup: {}", .0.join(", "))]
+    Dependents(Vec<String>),
+    #[error("no newer complete backup can replace the backup")]
+    Newest,
+    #[error("no newer backup has passed a restore drill")]
+    NewestProven,
+    #[error("the backup may still be running")]
+    Running,
+    /// The final check, after the deletion was announced, has failed.
+    #[error("{0}")]
+    Changed(String),
+}
+
+/// The effect of deleting a backup. The field names are part of the public JSON output.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct DeletionPlan {
+    /// False for the objects of an unfinished or partly deleted backup.
+    pub finished: bool,
+    pub stored_bytes: u64,
+    /// The time ranges that can be restored before and after the deletion.
+    pub before: Vec<RestoreWindow>,
+    pub after: Vec<RestoreWindow>,
+}
+
+/// Checks whether backup `id` may be deleted, without changing anything. Returns `None` if the repository has no object
+/// of that backup.
+///
+/// # Errors
+/// Fails if the store is unavailable or backup metadata is damaged.
+pub async fn plan_deletion(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    id: &str,
+    running: &RunningWork,
+    now_ms: i64,
+) -> Result<Option<Result<DeletionPlan, Obstacle>>, Error> {
+    let policy = RetentionPolicy::default();
+    let (snapshot, _) =
+        RetentionSnapshot::evaluate(repository, incarnation, &running.backups, &policy, now_ms).await?;
+    let target = match select(&snapshot, id, running, now_ms) {
+        None => return Ok(None),
+        Some(Err(obstacle)) => return Ok(Some(Err(obstacle))),
+        Some(Ok(target)) => target,
+    };
+    let decision = RetentionDecision {
+        expired: vec![ExpiredBackup {
+            backup: target.backup,
+            stored_bytes: target.stored_bytes,
+        }],
+        ..RetentionDecision::default()
+    };
+    let (before, after) = snapshot.windows(repository, incarnation, &decision).await?;
+    Ok(Some(Ok(DeletionPlan {
+        finished: target.finished,
+        stored_bytes: target.stored_bytes,
+        before,
+        after,
+    })))
+}
+
+/// Deletes backup `id`, unless an obstacle exists by now. Succeeds if the backup is already gone.
+///
+/// # Errors
+/// Fails if the store is unavailable or denies deletions, or if backup metadata is damaged. The backup is then either
+/// intact or no longer listed. In the second case, the next deletion or expiration removes its remaining objects.
+pub async fn delete_backup(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    id: &str,
+    running: &RunningWork,
+    now_ms: i64,
+) -> Result<Result<(), Obstacle>, Error> {
+    let run = || delete_once(repository, incarnation, id, running, now_ms);
+    let outcome = retry_while_full(repository, run).await;
+    repository.refill_ballast().await;
+    outcome
+}
+
+async fn delete_once(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    id: &str,
+    running: &RunningWork,
+    now_ms: i64,
+) -> Result<Result<(), Obstacle>, Error> {
+    let policy = RetentionPolicy::default();
+    let (snapshot, _) =
+        RetentionSnapshot::evaluate(repository, incarnation, &running.backups, &policy, now_ms).await?;
+    let target = match select(&snapshot, id, running, now_ms) {
+        None => return Ok(Ok(())),
+        Some(Err(obstacle)) => return Ok(Err(obstacle)),
+        Some(Ok(target)) => target,
+    };
+    // A marker that cannot be removed would block pins.
+    repository.check_may_delete(incarnation).await?;
+    let mut sweeper = Sweeper {
+        repository,
+        incarnation,
+        policy: &policy,
+        now_ms,
+        deleted: DeletionSummary::default(),
+        deferred: Vec::new(),
+        progress: &|_| {},
+    };
+    let may_delete = |input: &RetentionInput<'_>| obstacle(input, id).is_none();
+    sweeper.sweep(&snapshot, &target, &may_delete).await?;
+    let deferred = sweeper.deferred.pop();
+    Ok(deferred.map_or(Ok(()), |it| Err(Obstacle::Changed(it.why))))
+}
+
+/// Finds backup `id` among the finished, unfinished and partly deleted ones, and checks that it may be deleted.
+fn select(
+    snapshot: &RetentionSnapshot,
+    id: &str,
+    running: &RunningWork,
+    now_ms: i64,
+) -> Option<Result<ExpiringBackup, Obstacle>> {
+    let target = |finished, stored_bytes| ExpiringBackup {
+        backup: id.to_owned(),
+        finished,
+        stored_bytes,
+        marked_ms: None,
+        due_ms: now_ms,
+    };
+    if let Some(entry) = snapshot.backups.iter().find(|entry| entry.id == id) {
+        return Some(obstacle(&snapshot.input(now_ms), id).map_or(Ok(target(true, entry.stored_bytes)), Err));
+    }
+    let stored_bytes = snapshot.unfinished.get(id).map(|it| it.stored_bytes);
+    if snapshot.deletions_begun.contains_key(id) {
+        return Some(Ok(target(false, stored_bytes.unwrap_or(0))));
+    }
+    let stored_bytes = stored_bytes?;
+    // Any running backup can be about to resume this one.
+    let is_idle = running.is_complete && running.backups.is_empty();
+    let is_abandoned = snapshot.abandoned(now_ms).any(|(other, _)| other == id);
+    Some(match is_idle || is_abandoned {
+        true => Ok(target(false, stored_bytes)),
+        false => Err(Obstacle::Running),
+    })
+}
+
+/// Returns the most lasting reason to keep the finished backup `id`.
+fn obstacle(input: &RetentionInput<'_>, id: &str) -> Option<Obstacle> {
+    // A policy without rules keeps only what every policy keeps.
+    let kept = decide(&RetentionPolicy::default(), input).kept;
+    let reasons = kept.iter().filter(|it| it.backup == id);
+    let reasons: Vec<&KeepReason> = reasons.flat_map(|it| &it.reasons).collect();
+    let dependents = input.backups.iter().rev().filter(|entry| {
+        let has_as_ancestor =
+            || chain(input.backups, &entry.id).is_some_and(|all| all.iter().any(|it| it.id == id));
+        entry.id != id && (entry.parent.as_deref() == Some(id) || has_as_ancestor())
+    });
+    let dependents: Vec<String> = dependents.map(|entry| entry.id.clone()).collect();
+    // A backup whose WAL arrives during its deletion must not become the one that a concurrent expiration relies on.
+    let ended_ms = input.backups.iter().find(|entry| entry.id == id)?.ended_ms;
+    let complete = complete_backups(input.backups, input.inventory);
+    let is_superseded = complete.iter().any(|entry| entry.ended_ms > ended_ms);
+    if reasons.contains(&&KeepReason::Held) {
+        return Some(Obstacle::Held);
+    }
+    if !dependents.is_empty() {
+        return Some(Obstacle::Dependents(dependents));
+    }
+    reasons.into_iter().find_map(|reason| match reason {
+        KeepReason::WaitingForWal if is_superseded => None,
+        KeepReason::Pinned(_) => Some(Obstacle::Pinned),
+        KeepReason::NewestProven => Some(Obstacle::NewestProven),
+        KeepReason::UnderWay => Some(Obstacle::Running),
+        _ => Some(Obstacle::Newest),
+    })
+}
