@@ -107,7 +107,7 @@ fn main() -> ExitCode {
 }
 
 fn push(socket: &Path, path: &str) -> u8 {
-    match send_request(socket, &format!("push {path}"), REPLY_TIMEOUT) {
+    match send_request(socket, &format!("push {path}"), None, REPLY_TIMEOUT) {
         Ok((reply, _)) if reply == "ok" => 0,
         Ok((reply, _)) => {
             log_error(&format!("could not archive file \"{path}\": {reply}"));
@@ -138,9 +138,17 @@ fn get(socket: &Path, request: &str, path: &Path, timeout: Duration, error_code:
 
 /// Fetches a file into `path`. Returns `false` if it does not exist.
 fn fetch(socket: &Path, request: &str, path: &Path, timeout: Duration) -> Result<bool, RequestError> {
-    let (reply, mut rest) = send_request(socket, request, timeout)?;
+    let (reply, mut rest) = send_request(socket, request, Some(path), timeout)?;
     if reply == "absent" {
         return Ok(false);
+    }
+    // The agent has put a prefetched file in place.
+    if reply.starts_with("linked ")
+        && path
+            .metadata()
+            .is_ok_and(|file| reply == format!("linked {}", file.len()))
+    {
+        return Ok(true);
     }
     let length = reply
         .strip_prefix("content ")
@@ -168,10 +176,12 @@ fn fetch(socket: &Path, request: &str, path: &Path, timeout: Duration) -> Result
     copied.map(|()| true)
 }
 
-/// Sends a request. Returns the first line of the reply, and a reader for the rest.
+/// Sends a request, with the destination of a fetch in a second line. Returns the first line of the reply, and a reader
+/// for the rest.
 fn send_request(
     socket: &Path,
     request: &str,
+    into: Option<&Path>,
     timeout: Duration,
 ) -> Result<(String, BufReader<UnixStream>), RequestError> {
     if request.contains('\n') {
@@ -185,8 +195,14 @@ fn send_request(
     let mut stream = UnixStream::connect(socket).map_err(io_error)?;
     stream.set_read_timeout(Some(timeout)).map_err(io_error)?;
     stream.set_write_timeout(Some(timeout)).map_err(io_error)?;
+    let into = into.and_then(|path| std::path::absolute(path).ok());
+    let into = into
+        .as_deref()
+        .and_then(Path::to_str)
+        .filter(|path| !path.contains('\n'));
+    let second_line = into.map(|path| format!("into {path}\n")).unwrap_or_default();
     stream
-        .write_all(format!("{request}\n").as_bytes())
+        .write_all(format!("{request}\n{second_line}").as_bytes())
         .map_err(io_error)?;
     let mut rest = BufReader::with_capacity(64 << 10, stream);
     let mut reply = String::new();

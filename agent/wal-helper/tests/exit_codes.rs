@@ -66,12 +66,13 @@ type Case = (&'static [u8], i32, i32, Option<&'static [u8]>);
 
 #[test]
 fn get_reports_absent_only_if_agent_does() {
-    let cases: [Case; 6] = [
+    let cases: [Case; 7] = [
         (b"content 5\nhello", 0, 0, Some(b"hello")),
         (b"absent\n", 1, 1, None),
         (b"repository near: no answer\n", 200, 1, None),
         (b"content 6\nhello", 200, 1, None),
         (b"content x\nhello", 200, 1, None),
+        (b"linked 5\n", 200, 1, None),
         (b"", 200, 1, None),
     ];
     for (reply, code, streaming, content) in cases {
@@ -99,6 +100,27 @@ fn get_reports_absent_only_if_agent_does() {
                 "no temporary file may be left behind"
             );
         }
+    }
+}
+
+#[test]
+fn get_accepts_a_linked_file_only_with_the_stated_size() {
+    for (reply, code) in [("linked 5\n", 0), ("linked 6\n", 200)] {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let listener = UnixListener::bind(dir.path().join("s")).expect("a socket");
+        let mut helper = Command::new(env!("CARGO_BIN_EXE_pgctl-wal"))
+            .current_dir(dir.path())
+            .args(["s", "get", "000000010000000000000001", "RECOVERYXLOG"])
+            .spawn()
+            .expect("pgctl-wal can be run");
+        let (stream, _) = listener.accept().expect("the helper connects");
+        let second_line = BufReader::new(&stream).lines().nth(1);
+        let second_line = second_line.expect("a second line").expect("a readable request");
+        let into = Path::new(second_line.strip_prefix("into ").expect("a destination"));
+        assert!(into.is_absolute());
+        std::fs::write(into, "hello").expect("the file is written");
+        (&stream).write_all(reply.as_bytes()).expect("the reply is sent");
+        assert_eq!(helper.wait().expect("the helper exits").code(), Some(code));
     }
 }
 

@@ -81,6 +81,7 @@ pub use owner::{Owner, claim, foreign_owner, owner, take_over};
 pub use repository::Repository;
 pub use restore::delta_restore::is_interrupted;
 pub use restore::recovery::{ForkSegment, RecoveryPlan};
+pub use restore::recovery_reader::{RecoveryFile, RecoveryReader};
 pub use restore::recovery_setup::RecoverySetup;
 pub use restore::restore_estimate::{DrillSpeed, EstimatedTimes, RestoreEstimate, latest_drill_speed};
 pub use restore::restore_plan::{PlanError, RecoveryTarget, RestorePlan, RestoreRequest, plan};
@@ -117,7 +118,7 @@ pub use wal::discarded_wal::{DiscardedWal, discarded_wal_records, record_discard
 pub use wal::inventory::{Inventory, SegmentRange, WalGap, inventory};
 pub use wal::listing::{GapSearch, inventory_for, inventory_for_all, inventory_from};
 pub use wal::page_header::{SegmentHeader, check_segment, has_pages_of};
-pub use wal::read_ahead::ReadAhead;
+pub use wal::read_ahead::{Fetch, FetchOutcome, ReadAhead, read_ahead_depth};
 pub use wal::wal_check::{WalDamage, WalFault};
 pub use wal::wal_name::{Segment, WalName};
 pub use wal::wal_scan::{first_commit_after, last_record_in};

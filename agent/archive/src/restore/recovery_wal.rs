@@ -1,8 +1,8 @@
 //! Serves WAL to this node's server during an in-place restore (point-in-time recovery of the running cluster).
 //!
 //! The server requests one file at a time. `RecoveryWalSource::fetch` reads it from the repository that the recovery
-//! plan names, or else from the old data directory, and prefetches the following segments. The pattern of requests also
-//! shows when the server has run out of WAL before its target, which `report_unreached_target` reports.
+//! plan names, through a `RecoveryReader`, or else from the old data directory. The pattern of requests also shows when
+//! the server has run out of WAL before its target, which `report_unreached_target` reports.
 //!
 //! The restored server archives nothing meanwhile, because its WAL is not yet part of the cluster's history.
 
@@ -12,18 +12,13 @@ use crate::restore::error::RestoreError;
 use agent_core::cluster::{Command, RestoreCommand, RestorePhase};
 use agent_ports::wall_time::stamp;
 use agent_ports::{ActiveRecoveryPlan, Consensus};
-use futures::future::{BoxFuture, FutureExt, Shared};
-use repository::{Error, IncarnationKey, RecoveryPlan, Segment, WalFileContent, WalName};
-use std::collections::BTreeMap;
+use repository::{Error, IncarnationKey, RecoveryFile, RecoveryReader, Segment, WalFileContent, WalName};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-/// The maximum size of the prefetched WAL. At least one segment is prefetched regardless.
-const MAX_PREFETCH_BYTES: u64 = 64 << 20;
-const MAX_PREFETCH_SEGMENTS: u64 = 4;
-/// How long a prefetched segment is kept if it is not requested.
-const CACHE_TTL: Duration = Duration::from_secs(30);
+/// The disk space, or else the memory, for segments that the server has not requested yet.
+const READ_AHEAD_BYTES: u64 = 64 << 20;
 /// How often to check whether the WAL ended before the target, and how many consecutive checks must agree.
 const END_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const END_CONFIRMATIONS: u32 = 3;
@@ -31,10 +26,8 @@ const END_CONFIRMATIONS: u32 = 3;
 const REPEATS_AT_END: u32 = 5;
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The file's content, or `None` if recovery may treat it as nonexistent.
-type FetchResult = Result<Option<Arc<Vec<u8>>>, Arc<Error>>;
-/// A prefetch, running or finished, that several tasks can await.
-type PendingFetch = Shared<BoxFuture<'static, FetchResult>>;
+/// The file, or `None` if recovery may treat it as nonexistent.
+type FetchResult = Result<Option<Arc<RecoveryFile>>, Error>;
 
 /// Holds the recovery plan while an in-place restore runs on this node.
 pub(crate) struct RecoveryWalSource {
@@ -45,13 +38,11 @@ pub(crate) struct RecoveryWalSource {
 
 /// The state of the recovery that is running on this node.
 struct ActiveRecovery {
-    plan: RecoveryPlan,
+    reader: RecoveryReader,
     /// The WAL directory of the old data directory, which the restore has set aside.
     aside_wal: Option<PathBuf>,
     /// The round of the restore. Each new recovery target starts a new round.
     round: u32,
-    /// The running and finished prefetches, by file name.
-    prefetches: Mutex<BTreeMap<String, PendingFetch>>,
     progress: Mutex<ReplayProgress>,
 }
 
@@ -87,10 +78,6 @@ impl ActiveRecovery {
     fn lock_progress(&self) -> MutexGuard<'_, ReplayProgress> {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
-
-    fn lock_prefetches(&self) -> MutexGuard<'_, BTreeMap<String, PendingFetch>> {
-        self.prefetches.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl RecoveryWalSource {
@@ -107,10 +94,13 @@ impl RecoveryWalSource {
         let active = match plan {
             None => None,
             Some(new_plan) => Some(Arc::new(ActiveRecovery {
-                plan: serde_json::from_str(&new_plan.recovery_plan).map_err(RestoreError::DecodePlan)?,
+                reader: RecoveryReader::new(
+                    serde_json::from_str(&new_plan.recovery_plan).map_err(RestoreError::DecodePlan)?,
+                    &self.data_dir,
+                    READ_AHEAD_BYTES,
+                ),
                 aside_wal: new_plan.aside_wal,
                 round: new_plan.round,
-                prefetches: Mutex::default(),
                 progress: Mutex::default(),
             })),
         };
@@ -136,29 +126,13 @@ impl RecoveryWalSource {
     /// Fetches a file for the restored server. Returns `None` if no restore is active.
     pub(crate) async fn fetch(&self, name: WalName) -> Option<FetchResult> {
         let active = self.active()?;
-        let prefetched = active.lock_prefetches().remove(&name.to_string());
-        let prefetched = match prefetched {
-            Some(pending) => pending.await.ok().flatten(),
-            None => None,
-        };
-        // A failed or empty prefetch may be outdated, so fetch again.
-        let fetched = match prefetched {
-            Some(content) => Ok(Some(content)),
-            None => fetch_by_plan(&self.repository_set, &active, name).await,
-        };
-        let fetched = match fetched {
-            Ok(Some(content)) => self.validate(&active, name, content).await,
-            missing_or_error => missing_or_error,
-        };
+        let fetched = Box::pin(fetch_by_plan(&self.repository_set, &active, name)).await;
         if let WalName::Segment(segment) = name {
-            // Track how far the server has replayed, and prefetch what it will request next.
+            // Track how far the server has replayed.
             match &fetched {
-                Ok(Some(_)) => {
-                    active.lock_progress().record_served(segment);
-                    self.prefetch(&active, segment);
-                }
+                Ok(Some(_)) => active.lock_progress().record_served(segment),
                 // The server has asked for a segment beyond the end of the planned WAL.
-                Ok(None) if active.plan.ends_before(segment) => active.lock_progress().ended = true,
+                Ok(None) if active.reader.plan().ends_before(segment) => active.lock_progress().ended = true,
                 // An error or any other missing segment says nothing about the end.
                 _ => {}
             }
@@ -167,51 +141,6 @@ impl RecoveryWalSource {
             tracing::warn!(file = %name, %error, "could not fetch WAL file; the restored server is waiting");
         }
         Some(fetched)
-    }
-
-    /// Rejects a segment that would create a tablespace in a forbidden location. This runs when the server requests the
-    /// segment, not at prefetch, because earlier WAL can change the result.
-    async fn validate(&self, active: &ActiveRecovery, name: WalName, content: Arc<Vec<u8>>) -> FetchResult {
-        if let WalName::Segment(segment) = name {
-            let opened = open_planned_repository(&self.repository_set, active).await?;
-            active
-                .plan
-                .validate_segment(&opened.plain, segment, &content, &self.data_dir)
-                .await?;
-        }
-        Ok(Some(content))
-    }
-
-    /// Starts fetching the segments after `segment`, and drops all other prefetches.
-    fn prefetch(&self, active: &Arc<ActiveRecovery>, segment: Segment) {
-        let count = (MAX_PREFETCH_BYTES / active.plan.segment_bytes.max(1)).clamp(1, MAX_PREFETCH_SEGMENTS);
-        let next = active
-            .plan
-            .next_segments(segment, usize::try_from(count).unwrap_or(1));
-        let mut prefetches = active.lock_prefetches();
-        prefetches.retain(|name, _| next.iter().any(|next| next.to_string() == *name));
-        for segment in next {
-            let key = segment.to_string();
-            if prefetches.contains_key(&key) {
-                continue;
-            }
-            let (repository_set, recovery) = (Arc::clone(&self.repository_set), Arc::clone(active));
-            let task = tokio::spawn(async move {
-                fetch_by_plan(&repository_set, &recovery, WalName::Segment(segment)).await
-            });
-            // If the task was aborted, the segment is fetched again on request.
-            let pending = async move { task.await.unwrap_or(Ok(None)) }.boxed().shared();
-            prefetches.insert(key.clone(), pending.clone());
-            // Evict the segment if the server has not requested it within `CACHE_TTL`.
-            let recovery = Arc::downgrade(active);
-            tokio::spawn(async move {
-                drop(pending.await);
-                tokio::time::sleep(CACHE_TTL).await;
-                if let Some(active) = recovery.upgrade() {
-                    active.lock_prefetches().remove(&key);
-                }
-            });
-        }
     }
 }
 
@@ -264,7 +193,7 @@ pub(crate) async fn report_unreached_target(archive: Weak<Archive>, consensus: A
     }
 }
 
-/// Fetches a file according to the plan, without validating its records.
+/// Fetches and validates a file according to the plan.
 async fn fetch_by_plan(
     repository_set: &RepositorySet,
     active: &ActiveRecovery,
@@ -272,19 +201,25 @@ async fn fetch_by_plan(
 ) -> FetchResult {
     let opened = open_planned_repository(repository_set, active).await?;
     // `plain` is the repository handle for everything except writing WAL.
-    let fetched = match active.plan.fetch(&opened.plain, name).await? {
-        Some(fetched) => Some(fetched.content),
-        None => read_set_aside_wal(active, name).await,
-    };
-    Ok(fetched.map(Arc::new))
+    if let Some(file) = active.reader.serve(&opened.plain, name).await? {
+        return Ok(Some(file));
+    }
+    match read_set_aside_wal(active, name).await {
+        Some(content) => active
+            .reader
+            .serve_content(&opened.plain, name, content)
+            .await
+            .map(Some),
+        None => Ok(None),
+    }
 }
 
 /// Returns the repository that the restore was planned with.
 async fn open_planned_repository(
     repository_set: &RepositorySet,
     active: &ActiveRecovery,
-) -> Result<OpenRepository, Arc<Error>> {
-    let plan = &active.plan;
+) -> Result<OpenRepository, Error> {
+    let plan = active.reader.plan();
     // A repository files the cluster's data under its name and system identifier (its incarnation).
     let incarnation = IncarnationKey::from_parts(&plan.cluster, &plan.incarnation);
     let (usable, last_error) = repository_set.usable(&incarnation).await;
@@ -293,18 +228,18 @@ async fn open_planned_repository(
         .find(|opened| opened.plain.id() == plan.repository_id);
     match (matching, last_error) {
         (Some(opened), _) => Ok(opened),
-        (None, Some(last_error)) => Err(Arc::new(last_error)),
-        (None, None) => Err(Arc::new(Error::WrongRepository {
+        (None, Some(last_error)) => Err(last_error),
+        (None, None) => Err(Error::WrongRepository {
             repository: plan.repository_id.clone(),
             why: "the repository in the restore plan is no longer configured".to_owned(),
-        })),
+        }),
     }
 }
 
 /// Reads a WAL file from the old data directory, which the restore has set aside. The last WAL before the cluster
 /// stopped may not have been archived.
 async fn read_set_aside_wal(active: &ActiveRecovery, name: WalName) -> Option<Vec<u8>> {
-    let plan = &active.plan;
+    let plan = active.reader.plan();
     let may_serve = match name {
         // Only continue the plan's last timeline past the end of the archive (`reach`). Earlier segments must come from
         // the repository, and nothing may be served beyond a gap (`hole_beyond`).

@@ -4,8 +4,8 @@
 //! a short-lived cache. A standby's request is answered from the cache, or fails so that the standby tries streaming
 //! and asks again. Only a standby that is catching up, and a rewind, wait for a fetch.
 //!
-//! The entry points are `fetch_for_standby` and `fetch_for_rewind`. Both use `start_fetch`, which runs `fetch` in a
-//! background task and caches its result.
+//! The entry points are `fetch_for_standby` and `fetch_for_rewind`. Both use `start_fetch`, which runs `fetch`
+//! through a `ReadAhead`. Nothing is written to `pg_wal` in advance, because a standby usually streams instead.
 //!
 //! Invariant: WAL past a fork, the point where the cluster left a timeline, is never served.
 
@@ -21,20 +21,17 @@ use agent_core::units::HumanDuration;
 use agent_ports::BackupSource;
 use agent_ports::wall_time::stamp;
 use futures::StreamExt;
-use futures::future::{BoxFuture, FutureExt, Shared};
 use futures::stream::FuturesUnordered;
-use repository::{Error, IncarnationKey, Repository, Segment, WalFileContent, WalName, repair_segment};
+use repository::{
+    Error, Fetch, FetchOutcome, IncarnationKey, ReadAhead, Repository, Segment, WalFileContent, WalName,
+    read_ahead_depth, repair_segment,
+};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The maximum size of the prefetched WAL. At least one segment is prefetched regardless.
-const MAX_PREFETCH_BYTES: u64 = 64 << 20;
-const MAX_PREFETCH_SEGMENTS: u64 = 4;
-/// How long a fetched file stays in the cache.
-const CACHE_TTL: Duration = Duration::from_secs(30);
-/// How long a miss is remembered before the file is searched for again.
-const MISS_TTL: Duration = Duration::from_secs(1);
+/// Memory for segments that the standby has not requested yet.
+const READ_AHEAD_BYTES: u64 = 64 << 20;
 /// How often a waiting request checks that the node still follows a primary.
 const FOLLOW_CHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// How long to wait for one repository before also trying the next.
@@ -66,9 +63,8 @@ pub(crate) enum FetchError {
 }
 
 /// The file's content, or `None` if it does not exist.
-type Outcome = Result<Option<Arc<Vec<u8>>>, Arc<FetchError>>;
-/// A fetch, running or finished, that several tasks can await.
-type PendingFetch = Shared<BoxFuture<'static, Outcome>>;
+type Outcome = FetchOutcome<Vec<u8>, FetchError>;
+type PendingFetch = Fetch<Vec<u8>, FetchError>;
 
 /// Fetch statistics since the agent started.
 #[derive(Debug, Default, Clone)]
@@ -97,9 +93,7 @@ pub(crate) struct Fetcher {
 struct FetchCache {
     /// The epoch (the numbered tenure of a primary) in which all entries were fetched.
     epoch: u64,
-    files: BTreeMap<String, PendingFetch>,
-    /// When each file was last searched for without success.
-    missed: BTreeMap<String, Instant>,
+    files: ReadAhead<Vec<u8>, FetchError>,
     /// Decides from the pattern of requests whether the standby should stream or wait for a fetch.
     policy: FetchPolicy,
     /// The segment requested last, and how many times the request was repeated.
@@ -178,9 +172,9 @@ impl Fetcher {
             return Ok(Some(Arc::new(TimelineHistory::PLACEHOLDER.as_bytes().to_vec())));
         }
         let name = WalName::History(timeline);
-        self.cached(name).unwrap_or_else(|| {
+        self.cached(name).map(Some).ok_or_else(|| {
             self.start_fetch(name);
-            Err(Arc::new(FetchError::BeingFetched))
+            Arc::new(FetchError::BeingFetched)
         })
     }
 
@@ -205,8 +199,8 @@ impl Fetcher {
         let name = WalName::History(timeline);
         let local = local_wal::history(&self.config.data_dir, timeline).map(|(history, _)| history);
         local.or_else(|| match self.cached(name) {
-            Some(Ok(Some(content))) => TimelineHistory::parse(timeline, &String::from_utf8_lossy(&content)),
-            _ => {
+            Some(content) => TimelineHistory::parse(timeline, &String::from_utf8_lossy(&content)),
+            None => {
                 self.start_fetch(name);
                 None
             }
@@ -227,7 +221,7 @@ impl Fetcher {
         if repeat_count < MAX_LOCAL_RETRIES && local_wal::is_complete(&self.config.data_dir, name) {
             return Err(Arc::new(FetchError::StreamFirst));
         }
-        if let Some(Ok(Some(content))) = self.cached(name) {
+        if let Some(content) = self.cached(name) {
             self.on_served(segment, content.len() as u64);
             return Ok(Some(content));
         }
@@ -256,28 +250,28 @@ impl Fetcher {
     pub(crate) async fn fetch_for_rewind(self: &Arc<Self>, name: WalName) -> Outcome {
         let view = self.follower_view()?;
         self.lock_cache().enter_epoch(view.epoch);
-        if let Some(Ok(Some(content))) = self.cached(name) {
-            return Ok(Some(content));
-        }
-        // Forget a recent miss, so that `start_fetch` searches again.
-        self.lock_cache().missed.remove(&name.to_string());
-        match self.start_fetch(name) {
-            Some(pending) => self.wait(pending, REWIND_FETCH_TIMEOUT).await,
-            None => Err(Arc::new(FetchError::Interrupted)),
-        }
+        let pending = {
+            let files = &mut self.lock_cache().files;
+            // Forget a recent miss or error, and search again.
+            if let Some(Ok(None) | Err(_)) = files.get(name).and_then(|fetch| fetch.peek()) {
+                files.take(name);
+            }
+            files.start(name, |name| Arc::clone(self).fetch_and_record(name))
+        };
+        self.wait(pending, REWIND_FETCH_TIMEOUT).await
     }
 
-    /// Returns the result of a completed fetch, if it is cached.
-    fn cached(&self, name: WalName) -> Option<Outcome> {
-        self.lock_cache().files.get(&name.to_string())?.peek().cloned()
+    /// Returns the content of a file that has been fetched.
+    fn cached(&self, name: WalName) -> Option<Arc<Vec<u8>>> {
+        self.lock_cache().files.get(name)?.peek()?.ok()?
     }
 
     /// Waits for a fetch until it ends, `timeout` passes, or this node stops following a primary.
-    async fn wait(&self, pending: PendingFetch, timeout: Duration) -> Outcome {
+    async fn wait(&self, mut pending: PendingFetch, timeout: Duration) -> Outcome {
         let started = Instant::now();
         loop {
-            if let Ok(outcome) = tokio::time::timeout(FOLLOW_CHECK_INTERVAL, pending.clone()).await {
-                return outcome;
+            if let Ok(outcome) = tokio::time::timeout(FOLLOW_CHECK_INTERVAL, pending.wait()).await {
+                return outcome.unwrap_or_else(|| Err(Arc::new(FetchError::Interrupted)));
             }
             self.follower_view()?;
             if started.elapsed() >= timeout {
@@ -289,69 +283,32 @@ impl Fetcher {
     /// Records that `segment` was served, evicts older files, and prefetches the following segments.
     fn on_served(self: &Arc<Self>, segment: Segment, segment_bytes: u64) {
         let number = segment.number(segment_bytes);
-        let prefetch_count = (MAX_PREFETCH_BYTES / segment_bytes).clamp(1, MAX_PREFETCH_SEGMENTS);
-        let to_prefetch: Vec<WalName> = (number + 1..=number + prefetch_count)
-            .map(|number| WalName::Segment(Segment::numbered(segment.timeline, number, segment_bytes)))
+        let depth = read_ahead_depth(READ_AHEAD_BYTES, segment_bytes) as u64;
+        // Keep the served segment, because the server requests it again if recovery ends in it.
+        let wanted: Vec<Segment> = (number..=number + depth)
+            .map(|number| Segment::numbered(segment.timeline, number, segment_bytes))
             .collect();
-        {
-            let mut cache = self.lock_cache();
-            cache.policy.on_served(segment, Instant::now());
-            // Keep the served segment, because the server requests it again if recovery ends in it.
-            let wanted: Vec<String> = std::iter::once(WalName::Segment(segment))
-                .chain(to_prefetch.iter().copied())
-                .map(|name| name.to_string())
-                .collect();
-            cache.files.retain(|name, _| wanted.contains(name));
-        }
-        for name in to_prefetch {
-            self.start_fetch(name);
-        }
+        let mut cache = self.lock_cache();
+        cache.policy.on_served(segment, Instant::now());
+        cache
+            .files
+            .advance(&wanted, |name| Arc::clone(self).fetch_and_record(name));
     }
 
     /// Starts fetching a file in the background, or joins the running fetch. Returns `None` if a recent search for it
     /// failed.
     fn start_fetch(self: &Arc<Self>, name: WalName) -> Option<PendingFetch> {
-        let key = name.to_string();
-        let mut cache = self.lock_cache();
-        if let Some(pending) = cache.files.get(&key) {
-            return Some(pending.clone());
-        }
-        if cache.missed.get(&key).is_some_and(|at| at.elapsed() < MISS_TTL) {
+        let files = &mut self.lock_cache().files;
+        if let Some(Ok(None) | Err(_)) = files.get(name).and_then(|fetch| fetch.peek()) {
             return None;
         }
-        let fetcher = Arc::clone(self);
-        let epoch = cache.epoch;
-        let task = tokio::spawn(async move { fetcher.fetch(name).await });
-        let pending = async move {
-            match task.await {
-                Ok(outcome) => outcome.map_err(Arc::new),
-                Err(_) => Err(Arc::new(FetchError::Interrupted)),
-            }
-        };
-        let pending = pending.boxed().shared();
-        cache.files.insert(key.clone(), pending.clone());
-        drop(cache);
-        // A second task evicts the entry: after `CACHE_TTL` if the file was found, and otherwise immediately, as a
-        // miss.
-        let (fetcher, watched) = (Arc::clone(self), pending.clone());
-        tokio::spawn(async move {
-            let outcome = watched.await;
-            fetcher.record_outcome(name, &outcome);
-            let found = matches!(outcome, Ok(Some(_)));
-            if found {
-                drop(outcome);
-                tokio::time::sleep(CACHE_TTL).await;
-            }
-            let mut cache = fetcher.lock_cache();
-            if cache.epoch == epoch {
-                cache.files.remove(&key);
-                if !found {
-                    cache.missed.retain(|_, at| at.elapsed() < MISS_TTL);
-                    cache.missed.insert(key, Instant::now());
-                }
-            }
-        });
-        Some(pending)
+        Some(files.start(name, |name| Arc::clone(self).fetch_and_record(name)))
+    }
+
+    async fn fetch_and_record(self: Arc<Self>, name: WalName) -> Outcome {
+        let outcome = self.fetch(name).await.map_err(Arc::new);
+        self.record_outcome(name, &outcome);
+        outcome
     }
 
     /// Updates the counters after a fetch. An error is logged only if it differs from the previous one.
@@ -379,7 +336,7 @@ impl Fetcher {
 
     /// Fetches a file from a peer, or else from a repository. Returns `None` only if it is past a fork or no repository
     /// has it.
-    async fn fetch(self: Arc<Self>, name: WalName) -> Result<Option<Arc<Vec<u8>>>, FetchError> {
+    async fn fetch(&self, name: WalName) -> Result<Option<Arc<Vec<u8>>>, FetchError> {
         let (system_id, _) = self.source.identity().ok_or(FetchError::NoIdentity)?;
         // The incarnation is this cluster's part of a repository.
         let incarnation = IncarnationKey::new(&self.config.cluster, system_id);

@@ -3,16 +3,19 @@
 //!
 //! The requests are `push PATH` (archive a file), `get NAME` (fetch a file and wait for it) and `follow NAME` (fetch
 //! for a standby, without a long wait). The reply is `ok`, `absent`, `content LENGTH` or an error message.
+//!
+//! A fetch may have a second line, `into PATH`, in the same write. The agent can then put the file there itself, and
+//! reply `linked LENGTH`. Earlier releases neither send nor read that line.
 
 use crate::restore::recovery_wal::RecoveryWalSource;
-use crate::wal::fetch::{FetchError, Fetcher};
+use crate::wal::fetch::Fetcher;
 use crate::wal::push::Pusher;
 use repository::WalName;
-use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::unix::OwnedWriteHalf;
 use tokio::net::{UnixListener, UnixStream};
 
 const MAX_REQUEST_BYTES: u64 = 4096;
@@ -112,29 +115,43 @@ async fn handle_connection(
             Err(error) => error.to_string(),
         },
         Some((verb @ ("get" | "follow"), name)) => {
-            let into_dyn_error = |error: Arc<FetchError>| error as Arc<dyn Error + Send + Sync>;
-            let outcome = match WalName::parse(name) {
-                None => Ok(None),
-                // During an in-place restore, the recovery plan answers every fetch.
-                Some(name) => match restore_source.fetch(name).await {
-                    Some(from_plan) => from_plan.map_err(|error| error as Arc<dyn Error + Send + Sync>),
-                    None if verb == "get" => fetcher.fetch_for_rewind(name).await.map_err(into_dyn_error),
-                    None => fetcher.fetch_for_standby(name).await.map_err(into_dyn_error),
-                },
+            let Some(name) = WalName::parse(name) else {
+                return send_line(&mut writer, "absent").await;
+            };
+            let second_line = std::str::from_utf8(limited.buffer()).ok();
+            let into = second_line.and_then(|line| line.strip_prefix("into ")?.strip_suffix('\n'));
+            // During an in-place restore, the recovery plan answers every fetch.
+            let outcome = match restore_source.fetch(name).await {
+                Some(Ok(Some(file))) => {
+                    return match into.and_then(|path| file.link(Path::new(path))) {
+                        Some(size) => send_line(&mut writer, &format!("linked {size}")).await,
+                        None => send_content(&mut writer, &file.read()?).await,
+                    };
+                }
+                Some(Ok(None)) => Ok(None),
+                Some(Err(error)) => return send_line(&mut writer, &error.to_string()).await,
+                None if verb == "get" => fetcher.fetch_for_rewind(name).await,
+                None => fetcher.fetch_for_standby(name).await,
             };
             match outcome {
                 Ok(None) => "absent".to_owned(),
                 Err(error) => error.to_string(),
-                Ok(Some(content)) => {
-                    let head = format!("content {}\n", content.len());
-                    writer.write_all(head.as_bytes()).await?;
-                    writer.write_all(&content).await?;
-                    return writer.shutdown().await;
-                }
+                Ok(Some(content)) => return send_content(&mut writer, &content).await,
             }
         }
         _ => "unrecognized request: pgctl-wal and pgctl-agent have different versions".to_owned(),
     };
+    send_line(&mut writer, &reply).await
+}
+
+async fn send_content(writer: &mut OwnedWriteHalf, content: &[u8]) -> std::io::Result<()> {
+    let head = format!("content {}\n", content.len());
+    writer.write_all(head.as_bytes()).await?;
+    writer.write_all(content).await?;
+    writer.shutdown().await
+}
+
+async fn send_line(writer: &mut OwnedWriteHalf, reply: &str) -> std::io::Result<()> {
     let one_line = reply.replace(['\n', '\r'], " ");
     writer.write_all(format!("{one_line}\n").as_bytes()).await?;
     writer.shutdown().await

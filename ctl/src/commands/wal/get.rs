@@ -4,8 +4,10 @@
 use super::prefetch_process;
 use crate::failure::Failure;
 use crate::repositories::RepositoryArgs;
-use repository::{Error, FetchedWal, RecoveryPlan, Repository, WalName};
-use std::path::{Path, PathBuf};
+use repository::{Error, RecoveryFile, RecoveryPlan, RecoveryReader, Repository, WalName};
+use std::io::{self, Read};
+use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long an unreachable repository is retried before recovery is stopped.
@@ -46,22 +48,27 @@ pub async fn run(
     // A background process prefetches segments. Start it if recovery will need more of them, and ask it for this one.
     if let WalName::Segment(segment) = name {
         if is_background {
-            return prefetch_process::serve(repository_args, plan, segment, data_dir).await;
+            return prefetch_process::serve(repository_args, plan, data_dir).await;
         }
         if !plan.next_segments(segment, 1).is_empty() {
             prefetch_process::ensure_started(data_dir);
         }
-        if prefetch_process::request(segment, path, data_dir) {
+        if prefetch_process::request(segment, plan.segment_bytes, path, data_dir) {
             return Ok(());
         }
     }
     // The file was not prefetched. Fetch it directly, and retry while the repository is unavailable.
+    let reader = RecoveryReader::new(plan, data_dir, 0);
     let begun = Instant::now();
     let mut retry_delay = FIRST_PAUSE;
     loop {
-        match fetch(repository_args, &plan, name, data_dir).await {
-            Ok(Some(fetched)) => {
-                return write_atomically(path, &fetched).map_err(|error| {
+        match fetch(repository_args, &reader, name).await {
+            Ok(Some(file)) if file.link(path).is_some() => return Ok(()),
+            Ok(Some(file)) => {
+                let written = file
+                    .read()
+                    .and_then(|content| write_atomically(path, &mut &*content, content.len() as u64));
+                return written.map_err(|error| {
                     stop_recovery(format!("could not write file \"{}\": {error}", path.display()))
                 });
             }
@@ -106,20 +113,11 @@ impl FetchError {
 /// Makes one attempt to fetch and validate a file. Returns `None` if the plan does not include it.
 async fn fetch(
     repository_args: &RepositoryArgs,
-    plan: &RecoveryPlan,
+    reader: &RecoveryReader,
     name: WalName,
-    data_dir: &Path,
-) -> Result<Option<FetchedWal>, FetchError> {
+) -> Result<Option<Arc<RecoveryFile>>, FetchError> {
     let (config, _) = repository_args.read().map_err(FetchError::Config)?;
-    let attempt = async {
-        let repository = Repository::open(&config).await?;
-        let fetched = plan.fetch(&repository, name).await?;
-        if let (WalName::Segment(segment), Some(fetched)) = (name, &fetched) {
-            plan.validate_segment(&repository, segment, &fetched.content, data_dir)
-                .await?;
-        }
-        Ok(fetched)
-    };
+    let attempt = async { reader.serve(&Repository::open(&config).await?, name).await };
     attempt.await.map_err(|error: Error| match error {
         Error::Missing { .. } | Error::Damaged { .. } | Error::Key { .. } => FetchError::Unreadable(error),
         Error::Refused { .. } => FetchError::Refused(error),
@@ -127,12 +125,13 @@ async fn fetch(
     })
 }
 
-/// Writes the file under a temporary name and renames it, so that the server never sees a partial file.
-fn write_atomically(path: &Path, fetched: &FetchedWal) -> std::io::Result<()> {
+/// Writes `content`, which must have `size` bytes, under a temporary name and renames it, so that the server never sees
+/// a partial file.
+pub(super) fn write_atomically(path: &Path, content: &mut impl Read, size: u64) -> io::Result<()> {
     let mut unfinished = path.as_os_str().to_owned();
     unfinished.push(".pgctl");
-    let unfinished = PathBuf::from(unfinished);
-    fetched
-        .write_to(&unfinished)
-        .and_then(|()| std::fs::rename(&unfinished, path))
+    match io::copy(content, &mut std::fs::File::create(&unfinished)?)? == size {
+        true => std::fs::rename(&unfinished, path),
+        false => Err(io::ErrorKind::UnexpectedEof.into()),
+    }
 }

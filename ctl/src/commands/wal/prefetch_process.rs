@@ -1,11 +1,12 @@
-//! A background process that prefetches WAL for a restored server and keeps it in memory.
+//! A background process that prefetches WAL for a restored server.
 //!
 //! `pgctl wal get` starts it and queries it first. It is only a cache: if it does not deliver the segment, the command
 //! reads the repository directly, so a failure here never ends a recovery.
 
+use super::get::write_atomically;
 use crate::failure::Failure;
 use crate::repositories::{RepositoryArgs, repository_failure};
-use repository::{ReadAhead, RecoveryPlan, Repository, Segment, WalName};
+use repository::{RecoveryPlan, RecoveryReader, Repository, Segment, WalName};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -23,8 +24,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
 /// The maximum size of a request, in bytes.
 const REQUEST_MAX: u64 = 4096;
-/// The reply that confirms that the segment was written.
-const WRITTEN: u8 = b'w';
+/// The disk space, or else the memory, for segments that the server has not requested yet.
+const READ_AHEAD_BYTES: u64 = 128 << 20;
+/// The first byte of a reply: the segment is in place, or its content follows.
+const LINKED: u8 = b'l';
+const CONTENT: u8 = b'c';
 
 /// Whether the caller is the `restore_command` of a server on `data`.
 fn is_run_by_server(data_dir: &Path) -> bool {
@@ -62,21 +66,22 @@ pub(super) fn ensure_started(data_dir: &Path) {
     }
 }
 
-/// Asks the background process to write `segment` to `path`, and returns whether it did.
-pub(super) fn request(segment: Segment, path: &Path, data_dir: &Path) -> bool {
-    // The background process writes a temporary file and only this process renames it, so a late reply cannot overwrite
-    // a later segment.
-    let mut temporary = data_dir.join(path).into_os_string();
-    temporary.push(format!(".pgctl-{}", std::process::id()));
+/// Asks the background process for `segment`, which has `size` bytes, and returns whether it is now at `path`.
+pub(super) fn request(segment: Segment, size: u64, path: &Path, data_dir: &Path) -> bool {
     let try_request = || -> io::Result<bool> {
         let mut stream = UnixStream::connect(SOCKET)?;
         stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
-        let temporary = temporary.to_str().ok_or(io::ErrorKind::InvalidFilename)?;
-        stream.write_all(format!("{segment} {temporary}").as_bytes())?;
+        let absolute = std::path::absolute(path)?;
+        let absolute = absolute.to_str().ok_or(io::ErrorKind::InvalidFilename)?;
+        stream.write_all(format!("{segment} {absolute}").as_bytes())?;
         stream.shutdown(std::net::Shutdown::Write)?;
         let mut answer = [0];
         stream.read_exact(&mut answer)?;
-        Ok(answer == [WRITTEN] && std::fs::rename(temporary, path).is_ok())
+        match answer {
+            [CONTENT] => write_atomically(path, &mut stream, size).map(|()| true),
+            [LINKED] => Ok(path.metadata()?.len() == size),
+            _ => Ok(false),
+        }
     };
     is_run_by_server(data_dir) && try_request().unwrap_or(false)
 }
@@ -85,7 +90,6 @@ pub(super) fn request(segment: Segment, path: &Path, data_dir: &Path) -> bool {
 pub(super) async fn serve(
     repository_args: &RepositoryArgs,
     plan: RecoveryPlan,
-    first: Segment,
     data_dir: &Path,
 ) -> Result<(), Failure> {
     let failed = |error: io::Error| Failure::local(format!("could not read WAL ahead: {error}"));
@@ -107,13 +111,13 @@ pub(super) async fn serve(
     };
     let own_socket = identity();
 
-    let mut wal = ReadAhead::new(plan, Repository::open(&config).await.map_err(repository_failure)?);
-    wal.advance(first);
+    let repository = Repository::open(&config).await.map_err(repository_failure)?;
+    let reader = RecoveryReader::new(plan, data_dir, READ_AHEAD_BYTES);
     let mut last_request = Instant::now();
     while last_request.elapsed() < IDLE_TIMEOUT && is_recovering(data_dir) && identity() == own_socket {
         if let Ok(accepted) = tokio::time::timeout(POLL, listener.accept()).await {
             // Ignore errors, because the client then reads the repository directly.
-            let _ = answer(accepted.map_err(failed)?.0, &mut wal, data_dir).await;
+            let _ = answer(accepted.map_err(failed)?.0, &reader, &repository).await;
             last_request = Instant::now();
         }
     }
@@ -124,7 +128,11 @@ pub(super) async fn serve(
 }
 
 /// Serves one request, which is a segment name and a destination path separated by a space. Returns `None` on failure.
-async fn answer(mut stream: tokio::net::UnixStream, wal: &mut ReadAhead, data_dir: &Path) -> Option<()> {
+async fn answer(
+    mut stream: tokio::net::UnixStream,
+    reader: &RecoveryReader,
+    repository: &Repository,
+) -> Option<()> {
     let mut request = String::new();
     (&mut stream)
         .take(REQUEST_MAX)
@@ -132,13 +140,11 @@ async fn answer(mut stream: tokio::net::UnixStream, wal: &mut ReadAhead, data_di
         .await
         .ok()?;
     let (segment, path) = request.split_once(' ')?;
-    let fetched = wal
-        .serve(WalName::Segment(Segment::parse(segment)?), data_dir)
-        .await
-        .ok()??;
-    let written = fetched.write_to(Path::new(path));
-    if written.is_err() || stream.write_all(&[WRITTEN]).await.is_err() {
-        std::fs::remove_file(path).ok()?;
+    let name = WalName::Segment(Segment::parse(segment)?);
+    let file = reader.serve(repository, name).await.ok()??;
+    if file.link(Path::new(path)).is_some() {
+        return stream.write_all(&[LINKED]).await.ok();
     }
-    Some(())
+    stream.write_all(&[CONTENT]).await.ok()?;
+    stream.write_all(&file.read().ok()?).await.ok()
 }

@@ -10,6 +10,7 @@ mod abandoned_tests;
 pub(super) mod delta_restore;
 pub(super) mod direct_io;
 pub(super) mod recovery;
+pub(super) mod recovery_reader;
 pub(super) mod recovery_setup;
 pub(super) mod restore_estimate;
 pub(super) mod restore_plan;

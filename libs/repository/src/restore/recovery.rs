@@ -1,5 +1,5 @@
 //! Serves archived WAL to a restored server according to its recovery plan, which is stored in its data directory. The
-//! server's `restore_command` uses this module.
+//! server's `restore_command` uses this module through `recovery_reader`.
 //!
 //! `RecoveryPlan::fetch` reads a file from the repository, and decides what it means if the file is missing.
 //! `RecoveryPlan::validate_segment` then checks a segment for damaged records and forbidden tablespace locations.
@@ -13,13 +13,17 @@
 use crate::error::{Error, Refusal};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
+use crate::restore::recovery_reader::Content;
 use crate::restore::restore_plan::{RecoveryTarget, RestorePlan};
-use crate::restore::tablespace_records::{TablespaceScan, parse_split_record, scan_segment};
+use crate::restore::tablespace_records::{
+    TablespaceScan, is_tablespace_creation, parse_split_record, scan_continuation, scan_segment,
+};
 use crate::restore::tablespaces;
 use crate::wal::FetchedWal;
 use crate::wal::inventory::{Inventory, SegmentRange};
-use crate::wal::wal_check::{OpenRecord, WalDamage, check_continuation, check_records};
+use crate::wal::wal_check::{OpenRecord, WalDamage, check_and_visit_records, check_continuation};
 use crate::wal::wal_name::{Segment, WalName};
+use crate::wal::wal_records::RecordReader;
 use agent_core::pg::{Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -30,11 +34,17 @@ pub(super) const OPEN_RECORD_FILE: &str = "pgctl.open-record";
 
 /// The expensive part of [`RecoveryPlan::validate_segment`], which depends only on the segment and can be done in
 /// advance.
-pub(crate) struct SegmentScan {
+pub(super) struct SegmentScan {
     /// The tablespaces that the segment creates.
     tablespace_scan: TablespaceScan,
     /// The record that continues in the next segment, if any, or the damage found in the segment.
     records: Result<Option<OpenRecord>, WalDamage>,
+}
+
+impl SegmentScan {
+    pub(super) fn is_intact(&self) -> bool {
+        self.records.is_ok()
+    }
 }
 
 /// The part of a restore plan that determines which WAL a recovering server gets.
@@ -138,7 +148,7 @@ impl RecoveryPlan {
     }
 
     /// Fetches a file. Returns `None` only if the server may safely treat it as nonexistent. A segment must pass
-    /// [`RecoveryPlan::validate_segment`] before it is given to the server.
+    /// `validate_segment` before it is given to the server.
     ///
     /// # Errors
     /// After any error, recovery must fail instead of ending normally.
@@ -191,52 +201,40 @@ impl RecoveryPlan {
         Ok(Some(fetched))
     }
 
+    /// Finds the tablespaces that a segment creates, and checks its records without regard to the previous segment.
+    pub(super) fn scan(&self, segment: Segment, content: &[u8]) -> SegmentScan {
+        let (start, mut has_creation) = (segment.start(self.segment_bytes.max(1)), false);
+        let records = check_and_visit_records(start, content, None, |header| {
+            has_creation |= is_tablespace_creation(header);
+        });
+        // A second pass is rare. It is also needed after damage, which ends the first but may precede the WAL in use.
+        let tablespace_scan = match has_creation || records.is_err() {
+            true => scan_segment(content),
+            false => scan_continuation(&mut RecordReader::new(content)),
+        };
+        SegmentScan {
+            tablespace_scan,
+            records,
+        }
+    }
+
     /// Rejects a segment whose replay in the data directory `data_dir` would create a tablespace in a forbidden
     /// location. Call this only when the server requests the segment, because earlier WAL can change the result.
     ///
     /// # Errors
     /// Returns [`Error::Refused`] if the location is forbidden, or if damaged WAL would end the recovery early.
-    pub async fn validate_segment(
+    pub(super) async fn validate_segment(
         &self,
         repository: &Repository,
         segment: Segment,
-        content: &[u8],
+        content: &Content,
+        scan: &SegmentScan,
         data_dir: &Path,
     ) -> Result<(), Error> {
-        self.validate_scanned(
-            repository,
-            segment,
-            content,
-            self.scan(segment, content),
-            data_dir,
-        )
-        .await
-    }
-
-    /// Finds the tablespaces that a segment creates, and checks its records without regard to the previous segment.
-    pub(crate) fn scan(&self, segment: Segment, content: &[u8]) -> SegmentScan {
-        SegmentScan {
-            tablespace_scan: scan_segment(content),
-            records: check_records(segment.start(self.segment_bytes.max(1)), content, None),
-        }
-    }
-
-    /// Like `validate_segment`, with the result of an earlier `scan`.
-    pub(crate) async fn validate_scanned(
-        &self,
-        repository: &Repository,
-        segment: Segment,
-        content: &[u8],
-        SegmentScan {
-            tablespace_scan,
-            records,
-        }: SegmentScan,
-        data_dir: &Path,
-    ) -> Result<(), Error> {
-        self.reject_damage(segment, content, records, data_dir)?;
-        let mut created = tablespace_scan.created;
+        self.reject_damage(segment, content, scan.records.clone(), data_dir)?;
+        let mut created = scan.tablespace_scan.created.clone();
         // `cut_off` is the beginning of a record that creates a tablespace and continues in the next segment.
-        if let Some(beginning) = tablespace_scan.cut_off {
+        if let Some(beginning) = &scan.tablespace_scan.cut_off {
             let next = Segment::numbered(
                 segment.timeline,
                 segment.number(self.segment_bytes.max(1)) + 1,
@@ -244,7 +242,7 @@ impl RecoveryPlan {
             );
             let incarnation = IncarnationKey::from_parts(&self.cluster, &self.incarnation);
             match repository.get_wal(&incarnation, WalName::Segment(next)).await {
-                Ok(next) => created.extend(parse_split_record(&beginning, &next.content)),
+                Ok(next) => created.extend(parse_split_record(beginning, &next.content)),
                 // The next segment is missing. Either recovery never reaches the end of the record, or the segment was
                 // not archived and comes from the old data directory, whose tablespaces were set aside together with
                 // it.
@@ -269,7 +267,7 @@ impl RecoveryPlan {
     fn reject_damage(
         &self,
         segment: Segment,
-        content: &[u8],
+        content: &Content,
         records: Result<Option<OpenRecord>, WalDamage>,
         data_dir: &Path,
     ) -> Result<(), Error> {
@@ -300,7 +298,12 @@ impl RecoveryPlan {
             let is_last = number >= self.reach.1;
             self.start.is_some_and(|start| at < start) || (is_last && self.ends.iter().any(has_ended))
         };
-        match check_continuation(segment.start(segment_bytes), content, open_record, records) {
+        let head = |limit| {
+            content
+                .head(limit)
+                .map_err(Error::file("read prefetched WAL in", data_dir))
+        };
+        match check_continuation(segment.start(segment_bytes), head, open_record, records)? {
             // The segment is intact, and no record continues in the next one.
             Ok(None) => Ok(()),
             Err(damage) if is_unread(damage.at) => Ok(()),
@@ -389,7 +392,7 @@ impl RecoveryPlan {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::config::RepositoryConfig;
     use crate::wal::page_header::tests::{MIB, segment_file};
@@ -399,7 +402,7 @@ mod tests {
 
     /// Returns a recovery plan that replays segments 4 to 9 of timeline 1, then timeline 3, which is archived up to
     /// segment 12.
-    fn sample_plan() -> RecoveryPlan {
+    pub(crate) fn sample_plan() -> RecoveryPlan {
         let span = |timeline, first, last| SegmentRange {
             timeline: TimelineId(timeline),
             first,
@@ -503,7 +506,7 @@ mod tests {
             };
             let result = recovery.reject_damage(
                 segment,
-                &content,
+                &Content::Memory(content.clone()),
                 recovery.scan(segment, &content).records,
                 data_dir.path(),
             );

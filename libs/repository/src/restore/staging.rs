@@ -13,15 +13,18 @@ use crate::restore::target_search::stops_at_record;
 use crate::store::Store;
 use crate::wal::FetchedWal;
 use crate::wal::inventory::Inventory;
-use crate::wal::read_ahead::ReadAhead;
+use crate::wal::read_ahead::{ReadAhead, prefetched, read_ahead_depth};
 use crate::wal::wal_name::{Segment, WalName};
 use crate::wal::wal_records::RecordReader;
 use agent_core::pg::{Lsn, TimelineId};
 use std::collections::VecDeque;
+use std::sync::Arc;
 use tokio::task::JoinHandle;
 
 /// Number of segments that are written concurrently.
 const CONCURRENCY: usize = 3;
+/// Memory for segments that are fetched in advance.
+const READ_AHEAD_BYTES: u64 = 128 << 20;
 /// Number of segments that are copied after the one with the target. Records span segments, and the server reads ahead.
 const MARGIN_SEGMENTS: usize = 2;
 
@@ -65,14 +68,15 @@ impl RecoveryPlan {
                     local_repository.clone(),
                     incarnation.history(timeline),
                     name,
-                    file,
+                    Arc::new(file),
                 );
                 join_task(spawn_as_account(&directory, storing)).await?;
             }
         }
 
         // Copy the segments. `remaining` is `None` until the target is found, and then counts down the margin.
-        let mut read_ahead = ReadAhead::new(self.clone(), source.clone());
+        let depth = read_ahead_depth(READ_AHEAD_BYTES, self.segment_bytes);
+        let mut read_ahead = ReadAhead::<FetchedWal, Error>::default();
         let mut copied = 0;
         let mut remaining: Option<usize> = None;
         let mut storing = VecDeque::new();
@@ -80,7 +84,18 @@ impl RecoveryPlan {
             if remaining == Some(0) {
                 break;
             }
-            let fetched = read_ahead.fetch(WalName::Segment(segment)).await;
+            let started = read_ahead.take(WalName::Segment(segment));
+            read_ahead.advance(&self.next_segments(segment, depth), |name| {
+                let (plan, source) = (self.clone(), source.clone());
+                async move { Ok(plan.fetch(&source, name).await?.map(Arc::new)) }
+            });
+            let fetched = match prefetched(started).await {
+                None => self
+                    .fetch(source, WalName::Segment(segment))
+                    .await
+                    .map(|file| file.map(Arc::new)),
+                file => Ok(file),
+            };
             let file = match fetched {
                 Ok(Some(file)) => file,
                 Ok(None) => continue,
@@ -170,10 +185,22 @@ async fn join_task<T>(task: JoinHandle<T>) -> T {
         .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
-async fn store_file(local: Repository, key: String, name: WalName, file: FetchedWal) -> Result<(), Error> {
-    let FetchedWal { header, content } = file;
+async fn store_file(
+    local: Repository,
+    key: String,
+    name: WalName,
+    file: Arc<FetchedWal>,
+) -> Result<(), Error> {
+    /// Lets the write use the buffer without copying it.
+    struct Shared(Arc<FetchedWal>);
+    impl AsRef<[u8]> for Shared {
+        fn as_ref(&self) -> &[u8] {
+            &self.0.content
+        }
+    }
+    let (kind, about) = (file.header.kind, file.header.about.clone());
     local
-        .create(key, header.kind, &name.to_string(), header.about, content)
+        .create(key, kind, &name.to_string(), about, Shared(file))
         .await
         .map(drop)
 }

@@ -28,17 +28,8 @@ pub(crate) struct TablespaceScan {
 /// Scans the records of a whole segment. For a record that began in the previous segment, only the part in this segment
 /// is examined.
 pub(crate) fn scan_segment(segment: &[u8]) -> TablespaceScan {
-    let mut found = TablespaceScan::default();
     let mut reader = RecordReader::new(segment);
-    let continuation = reader.leading_continuation();
-    // The segment may begin with the rest of a record. If the previous segment holds only its first one or two aligned
-    // words, the record's type is in this segment, and the previous scan could not recognize it. Try both cases, with
-    // zeros in place of the missing words.
-    for words_in_previous_segment in [1, 2] {
-        let mut padded = vec![0; words_in_previous_segment * ALIGNMENT];
-        padded.extend_from_slice(&continuation);
-        found.created.extend(parse_creation(&padded));
-    }
+    let mut found = scan_continuation(&mut reader);
     while let Some(record) = reader.next_record() {
         match (is_tablespace_creation(&record.bytes), record.is_truncated) {
             (true, true) => found.cut_off = Some(record.bytes),
@@ -49,13 +40,28 @@ pub(crate) fn scan_segment(segment: &[u8]) -> TablespaceScan {
     found
 }
 
+/// Scans only the rest of the record that began in the previous segment.
+pub(crate) fn scan_continuation(reader: &mut RecordReader<'_>) -> TablespaceScan {
+    let mut found = TablespaceScan::default();
+    let continuation = reader.leading_continuation();
+    // The segment may begin with the rest of a record. If the previous segment holds only its first one or two aligned
+    // words, the record's type is in this segment, and the previous scan could not recognize it. Try both cases, with
+    // zeros in place of the missing words.
+    for words_in_previous_segment in [1, 2] {
+        let mut padded = vec![0; words_in_previous_segment * ALIGNMENT];
+        padded.extend_from_slice(&continuation);
+        found.created.extend(parse_creation(&padded));
+    }
+    found
+}
+
 /// Parses a creation record that starts with `beginning` and continues in the segment `next`.
 pub(crate) fn parse_split_record(beginning: &[u8], next: &[u8]) -> Option<CreatedTablespace> {
     let rest = RecordReader::new(next).leading_continuation();
     parse_creation(&[beginning, &rest].concat())
 }
 
-fn is_tablespace_creation(record: &[u8]) -> bool {
+pub(crate) fn is_tablespace_creation(record: &[u8]) -> bool {
     record_type(record) == Some((RM_TBLSPC_ID, XLOG_TBLSPC_CREATE))
 }
 

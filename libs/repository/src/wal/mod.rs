@@ -23,13 +23,10 @@ use crate::error::{Error, Refusal};
 use crate::format::envelope::{Header, Kind, hash};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::store::{CreateOutcome, WRITE_MAX};
+use crate::store::CreateOutcome;
 use agent_core::pg::{SystemId, TimelineHistory};
 use page_header::check_segment;
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::Write;
-use std::path::Path;
 use std::sync::Arc;
 use wal_check::{WalDamage, check_records};
 use wal_name::WalName;
@@ -89,19 +86,6 @@ pub enum PutOutcome {
 pub struct FetchedWal {
     pub header: Header,
     pub content: Vec<u8>,
-}
-
-impl FetchedWal {
-    /// Writes the content to a file.
-    ///
-    /// # Errors
-    /// A failed write may leave a partial file.
-    pub fn write_to(&self, path: &Path) -> std::io::Result<()> {
-        let mut file = File::create(path)?;
-        self.content
-            .chunks(WRITE_MAX)
-            .try_for_each(|piece| file.write_all(piece))
-    }
 }
 
 impl WalFileContent {

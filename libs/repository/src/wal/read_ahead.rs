@@ -1,122 +1,155 @@
-//! Fetches the next WAL segments of a recovery while the server replays the current one.
+//! Fetches WAL files in the background, before a server requests them. Every recovery uses this module: a restored
+//! server, an in-place restore, a standby that catches up, and the copying of WAL for a restore.
+//!
+//! The caller decides which files follow and how to fetch one. A result expires after a short time, because a file can
+//! be archived or repaired meanwhile. A fetch is canceled when it is no longer wanted and no task waits for it.
 
-use crate::error::Error;
-use crate::repository::Repository;
-use crate::restore::recovery::{RecoveryPlan, SegmentScan};
-use crate::wal::FetchedWal;
 use crate::wal::wal_name::{Segment, WalName};
 use std::sync::Arc;
-use tokio::task::JoinHandle;
+use std::time::Duration;
+use tokio::sync::watch;
 
-/// Memory for segments that the server has not requested yet.
-const MAX_PREFETCH_BYTES: u64 = 128 << 20;
-const MAX_PREFETCH_SEGMENTS: u64 = 16;
+const MAX_SEGMENTS: u64 = 16;
+/// How long a fetched file is kept.
+const FILE_TTL: Duration = Duration::from_secs(30);
+/// How long a missing file or an error is remembered.
+const MISS_TTL: Duration = Duration::from_secs(1);
 
-/// A background task that fetches one segment, and may also scan it. It yields `None` after any failure, and the reader
-/// then fetches the segment itself.
-type Fetch = JoinHandle<Option<(FetchedWal, Option<SegmentScan>)>>;
+/// The file, or `None` if it does not exist.
+pub type FetchOutcome<T, E> = Result<Option<Arc<T>>, Arc<E>>;
 
-/// Wraps [`RecoveryPlan::fetch`] with prefetching, for a reader that requests segments in order.
-pub struct ReadAhead {
-    /// The plan that determines which WAL the recovery may use, and the repository that holds it.
-    source: Arc<(RecoveryPlan, Repository)>,
-    /// The prefetches whose segments have not been requested yet.
-    pending: Vec<(Segment, Fetch)>,
-    /// Whether prefetched segments are also scanned in advance for damage and tablespace creations. `serve` sets this.
-    scans_in_advance: bool,
+/// Returns how many segments to read ahead within `budget_bytes`. Any budget but 0 allows at least one.
+#[must_use]
+pub fn read_ahead_depth(budget_bytes: u64, segment_bytes: u64) -> usize {
+    budget_bytes.div_ceil(segment_bytes.max(1)).min(MAX_SEGMENTS) as usize
 }
 
-impl ReadAhead {
+/// A running or finished fetch.
+pub struct Fetch<T, E>(watch::Receiver<Option<FetchOutcome<T, E>>>);
+
+impl<T, E> Fetch<T, E> {
+    /// Returns the outcome, or `None` if the fetch is running or has expired.
     #[must_use]
-    pub fn new(plan: RecoveryPlan, repository: Repository) -> ReadAhead {
-        ReadAhead {
-            source: Arc::new((plan, repository)),
-            pending: Vec::new(),
-            scans_in_advance: false,
-        }
+    pub fn peek(&self) -> Option<FetchOutcome<T, E>> {
+        self.0.borrow().clone()
     }
 
-    /// Starts to fetch the segments that follow `segment`, and cancels the others.
-    pub fn advance(&mut self, segment: Segment) {
-        let plan = &self.source.0;
-        let count = (MAX_PREFETCH_BYTES / plan.segment_bytes.max(1)).clamp(1, MAX_PREFETCH_SEGMENTS);
-        let next = plan.next_segments(segment, count as usize);
-        // The server also probes timelines that the recovery does not use.
-        if next.is_empty() {
-            return;
-        }
-        // Cancel the prefetches that are no longer wanted.
-        for (_, fetch) in self
-            .pending
-            .extract_if(.., |(pending, _)| !next.contains(pending))
-        {
-            fetch.abort();
-        }
-        // Start the missing ones. `source.0` is the plan, and `source.1` is the repository.
-        for segment in next {
-            if self.pending.iter().all(|(pending, _)| *pending != segment) {
-                let (source, scans_in_advance) = (Arc::clone(&self.source), self.scans_in_advance);
-                let fetch = async move {
-                    let fetched = source
-                        .0
-                        .fetch(&source.1, WalName::Segment(segment))
-                        .await
-                        .ok()??;
-                    let scanning = move || {
-                        let scan = scans_in_advance.then(|| source.0.scan(segment, &fetched.content));
-                        (fetched, scan)
-                    };
-                    tokio::task::spawn_blocking(scanning).await.ok()
-                };
-                self.pending.push((segment, tokio::spawn(fetch)));
-            }
-        }
-    }
-
-    /// Returns the file, prefetched if possible. If the prefetch failed, fetches it again.
-    pub async fn fetch(&mut self, name: WalName) -> Result<Option<FetchedWal>, Error> {
-        Ok(self.take(name).await?.map(|(fetched, _)| fetched))
-    }
-
-    /// Returns the file, with its scan if one was made in advance, and starts prefetching the following segments.
-    async fn take(&mut self, name: WalName) -> Result<Option<(FetchedWal, Option<SegmentScan>)>, Error> {
-        if let WalName::Segment(segment) = name {
-            let position = self.pending.iter().position(|(pending, _)| *pending == segment);
-            let started = position.map(|position| self.pending.remove(position).1);
-            self.advance(segment);
-            if let Some(fetch) = started
-                && let Ok(Some(ready)) = fetch.await
-            {
-                return Ok(Some(ready));
-            }
-        }
-        let fetched = self.source.0.fetch(&self.source.1, name).await?;
-        Ok(fetched.map(|fetched| (fetched, None)))
-    }
-
-    /// Calls [`ReadAhead::fetch`] and then [`RecoveryPlan::validate_segment`], for the server on the data directory
-    /// `data_dir`.
-    pub async fn serve(
-        &mut self,
-        name: WalName,
-        data_dir: &std::path::Path,
-    ) -> Result<Option<FetchedWal>, Error> {
-        self.scans_in_advance = true;
-        let Some((fetched, scan)) = self.take(name).await? else {
-            return Ok(None);
-        };
-        if let WalName::Segment(segment) = name {
-            let (plan, repository) = &*self.source;
-            let scan = scan.unwrap_or_else(|| plan.scan(segment, &fetched.content));
-            plan.validate_scanned(repository, segment, &fetched.content, scan, data_dir)
-                .await?;
-        }
-        Ok(Some(fetched))
+    /// Waits for the outcome. Returns `None` if it has expired, or if the fetch was interrupted.
+    pub async fn wait(&mut self) -> Option<FetchOutcome<T, E>> {
+        self.0.wait_for(Option::is_some).await.ok()?.clone()
     }
 }
 
-impl Drop for ReadAhead {
-    fn drop(&mut self) {
-        self.pending.iter().for_each(|(_, fetch)| fetch.abort());
+/// The fetches of one recovery.
+pub struct ReadAhead<T, E>(Vec<(WalName, Fetch<T, E>)>);
+
+impl<T, E> Default for ReadAhead<T, E> {
+    fn default() -> Self {
+        ReadAhead(Vec::new())
+    }
+}
+
+impl<T: Send + Sync + 'static, E: Send + Sync + 'static> ReadAhead<T, E> {
+    /// Returns the fetch of `name`, unless it has expired.
+    pub fn get(&mut self, name: WalName) -> Option<Fetch<T, E>> {
+        // The task drops its sender when the outcome expires.
+        self.0.retain(|(_, fetch)| fetch.0.has_changed().is_ok());
+        let (_, fetch) = self.0.iter().find(|(other, _)| *other == name)?;
+        Some(Fetch(fetch.0.clone()))
+    }
+
+    /// Like [`ReadAhead::get`], but forgets the fetch, so that no other caller gets the same outcome.
+    pub fn take(&mut self, name: WalName) -> Option<Fetch<T, E>> {
+        let fetch = self.get(name);
+        self.0.retain(|(other, _)| *other != name);
+        fetch
+    }
+
+    /// Returns the fetch of `name`. If there is none, runs `fetch` in the background.
+    pub fn start<F>(&mut self, name: WalName, fetch: impl FnOnce(WalName) -> F) -> Fetch<T, E>
+    where
+        F: Future<Output = FetchOutcome<T, E>> + Send + 'static,
+    {
+        if let Some(existing) = self.get(name) {
+            return existing;
+        }
+        let ((sender, receiver), fetching) = (watch::channel(None), Box::pin(fetch(name)));
+        tokio::spawn(async move {
+            let fetch_and_expire = async {
+                let outcome = fetching.await;
+                let ttl = if matches!(outcome, Ok(Some(_))) {
+                    FILE_TTL
+                } else {
+                    MISS_TTL
+                };
+                sender.send_replace(Some(outcome));
+                tokio::time::sleep(ttl).await;
+                sender.send_replace(None);
+            };
+            tokio::select! {
+                () = fetch_and_expire => {}
+                () = sender.closed() => {}
+            }
+        });
+        self.0.push((name, Fetch(receiver.clone())));
+        Fetch(receiver)
+    }
+
+    /// Starts fetching the `wanted` segments, and forgets all other files. An empty list changes nothing, because a
+    /// server also probes timelines that its recovery does not use.
+    pub fn advance<F>(&mut self, wanted: &[Segment], fetch: impl Fn(WalName) -> F)
+    where
+        F: Future<Output = FetchOutcome<T, E>> + Send + 'static,
+    {
+        let is_wanted = |name: &WalName| matches!(name, WalName::Segment(it) if wanted.contains(it));
+        self.0.retain(|(name, _)| wanted.is_empty() || is_wanted(name));
+        for segment in wanted {
+            self.start(WalName::Segment(*segment), &fetch);
+        }
+    }
+}
+
+/// Returns the file of a fetch that was started in advance. After a miss or an error, which may be outdated, returns
+/// `None`, and the caller must fetch the file again.
+pub(crate) async fn prefetched<T, E>(fetch: Option<Fetch<T, E>>) -> Option<Arc<T>> {
+    fetch?.wait().await?.ok()?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use agent_core::pg::TimelineId;
+
+    fn segment(number: u64) -> Segment {
+        Segment::numbered(TimelineId(1), number, 1 << 20)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn outcomes_expire_and_unwanted_fetches_are_canceled() {
+        let [found, missing, hung] = [1, 2, 3].map(|number| WalName::Segment(segment(number)));
+        // Each running fetch and each kept file holds a reference.
+        let references = Arc::new(());
+        let fetch = |name| {
+            let file = Arc::clone(&references);
+            async move {
+                if name == hung {
+                    std::future::pending::<()>().await;
+                }
+                Ok((name == found).then_some(file))
+            }
+        };
+        let mut read_ahead = ReadAhead::<(), ()>::default();
+        read_ahead.advance(&[1, 2, 3].map(segment), fetch);
+        read_ahead.advance(&[], fetch);
+        tokio::time::sleep(MISS_TTL / 2).await;
+        assert_eq!(read_ahead.get(missing).unwrap().peek(), Some(Ok(None)));
+        assert_eq!(Arc::strong_count(&references), 3);
+        read_ahead.advance(&[1, 2].map(segment), fetch);
+        tokio::time::sleep(MISS_TTL).await;
+        assert!(read_ahead.get(missing).is_none() && read_ahead.get(found).is_some());
+        assert_eq!(Arc::strong_count(&references), 2);
+        tokio::time::sleep(FILE_TTL).await;
+        assert_eq!(Arc::strong_count(&references), 1);
+        assert!(read_ahead.get(found).is_none());
     }
 }

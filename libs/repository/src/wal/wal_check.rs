@@ -12,6 +12,7 @@ use crate::wal::wal_records::{
 use agent_core::pg::Lsn;
 use agent_core::pg::layout::overwrite_contrecord_flag;
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 
 /// `XLP_ALL_FLAGS`: all valid flags of a page header.
 const ALL_FLAGS: u16 = 15;
@@ -53,10 +54,12 @@ struct RecordState {
 }
 
 impl RecordState {
-    fn new(start: Option<Lsn>, left: usize) -> RecordState {
+    /// `header` is a buffer to reuse.
+    fn new(start: Option<Lsn>, left: usize, mut header: Vec<u8>) -> RecordState {
+        header.clear();
         RecordState {
             start,
-            header: Vec::with_capacity(RECORD_HEADER_BYTES),
+            header,
             checksum: 0,
             left,
         }
@@ -112,6 +115,18 @@ pub fn check_records(
     content: &[u8],
     before: Option<OpenRecord>,
 ) -> Result<Option<OpenRecord>, WalDamage> {
+    check_and_visit_records(start, content, before, |_| {})
+}
+
+/// Like [`check_records`], and passes the header of each record that it reads to `visit`, at least once. A header that
+/// continues in the next segment is incomplete, and that of a record from an unchecked segment is arbitrary.
+pub(crate) fn check_and_visit_records(
+    start: Lsn,
+    content: &[u8],
+    before: Option<OpenRecord>,
+    mut visit: impl FnMut(&[u8]),
+) -> Result<Option<OpenRecord>, WalDamage> {
+    let mut spare_header = Vec::new();
     let mut unfinished_record = before.filter(|it| it.next_segment == start).map(|it| it.record);
     let lsn = |offset: usize| Lsn(start.0 + offset as u64);
     // The page size, `xlp_xlog_blcksz`, is in the first page's long header.
@@ -148,8 +163,9 @@ pub fn check_records(
             return Err(WalDamage { at, fault });
         }
         // Read the page's records. A continuation without a known beginning gets a state without a `start`.
-        unfinished_record = continues
-            .then(|| unfinished_record.unwrap_or_else(|| RecordState::new(None, continuation_bytes)));
+        unfinished_record = continues.then(|| {
+            unfinished_record.unwrap_or_else(|| RecordState::new(None, continuation_bytes, Vec::new()))
+        });
         let mut at = if index == 0 {
             LONG_HEADER_BYTES
         } else {
@@ -159,7 +175,7 @@ pub fn check_records(
             let mut record = match (unfinished_record.take(), read_le::<4>(page, at) as usize) {
                 (Some(record), _) => record,
                 (None, length) if length >= RECORD_HEADER_BYTES => {
-                    RecordState::new(Some(lsn(offset + at)), length)
+                    RecordState::new(Some(lsn(offset + at)), length, std::mem::take(&mut spare_header))
                 }
                 // Zeros follow the end of a record that began in an unchecked segment. That end was short enough to
                 // belong to a switch record, after which the segment is empty.
@@ -178,6 +194,7 @@ pub fn check_records(
             };
             let end = page.len().min(at.saturating_add(record.left));
             record.read(&page[at..end]);
+            visit(&record.header);
             at = end.next_multiple_of(ALIGNMENT);
             // Carry an unfinished record to the next page. A finished one can be checked only if its start was seen.
             match record.start {
@@ -188,7 +205,7 @@ pub fn check_records(
                 }
                 Some(_) if record_type(&record.header) == Some(SWITCH) => return Ok(None),
                 // The record is intact, or began in an unchecked segment.
-                _ => {}
+                _ => spare_header = record.header,
             }
         }
     }
@@ -196,24 +213,31 @@ pub fn check_records(
     Ok(unfinished_record.map(|record| OpenRecord { next_segment, record }))
 }
 
-/// Returns the same result as [`check_records`], given `standalone_result`, its result without `before`. Usually reads
-/// only the first pages.
-pub(crate) fn check_continuation(
+/// Returns the same result as [`check_records`], given `standalone_result`, its result without `before`. `head` returns
+/// up to the given number of bytes from the start of the segment. Usually only the first pages are needed.
+pub(crate) fn check_continuation<'a, E>(
     start: Lsn,
-    content: &[u8],
+    head: impl FnOnce(usize) -> Result<Cow<'a, [u8]>, E>,
     before: Option<OpenRecord>,
     standalone_result: Result<Option<OpenRecord>, WalDamage>,
-) -> Result<Option<OpenRecord>, WalDamage> {
+) -> Result<Result<Option<OpenRecord>, WalDamage>, E> {
     let Some(open) = &before else {
-        return standalone_result;
+        return Ok(standalone_result);
     };
     // Only the record that continues from the previous segment is still unchecked. Doubling its remaining length allows
     // for page headers, and rounding up to a multiple of 64 KiB gives whole pages of any page size.
-    let prefix_bytes = (open.record.left.saturating_mul(2) | 0xffff).saturating_add(1);
-    if standalone_result.is_err() || prefix_bytes >= content.len() {
-        return check_records(start, content, before);
-    }
-    check_records(start, &content[..prefix_bytes], before).and(standalone_result)
+    let wanted_bytes = match standalone_result {
+        Ok(_) => (open.record.left.saturating_mul(2) | 0xffff).saturating_add(1),
+        Err(_) => usize::MAX,
+    };
+    let head = head(wanted_bytes)?;
+    let result = check_records(start, &head, before);
+    let is_whole_segment = head.len() < wanted_bytes;
+    Ok(if is_whole_segment {
+        result
+    } else {
+        result.and(standalone_result)
+    })
 }
 
 #[cfg(test)]
@@ -251,11 +275,7 @@ pub(crate) mod tests {
             }
             let mut record = vec![7; *length];
             record[..4].copy_from_slice(&(*length as u32).to_le_bytes());
-            let checksum = crc32c::crc32c_append(
-                crc32c::crc32c(&record[RECORD_HEADER_BYTES..]),
-                &record[..CHECKSUM_OFFSET],
-            );
-            record[CHECKSUM_OFFSET..RECORD_HEADER_BYTES].copy_from_slice(&checksum.to_le_bytes());
+            let record = reseal(record);
             begin_page(&mut bytes, 0);
             positions.push(bytes.len());
             for (done, byte) in record.iter().enumerate() {
@@ -266,6 +286,16 @@ pub(crate) mod tests {
         }
         bytes.truncate(2 * SEGMENT);
         (bytes, positions)
+    }
+
+    /// Sets the checksum of a record.
+    pub(crate) fn reseal(mut record: Vec<u8>) -> Vec<u8> {
+        let checksum = crc32c::crc32c_append(
+            crc32c::crc32c(&record[RECORD_HEADER_BYTES..]),
+            &record[..CHECKSUM_OFFSET],
+        );
+        record[CHECKSUM_OFFSET..RECORD_HEADER_BYTES].copy_from_slice(&checksum.to_le_bytes());
+        record
     }
 
     /// Checks both segments that `wal` returns.
@@ -316,9 +346,10 @@ pub(crate) mod tests {
                 at.into_iter().for_each(|at| second[at] ^= 1);
                 let start = Lsn(SEGMENT as u64);
                 let standalone_result = check_records(start, &second, None);
+                let head = |limit: usize| Ok::<_, ()>(Cow::Borrowed(&second[..limit.min(SEGMENT)]));
                 assert_eq!(
-                    check_continuation(start, &second, before.clone(), standalone_result),
-                    check_records(start, &second, before.clone()),
+                    check_continuation(start, head, before.clone(), standalone_result),
+                    Ok(check_records(start, &second, before.clone())),
                     "{lengths:?} {at:?}"
                 );
             }
