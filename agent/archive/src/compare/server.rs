@@ -136,14 +136,16 @@ impl Server {
 async fn watch(session: Session, name: String, mut ended: oneshot::Receiver<()>) {
     const CONFLICTS: &str = "'RecoveryConflictSnapshot', 'RecoveryConflictTablespace'";
     let ours = format!(
-        "SELECT pid, datid FROM pg_stat_activity WHERE application_name = {} AND usename = session_user \
-         AND pid <> pg_backend_pid()",
+        "SELECT pid, datid, backend_xmin, query FROM pg_stat_activity WHERE application_name = {} \
+         AND usename = session_user AND pid <> pg_backend_pid()",
         pg_quote::literal(&name)
     );
     // Reading `pg_locks` briefly stops the lock manager, so it is done only if some process waits.
     let waiters = format!(
         "SELECT FROM pg_stat_get_activity(NULL) WHERE wait_event IN ('relation', 'virtualxid', {CONFLICTS}) LIMIT 1"
     );
+    // PostgreSQL does not show whose snapshot replay waits for. It cannot be an imported one while the pin is open, and
+    // so holds back this server's `xmin`. An index check has a snapshot of its own.
     let give_way = format!(
         "WITH ours AS MATERIALIZED ({ours}), locks AS MATERIALIZED (SELECT * FROM pg_locks), \
          held AS (SELECT * FROM locks WHERE granted AND pid IN (SELECT pid FROM ours)), \
@@ -154,7 +156,9 @@ async fn watch(session: Session, name: String, mut ended: oneshot::Receiver<()>)
           WHERE NOT others.granted \
          UNION ALL SELECT pg_terminate_backend(ours.pid) FROM ours JOIN others ON others.objid = ours.datid \
           WHERE others.classid = 'pg_database'::regclass AND others.mode IN ('ShareLock', 'AccessExclusiveLock') \
-         UNION ALL SELECT pg_terminate_backend(pid) FROM ours \
+         UNION ALL SELECT CASE WHEN query ~ 'bt_index_check' THEN pg_cancel_backend(pid) \
+           WHEN age(backend_xmin) > age(pg_snapshot_xmin(pg_current_snapshot())::xid) \
+           THEN pg_terminate_backend(pid) END FROM ours \
           WHERE EXISTS (SELECT FROM pg_stat_get_activity(NULL) WHERE wait_event IN ({CONFLICTS}))"
     );
     for round in (0..INTERVALS_PER_LOCK_CHECK).cycle() {

@@ -195,6 +195,11 @@ async fn no_false_alarm_under_load(major: u32) -> Result<()> {
         pgbench(&["-n", "-T", "3600", "-f", &script.display().to_string()])?,
     ];
     it.cluster.pgctl_ok(&["backup", "create"]).await?;
+    // On a standby, the check of an index may have to yield to replay.
+    let is_unexpected = |object: &Value| {
+        let text = object.as_str().unwrap_or_default();
+        !text.starts_with("index ") && (text.contains("pgbench_") || text.contains("other"))
+    };
     for round in 0..4 {
         let found = if round % 2 == 0 {
             it.drill().await?
@@ -215,7 +220,11 @@ async fn no_false_alarm_under_load(major: u32) -> Result<()> {
             "{found}"
         );
         ensure!(
-            !is_skipped(&found, "public.pgbench_") && !is_skipped(&found, "other"),
+            !found["not_compared"]
+                .as_array()
+                .context("no list")?
+                .iter()
+                .any(is_unexpected),
             "{found}"
         );
     }
