@@ -7,7 +7,7 @@
 use super::backup::{archiving, backups};
 use super::compare;
 use super::drill::drill_target::DrillTarget;
-use super::drill::{self, DrillResult};
+use super::drill::{self, DrillResult, DrillScope};
 use super::dump::dumps::{self, DumpOptions};
 use super::scheduled_jobs::{self, JobResult};
 use super::{
@@ -302,7 +302,11 @@ impl ArchiveRpc for ArchiveService {
     /// Runs a restore drill and streams its phases. The drill is canceled if the client leaves. `random` selects an
     /// older backup instead of the newest.
     async fn drill(&self, request: Request<DrillRequest>) -> Result<Response<Self::DrillStream>, Status> {
-        let DrillRequest { id, random } = request.into_inner();
+        let DrillRequest {
+            id,
+            random,
+            skip_comparison,
+        } = request.into_inner();
         let archive = Arc::clone(self.archive()?);
         check_id(&id)?;
         let target = if random {
@@ -329,8 +333,13 @@ impl ArchiveRpc for ArchiveService {
                 // Progress messages are dropped rather than waited for.
                 let _ = sender.try_send(Ok(progress));
             };
+            let scope = DrillScope {
+                which: target,
+                compares: !random && !skip_comparison,
+                repositories: &rotation,
+            };
             let result = tokio::select! {
-                result = drill::run(&archive, consensus.as_ref(), &id, target, &rotation, phase) => result,
+                result = drill::run(&archive, consensus.as_ref(), &id, scope, phase) => result,
                 () = sender.closed() => return,
             };
             if result.succeeded {

@@ -7,8 +7,6 @@ use tokio_postgres::error::SqlState;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CompareError {
-    #[error("\"drill_compare_ms\" is 0")]
-    Disabled,
     #[error("the cluster has no primary")]
     NoPrimary,
     #[error("the leader of a standby cluster cannot provide a snapshot")]

@@ -34,3 +34,17 @@ pub(crate) mod standby;
 mod tables;
 
 pub(crate) use error::CompareError;
+
+use agent_core::cluster::Settings;
+use std::time::Duration;
+
+/// The budget of a comparison that an operator requests while `drill_compare_ms` is not set.
+const DEFAULT_BUDGET: Duration = Duration::from_secs(300);
+
+/// Returns how long a comparison may read the primary's tables.
+pub(crate) fn budget(settings: &Settings) -> Duration {
+    match settings.drill_compare_ms {
+        0 => DEFAULT_BUDGET,
+        ms => Duration::from_millis(ms),
+    }
+}

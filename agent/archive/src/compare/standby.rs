@@ -24,11 +24,8 @@ pub(crate) async fn compare(archive: &Archive, consensus: &dyn Consensus) -> Com
         name: archive.config.node.clone(),
     };
     let start = Findings::continuing(&state, &subject);
-    let budget = Duration::from_millis(state.settings.drill_compare_ms);
+    let budget = super::budget(&state.settings);
     let result = async {
-        if budget.is_zero() {
-            return Err(CompareError::Disabled);
-        }
         let server = Server::of_node(archive, budget + 2 * STANDBY_GRACE)?;
         let mut replica = Replica::new(server.clone(), start.clone());
         server

@@ -33,10 +33,7 @@ pub(super) async fn read_primary(
     setup: &RecoverySetup<'_>,
     from: TablePosition,
 ) -> Result<Reference, CompareError> {
-    let budget = Duration::from_millis(state.settings.drill_compare_ms);
-    if budget.is_zero() {
-        return Err(CompareError::Disabled);
-    }
+    let budget = crate::compare::budget(&state.settings);
     let request = Request {
         purpose: Purpose::Drill,
         from,

@@ -86,7 +86,7 @@ pub(super) struct DrillResult {
     pub query_rows: Vec<String>,
     /// Known risks of this backup that a drill cannot detect.
     pub warnings: Vec<String>,
-    /// `None` for an older backup, which is not recovered to the present.
+    /// `None` unless the drill was to compare the data.
     pub comparison: Option<Comparison>,
 }
 
@@ -112,23 +112,23 @@ pub(super) async fn run_scheduled(
     id: &str,
     rotation: Vec<String>,
 ) -> Result<(String, Vec<DrilledBackup>), FailedDrill> {
-    let newest = run(archive, consensus, id, DrillTarget::Newest, &rotation, |_| ())
-        .await
-        .into_result()?;
+    // The owner of a table could abuse the comparison's superuser session, so unattended ones must be enabled.
+    let scope = DrillScope {
+        which: DrillTarget::Newest,
+        compares: consensus.state().settings.drill_compare_ms > 0,
+        repositories: &rotation,
+    };
+    let newest = run(archive, consensus, id, scope, |_| ()).await.into_result()?;
     // The disk may hold only one restore, so wait until the first is removed.
     drop(archive.drill_lock.lock().await);
     let same_repository = [newest.repository.clone()];
     let id = format!("{id}-older");
-    let older = run(
-        archive,
-        consensus,
-        &id,
-        DrillTarget::Older,
-        &same_repository,
-        |_| (),
-    )
-    .await
-    .into_result()?;
+    let scope = DrillScope {
+        which: DrillTarget::Older,
+        compares: false,
+        repositories: &same_repository,
+    };
+    let older = run(archive, consensus, &id, scope, |_| ()).await.into_result()?;
     let description = format!("{}; {}", newest.summary(), older.summary());
     Ok((description, vec![newest.to_record(), older.to_record()]))
 }
@@ -143,19 +143,28 @@ pub(super) fn repository_rotation(archive: &Archive, state: &ClusterState) -> Ve
     rotate_after(names.collect(), last.map(|last| last.repository.as_str()))
 }
 
-/// Runs a drill on the first usable of these repositories. Any failure is part of the result.
+/// What a drill restores and checks.
+#[derive(Clone, Copy)]
+pub(super) struct DrillScope<'a> {
+    pub which: DrillTarget,
+    /// Whether to compare the data with the primary. This requires the newest backup.
+    pub compares: bool,
+    /// The first usable of these repositories is used.
+    pub repositories: &'a [String],
+}
+
+/// Runs a drill. Any failure is part of the result.
 pub(super) async fn run(
     archive: &Arc<Archive>,
     consensus: &dyn Consensus,
     id: &str,
-    which: DrillTarget,
-    repositories: &[String],
+    scope: DrillScope<'_>,
     on_phase: impl Fn(&str),
 ) -> DrillResult {
     let mut result = DrillResult {
         id: id.to_owned(),
         node: archive.config.node.clone(),
-        which: which.name().to_owned(),
+        which: scope.which.name().to_owned(),
         began_unix_ms: stamp().0,
         ..DrillResult::default()
     };
@@ -169,7 +178,7 @@ pub(super) async fn run(
     let outcome = Box::pin(execute(
         archive,
         consensus,
-        (which, repositories),
+        scope,
         lock,
         &mut result,
         &mut result_destination,
@@ -254,12 +263,13 @@ impl DrillResult {
 async fn execute(
     archive: &Arc<Archive>,
     consensus: &dyn Consensus,
-    (which, candidates): (DrillTarget, &[String]),
+    scope: DrillScope<'_>,
     lock: OwnedMutexGuard<()>,
     result: &mut DrillResult,
     result_target: &mut Option<(Repository, IncarnationKey)>,
     on_phase: impl Fn(&str),
 ) -> Result<(), DrillError> {
+    let candidates = scope.repositories;
     // Choose the first usable repository, in the order of `candidates`.
     let (system_id, _) = archive.source.identity().ok_or(DrillError::NoDataDirectory)?;
     let incarnation = IncarnationKey::new(&archive.config.cluster, system_id);
@@ -279,7 +289,7 @@ async fn execute(
     // least `required_lsn`.
     let archived = inventory(&repository, &incarnation).await?;
     let all_backups = backups(&repository, &incarnation).await?;
-    let (plan, mut required_lsn) = choose(&all_backups, &archived, which, rand::random_range)?;
+    let (plan, mut required_lsn) = choose(&all_backups, &archived, scope.which, rand::random_range)?;
     let entry = all_backups.iter().find(|entry| entry.id == plan.backup);
     let entry = entry.ok_or(DrillError::BackupMissing)?;
     result.backup.clone_from(&entry.id);
@@ -334,7 +344,7 @@ async fn execute(
     let state = consensus.state();
     let start = Findings::continuing(&state, &subject);
     let mut reference = None;
-    if which == DrillTarget::Newest {
+    if scope.compares {
         on_phase("comparing");
         reference = Some(comparison::read_primary(archive, &state, &setup, start.from).await);
     }

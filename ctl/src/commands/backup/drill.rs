@@ -23,6 +23,10 @@ pub struct Args {
     /// Restore nothing, and compare this standby with the primary instead
     #[arg(long, value_name = "NODE", conflicts_with_all = ["which", "node"])]
     standby: Option<String>,
+    /// Do not compare the data with the primary. The comparison reads as a superuser, so use this option if you do not
+    /// trust the owners of the tables
+    #[arg(long, conflicts_with = "standby")]
+    no_compare: bool,
     #[command(flatten)]
     through: NodeSelection,
 }
@@ -35,6 +39,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let request = DrillRequest {
         id: format!("drill-{}", new_backup_id()),
         random: args.random,
+        skip_comparison: args.no_compare,
     };
     let response = agent.client.drill(request).await;
     let mut stream = response.map_err(|status| agent.failed(&status))?.into_inner();

@@ -455,9 +455,8 @@ impl ClusterState {
                  status\"",
             ));
         }
-        let needs_comparisons = !super::settings::is_default_compare_ms(&settings.drill_compare_ms);
         if (self.level < 2 && !settings.is_known_to_level_1())
-            || (self.level < super::COMPARISON_LEVEL && needs_comparisons)
+            || (self.level < super::COMPARISON_LEVEL && settings.drill_compare_ms > 0)
         {
             return Err(conflict(
                 "not-understood-by-all",

@@ -127,8 +127,9 @@ pub struct Settings {
     pub drill_sql: String,
     /// The database in which `drill_sql` runs.
     pub drill_database: String,
-    /// How long a comparison may read the primary's tables; 0 disables it. Requires feature level 4.
-    #[serde(default = "default_compare_ms", skip_serializing_if = "is_default_compare_ms")]
+    /// How long a comparison may read the primary's tables. With 0, scheduled drills do not compare. Other values
+    /// require feature level 4.
+    #[serde(default, skip_serializing_if = "is_zero")]
     pub drill_compare_ms: u64,
     /// The schedule of logical dumps.
     pub dump_schedule: String,
@@ -167,14 +168,10 @@ pub struct Settings {
     pub restart_schedule: String,
 }
 
-fn default_compare_ms() -> u64 {
-    300_000
-}
-
 /// The default is not serialized, so that older agents can read the settings.
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-pub(super) fn is_default_compare_ms(ms: &u64) -> bool {
-    *ms == default_compare_ms()
+fn is_zero(ms: &u64) -> bool {
+    *ms == 0
 }
 
 impl Default for Settings {
@@ -203,7 +200,7 @@ impl Default for Settings {
             drill_schedule: String::new(),
             drill_sql: String::new(),
             drill_database: "postgres".to_owned(),
-            drill_compare_ms: default_compare_ms(),
+            drill_compare_ms: 0,
             dump_schedule: String::new(),
             dump_databases: String::new(),
             dump_keep: 0,

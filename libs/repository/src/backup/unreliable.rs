@@ -29,8 +29,8 @@ impl fmt::Display for Unreliable {
         }
         write!(
             f,
-            " taken from WAL summaries of a PostgreSQL version with known defects. Verification and restore \
-             drills cannot detect this. To avoid it, restore with \"--backup {}\" and replay the WAL from there.",
+            " taken from WAL summaries of a PostgreSQL version with known defects. Only a comparison with \
+             the primary can detect this. To avoid it, restore with \"--backup {}\" and replay the WAL from there.",
             self.alternative
         )
     }

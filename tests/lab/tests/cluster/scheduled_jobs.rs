@@ -255,7 +255,21 @@ async fn scheduled_drills_alternate_repositories_and_cover_older_backups() -> Re
             let expected = format!("the {which} backup {id} of {repository} restored");
             ensure!(text.contains(&expected), "{expected:?} is not in {text}");
         }
+        ensure!(
+            !text.contains("the primary"),
+            "compared without being enabled: {text}"
+        );
     }
+    cluster
+        .pgctl_ok(&["config", "set", "drill_compare_ms=5min"])
+        .await?;
+    wait_until("a scheduled drill has compared the data", JOB_TIMEOUT, || async {
+        let messages = events(&cluster, "drill-complete").await?;
+        let has_compared = messages.iter().any(|text| text.contains("equals the primary"));
+        ensure!(has_compared, "{messages:?}");
+        Ok(())
+    })
+    .await?;
     ensure!(
         events(&cluster, "drill-failed").await?.is_empty(),
         "a drill failed"
