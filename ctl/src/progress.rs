@@ -30,7 +30,7 @@ pub fn describe(progress: &wire::Progress) -> String {
 
 /// Returns the progress of a copy that has processed `done` bytes in `elapsed`. `total` is an estimate, which is
 /// dropped once it has been reached.
-fn of_bytes(done: u64, total: Option<u64>, elapsed: Duration) -> wire::Progress {
+pub fn of_bytes(done: u64, total: Option<u64>, elapsed: Duration) -> wire::Progress {
     let work = WorkProgress {
         // The kind does not affect the rate.
         kind: ProcedureKind::Restore,

@@ -121,11 +121,11 @@ fn describe(backup: &BackupProgress) -> String {
     };
     // Unchanged files take no time, so counting them would inflate the rate.
     let to_read = total.saturating_sub(backup.unchanged_bytes);
-    let read = progress::describe(
+    let read = progress::describe(&progress::of_bytes(
         backup.read_bytes,
         Some(to_read),
         Duration::from_millis(backup.copy_elapsed_ms),
-    );
+    ));
     match backup.unchanged_bytes {
         0 => format!("{read}; {stored} stored"),
         unchanged => format!("{read}; {} unchanged, {stored} stored", bytes(unchanged)),
