@@ -423,7 +423,7 @@ fn a_dump_shows_every_key_that_is_declared() {
         "os_user = \"pg\"\nbin_dir = \"/usr/bin\"\nwal_dir = \"/wal\"\nenvironment_file = \"/env\"\nhba",
     );
     let more = "[rollout]\nrole = \"app\"\n[security]\nsecret_file = \"/key\"\n[http]\ncertificate = \"/crt\"\nkey = \"/key\"\n\
-                [address]\nprimary = [\"10.0.0.100/24\"]\ninterface = \"eth0\"\n";
+                [address]\nprimary = [\"10.0.0.100/24\"]\ninterface = \"eth0\"\n[archive]\nworkers = 4\n";
     let loaded = read(&format!("{full}\n{more}")).expect("valid");
     // The CA keys cannot be combined with a secret file.
     let pki_keys = ["security.ca", "security.certificate", "security.key"];

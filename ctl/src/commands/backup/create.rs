@@ -204,7 +204,10 @@ mod tests {
             read_bytes: 100 << 20,
             ..BackupProgress::default()
         };
-        let expected = format!("(25%), {}/s, {} left", bytes(10 << 20), format_duration(30_000));
+        let expected = format!(
+            "100.0 MB of 400.0 MB, 10.0 MB/s, {} left",
+            format_duration(30_000)
+        );
         assert!(describe(&backup).contains(&expected), "{}", describe(&backup));
         backup.total_bytes = None;
         assert!(!describe(&backup).contains("left"), "{}", describe(&backup));
