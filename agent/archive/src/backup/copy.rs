@@ -5,6 +5,7 @@ use crate::backup::backup_runtime::BackupRuntime;
 use crate::backup::backups::{BackupJob, OUTAGE_TIMEOUT};
 use crate::backup::damaged_pages;
 use crate::backup::error::BackupError;
+use crate::backup::moved_databases::DatabaseLocations;
 use agent_core::cluster::{JobKind, ProcedureKind, WorkUnit};
 use agent_ports::SourceFacts;
 use agent_ports::wall_time::now_ms;
@@ -29,12 +30,19 @@ impl BackupJob {
     ) -> Result<BackupMetadata, BackupError> {
         let (config, source) = (&self.archive.config, self.archive.source.as_ref());
         let runtime = BackupRuntime::start(config.workers)?;
+        let major = server_facts.server_version / 10_000;
+        let locate_databases = || {
+            let data_dir = config.data_dir.clone();
+            tokio::task::spawn_blocking(move || DatabaseLocations::read(&data_dir, major))
+        };
         let mut writer = self
             .open_writer(&runtime, repositories, incarnation, server_facts)
             .await?;
         writer.tolerate_outages(OUTAGE_TIMEOUT);
         let meter = writer.meter();
 
+        // A move forces a checkpoint before it removes anything, so one that has ended by now is not replayed.
+        let locations = locate_databases().await??;
         let session = source.start_backup().await?;
         let started = session.started();
         let options = CopyOptions {
@@ -52,6 +60,9 @@ impl BackupJob {
             error = session.failure() => return Err(error.into()),
             never = self.keep_reporting(&meter, begun) => match never {},
         };
+        if let Some(oid) = locations.moved_before(&locate_databases().await??) {
+            return Err(BackupError::DatabaseMoved { oid });
+        }
         let stopped = session.stop().await?;
         drop(session);
         self.report_copy(meter.read(), begun);

@@ -2,6 +2,7 @@
 //! attempt of a scheduled one, whatever the cause.
 
 use crate::backup::archiving::ArchivingError;
+use crate::error::FileError;
 use agent_core::cluster::Rejected;
 use agent_ports::PortError;
 
@@ -23,6 +24,13 @@ pub(crate) enum BackupError {
     Threads(#[source] std::io::Error),
     #[error("a task of the backup ended unexpectedly: {0}")]
     Task(#[from] tokio::task::JoinError),
+    #[error("could not list the databases: {0}")]
+    ListDatabases(#[from] FileError),
+    #[error(
+        "the database with OID {oid} was moved to another tablespace during the backup, and could not be restored \
+         from it; repeat the backup"
+    )]
+    DatabaseMoved { oid: u32 },
     /// WAL that the backup needs will never be archived.
     #[error(
         "backup \"{backup}\" can never be restored: {why}; {}",

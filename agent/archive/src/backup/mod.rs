@@ -9,3 +9,4 @@ mod copy;
 pub(super) mod damaged_pages;
 pub(super) mod error;
 pub(super) mod incremental;
+mod moved_databases;

@@ -54,6 +54,7 @@ const OPERATOR: &[&str] = &[
     "Control/CopyAnew",
     "Archive/CreateBackup",
     "Archive/Drill",
+    "Archive/CompareStandby",
     "Archive/CreateDump",
     "Procedures/Pause",
     "Procedures/Resume",

@@ -375,3 +375,45 @@ async fn a_backup_yields_to_wal_archiving_and_fails_on_promotion() -> Result<()>
     );
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn moving_a_database_fails_the_backup_and_the_next_one_restores_it() -> Result<()> {
+    let lab = Lab::new()?;
+    let location = lab.dir().join("tablespace");
+    lab.servers_run_as().make_dir(&location)?;
+    let mut cluster = Cluster::builder(&lab, "moved")
+        .data_nodes(1)
+        .repository(&create_repository_dir(&lab)?)
+        .build()?;
+    cluster.node_mut("n1").power_on().await?;
+    if !mount_tablespace_fs(cluster.node("n1"), &location)? {
+        return Ok(());
+    }
+    let (_, address) = start_with_goods(&mut cluster).await?;
+    let tablespace = format!("CREATE TABLESPACE fast LOCATION '{}'", location.display());
+    for statement in [&tablespace, "CREATE DATABASE moved"] {
+        sql::query(address, statement).await?;
+    }
+    let moving = async {
+        let copying = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE '%during_backup'";
+        wait_for_value(address, copying, "1").await?;
+        sql::query(address, "ALTER DATABASE moved SET TABLESPACE fast").await
+    };
+    let (backup, moved) = tokio::join!(cluster.pgctl(&["backup", "create", "--max-rate-mb", "2"]), moving);
+    moved?;
+    let backup = backup?;
+    let output = String::from_utf8(backup.stderr)?;
+    ensure!(
+        !backup.status.success() && output.contains("another tablespace"),
+        "{output}"
+    );
+
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    let drill: Value = serde_json::from_str(&cluster.pgctl_ok(&["backup", "drill", "-o", "json"]).await?)?;
+    let comparison = &drill["comparison"];
+    ensure!(
+        comparison["outcome"] == "equal" && !comparison["not_compared"].to_string().contains("moved"),
+        "{drill}"
+    );
+    Ok(())
+}

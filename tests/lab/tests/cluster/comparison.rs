@@ -206,7 +206,7 @@ async fn no_false_alarm_under_load(major: u32) -> Result<()> {
         } else {
             it.compare_standby().await?
         };
-        println!("{found}");
+        eprintln!("{found}");
         ensure!(
             found["outcome"] == "equal" && found["ends_rotation"] == true,
             "{found}"
