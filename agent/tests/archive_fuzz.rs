@@ -2,9 +2,9 @@
 //! No request may be falsely acknowledged as archived, and the agent must keep responding.
 
 use agent_archive::{Archive, ArchiveConfig, ArchiveView};
-use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
 use agent_ports::{BackupSession, BackupSource, PortError, SourceFacts};
 use futures::future::BoxFuture;
+use pg_formats::{Lsn, SystemId, TimelineHistory, TimelineId};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;

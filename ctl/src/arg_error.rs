@@ -1,6 +1,6 @@
 //! The errors of the parsers for command-line values. clap adds the option's name and its value to each message.
 
-use agent_core::units::ValueError;
+use units::ValueError;
 
 /// The reason why a command-line value is invalid.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

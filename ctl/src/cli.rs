@@ -9,11 +9,11 @@ use crate::commands::{
 };
 use crate::failure::EXIT_CODES;
 use crate::output::Format;
-use agent_core::units::Unit;
 use clap::builder::Styles;
 use clap::{Parser, Subcommand};
 use std::path::PathBuf;
 use std::time::Duration;
+use units::Unit;
 
 /// The heading that keeps the global options apart from a command's own.
 const GLOBAL: &str = "Global options";

@@ -1,7 +1,6 @@
 //! Reads the configuration of the node on this machine, from `node.toml` or the agent's environment variables.
 
 use crate::failure::Failure;
-use agent_core::redact;
 use nix::unistd::{Uid, User, seteuid};
 use std::path::{Path, PathBuf};
 use toml::{Table, Value};

@@ -122,7 +122,7 @@ pub fn text_or_dash(text: &str) -> String {
 
 /// Formats a byte count in a suitable unit, with 1 kB = 1024 bytes.
 pub fn bytes(count: u64) -> String {
-    agent_core::units::Size(count).to_string()
+    units::Size(count).to_string()
 }
 
 /// A progress line on standard error. It is shown only on a terminal.

@@ -1,9 +1,9 @@
 //! Command-line options that take a size or duration and have a default unit.
 
 use crate::arg_error::ArgError;
-use agent_core::units::Unit;
 use std::fmt::Display;
 use std::ops::RangeInclusive;
+use units::Unit;
 
 /// A clap value parser that converts its input to `unit` and checks the range.
 pub fn quantity<T>(unit: Unit, range: RangeInclusive<T>) -> impl Fn(&str) -> Result<T, ArgError> + Clone

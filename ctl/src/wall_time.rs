@@ -2,8 +2,8 @@
 
 use crate::arg_error::ArgError;
 use crate::failure::Failure;
-use agent_core::units::{self, HumanDuration, Unit};
 use std::time::Duration;
+use units::{HumanDuration, Unit};
 
 /// Returns the wall-clock time in milliseconds since the Unix epoch, for names and display.
 #[expect(clippy::disallowed_methods, reason = "for people and names only")]

@@ -170,8 +170,8 @@ pub async fn audit(
         from: record.from,
         method: record.method,
         arguments: record.arguments,
-        what: agent_core::redact::record(&record.what),
-        outcome: agent_core::redact::text(&record.outcome),
+        what: agent_core::cluster::redact_record(&record.what),
+        outcome: redact::text(&record.outcome),
     });
     Ok(wire::Audit {
         visits: records.collect(),

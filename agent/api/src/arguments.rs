@@ -1,8 +1,6 @@
 //! Enforces size limits on the fields of user requests, and formats those fields for the audit log.
 
 use super::errors::invalid;
-use agent_core::redact;
-use agent_core::units::Size;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use proto::DecodedRequest;
@@ -10,6 +8,7 @@ use serde_json::Value;
 use tonic::Status;
 use tonic::body::Body;
 use trust::Role;
+use units::Size;
 
 /// The default size limit of a request.
 const REQUEST_BYTES: usize = 256 << 10;

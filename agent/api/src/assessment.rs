@@ -2,10 +2,10 @@
 //! API is authenticated, so causes and remedies are included.
 
 use agent_core::cluster::{ClusterState, ComparisonRecord};
-use agent_core::decide::node::HEALTH_CHECKS;
-use agent_core::health::{Answer, Assessment, Evidence, Loss, Outcome, Problem, Severity, Verdict};
+use agent_core::health_checks::HEALTH_CHECKS;
 use agent_core::ids::NodeId;
 use agent_core::view::ClusterView;
+use agent_health::{Answer, Assessment, Evidence, Loss, Outcome, Problem, Severity, Verdict};
 use agent_ports::{Consensus, Overview};
 use proto::control as wire;
 

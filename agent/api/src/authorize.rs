@@ -13,7 +13,6 @@ use super::errors::refuse;
 use super::reflection::is_reflection;
 use super::request_state::{AuditDetail, RequestState};
 use super::{arguments, revocation};
-use agent_core::redact;
 use agent_ports::connections::ClientIdentity;
 use futures::future::BoxFuture;
 use http_body_util::Full;
@@ -215,7 +214,8 @@ impl AcceptedCall {
         if let Some(mut record) = self.record {
             record.outcome = redact::text(refused.as_ref().map_or("taken", Status::message));
             if let Some(detail) = response.extensions().get::<AuditDetail>() {
-                record.what = limits::truncate(&redact::record(&detail.0), RECORDED_BYTES);
+                record.what =
+                    limits::truncate(&agent_core::cluster::redact_record(&detail.0), RECORDED_BYTES);
             }
             self.request_state.log.write(record).await;
         }

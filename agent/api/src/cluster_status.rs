@@ -12,17 +12,17 @@ use agent_core::cluster::{
     Cause, ClusterState, EpochRecord, FailoverRisk, Member, MemberKind, SwitchoverPhase, SyncMode,
     sync_mode_name,
 };
-use agent_core::decide::node::HEALTH_CHECKS;
-use agent_core::health::{Answer, Assessment, Evidence, assess};
+use agent_core::health_checks::HEALTH_CHECKS;
 use agent_core::ids::NodeId;
-use agent_core::pg::{Lsn, Position};
 use agent_core::probe_results::Disk;
 use agent_core::reason::Reason;
 use agent_core::view::{
     ClusterView, FenceLayer, FenceLayerState, NodeReport, PgObservation, Server, WatchdogReport,
     WatchdogState,
 };
+use agent_health::{Answer, Assessment, Evidence, assess};
 use agent_ports::{Consensus, Overview};
+use pg_formats::{Lsn, Position};
 use proto::control as wire;
 
 /// Returns the cluster status according to this agent.

@@ -4,9 +4,9 @@
 //! `pgctl-next-bin`, a hint for the user.
 
 use agent_core::cluster::{Rejected, TargetError};
-use agent_core::units::HumanDuration;
 use agent_ports::ProposeError;
 use tonic::{Code, Status};
+use units::HumanDuration;
 
 pub(super) use agent_ports::grpc_error::refuse;
 #[cfg(test)]

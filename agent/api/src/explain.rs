@@ -56,7 +56,7 @@ pub(super) fn events(mut states: watch::Receiver<Arc<ClusterState>>, from: u64, 
                     number: event.number,
                     at_unix_ms: event.at.0,
                     kind: event.kind.clone(),
-                    text: agent_core::redact::record(&event.text),
+                    text: agent_core::cluster::redact_record(&event.text),
                 };
                 if sender.send(Ok(event)).await.is_err() {
                     return;

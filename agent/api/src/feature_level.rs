@@ -2,9 +2,9 @@
 //! an increase.
 
 use agent_core::cluster::{ClusterState, FEATURE_LEVEL};
-use agent_core::decide::cluster::REPORT_MAX_AGE;
 use agent_core::ids::NodeId;
 use agent_core::view::ClusterView;
+use agent_core::view::REPORT_MAX_AGE;
 use agent_ports::Consensus;
 use proto::control::{FeatureLevel, HeldBack};
 use std::time::Duration;

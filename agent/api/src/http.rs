@@ -2,9 +2,9 @@
 //!
 //! The server has its own OS thread and runtime and responds from memory, so that neither a busy agent nor a hung
 //! PostgreSQL server delays it. Each response is a pure function of the latest [`HealthSnapshot`]
-//! ([`agent_core::health`]). Nothing here waits for anything but the client.
+//! ([`agent_health`]). Nothing here waits for anything but the client.
 
-use agent_core::health::{HealthResponse, HealthSnapshot, RequestTime, respond};
+use agent_health::{HealthResponse, HealthSnapshot, RequestTime, respond};
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;

@@ -6,11 +6,11 @@
 use super::http::{Clock, HttpLimits, HttpServer};
 use super::listen;
 use agent_core::cluster::{ClusterState, Member, MemberKind};
-use agent_core::health::{HealthSnapshot, HeldLease, Probe, RequestTime};
 use agent_core::ids::{Epoch, NodeId};
-use agent_core::pg::{Position, TimelineHistory};
 use agent_core::time::{ClockReading, MonoTime};
 use agent_core::view::{ClusterView, PgObservation, PrimaryView, Server};
+use agent_health::{HealthSnapshot, HeldLease, Probe, RequestTime};
+use pg_formats::{Position, TimelineHistory};
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};

@@ -5,14 +5,15 @@
 //! constraint, `arithmetic` shows its calculation, and `holds` says whether it is satisfied.
 
 use super::{assessment, errors};
+use agent_core::cluster::RedactedSettings;
 use agent_core::cluster::{AssignError, ClusterState, SETTING_KEYS, Settings};
-use agent_core::health::describe_fault_tolerance;
-use agent_core::redact::{KEEP_SECRETS, RedactedSettings};
 use agent_core::timing::{Timing, TimingCheck};
 use agent_core::view::ClusterView;
+use agent_health::describe_fault_tolerance;
 use agent_ports::suggest::closest_match;
 use agent_ports::{Consensus, LocalServerControl, Overview};
 use proto::control as wire;
+use redact::KEEP_SECRETS;
 use std::collections::BTreeMap;
 use tonic::Status;
 

@@ -16,9 +16,9 @@ use agent_ports::wall_time;
 
 use agent_core::cluster::{ClusterState, Command, SiteCommand, SitePhase, SourceSite, TARGET_MAX_AGE};
 use agent_core::ids::{NodeId, RequestId};
-use agent_core::pg::Position;
 use agent_core::site_handover::{self, Obstacle};
 use agent_core::view::{ClusterView, Server, StandbyView};
+use pg_formats::Position;
 use proto::control as wire;
 use std::time::{Duration, Instant};
 use tonic::{Response, Status};

@@ -9,13 +9,13 @@ use agent_core::cluster::{
     check_clients_can_follow, check_logical_slots, check_switchover_target, choose_target,
 };
 use agent_core::ids::{NodeId, RequestId};
-use agent_core::units::{HumanDuration, Size};
 use agent_ports::host_port::HostPort;
 use agent_ports::suggest::closest_match;
 use agent_ports::{Consensus, Overview};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
+use units::{HumanDuration, Size};
 
 /// How long to wait for a switchover target that is not ready. Longer than the interval at which a standby checks its
 /// copies of logical slots.

@@ -2,7 +2,8 @@
 
 use agent_core::cluster::{ClusterState, KnownRepository};
 use agent_core::ids::{Epoch, NodeId};
-use agent_core::pg::{Lsn, SystemId, TimelineId, TimelineMarks};
+use agent_core::timeline_mark::TimelineMarks;
+use pg_formats::{Lsn, SystemId, TimelineId};
 use std::collections::BTreeMap;
 
 /// The feature level (the protocol version that all agents understand) from which agents can read packed backups.

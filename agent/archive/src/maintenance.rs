@@ -4,13 +4,13 @@
 
 use super::Archive;
 use super::error::OpenError;
-use agent_core::units::Size;
 use agent_ports::wall_time::now_ms;
 use repository::{
     Error, ExpiryReport, IncarnationKey, Repository, Sample, VerifyReport, expire, predecessors, repair,
     verify,
 };
 use std::sync::Arc;
+use units::Size;
 
 const DAY_MS: i64 = 86_400_000;
 

@@ -14,7 +14,6 @@ use super::{
     Archive, restore::restore_in_place, schedule, wal::discarded_wal, wal::local_wal, wal::ready_queue,
 };
 use agent_core::cluster::JobKind;
-use agent_core::units::Size;
 use agent_ports::Consensus;
 use agent_ports::grpc_error::refuse;
 use agent_ports::wall_time::{now, stamp};
@@ -32,6 +31,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
+use units::Size;
 
 /// The size of the chunks in which WAL is sent to a peer.
 const WAL_CHUNK_BYTES: usize = 256 << 10;

@@ -1,6 +1,5 @@
 //! Connections to the other agents: one cached HTTP/2 connection per address.
 
-use agent_core::units::HumanDuration;
 use agent_ports::connections::Connector;
 use proto::peer::peer_client::PeerClient;
 use proto::peer::{HelloReply, HelloRequest};
@@ -10,6 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
+use units::HumanDuration;
 
 /// The maximum size of a message between agents.
 pub const MAX_MESSAGE_BYTES: usize = 256 << 20;

@@ -13,9 +13,8 @@ use super::supervisor::RaftHealth;
 use super::version_check::TooOld;
 use super::wire;
 use agent_core::cluster::{Applied, ClusterState, Command, Member, Membership};
-use agent_core::health::LogWriteLatency;
 use agent_core::ids::{NodeId, RequestId};
-use agent_core::units::HumanDuration;
+use agent_core::log_latency::LogWriteLatency;
 use agent_ports::{Consensus, ProposeError};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -25,6 +24,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use units::HumanDuration;
 
 /// The timeout of a membership change.
 const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(15);

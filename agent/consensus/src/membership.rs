@@ -7,13 +7,13 @@ use super::node::{Node, ProposalFailure, to_proposal_failure, wall_time};
 use super::types::{RaftNode, RaftTypes};
 use agent_core::cluster::{AUTO, Applied, ClusterState, Command, Member};
 use agent_core::ids::{NodeId, RequestId};
-use agent_core::units::HumanDuration;
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, RaftMetrics};
 use proto::peer::{HelloReply, HelloRequest};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use units::HumanDuration;
 
 /// A change that a majority has not acknowledged within this time is left to the next round.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);

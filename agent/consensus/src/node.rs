@@ -8,7 +8,6 @@ use super::types::{Proposal, Raft, RaftTypes};
 use super::version_check::TooOld;
 use agent_core::cluster::{Applied, Command, Membership, Rejected, Settings, SourceSite};
 use agent_core::ids::NodeId;
-use agent_core::units::HumanDuration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardToLeader, RaftError};
 use openraft::{Instant, RaftMetrics, ServerState};
@@ -17,6 +16,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Mutex, watch};
+use units::HumanDuration;
 
 /// Returns what this agent has last seen of a member. A starting agent uses such sightings to detect that its state
 /// directory is a copy (the clone check). The `peer` and `node_id` fields are filled in by the caller.

@@ -8,7 +8,6 @@
 use super::membership::best_successor;
 use super::node::Node;
 use super::raft_timing::TimingUpdater;
-use agent_core::units::HumanDuration;
 use futures::FutureExt;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
@@ -17,6 +16,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use units::HumanDuration;
 
 /// The health of Raft on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]

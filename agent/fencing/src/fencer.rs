@@ -10,7 +10,7 @@
 //! stopped, so that a failover need not wait for the lease to expire. See "Fence receipt" in `docs/safety.md`.
 
 use agent_core::ids::{DataId, Epoch};
-use agent_core::pg::Position;
+use pg_formats::Position;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -244,7 +244,7 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use agent_core::pg::{Lsn, TimelineId};
+    use pg_formats::{Lsn, TimelineId};
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     const END: CleanShutdown = CleanShutdown {

@@ -83,7 +83,7 @@ impl fmt::Debug for FenceDevice {
             FenceMethod::Agent { program, .. } | FenceMethod::Command { program, .. } => {
                 program.display().to_string()
             }
-            FenceMethod::Http(call) => agent_core::redact::text(&call.url),
+            FenceMethod::Http(call) => redact::text(&call.url),
         };
         write!(f, "FenceDevice({} by {target})", self.node)
     }

@@ -1,12 +1,12 @@
 //! Queries systemd, if it manages the machine. Notifications to systemd are in the agent's `notify` module.
 
-use agent_core::units::HumanDuration;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::io::Read;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::{ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
+use units::HumanDuration;
 
 /// Exists if and only if systemd manages the machine (sd_booted(3)).
 const SYSTEMD_RUN_DIR: &str = "/run/systemd/system";

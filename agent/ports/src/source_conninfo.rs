@@ -78,7 +78,7 @@ pub fn parse(text: &str, slot: &str) -> Result<SourceSite, SourceConninfoError> 
         // Redaction masks all quoted text, so unquote the harmless equals sign first.
         let message = error.to_string().replace("\"=\"", "=");
         SourceConninfoError::Syntax {
-            redacted: agent_core::redact::quoted(&message),
+            redacted: redact::quoted(&message),
         }
     })?;
     // Despite its name, the field `tls` holds all forwarded options.

@@ -14,19 +14,19 @@ use agent_core::cluster::recovery::RepositorySurvey;
 use agent_core::cluster::{
     Applied, ClusterState, Command, Member, Membership, Rejected, RestoreTarget, ServerSettings, SourceSite,
 };
-use agent_core::decide::node::RestorableBackup;
-use agent_core::health::LogWriteLatency;
 use agent_core::ids::{NodeId, RequestId};
-use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId, WalEnd};
+use agent_core::log_latency::LogWriteLatency;
 use agent_core::reason::Reason;
+use agent_core::restorable_backup::RestorableBackup;
 use agent_core::site_handover::RemoteServer;
-use agent_core::units::HumanDuration;
 use agent_core::view::ClusterView;
 use futures::future::BoxFuture;
+use pg_formats::{Lsn, SystemId, TimelineHistory, TimelineId, WalEnd};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use units::HumanDuration;
 
 /// Resolves `host:port` to socket addresses.
 pub trait NameResolver: Send + Sync + 'static {

@@ -2,10 +2,10 @@
 
 use crate::PgError;
 use agent_core::cluster::ServerSettings;
-use agent_core::pg::{Lsn, Position};
-use agent_core::redact::Secret;
 use agent_core::view::Upstream;
 use agent_ports::WalCommands;
+use pg_formats::{Lsn, Position};
+use redact::Secret;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
@@ -184,7 +184,7 @@ pub struct ServerConf {
     pub lowers_limits: bool,
     /// The end of WAL of a primary that was just shut down cleanly, and starts as a primary again. Otherwise the server
     /// starts as a standby. Applies only at a server start.
-    pub resumes_from: Option<agent_core::pg::Position>,
+    pub resumes_from: Option<pg_formats::Position>,
 }
 
 impl ServerConf {

@@ -1,12 +1,12 @@
 //! The crate's error type. Its messages include a hint for the operator where possible.
 
 use agent_core::cluster::{ErrorClass, StepError};
-use agent_core::pg::{Lsn, TimelineId};
-use agent_core::units::HumanDuration;
+use pg_formats::{Lsn, TimelineId};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
+use units::HumanDuration;
 
 /// The text of `ENOSPC` in the C locale.
 pub(crate) const DISK_FULL_MESSAGE: &str = "No space left on device";

@@ -8,7 +8,6 @@ use super::step_status::StepStatus;
 use agent_core::cluster::{
     CancelFilter, PastRollout, Rollout, RolloutLimits, RolloutPhase, RolloutPlan, RolloutStep, StepClass,
 };
-use agent_core::redact;
 use proto::rollout as wire;
 
 /// Why a plan or step that was received over gRPC is invalid.

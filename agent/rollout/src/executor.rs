@@ -138,7 +138,7 @@ async fn execute_move(job: &Job, action: RolloutAction) -> Result<(), StepFailur
         RolloutAction::CleanUp(step) => cleanup::clean_up(job, step).await,
         RolloutAction::Undo(step) => cleanup::undo(job, step).await,
         RolloutAction::FinishAbort => {
-            let done = agent_core::units::counted(job.rollout.next_index(), "step");
+            let done = units::counted(job.rollout.next_index(), "step");
             let mut message = format!("aborted by an operator; {done} still applied");
             // `left` describes what the abort leaves behind.
             if !job.rollout.left.is_empty() {

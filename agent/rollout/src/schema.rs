@@ -44,7 +44,7 @@ pub(super) async fn collect(
         search_path,
         node,
         server_version: server.server_version(),
-        dump: agent_core::redact::schema_dump(&dump),
+        dump: redact::schema_dump(&dump),
         tables: tables.collect(),
         standby_delay,
     })

@@ -1,10 +1,10 @@
 //! Defines `Db`, the database session through which a rollout (a multi-step schema change) runs its SQL, and helpers
 //! for quoting and for reading results. All values are exchanged as text.
 
-use agent_core::units::HumanDuration;
 use agent_ports::{SchemaServer, SqlError, SqlRole, SqlRows, SqlSession};
 pub(super) use pg_quote::{identifier as name, literal};
 use std::time::Duration;
+use units::HumanDuration;
 
 /// The timeout for a short query. Exceeding it means that the server is hung or that an unexpected lock blocks the
 /// query.

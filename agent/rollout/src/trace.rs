@@ -7,11 +7,11 @@
 use super::sql::{Db, field, literal, name};
 use agent_core::cluster::{RolloutStep, StepClass};
 use agent_core::rollout::lock_strength;
-use agent_core::units::HumanDuration;
 use agent_ports::{PortError, SchemaServer, SqlError, SqlRole, SqlRows, SqlSession};
 use proto::rollout as wire;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use units::HumanDuration;
 
 /// No statement should take this long on an empty schema.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);

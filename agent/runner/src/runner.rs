@@ -12,7 +12,6 @@ use crate::{Claim, Executor, Meters, Next, Then};
 use agent_core::cluster::{
     ClusterState, Command, ProcedureCommand, ProcedureKey, RECORD_ERROR_EVERY, Retry, StepError,
 };
-use agent_core::redact;
 use agent_ports::wall_time::stamp;
 use agent_ports::{Consensus, failpoint};
 use std::convert::Infallible;

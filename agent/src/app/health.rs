@@ -8,7 +8,7 @@ use crate::config::NodeConfig;
 use crate::lease;
 use agent_api::http::HttpLimits;
 use agent_core::cluster::ClusterState;
-use agent_core::health::{HealthSnapshot, RequestTime};
+use agent_health::{HealthSnapshot, RequestTime};
 use anyhow::Context;
 use std::net::TcpListener;
 use std::sync::Arc;

@@ -10,7 +10,7 @@ use crate::driver::node::{FencingLayers, Node};
 use crate::driver::upgrade;
 use crate::shutdown::StopTrigger;
 use crate::upgrade::{NodeFile, forward_ports, maintain_job_ports};
-use agent_core::decide::node::Effect;
+use agent_decide::node::Effect;
 use agent_ports::Consensus;
 use agent_postgres::Instance;
 use std::sync::Arc;

@@ -2,7 +2,6 @@
 //! WAL and backups.
 
 use super::reader::Reader;
-use agent_core::redact;
 use repository::RepositoryConfig;
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;

@@ -422,7 +422,7 @@ fn hba(reader: &mut Reader) -> Vec<String> {
             || (is_known_type && field_count < 4)
         {
             let position = index + 1;
-            let text = agent_core::redact::text(text);
+            let text = redact::text(text);
             reader.add_problem(
                 "postgres.hba",
                 format!(

@@ -6,9 +6,9 @@
 use super::closest_match;
 use super::reader::scalar;
 use ::config::{Value, ValueKind};
-use agent_core::units::{Unit, ValueError};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use units::{Unit, ValueError};
 
 /// The fields of an entry, by name.
 pub(super) type Table = BTreeMap<String, Value>;

@@ -11,10 +11,10 @@ use super::entry::{EntryError, Table, absolute, reject_unknown_fields, seconds, 
 use super::reader::{Reader, scalar};
 use super::{FenceDevice, FenceMethod, FencePolicy, Fencing, HttpCall, is_secret};
 use ::config::{Value, ValueKind};
-use agent_core::units::Unit;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
+use units::Unit;
 
 const DEVICES: &str = "fencing.devices";
 const FIELDS: [&str; 6] = ["node", "delay_s", "agent", "options", "command", "http"];
@@ -240,11 +240,7 @@ pub(super) fn to_toml(devices: &[FenceDevice]) -> toml::Value {
     let toml_string = |text: &str| toml::Value::String(text.to_owned());
     let redacted = |table: &BTreeMap<String, String>| {
         let masked = table.iter().map(|(name, value)| {
-            let value = if is_secret(name) {
-                agent_core::redact::MASK
-            } else {
-                value
-            };
+            let value = if is_secret(name) { redact::MASK } else { value };
             (name.clone(), toml_string(value))
         });
         toml::Value::Table(masked.collect())
@@ -370,7 +366,7 @@ headers = { Authorization = "Bearer hunter2" }
     #[test]
     fn dump_and_debug_output_omit_secrets() {
         let loaded = read(THREE_DEVICES).expect("valid");
-        let dump = loaded.dump().replace(agent_core::redact::MASK, "x");
+        let dump = loaded.dump().replace(redact::MASK, "x");
         assert!(
             !dump.contains("hunter2") && dump.contains("fence_ipmilan"),
             "{dump}"

@@ -73,12 +73,12 @@ fn check(text: &str, environment: &[(String, String)]) -> Result<(), TestCaseErr
 /// Checks that the output of `--dump-config` parses to the same configuration.
 fn assert_dump_round_trips(loaded: &Loaded) -> Result<(), TestCaseError> {
     let dump = loaded.dump();
-    let again = parse("dump.toml", &dump.replace(agent_core::redact::MASK, "x"), []);
+    let again = parse("dump.toml", &dump.replace(redact::MASK, "x"), []);
     let again = again.map_err(|error| TestCaseError::fail(format!("{error}\n{dump}")))?;
     let (mut original, mut reparsed) = (loaded.config.clone(), again.config);
     // The dump spells values differently, and includes the defaults.
     reparsed.shared.clone_from(&original.shared);
-    if dump.contains(agent_core::redact::MASK) {
+    if dump.contains(redact::MASK) {
         // The dump omits device secrets.
         prop_assert_eq!(original.fencing.devices.len(), reparsed.fencing.devices.len());
         original.fencing.devices.clear();

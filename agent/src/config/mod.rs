@@ -44,11 +44,11 @@ pub use model::{
 pub use problem::{ConfigError, Problem};
 pub use reference::reference;
 
-use agent_core::units::HumanDuration;
 use reader::Reader;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use units::HumanDuration;
 
 /// A valid configuration and the source of each value.
 #[derive(Debug, Clone)]

@@ -6,7 +6,6 @@
 use super::keys::{self, Key};
 use super::{ConfigError, Problem, closest_match};
 use ::config::{Config, Environment, File, FileFormat, Source, Value, ValueKind};
-use agent_core::redact;
 use std::collections::BTreeMap;
 
 /// The origin that the `config` crate gives to values from environment variables.

@@ -1,7 +1,6 @@
 //! Secrets in the node configuration: redaction of `--dump-config`, and the permissions of key files.
 
 use super::Loaded;
-use agent_core::redact;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use toml::Value;

@@ -2,7 +2,7 @@
 //! values are recorded as problems in the `Reader`.
 
 use super::reader::Reader;
-use agent_core::units::Unit;
+use units::Unit;
 
 /// Options that users may not set, because the agent depends on its own values.
 const RESERVED_INITDB_OPTIONS: [&str; 8] = [

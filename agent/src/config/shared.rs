@@ -4,8 +4,8 @@
 use super::keys::{self, Scope};
 use super::reader::Reader;
 use super::{NodeConfig, dump, fencing, secrets, shared_files};
-use agent_core::pg::overrides_setting;
 use agent_core::shared_config::{ConfigDigests, SharedConfig, SharedValue, is_within};
+use pg_formats::overrides_setting;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use toml::Value;
@@ -88,7 +88,7 @@ impl NodeConfig {
                 "fencing.devices" => Ok(fencing::to_toml(&self.fencing.devices)),
                 _ => Value::try_from(&entry.value),
             };
-            let mut value = value.unwrap_or_else(|_| agent_core::redact::MASK.into());
+            let mut value = value.unwrap_or_else(|_| redact::MASK.into());
             secrets::redact_value(key, &mut value);
             entry.value = serde_json::json!(value);
         }

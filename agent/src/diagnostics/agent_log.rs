@@ -1,7 +1,6 @@
 //! Returns the agent's own recent log: from the journal, which includes earlier runs, or else from memory.
 
 use super::{LOG_BYTES, last_lines};
-use agent_core::redact;
 use std::collections::VecDeque;
 use std::process::Stdio;
 use std::sync::{Mutex, PoisonError};
@@ -33,7 +32,9 @@ pub(super) async fn recent(timeout: Duration) -> String {
     };
     // Earlier versions may have written the lines in the journal.
     let lines = last_lines(&log, LOG_BYTES).lines();
-    lines.map(|line| redact::record(line) + "\n").collect()
+    lines
+        .map(|line| agent_core::cluster::redact_record(line) + "\n")
+        .collect()
 }
 
 /// Returns `None` if the agent does not log to the journal, or may not read it.

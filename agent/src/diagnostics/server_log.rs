@@ -3,8 +3,6 @@
 //! The log can contain statements, row values and passwords in any message, so searching it for secrets is not enough.
 //! Only messages with a known beginning are kept. Of any other, just the time and the severity remain.
 
-use agent_core::redact;
-
 /// The beginnings of the messages about startup, recovery, replication, archiving, storage and logins.
 const KEPT: &str = include_str!("server_messages.txt");
 

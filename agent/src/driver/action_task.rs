@@ -8,13 +8,13 @@ use super::actions::perform;
 use super::error::{PerformError, ReinitError};
 use super::node::{Node, server_of};
 use super::state::BackgroundTask;
-use agent_core::decide::node::NodeAction;
 use agent_core::time::MonoTime;
-use agent_core::units::HumanDuration;
 use agent_core::view::Server;
+use agent_decide::node::NodeAction;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
+use units::HumanDuration;
 
 /// The pause after starting a background task, which the loop requests again until it has completed.
 const PAUSE_AFTER_SPAWN: Duration = Duration::from_millis(10);

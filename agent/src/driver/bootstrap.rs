@@ -6,8 +6,8 @@ use super::node::{ManagedServer, Node};
 use super::node_loop::MAX_REPORT_AGE;
 use super::state::BackgroundTask;
 use agent_core::cluster::ClusterState;
-use agent_core::pg::WalScan;
 use agent_core::view::PgObservation;
+use pg_formats::WalScan;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

@@ -17,25 +17,26 @@ use super::peers::{PeerError, Peers, call_with_timeout, envelope};
 use super::retry_log::warn_if;
 use super::supervision::release::{PledgeRequest, ReleaseError, ReleaseOutcome, release};
 use agent_core::cluster::{Cause, ClusterState, Release, SwitchoverPhase};
-use agent_core::decide::cluster::{
-    Blocker, CatchUpProgress, ClusterAction, CoordinatorMemory, CoordinatorView, OutageLog,
-    PRIMARY_HEALTHY_RULE, PrimaryWalReport, REPORT_MAX_AGE, ReleaseRound, blocker, decide, is_reported,
-};
 use agent_core::ids::{DataId, Epoch, NodeId, RequestId};
-use agent_core::pg::{Lsn, Position, TimelineId};
 use agent_core::reason::Reason;
-use agent_core::units::HumanDuration;
 use agent_core::view::FenceReceipt;
+use agent_core::view::REPORT_MAX_AGE;
+use agent_decide::cluster::{
+    Blocker, CatchUpProgress, ClusterAction, CoordinatorMemory, CoordinatorView, OutageLog,
+    PRIMARY_HEALTHY_RULE, PrimaryWalReport, ReleaseRound, blocker, decide, is_reported,
+};
 use agent_ports::wall_time::stamp as wall;
 use agent_ports::{Consensus, ProposeError};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use pg_formats::{Lsn, Position, TimelineId};
 use proto::supervision::{BoundRequest, ReleaseRequest, release_reply};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
+use units::HumanDuration;
 
 /// How often a follower checks whether it has become the leader, if a failover may be near.
 const FOLLOWER_INTERVAL: Duration = Duration::from_millis(100);

@@ -10,14 +10,15 @@ use super::error::PerformError;
 use super::node::{Node, server_of};
 use super::state::BackgroundTask;
 use agent_core::cluster::{ClusterState, ProcedureKind, WorkUnit};
-use agent_core::decide::node::{CopySource, RestorableBackup};
 use agent_core::ids::Epoch;
-use agent_core::pg::SystemId;
+use agent_core::restorable_backup::RestorableBackup;
 use agent_core::time::MonoTime;
 use agent_core::view::Upstream;
+use agent_decide::node::CopySource;
 use agent_ports::Restores;
 use agent_ports::failpoint;
 use agent_postgres::PgError;
+use pg_formats::SystemId;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -9,8 +9,8 @@
 use super::node::{ManagedServer, Node};
 use super::node_loop::MAX_REPORT_AGE;
 use crate::probes::Probes;
-use agent_core::decide::node::{NodeAction, NodeMemory, NodeView, fence_if_unhealthy};
 use agent_core::probe_results::ProbeResults;
+use agent_decide::node::{NodeAction, NodeMemory, NodeView, fence_if_unhealthy};
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;

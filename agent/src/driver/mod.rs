@@ -1,9 +1,9 @@
-//! The *driver* connects the pure decision functions in `agent_core::decide` to the real world. Its loops observe, call
+//! The *driver* connects the pure decision functions in `agent_decide` to the real world. Its loops observe, call
 //! those functions and execute the result: [`node_loop`] for the local server and, on the Raft leader, [`coordinator`]
 //! for the cluster. *Fencing* is killing a primary that may no longer accept writes.
 //!
 //! Invariants:
-//! * The driver makes no decisions. Every operation on a server is an action from `agent_core::decide`.
+//! * The driver makes no decisions. Every operation on a server is an action from `agent_decide`.
 //! * One operation runs on the server at a time. Each action holds the operation lock of [`node::Node`], as does
 //!   disconnecting a standby from the old primary before a failover. Only fencing bypasses the lock.
 //! * The node loop never waits for an action. It keeps observing, explaining and updating its heartbeat.

@@ -18,10 +18,10 @@ use super::rounds::IDLE_INTERVAL;
 use super::state::BackgroundTask;
 use crate::integrations::HookEvent;
 use agent_core::cluster::{ClusterState, Command, Membership};
-use agent_core::decide::node::{Conf, FIND_BACKUP_RULE, NodeAction, NodeView, decide, decide_while_busy};
 use agent_core::ids::Epoch;
 use agent_core::time::MonoTime;
 use agent_core::view::{FenceReceipt, PgObservation, Server, ServerPhase, Upstream};
+use agent_decide::node::{Conf, FIND_BACKUP_RULE, NodeAction, NodeView, decide, decide_while_busy};
 use agent_fencing::FenceOutcome;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -507,7 +507,7 @@ fn maintain_slots(node: &Arc<Node>, server: &ManagedServer, state: &ClusterState
         Some((*id, pg.position()?.lsn))
     });
     let positions = advanceable.collect();
-    let wanted = agent_core::decide::node::wanted_slots(node.id(), state, &positions);
+    let wanted = agent_decide::node::wanted_slots(node.id(), state, &positions);
     let instance = server.instance.clone();
     // On a standby, also pass on the external slots that the primary reports.
     let holder = state.holder.filter(|holder| *holder != node.id());

@@ -3,7 +3,6 @@
 
 use agent_core::cluster::ClusterState;
 use agent_core::ids::NodeId;
-use agent_core::units::HumanDuration;
 use agent_ports::connections::Connector;
 use proto::supervision::Envelope;
 use proto::supervision::supervision_client::SupervisionClient;
@@ -11,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
+use units::HumanDuration;
 
 /// The reason why a request to another agent had no result.
 #[derive(Debug, thiserror::Error)]

@@ -4,7 +4,7 @@
 //! changes, or the server starts or stops accepting writes (the "client gate").
 
 use super::node::Node;
-use agent_core::health::{HealthSnapshot, HeldLease, LastKnown, Probe};
+use agent_health::{HealthSnapshot, HeldLease, LastKnown, Probe};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;

@@ -6,7 +6,7 @@
 //!
 //! Invariant: a damaged or unreadable marker is an error, and is never taken for a missing one.
 
-use agent_core::decide::node::RestoredData;
+use agent_decide::node::RestoredData;
 use agent_ports::checksummed::{self, Checksummed};
 use agent_ports::{ActiveRecoveryPlan, durable};
 use serde::{Deserialize, Serialize};

@@ -4,10 +4,10 @@ use super::error::PerformError;
 use super::node::{AppliedConf, ManagedServer, Node, startup_conf};
 use super::restore;
 use crate::integrations::HookEvent;
-use agent_core::decide::node::Conf;
 use agent_core::ids::RequestId;
-use agent_core::pg::Position;
+use agent_decide::node::Conf;
 use agent_postgres::PgError;
+use pg_formats::Position;
 use std::sync::Arc;
 
 /// Starts the server with `conf`. Does nothing if `conf` has an upstream and the node must stay disconnected.

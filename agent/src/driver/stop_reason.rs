@@ -7,9 +7,9 @@
 use super::actions::proposals::propose_until_committed;
 use super::node::{ManagedServer, Node};
 use agent_core::ids::Epoch;
-use agent_core::pg::ControlState;
 use agent_core::view::PgObservation;
 use agent_ports::wall_time::stamp as wall;
+use pg_formats::ControlState;
 use std::sync::Arc;
 
 const LEASE_EXPIRED: &str =

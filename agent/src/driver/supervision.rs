@@ -18,8 +18,8 @@ use super::local_server::try_settings;
 use super::node::Node;
 use super::stonith::run_device_request;
 use agent_core::ids::{Epoch, NodeId};
-use agent_core::pg::Lsn;
 use agent_core::view::{FenceReceipt, NodeReport};
+use pg_formats::Lsn;
 use proto::supervision::supervision_server::Supervision;
 use proto::supervision::{
     AgedReport, BoundReply, BoundRequest, Envelope, ExplainReply, ExplainRequest, FenceReply, FenceRequest,

@@ -12,15 +12,15 @@ use super::error::TaskError;
 use super::node::{ManagedServer, Node, server_of};
 use crate::integrations::PauseError;
 use agent_core::cluster::{Command, PrimaryCondition, Switchover};
-use agent_core::decide::cluster::switchover_checks;
 use agent_core::ids::{NodeId, RequestId};
-use agent_core::pg::Lsn;
-use agent_core::units::{HumanDuration, Size};
 use agent_core::view::{Preparation, Server};
+use agent_decide::cluster::switchover_checks;
 use agent_ports::wall_time::stamp as wall;
 use agent_postgres::PgError;
+use pg_formats::Lsn;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use units::{HumanDuration, Size};
 
 const POLL: Duration = Duration::from_millis(20);
 /// A rehearsal this short is not worth repeating.

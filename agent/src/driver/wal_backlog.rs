@@ -11,9 +11,9 @@
 //! record per epoch (a numbered period with at most one primary), with that epoch's primary and timeline.
 
 use super::node::{ManagedServer, Node};
-use agent_core::pg::{ControlFile, Lsn};
 use agent_core::view::Server;
 use agent_postgres::{Backlog, PgError};
+use pg_formats::{ControlFile, Lsn};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -9,8 +9,6 @@
 use crate::config::Hook;
 use agent_core::cluster::Command;
 use agent_core::ids::Epoch;
-use agent_core::redact;
-use agent_core::units::HumanDuration;
 use agent_ports::Consensus;
 use agent_ports::wall_time::stamp;
 use serde_json::json;
@@ -22,6 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, oneshot};
+use units::HumanDuration;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);

@@ -22,7 +22,6 @@ use agent_core::cluster::{ClusterState, LeaseVoters, StonithMode};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::lease::{Holder, Support, Voter};
 use agent_core::timing::Timing;
-use agent_core::units::HumanDuration;
 use agent_core::view::{FenceReceipt, VoterReport};
 use agent_fencing::Fencer;
 use agent_fencing::guard::Guard;
@@ -33,6 +32,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
+use units::HumanDuration;
 
 /// Why the kernel lease could not be opened to clients.
 #[derive(Debug, thiserror::Error)]

@@ -5,10 +5,10 @@
 //! ("suspends") it.
 
 use super::clock;
-use agent_core::decide::node::LeaseView;
 use agent_core::ids::Epoch;
 use agent_core::time::ClockReading;
 use agent_core::timing::Timing;
+use agent_decide::node::LeaseView;
 use std::time::Duration;
 
 /// A snapshot of the lease, for the rest of the agent.

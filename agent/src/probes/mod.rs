@@ -18,10 +18,10 @@ mod server;
 mod stopwatch;
 mod volume;
 
-use agent_core::pg::Position;
 use agent_core::probe_results::{CRASH_WINDOW_MS, Connections, Disk, ProbeResults};
 use agent_postgres::Instance;
 use incidents::Incidents;
+use pg_formats::Position;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};

@@ -4,10 +4,10 @@
 //! reserves space that is freed when the volume is full.
 
 use super::{DiskSpace, ballast};
-use agent_core::units::Size;
 use std::io::{Error, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use units::Size;
 
 /// A directory of the server, and the agent's files on the same volume.
 #[derive(Debug, Clone, PartialEq, Eq)]

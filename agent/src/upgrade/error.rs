@@ -6,7 +6,6 @@
 
 use crate::config::HostPort;
 use agent_core::cluster::{ErrorClass, StepError};
-use agent_core::units::HumanDuration;
 use agent_ports::{ProposeError, SqlError};
 use agent_postgres::{PgError, sql_literal};
 use std::io;
@@ -15,6 +14,7 @@ use std::process::ExitStatus;
 use std::time::Duration;
 use tokio::task::JoinError;
 use tokio_postgres::error::SqlState;
+use units::HumanDuration;
 
 const START_AGAIN: &str = "run `pgctl upgrade abort` and start again";
 

@@ -30,7 +30,6 @@ use agent_core::cluster::{
     WorkUnit,
 };
 use agent_core::ids::Epoch;
-use agent_core::redact;
 use agent_ports::{ProposeError, SchemaServer, SqlRole};
 use agent_postgres::{Instance, upgrade_role_sql};
 

@@ -21,10 +21,10 @@ use super::find_bin_dir;
 use super::plan::rehearsal::{Method, Rehearsal};
 use super::primary::fetch_new_cluster;
 use agent_core::cluster::{TransferMode, UPGRADE_OPTIONS_LEVEL, UpgradePhase, UpgradeRequest};
-use agent_core::pg::{ControlFile, ControlState};
 use agent_core::view::{PgObservation, Server};
 use agent_ports::wall_time::stamp;
 use agent_postgres::{ConversionProgress, Successor};
+use pg_formats::{ControlFile, ControlState};
 use std::time::Duration;
 
 /// A marker in the new agent's state directory: the work after the conversion is complete.

@@ -9,8 +9,8 @@ use super::promotion::Promotion;
 use super::replication::continuity::ANCHOR_LEVEL;
 use crate::config::HostPort;
 use agent_core::cluster::{ClusterState, Member, MemberKind, Upgrade};
-use agent_core::redact::Secret;
 use agent_core::time::WallTime;
+use redact::Secret;
 
 use agent_ports::{SqlRows, SqlSession};
 use agent_postgres::{PgError, Session, UPGRADE_ROLE, write_conninfo};

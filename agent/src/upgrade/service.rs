@@ -25,7 +25,6 @@ use agent_core::cluster::{
     UPGRADE_OPTIONS_LEVEL, Upgrade, UpgradeCommand, UpgradeOptions, UpgradeRequest, UpgradeUpdate,
 };
 use agent_core::ids::RequestId;
-use agent_core::redact;
 use agent_ports::ProposeError;
 use agent_ports::grpc_error::{refuse, request_id};
 use proto::upgrade as wire;

@@ -6,7 +6,7 @@
 
 use crate::server::{SYSTEM, TIMEOUT, TestNode, WalOnlySource, content, fast_tempdir, name};
 use agent_archive::ArchiveView;
-use agent_core::pg::TimelineId;
+use pg_formats::TimelineId;
 use repository::{IncarnationKey, Repository, inventory, verify};
 use std::fs;
 use std::io::Write;

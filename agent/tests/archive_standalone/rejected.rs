@@ -10,7 +10,7 @@
 use crate::requests::{block_on, is_archived, node, primary_view, put};
 use crate::server::{MIB, SYSTEM, TestNode, content, name};
 use agent_archive::ArchiveView;
-use agent_core::pg::{Lsn, TimelineId};
+use pg_formats::{Lsn, TimelineId};
 use repository::{IncarnationKey, Repository};
 use std::fs;
 use std::sync::Arc;

@@ -13,7 +13,7 @@
 
 use crate::server::{MIB, SYSTEM, TestNode, WalOnlySource, content, fast_tempdir, name};
 use agent_archive::ArchiveView;
-use agent_core::pg::{Lsn, TimelineHistory, TimelineId};
+use pg_formats::{Lsn, TimelineHistory, TimelineId};
 use repository::{IncarnationKey, Repository, RepositoryConfig, S3, WalFileContent, WalSource};
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::Arc;

@@ -2,9 +2,9 @@
 //! socket. Segments are 1 MiB long and identified by their number on timeline 1.
 
 use agent_archive::{Archive, ArchiveConfig, ArchiveView};
-use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
 use agent_ports::{BackupSession, BackupSource, PortError, SourceFacts};
 use futures::future::BoxFuture;
+use pg_formats::{Lsn, SystemId, TimelineHistory, TimelineId};
 use repository::{RepositoryConfig, Segment, WalName};
 use std::fs;
 use std::io::{Read, Write};

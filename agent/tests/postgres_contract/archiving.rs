@@ -5,8 +5,8 @@
 //! that for a node named n1, on timeline 2.
 
 use crate::fixture::{Node, TIMEOUT, conf, on_each_version};
-use agent_core::pg::TimelineId;
 use agent_ports::{BackupSource, WalCommands};
+use pg_formats::TimelineId;
 use std::time::Duration;
 
 /// Returns WAL commands that always fail.
@@ -30,7 +30,7 @@ fn base_backup_does_not_wait_for_failing_archiver() {
         node.until_standby(|_| true).await;
         node.pg
             .promotion()
-            .promote(agent_core::pg::TimelineId(2), None, TIMEOUT)
+            .promote(pg_formats::TimelineId(2), None, TIMEOUT)
             .await
             .unwrap();
         node.pg.roles().ensure_roles().await.unwrap();

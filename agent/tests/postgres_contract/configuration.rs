@@ -7,8 +7,8 @@
 //! value.
 
 use crate::fixture::{Node, TIMEOUT, conf, credentials, on_each_version};
-use agent_core::pg::TimelineId;
 use agent_postgres::{Instance, PgError, ServerConf, StopMode};
+use pg_formats::TimelineId;
 use std::os::unix::fs::PermissionsExt;
 
 #[test]

@@ -6,9 +6,9 @@
 //! callback, which these tests ignore.
 
 use crate::fixture::{Node, TIMEOUT, conf, make_world_readable, on_each_version};
-use agent_core::pg::{ControlState, Lsn, TimelineId};
 use agent_core::view::Server;
 use agent_postgres::{PgError, StopMode};
+use pg_formats::{ControlState, Lsn, TimelineId};
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;

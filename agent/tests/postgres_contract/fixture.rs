@@ -3,9 +3,9 @@
 //!
 //! As in production, every server is started as a standby, and a primary results from a promotion.
 
-use agent_core::pg::{Position, TimelineId};
 use agent_core::view::{PgObservation, PrimaryView, Server, StandbyView, Upstream};
 use agent_postgres::{Credentials, Instance, InstanceConfig, ServerConf};
+use pg_formats::{Position, TimelineId};
 use std::future::Future;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;

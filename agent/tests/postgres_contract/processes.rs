@@ -8,9 +8,9 @@
 
 use crate::fixture::{Node, TIMEOUT, conf, on_each_version};
 use agent_core::ids::Epoch;
-use agent_core::pg::{ControlState, TimelineId};
 use agent_core::view::{PgObservation, Server};
 use agent_postgres::{PgError, StopMode};
+use pg_formats::{ControlState, TimelineId};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};

@@ -4,9 +4,9 @@
 //! primary named n1 on timeline 2. `conf(None)` is a configuration without an upstream server.
 
 use crate::fixture::{Node, TIMEOUT, conf, on_each_version};
-use agent_core::pg::TimelineId;
 use agent_core::view::Server;
 use agent_postgres::{Instance, PgError, StopMode};
+use pg_formats::TimelineId;
 
 /// Makes the histories of the primary `old` and its standby `new` diverge. Both get row 1. Then `new` is disconnected,
 /// `old` alone gets many more rows, and `new` is promoted to timeline 5 and gets row 2.

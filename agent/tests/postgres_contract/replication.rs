@@ -12,8 +12,8 @@
 
 use crate::fixture::{Node, TIMEOUT, conf, on_each_version};
 use agent_core::ids::Epoch;
-use agent_core::pg::{Lsn, TimelineId};
 use agent_postgres::{PgError, ServerConf};
+use pg_formats::{Lsn, TimelineId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

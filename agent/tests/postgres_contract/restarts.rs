@@ -9,8 +9,8 @@
 //! * `value` runs a query and returns its single value.
 
 use crate::fixture::{Fixture, Node, TIMEOUT, conf, on_each_version};
-use agent_core::pg::TimelineId;
 use agent_postgres::{ServerConf, StopMode};
+use pg_formats::TimelineId;
 
 async fn stop(node: &Node) {
     node.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();

@@ -6,8 +6,8 @@
 //! `base_backup` is a progress callback, which these tests ignore.
 
 use crate::fixture::{Fixture, Node, TIMEOUT, conf, on_each_version};
-use agent_core::pg::TimelineId;
 use agent_postgres::StopMode;
+use pg_formats::TimelineId;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;

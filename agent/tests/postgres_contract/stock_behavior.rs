@@ -4,9 +4,9 @@
 //! primary named n1 on timeline 2.
 
 use crate::fixture::{Fixture, Node, TIMEOUT, conf, on_each_version};
-use agent_core::pg::TimelineId;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use pg_formats::TimelineId;
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;

@@ -6,10 +6,10 @@
 
 use crate::fixture::{Fixture, Node, TIMEOUT, conf, on_each_version};
 use agent_core::ids::Epoch;
-use agent_core::pg::TimelineId;
 use agent_core::streaming_diagnosis::{StreamingDiagnosis, UpstreamAnswer, UpstreamSlotState};
 use agent_core::view::Server;
 use agent_postgres::{CommitProbe, ServerConf, StopMode};
+use pg_formats::TimelineId;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 

@@ -5,8 +5,8 @@
 //! primary named n1 on timeline 2.
 
 use crate::fixture::{Fixture, Node, TIMEOUT, conf, on_each_version};
-use agent_core::pg::TimelineId;
 use agent_postgres::StopMode;
+use pg_formats::TimelineId;
 use std::path::{Path, PathBuf};
 
 const ROWS: &str = "SELECT count(*) || ' ' || sum(id) FROM public.fast";

@@ -5,8 +5,8 @@
 //! ignore.
 
 use crate::fixture::{Node, TIMEOUT, conf, on_each_version};
-use agent_core::pg::{Lsn, TimelineId};
 use agent_postgres::{Backlog, StopMode};
+use pg_formats::{Lsn, TimelineId};
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 

@@ -5,11 +5,11 @@
 //! `done` or an error.
 
 use agent_archive::{Archive, ArchiveConfig, ArchiveView};
-use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
 use agent_ports::{BackupSession, BackupSource, PortError, SourceFacts};
 use agent_postgres::{NO_TIMEOUT, ServerBackup, Session};
 use anyhow::{Context, Result};
 use futures::future::BoxFuture;
+use pg_formats::{Lsn, SystemId, TimelineHistory, TimelineId};
 use repository::{
     BackupIdentity, BackupWriter, CopyOptions, IncarnationKey, Repository, RepositoryConfig, WalRange,
     inventory,

@@ -10,7 +10,6 @@ use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::session::{Client, Intent, Session};
 use crate::wall_time::format_duration;
-use agent_core::redact;
 use agent_core::schedule::Schedule;
 use clap::Subcommand;
 use proto::control::{Assignment, ChangeSettingsRequest, GetSettingsRequest, Settings};

@@ -1,7 +1,7 @@
 //! Formats cluster events for people.
 
 use crate::wall_time::utc;
-use agent_core::health::EVENT_LABELS;
+use agent_core::cluster::EVENT_LABELS;
 use proto::control::Event;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

@@ -11,10 +11,10 @@ use crate::output::{self, Format, bytes, or_dash, text_or_dash};
 use crate::quantity::quantity;
 use crate::screen::Screen;
 use crate::wall_time::{format_duration, utc};
-use agent_core::units::Unit;
 use proto::control::{Availability, Cluster, Member};
 use std::io::IsTerminal;
 use std::time::Duration;
+use units::Unit;
 
 /// List members with their role, state, timeline, WAL position and lag
 #[derive(Debug, clap::Args)]

@@ -114,7 +114,7 @@ impl Create {
         let can_publish = match rows(&client, sql).await?.concat().as_slice() {
             [Some(major), Some(level)] => major
                 .parse()
-                .is_ok_and(|major| agent_core::pg::allows_logical_slots(major, level)),
+                .is_ok_and(|major| pg_formats::allows_logical_slots(major, level)),
             _ => false,
         };
         if !can_publish {

@@ -51,7 +51,7 @@ struct Written<'a> {
 
 pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     let now = now_ms();
-    let time = agent_core::units::utc(now / 1_000).strftime("%Y%m%dT%H%M%SZ");
+    let time = units::utc(now / 1_000).strftime("%Y%m%dT%H%M%SZ");
     let name = format!("pgctl-report-{time}");
     let path = args.file.clone().unwrap_or(format!("{name}.tar.gz").into());
     let mut file = NewFile::create(&path, 0o600)?;

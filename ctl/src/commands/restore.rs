@@ -26,9 +26,9 @@ use crate::progress::Progress;
 use crate::repositories::{OpenedRepository, RepositoryArgs, repository_failure};
 use crate::wall_time::utc;
 use account::Account;
-use agent_core::pg::Lsn;
 use clap::{ArgGroup, ValueEnum};
 use launch::shell_word;
+use pg_formats::Lsn;
 use planning::plan_restore;
 use repository::{
     BackupMetadata, Destination, Inventory, RecoverySetup, RecoveryTarget, RestoreEstimate, RestorePlan,

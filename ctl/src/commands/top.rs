@@ -9,11 +9,11 @@ use crate::output::{self, Format, bytes};
 use crate::quantity::quantity;
 use crate::screen::Screen;
 use crate::wall_time::{format_duration, utc};
-use agent_core::units::Unit;
 use proto::control::{Cluster, Event, Member};
 use std::collections::{BTreeMap, VecDeque};
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
+use units::Unit;
 
 /// Show a live view of the problems, members, survivable failures, lag, backups, procedures and events
 ///

@@ -28,7 +28,7 @@ type Metrics = BTreeMap<String, (String, String)>;
 
 #[test]
 fn page_is_current() {
-    let health = root().join("libs/core/src/health");
+    let health = root().join("agent/health/src");
     let mut metrics = Metrics::new();
     let files = ["agent", "libs"]
         .into_iter()

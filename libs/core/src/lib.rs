@@ -29,16 +29,15 @@
 #![forbid(unsafe_code)]
 
 pub mod cluster;
-pub mod decide;
-pub mod health;
+pub mod health_checks;
 pub mod ids;
 pub mod lease;
+pub mod log_latency;
 pub mod outage_risks;
-pub mod pg;
 pub mod probe_results;
 pub mod readiness;
 pub mod reason;
-pub mod redact;
+pub mod restorable_backup;
 pub mod rollout;
 pub mod sabotage;
 pub mod schedule;
@@ -48,7 +47,7 @@ pub mod shared_config;
 pub mod site_handover;
 pub mod streaming_diagnosis;
 pub mod time;
+pub mod timeline_mark;
 pub mod timing;
-pub mod units;
 pub mod view;
 pub mod watchdog;

@@ -3,8 +3,8 @@
 //! A failover helps with none of them, so they are only reported.
 
 use crate::reason::Reason;
-use crate::units::Size;
 use std::time::Duration;
+use units::Size;
 
 /// The transaction age that causes a warning. PostgreSQL stops assigning transaction IDs at about 2.1 billion.
 const WARNING_AGE: u64 = 1_000_000_000;

@@ -4,10 +4,10 @@
 //! calls `parse`, and must give the same result on every node. So `parse` never looks up a time zone, and any change to
 //! the text it accepts needs a new feature level (the protocol version that all agents of a cluster understand).
 
-use crate::units::{Unit, utc};
 use jiff::Timestamp;
 use jiff::tz::{AmbiguousOffset, TimeZone};
 use std::fmt;
+use units::{Unit, utc};
 
 /// The feature level from which a stored schedule may have a time zone.
 pub const TIME_ZONE_LEVEL: u64 = 3;

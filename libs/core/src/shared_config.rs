@@ -5,7 +5,7 @@
 
 use crate::cluster::{ClusterState, MemberKind};
 use crate::ids::NodeId;
-use crate::redact::Secret;
+use redact::Secret;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,8 +4,8 @@
 //! The two clusters share no Raft log, so the only evidence is what the other site's servers answer on a replication
 //! connection. A server that answers without revealing its role counts as a possible primary.
 
-use crate::pg::{Position, SystemId};
 use crate::view::Server;
+use pg_formats::{Position, SystemId};
 use serde::{Deserialize, Serialize};
 
 /// The result of probing one server of the other site.

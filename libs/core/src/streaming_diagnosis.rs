@@ -6,7 +6,7 @@
 //! Agents exchange these types in their status reports. The serialized names, including those in `serde(rename)` and
 //! the tag `is`, are released and cannot change.
 
-use crate::pg::{Lsn, Position, SystemId};
+use pg_formats::{Lsn, Position, SystemId};
 use serde::{Deserialize, Serialize};
 
 /// The results of the diagnosis. A field is empty while its value is unknown.

@@ -14,16 +14,20 @@
 //! serialized names, such as `trouble` and `vitals` in `serde(rename)`, are part of the protocol and cannot change.
 
 use crate::ids::{DataId, Epoch, NodeId};
-use crate::pg::{ControlFile, Lsn, Position, SystemId, TimelineHistory, TimelineMarks, WalScan};
 use crate::probe_results::ProbeResults;
 use crate::shared::Shared;
 use crate::streaming_diagnosis::StreamingDiagnosis;
 use crate::time::MonoTime;
+use crate::timeline_mark::TimelineMarks;
+use pg_formats::{ControlFile, Lsn, Position, SystemId, TimelineHistory, WalScan};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 pub use crate::server_phase::ServerPhase;
+
+/// The age beyond which a report is stale.
+pub const REPORT_MAX_AGE: Duration = Duration::from_millis(3_000);
 
 /// The result of one probe of a node's PostgreSQL server.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

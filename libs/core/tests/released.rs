@@ -9,9 +9,9 @@
 
 use agent_core::cluster::{Cause, ClusterState, Command, EpochChange, FEATURE_LEVEL, Release, SyncRule};
 use agent_core::ids::{DataId, Epoch, NodeId};
-use agent_core::pg::TimelineId;
 use agent_core::time::WallTime;
 use agent_core::view::FenceReceipt;
+use pg_formats::TimelineId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};

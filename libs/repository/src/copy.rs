@@ -517,7 +517,7 @@ mod tests {
             modified_ms: 0,
         };
         let history = ListedObject {
-            key: incarnation.history(agent_core::pg::TimelineId(2)),
+            key: incarnation.history(pg_formats::TimelineId(2)),
             ..segment("")
         };
         let names = [

@@ -20,9 +20,9 @@ pub use refusal::{Refusal, SegmentError};
 pub use restore::{DestinationError, RemapError, TablespaceError};
 pub use source::SourceError;
 
-use agent_core::units::HumanDuration;
 use std::io::ErrorKind;
 use std::time::Duration;
+use units::HumanDuration;
 
 /// The reason why a repository operation failed.
 #[derive(Debug, thiserror::Error)]

@@ -220,8 +220,8 @@ async fn write_owner(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use agent_core::pg::SystemId;
     use object_store::memory::InMemory;
+    use pg_formats::SystemId;
     use std::sync::Arc;
 
     fn owner_with_id(cluster_id: &str) -> Owner {

@@ -1,8 +1,8 @@
 //! Parses and formats timestamps. Input must include a time zone, because the operator's zone, the server's and UTC
 //! often differ.
 
-use agent_core::units::{UNIX_EPOCH, utc};
 use jiff::civil::Date;
+use units::{UNIX_EPOCH, utc};
 
 /// Parses a timestamp such as `2026-11-21 14:03:00+01` into Unix milliseconds. Also accepts `T`, fractional seconds,
 /// `Z`, `+01:30` and zone names such as `Europe/Paris`. Returns `None` for anything else, including a time without a

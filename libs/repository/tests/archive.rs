@@ -5,7 +5,7 @@
 //! here `demo/77`. Most tests archive `segment(5, 1)`, which is segment 5 filled with the byte 1. `segment(5, 2)` has
 //! the same name but different content.
 
-use agent_core::pg::{SystemId, TimelineId};
+use pg_formats::{SystemId, TimelineId};
 use repository::{
     Error, IncarnationKey, PutOutcome, Repository, RepositoryConfig, Segment, WalFileContent, WalName,
     WalSource,

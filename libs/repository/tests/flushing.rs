@@ -1,7 +1,7 @@
 //! Uses strace to check that archiving flushes a segment before giving it its final name, and flushes the directory
 //! before reporting success.
 
-use agent_core::pg::{SystemId, TimelineId};
+use pg_formats::{SystemId, TimelineId};
 use repository::{IncarnationKey, Repository, RepositoryConfig, Segment, WalFileContent, WalName, WalSource};
 use std::path::{Path, PathBuf};
 use std::process::Command;

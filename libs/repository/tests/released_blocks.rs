@@ -1,6 +1,6 @@
 //! Restores the block-level backups that release 0.3.0 wrote. `released/README.md` describes them.
 
-use agent_core::pg::SystemId;
+use pg_formats::SystemId;
 use repository::{
     IncarnationKey, Repository, RepositoryConfig, backups, owner, restore_delta, restore_into, verify,
 };

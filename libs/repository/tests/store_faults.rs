@@ -3,7 +3,7 @@
 
 #![cfg(feature = "s3")]
 
-use agent_core::pg::{SystemId, TimelineId};
+use pg_formats::{SystemId, TimelineId};
 use repository::{
     Error, IncarnationKey, PutOutcome, Repository, RepositoryConfig, S3, Segment, WalFileContent, WalName,
     WalSource, repair_segment, verify,

@@ -9,7 +9,7 @@
 
 #![cfg(feature = "cloud")]
 
-use agent_core::pg::{SystemId, TimelineId};
+use pg_formats::{SystemId, TimelineId};
 use repository::{
     Azure, Error, Gcs, IncarnationKey, PutOutcome, Repository, RepositoryConfig, S3, WalFileContent, WalName,
     WalSource,

@@ -16,8 +16,7 @@ mod tests;
 pub use error::TempServerError;
 pub use stop::{StopPolicy, stop_and_remove};
 
-use agent_core::pg::relevant_lines;
-use agent_core::redact;
+use pg_formats::relevant_lines;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;

@@ -12,7 +12,6 @@ use agent_core::cluster::{
     SyncRule,
 };
 use agent_core::ids::{Epoch, NodeId, RequestId};
-use agent_core::pg::{Lsn, Position, TimelineHistory, TimelineId};
 use agent_core::reason::Reason;
 use agent_core::time::{MonoTime, WallTime};
 use agent_core::view::{
@@ -23,6 +22,7 @@ use agent_ports::{
     Consensus, DeviceTest, FenceDevices, LocalServerControl, Overview, PortError, ProposeError,
 };
 use futures::future::BoxFuture;
+use pg_formats::{Lsn, Position, TimelineHistory, TimelineId};
 use proto::control as wire;
 use proto::control::control_server::Control;
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,10 +3,9 @@
 
 use crate::milliseconds;
 use agent_core::cluster::{ClusterState, ErrorClass, ProcedureKind, ProcedureRecord, WorkUnit};
-use agent_core::decide::cluster::REPORT_MAX_AGE;
-use agent_core::redact;
 use agent_core::time::WallTime;
 use agent_core::view::NodeReport;
+use agent_core::view::REPORT_MAX_AGE;
 use agent_ports::Overview;
 use proto::{Named, procedure as wire};
 

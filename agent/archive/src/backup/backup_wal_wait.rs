@@ -125,7 +125,7 @@ fn permanent_loss_reason(
 mod tests {
     use super::*;
     use crate::backup::incremental::tests::{MIB, entry};
-    use agent_core::pg::{Lsn, TimelineHistory, TimelineId, TimelineSwitch};
+    use pg_formats::{Lsn, TimelineHistory, TimelineId, TimelineSwitch};
     use repository::DiscardedWal;
     use std::collections::BTreeMap;
 

@@ -13,7 +13,6 @@ use crate::backup::backup_wal_wait::{self, BackupWalStatus};
 use crate::backup::error::{BackupError, Busy, SwitchWalError};
 use crate::backup::incremental::{self, BackupScope};
 use agent_core::cluster::Rejected;
-use agent_core::units::Size;
 use agent_ports::wall_time::stamp;
 use futures::future::BoxFuture;
 use proto::archive::archive_client::ArchiveClient;
@@ -23,6 +22,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tonic::transport::Endpoint;
+use units::Size;
 
 /// After this long, a WAL switch is requested to close the segment that contains the backup's end.
 const SWITCH_AFTER: Duration = Duration::from_secs(1);

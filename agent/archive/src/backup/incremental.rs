@@ -6,7 +6,7 @@
 //!
 //! An `incarnation` is the part of a repository that belongs to one cluster name and system identifier.
 
-use agent_core::pg::{TimelineHistory, TimelineId};
+use pg_formats::{TimelineHistory, TimelineId};
 use repository::{
     BackupMetadata, Error, IncarnationKey, Inventory, Repository, backups, chain, deletion_due_times,
     inventory_for, unreliable,
@@ -127,7 +127,7 @@ fn can_be_parent(
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineSwitch};
+    use pg_formats::{Lsn, SystemId, TimelineHistory, TimelineSwitch};
 
     pub(crate) const MIB: u64 = 1 << 20;
 

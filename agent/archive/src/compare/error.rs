@@ -2,7 +2,7 @@
 
 use super::snapshot::SnapshotError;
 use crate::error::FileError;
-use agent_core::pg::Lsn;
+use pg_formats::Lsn;
 use tokio_postgres::error::SqlState;
 
 #[derive(Debug, thiserror::Error)]

@@ -6,7 +6,7 @@ use super::snapshot::Snapshot;
 use super::tables::{Blocks, Digest, Relation, SEQUENCES, TABLES, Table};
 use crate::Archive;
 use agent_core::cluster::TablePosition;
-use agent_core::pg::{Lsn, TimelineId};
+use pg_formats::{Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;

@@ -6,10 +6,10 @@ use agent_core::cluster::{
     TablePosition,
 };
 use agent_core::ids::NodeId;
-use agent_core::pg::Lsn;
 use agent_core::time::WallTime;
 use agent_ports::Consensus;
 use agent_ports::wall_time::stamp;
+use pg_formats::Lsn;
 use proto::archive::Comparison;
 use std::time::Duration;
 

@@ -8,8 +8,8 @@ use super::report::{Findings, Subject};
 use super::server::{MAINTENANCE_DATABASE, Server};
 use crate::Archive;
 use agent_core::cluster::TablePosition;
-use agent_core::pg::Lsn;
 use agent_ports::Consensus;
+use pg_formats::Lsn;
 use proto::archive::Comparison;
 use std::time::{Duration, Instant};
 

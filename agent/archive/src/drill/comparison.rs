@@ -11,8 +11,8 @@ use crate::compare::replica::Replica;
 use crate::compare::report::Findings;
 use crate::compare::server::Server;
 use agent_core::cluster::{ClusterState, TablePosition};
-use agent_core::pg::Lsn;
 use agent_ports::BackupSource;
+use pg_formats::Lsn;
 use repository::{Inventory, RecoverySetup, RecoveryTarget, RestorePlan, backups, inventory, plan};
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,7 @@
 //! Chooses the repository, backup and recovery target of a restore drill (a test restore into a temporary directory).
 
 use super::error::DrillError;
-use agent_core::pg::Lsn;
+use pg_formats::Lsn;
 use repository::{BackupMetadata, Inventory, RecoveryTarget, RestorePlan, complete_backups, plan};
 use std::ops::RangeInclusive;
 
@@ -71,7 +71,7 @@ pub(crate) fn choose(
 mod tests {
     use super::*;
     use crate::backup::incremental::tests::{MIB, entry};
-    use agent_core::pg::TimelineId;
+    use pg_formats::TimelineId;
     use std::collections::BTreeMap;
 
     #[test]

@@ -3,11 +3,11 @@
 
 use crate::error::FileError;
 use crate::wal::command::ProgramError;
-use agent_core::pg::Lsn;
-use agent_core::units::Size;
+use pg_formats::Lsn;
 use pg_temp_server::TempServerError;
 use std::io;
 use std::path::PathBuf;
+use units::Size;
 
 /// Why a drill failed.
 #[derive(Debug, thiserror::Error)]

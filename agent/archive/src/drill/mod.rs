@@ -20,13 +20,12 @@ use super::error::FileError;
 use super::program::run_to_completion;
 use super::{Archive, wal::command};
 use agent_core::cluster::{ClusterState, DrilledBackup, JobKind};
-use agent_core::pg::Lsn;
 use agent_core::time::WallTime;
-use agent_core::units::{HumanDuration, Size};
 use agent_ports::Consensus;
 use agent_ports::wall_time::stamp;
 use drill_target::{DrillTarget, choose, rotate_after};
 use error::DrillError;
+use pg_formats::Lsn;
 use proto::archive::Comparison;
 use repository::{
     IncarnationKey, RecoverySetup, RecoveryTarget, Repository, RestorePlan, backups, chain, inventory,
@@ -39,6 +38,7 @@ use std::time::{Duration, Instant};
 use temp_server::{HBA_FILE, PORT, TempServer, settings};
 use temp_server_client::{TempServerClient, wait_for_recovery};
 use tokio::sync::OwnedMutexGuard;
+use units::{HumanDuration, Size};
 
 /// The space that must remain free on the volume of the drill's temporary directory.
 const RESERVED_BYTES: u64 = 1 << 30;

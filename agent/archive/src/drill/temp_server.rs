@@ -4,8 +4,8 @@
 //! The server and its files are removed on drop, or at the next start of the agent.
 
 use crate::ArchiveConfig;
-use agent_core::pg::layout::ControlLayout;
 use agent_ports::BackupSource;
+use pg_formats::layout::ControlLayout;
 use pg_temp_server::{StopPolicy, TempServerError};
 use repository::{RecoveryTarget, Tablespace, TablespaceError, TablespaceMapping, TablespaceRemap};
 use std::path::{Path, PathBuf};

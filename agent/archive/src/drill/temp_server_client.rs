@@ -2,9 +2,9 @@
 
 use crate::drill::error::{DrillError, QueryError};
 use crate::drill::temp_server::{PORT, TempServer};
-use agent_core::pg::Lsn;
 use agent_ports::BackupSource;
 use pg_client::{Client, Rows, Target};
+use pg_formats::Lsn;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -7,7 +7,6 @@ use crate::dump::error::DumpError;
 use crate::error::FileError;
 use crate::program::run_to_completion;
 use crate::{Archive, ArchiveConfig};
-use agent_core::units::Size;
 use agent_ports::wall_time::now_ms;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -16,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
+use units::Size;
 
 /// The space that must remain free on the data directory's volume.
 const RESERVED_BYTES: u64 = 1 << 30;

@@ -6,7 +6,6 @@ use crate::dump::client::{client_command, conninfo};
 use crate::dump::error::DumpError;
 use crate::program::run_to_completion;
 use crate::{Archive, dump::directory_dump};
-use agent_core::units::Size;
 use agent_ports::wall_time::now_ms;
 use proto::archive::{DumpEntry, DumpProgress};
 use repository::{Dump, DumpWriter, IncarnationKey, Repository, expire_dumps};
@@ -15,6 +14,7 @@ use std::sync::Arc;
 use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc;
 use tonic::Status;
+use units::Size;
 
 /// The size of the buffer for reading the dump program's output.
 const READ_BYTES: usize = 256 << 10;

@@ -1,11 +1,11 @@
 //! The error of a logical dump.
 
 use crate::error::{FileError, OpenError};
-use agent_core::units::Size;
 use agent_ports::PortError;
 use std::io;
 use std::path::PathBuf;
 use std::process::ExitStatus;
+use units::Size;
 
 /// Why a dump failed.
 #[derive(Debug, thiserror::Error)]

@@ -2,9 +2,9 @@
 
 use crate::error::FileError;
 use agent_core::cluster::ErrorClass;
-use agent_core::units::Size;
 use agent_ports::PortError;
 use std::path::PathBuf;
+use units::Size;
 
 /// Why a restore could not be planned or performed.
 #[derive(Debug, thiserror::Error)]

@@ -10,9 +10,8 @@ use crate::restore::error::RestoreError;
 use crate::wal::local_wal;
 use agent_core::cluster::ClusterState;
 use agent_core::cluster::recovery::RepositorySurvey;
-use agent_core::pg::{Lsn, Position, SystemId, TimelineHistory, TimelineId, WalEnd};
-use agent_core::units::Size;
 use futures::future::join_all;
+use pg_formats::{Lsn, Position, SystemId, TimelineHistory, TimelineId, WalEnd};
 use repository::{
     IncarnationKey, Inventory, Repository, Segment, WalFileContent, WalName, inventory, latest_record,
 };
@@ -21,6 +20,7 @@ use std::fs::{File, Permissions};
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
+use units::Size;
 
 /// How long the listing of a repository may take.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(120);

@@ -251,7 +251,7 @@ async fn read_set_aside_wal(active: &ActiveRecovery, name: WalName) -> Option<Ve
     };
     let dir = active.aside_wal.clone().filter(|_| may_serve)?;
     // The plan's `incarnation` is PostgreSQL's system identifier as text.
-    let system_id = plan.incarnation.parse().ok().map(agent_core::pg::SystemId)?;
+    let system_id = plan.incarnation.parse().ok().map(pg_formats::SystemId)?;
     let reading =
         tokio::task::spawn_blocking(move || os_account::read_large(dir.join(name.to_string())).ok());
     let content = reading.await.ok().flatten()?;
@@ -263,7 +263,7 @@ async fn read_set_aside_wal(active: &ActiveRecovery, name: WalName) -> Option<Ve
 #[cfg(test)]
 mod tests {
     use super::*;
-    use agent_core::pg::TimelineId;
+    use pg_formats::TimelineId;
 
     #[test]
     fn detects_end_from_repeated_or_missing_segment() {

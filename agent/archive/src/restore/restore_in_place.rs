@@ -19,11 +19,10 @@ use crate::Archive;
 use crate::restore::error::{RestoreError, SpaceError};
 use agent_core::cluster::{ClusterState, Command, RestoreCommand, RestorePoint, RestoreTarget};
 use agent_core::ids::RequestId;
-use agent_core::pg::{SystemId, TimelineId};
-use agent_core::units::Size;
 use agent_ports::grpc_error::refuse;
 use agent_ports::wall_time::stamp;
 use agent_ports::{ActiveRecoveryPlan, Consensus, PlannedRestore, ProposeError};
+use pg_formats::{SystemId, TimelineId};
 use proto::archive::{RestoreClusterReply, RestoreClusterRequest, RestoreClusterTarget};
 use repository::{
     BackupMetadata, IncarnationKey, Inventory, RecoveryPlan, RecoveryTarget, Repository, RestoreEstimate,
@@ -35,6 +34,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Code, Status};
+use units::Size;
 
 /// How long to wait for a restore command to be committed.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);

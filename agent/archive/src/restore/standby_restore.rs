@@ -10,13 +10,13 @@ use crate::error::FileError;
 use crate::restore::error::RestoreError;
 use agent_core::cluster::recovery::RepositorySurvey;
 use agent_core::cluster::{ClusterState, RestoreTarget};
-use agent_core::decide::node::RestorableBackup;
-use agent_core::pg::{SystemId, WalEnd};
+use agent_core::restorable_backup::RestorableBackup;
 use agent_ports::{
     ActiveRecoveryPlan, PlannedRestore, PortError, RestoreDestination, RestoreProgress, Restores,
     TablespaceDirFactory,
 };
 use futures::future::{BoxFuture, FutureExt};
+use pg_formats::{SystemId, WalEnd};
 use repository::{
     BackupMetadata, Destination, Error, IncarnationKey, Repository, RestoreStats, Seed, TablespaceMapping,
     backups, chain, inventory_for, restore, unreliable,

@@ -4,12 +4,12 @@
 use crate::Archive;
 use crate::wal::discarded_wal::propose;
 use agent_core::cluster::Command;
-use agent_core::units::HumanDuration;
 use agent_ports::Consensus;
 use repository::{Error, PutOutcome, WalName};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+use units::HumanDuration;
 
 /// The minimum interval between reports of damage and repairs to the cluster.
 const EVENT_INTERVAL: Duration = Duration::from_secs(10);

@@ -16,12 +16,11 @@ use crate::wal::fetch_policy::{FetchAction, FetchPolicy, SERVE_TIMEOUT};
 use crate::wal::local_wal;
 use crate::wal::peers::Peers;
 use crate::wal::timeline_check::{TimelineStatus, classify_segment};
-use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
-use agent_core::units::HumanDuration;
 use agent_ports::BackupSource;
 use agent_ports::wall_time::stamp;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use pg_formats::{Lsn, SystemId, TimelineHistory, TimelineId};
 use repository::{
     Error, Fetch, FetchOutcome, IncarnationKey, ReadAhead, Repository, Segment, WalFileContent, WalName,
     read_ahead_depth, repair_segment,
@@ -29,6 +28,7 @@ use repository::{
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+use units::HumanDuration;
 
 /// Memory for segments that the standby has not requested yet.
 const READ_AHEAD_BYTES: u64 = 64 << 20;
@@ -458,7 +458,7 @@ impl Fetcher {
         segment: Segment,
         view: &ArchiveView,
         incarnation: &IncarnationKey,
-    ) -> BTreeMap<agent_core::pg::TimelineId, TimelineHistory> {
+    ) -> BTreeMap<pg_formats::TimelineId, TimelineHistory> {
         let mut histories = BTreeMap::new();
         let Some((system_id, _)) = self.source.identity() else {
             return histories;

@@ -86,7 +86,7 @@ impl FetchPolicy {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use agent_core::pg::TimelineId;
+    use pg_formats::TimelineId;
 
     fn segment(number: u64) -> Segment {
         Segment::numbered(TimelineId(1), number, 16 << 20)

@@ -2,7 +2,7 @@
 
 use crate::cluster_view::ArchiveView;
 use crate::wal::timeline_check::{Origin, origin};
-use agent_core::pg::{SystemId, TimelineHistory, TimelineId};
+use pg_formats::{SystemId, TimelineHistory, TimelineId};
 use repository::{WalFileContent, WalName};
 use std::path::{Path, PathBuf};
 

@@ -1,9 +1,8 @@
 //! Fetches WAL from the other agents. They are closer than any store, and also have WAL that is not archived yet.
 
 use crate::cluster_view::ArchiveView;
-use agent_core::pg::SystemId;
-use agent_core::units::Size;
 use agent_ports::connections::Connector;
+use pg_formats::SystemId;
 use proto::archive::archive_client::ArchiveClient;
 use proto::archive::{ArchiveStatus, FetchWalRequest, StatusRequest};
 use repository::{WalFileContent, WalName};
@@ -12,6 +11,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
+use units::Size;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time that one peer may take to send one file.

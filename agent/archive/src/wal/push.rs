@@ -14,10 +14,10 @@ use crate::wal::counters::{ArchiveCounters, PushError};
 use crate::wal::discarded_wal::DiscardList;
 use crate::wal::ready_queue::{Backlog, ready_files};
 use crate::wal::timeline_check::{Origin, TimelineStatus, classify_segment, origin};
-use agent_core::pg::{Lsn, SystemId, TimelineHistory, TimelineId};
 use agent_ports::BackupSource;
 use agent_ports::wall_time::{now, stamp};
 use futures::future::{BoxFuture, FutureExt, Shared, join_all};
+use pg_formats::{Lsn, SystemId, TimelineHistory, TimelineId};
 use repository::{
     Error, IncarnationKey, PutOutcome, Repository, WalDamage, WalFault, WalFileContent, WalName, WalSource,
     show_time,

@@ -5,7 +5,7 @@
 
 use crate::wal::counters::PushError;
 use crate::wal::push::{Pusher, wall_clock};
-use agent_core::pg::{Lsn, SystemId, TimelineHistory};
+use pg_formats::{Lsn, SystemId, TimelineHistory};
 use repository::{
     Error, IncarnationKey, PutOutcome, Repository, WalFileContent, WalName, WalSource, has_pages_of,
 };

@@ -9,7 +9,8 @@
 
 use crate::cluster_view::ArchiveView;
 use crate::wal::local_wal;
-use agent_core::pg::{Lsn, TimelineHistory, TimelineId, TimelineMark};
+use agent_core::timeline_mark::TimelineMark;
+use pg_formats::{Lsn, TimelineHistory, TimelineId};
 use repository::WalName;
 use std::path::Path;
 
@@ -91,7 +92,7 @@ pub(crate) fn classify_segment(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use agent_core::pg::TimelineSwitch;
+    use pg_formats::TimelineSwitch;
 
     /// Builds the history of `timeline` from pairs of an ancestor timeline and the LSN at which it ends.
     #[test]

@@ -4,10 +4,10 @@ use super::frame::{self, BadHeader, FrameRead, HEADER_LEN};
 use super::{OpenError, SNAPSHOT_FILE};
 use crate::types::Snapshot;
 use crate::wire;
-use agent_core::units::Size;
 use prost::Message;
 use proto::peer;
 use std::io;
+use units::Size;
 
 const MAGIC: [u8; 8] = *b"pgctlsnp";
 

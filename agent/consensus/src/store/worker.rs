@@ -8,8 +8,7 @@ use super::directory::{AppendFile, Directory};
 use super::frame;
 use super::{LOG_FILE, SNAPSHOT_FILE, snapshot_file};
 use crate::types::{LogId, Snapshot};
-use agent_core::health::LogWriteLatency;
-use agent_core::units::Size;
+use agent_core::log_latency::LogWriteLatency;
 use prost::Message;
 use proto::peer;
 use std::collections::VecDeque;
@@ -17,6 +16,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
+use units::Size;
 
 /// Receives the outcome of a job.
 pub(super) type Completion = Box<dyn FnOnce(io::Result<()>) + Send>;

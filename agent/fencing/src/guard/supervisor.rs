@@ -3,7 +3,6 @@
 
 use super::wire::{FRAME_LEN, Frame};
 use super::{SocketPath, connect};
-use agent_core::units::HumanDuration;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -16,6 +15,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+use units::HumanDuration;
 
 /// How long a guard may take to answer a ping.
 const PING_TIMEOUT: Duration = Duration::from_millis(300);

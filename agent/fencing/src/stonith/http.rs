@@ -2,12 +2,11 @@
 
 use super::{DeviceError, DeviceReply, Power, excerpt};
 use crate::{HttpCall, is_secret, load_ca_file};
-use agent_core::redact;
-use agent_core::units::Size;
 use anyhow::ensure;
 use reqwest::{Client, Method, redirect};
 use std::path::Path;
 use std::time::Duration;
+use units::Size;
 
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 

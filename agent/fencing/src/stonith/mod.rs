@@ -175,7 +175,7 @@ impl FenceDevice {
             FenceMethod::Agent { program, .. } | FenceMethod::Command { program, .. } => {
                 program.display().to_string()
             }
-            FenceMethod::Http(call) => agent_core::redact::text(&call.url),
+            FenceMethod::Http(call) => redact::text(&call.url),
         }
     }
 

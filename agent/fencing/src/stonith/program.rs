@@ -130,10 +130,7 @@ async fn run(
         .filter(|(name, _)| is_secret(name))
         .map(|(_, value)| value.as_str());
     let output = excerpt::excerpt(&output, secrets);
-    Ok((
-        status,
-        agent_core::redact::program_output(&output, program, arguments),
-    ))
+    Ok((status, redact::program_output(&output, program, arguments)))
 }
 
 /// Reads to the end, so that the program never blocks on a full pipe, but keeps only about `MAX_OUTPUT_BYTES`.

@@ -2,9 +2,9 @@
 //! server aborts it when that session ends, and a restart of the server cannot go unnoticed.
 
 use crate::{NO_TIMEOUT, PgError, Session};
-use agent_core::pg::{Lsn, TimelineHistory, TimelineId};
 use agent_ports::{BackupSession, BackupStarted, BackupStopped, PortError};
 use futures::future::BoxFuture;
+use pg_formats::{Lsn, TimelineHistory, TimelineId};
 use std::ops::Range;
 use std::str::FromStr;
 use std::time::Duration;

@@ -9,7 +9,6 @@ use crate::processes::account::Account;
 use crate::processes::binaries::Binaries;
 use crate::{ConfigFiles, InstanceConfig, PgError, ServerConf};
 use agent_core::cluster::ServerSettings;
-use agent_core::redact;
 use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};

@@ -22,7 +22,6 @@ use crate::replication::logical_slots::any_logical;
 use crate::{
     ConfigFiles, OverriddenSetting, PgError, ServerConf, configuration::hba, data_directory::durable_file,
 };
-use agent_core::redact;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,6 @@
 //! Parses and formats PostgreSQL's configuration lines and connection strings.
 
-pub use agent_core::pg::parse_setting;
+pub use pg_formats::parse_setting;
 pub use pg_quote::{identifier as quote_name, literal as sql_literal, setting as quote_setting};
 use std::collections::BTreeMap;
 

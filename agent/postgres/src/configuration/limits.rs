@@ -7,7 +7,7 @@
 use crate::data_directory::control_file::ControlData;
 use crate::processes::program::Program;
 use crate::{ConfigFiles, PgError, ServerConf};
-use agent_core::pg::ControlState;
+use pg_formats::ControlState;
 use std::collections::BTreeMap;
 use std::path::Path;
 

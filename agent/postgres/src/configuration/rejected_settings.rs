@@ -8,7 +8,6 @@
 use crate::configuration::conf::{INCLUDE_FILE, setting_lines};
 use crate::configuration::config_errors::{ConfigProblem, parse_problems};
 use crate::{PgError, ServerConf, UserSettings, configuration::hba, data_directory::durable_file};
-use agent_core::redact;
 use agent_ports::suggest::closest_match;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;

@@ -6,9 +6,8 @@
 
 use crate::{ServerConf, UserSettings};
 use agent_core::cluster::ServerSettings;
-use agent_core::pg::relevant_lines;
-use agent_core::redact;
 use agent_ports::durable;
+use pg_formats::relevant_lines;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};

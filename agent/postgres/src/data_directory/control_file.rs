@@ -3,8 +3,8 @@
 //! Every read verifies the checksum.
 
 use crate::PgError;
-use agent_core::pg::layout::ControlLayout;
-use agent_core::pg::{ControlFile, ControlState, Lsn, Position, SystemId, TimelineId};
+use pg_formats::layout::ControlLayout;
+use pg_formats::{ControlFile, ControlState, Lsn, Position, SystemId, TimelineId};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -11,8 +11,8 @@
 use crate::PgError;
 use crate::data_directory::durable_file::sync_parent;
 use agent_core::ids::DataId;
-use agent_core::pg::TimelineId;
 use agent_ports::checksummed::{self, Checksummed};
+use pg_formats::TimelineId;
 use serde::{Deserialize, Serialize};
 use std::fs::{File, Metadata, OpenOptions};
 use std::io::Write;

@@ -47,7 +47,7 @@ pub(crate) fn utc_stamp(time: SystemTime) -> String {
         .duration_since(UNIX_EPOCH)
         .unwrap_or(Duration::ZERO)
         .as_secs();
-    agent_core::units::utc(seconds.cast_signed())
+    units::utc(seconds.cast_signed())
         .strftime("%Y%m%dT%H%M%SZ")
         .to_string()
 }

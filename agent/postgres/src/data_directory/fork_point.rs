@@ -1,7 +1,7 @@
 //! Finds the WAL position at which the timeline histories of two servers diverge. A server that has WAL beyond this
 //! *fork point* cannot follow the other one without a rewind.
 
-use agent_core::pg::{Lsn, Position, TimelineHistory, TimelineId};
+use pg_formats::{Lsn, Position, TimelineHistory, TimelineId};
 
 /// Returns the last position that `own` and `other` share, on their last common timeline. Returns `None` if even their
 /// first timelines differ. If both are on the same timeline, the LSN is the maximum.
@@ -37,7 +37,7 @@ fn timeline_ends(history: &TimelineHistory) -> Vec<(TimelineId, Lsn)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use agent_core::pg::TimelineSwitch;
+    use pg_formats::TimelineSwitch;
 
     /// Builds the history of `timeline`. Each element of `switches` is an earlier timeline and the LSN at which it
     /// ended.

@@ -4,7 +4,7 @@
 use crate::data_directory::data_dir::DataDirCondition;
 use crate::processes::program::Program;
 use crate::{DataDirectory, PgError, data_directory::durable_file, data_directory::rewind};
-use agent_core::pg::SystemId;
+use pg_formats::SystemId;
 use std::path::{Path, PathBuf};
 
 /// The suffix of a data directory that is being built. It never holds the only copy of anything, so a leftover of an

@@ -17,8 +17,8 @@ use crate::server::lifecycle::{STANDBY_SIGNAL, records_shutdown};
 use crate::{
     PgError, RewindReport, Rewinder, ServerConf, StopMode, data_directory::durable_file, wal::wal_files,
 };
-use agent_core::pg::{ControlState, Lsn, Position, TimelineHistory, TimelineId};
 use agent_core::view::Upstream;
+use pg_formats::{ControlState, Lsn, Position, TimelineHistory, TimelineId};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 

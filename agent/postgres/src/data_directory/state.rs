@@ -7,7 +7,7 @@ use crate::data_directory::control_file::{self, ControlData};
 use crate::data_directory::data_dir;
 use crate::processes::proc_table::find_postmaster;
 use crate::{DataDirectory, PgError, lock};
-use agent_core::pg::ControlFile;
+use pg_formats::ControlFile;
 use std::sync::{Arc, Mutex};
 
 #[derive(Default)]

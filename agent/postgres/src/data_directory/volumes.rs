@@ -2,12 +2,12 @@
 
 use crate::data_directory::tablespaces::{list_tablespaces, version_dir};
 use crate::{DataDirectory, PgError};
-use agent_core::units::Size;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use units::Size;
 
 /// The directories that grow with the database. Retained WAL and this node's logs are not part of a new copy.
 const DATA_SUBDIRS: [&str; 5] = ["base", "global", "pg_xact", "pg_multixact", "pg_commit_ts"];

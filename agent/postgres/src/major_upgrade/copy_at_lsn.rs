@@ -9,7 +9,7 @@ use crate::processes::program::Program;
 use crate::replication::slots::UPGRADE_SLOT_PREFIX;
 use crate::sql::session::{Session, TEMPLATE_DATABASE};
 use crate::{PgError, PgUpgrade, data_directory::durable_file};
-use agent_core::pg::Lsn;
+use pg_formats::Lsn;
 use pg_temp_server::TempServer;
 use std::ffi::OsString;
 use std::time::{Duration, Instant};

@@ -24,7 +24,7 @@ use crate::data_directory::directories::remove_tree;
 use crate::processes::program::Program;
 use crate::{LocalServer, PgError, PgUpgrade, TreeKiller, data_directory::durable_file};
 use agent_core::cluster::TransferMode;
-use agent_core::pg::ControlState;
+use pg_formats::ControlState;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 /// The supported major versions.
-pub const SUPPORTED_MAJORS: std::ops::RangeInclusive<u32> = agent_core::pg::SUPPORTED_VERSIONS;
+pub const SUPPORTED_MAJORS: std::ops::RangeInclusive<u32> = pg_formats::SUPPORTED_VERSIONS;
 
 /// Where distributions install the binaries, as `ROOT/<major version>/LEAF`.
 const INSTALL_ROOTS: [(&str, &str); 3] = [

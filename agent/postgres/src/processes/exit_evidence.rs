@@ -1,7 +1,7 @@
 //! Collects what is known about a server that has stopped. This must precede the next start, which replaces it.
 
 use crate::{Lifecycle, ServerLogs};
-use agent_core::pg::ExitEvidence;
+use pg_formats::ExitEvidence;
 use std::path::{Path, PathBuf};
 
 /// How much of the end of the log is read. Rejected connections can follow the relevant lines.

@@ -7,10 +7,9 @@
 use crate::processes::kill_target::KillTarget;
 use crate::processes::proc_table::{DirId, Process, find_postmaster, is_postmaster};
 use crate::{Lifecycle, PgError, ServerConf, ServerLogs, processes::pidfd};
-use agent_core::pg::{PostmasterExit, relevant_lines};
-use agent_core::redact;
 use nix::sys::signal::Signal;
 use nix::sys::wait::WaitStatus;
+use pg_formats::{PostmasterExit, relevant_lines};
 use std::ffi::CStr;
 use std::fs::OpenOptions;
 use std::os::fd::{AsRawFd, OwnedFd};

@@ -4,9 +4,9 @@
 use super::wait_for;
 use crate::Instance;
 use crate::processes::write_progress::WriteProgress;
-use agent_core::pg::Lsn;
 use agent_core::readiness::{Problem, ReplayWait, Verdict, check_stalled_replay};
 use agent_core::view::StandbyView;
+use pg_formats::Lsn;
 use std::time::Duration;
 use tokio::runtime::Handle;
 

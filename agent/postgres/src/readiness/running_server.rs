@@ -7,7 +7,6 @@ use crate::configuration::hba;
 use crate::sql::session::Session;
 use crate::{Instance, PgError, sql_literal};
 use agent_core::readiness::{ClientRules, HbaEntry, IdentEntry, Problem, Verdict};
-use agent_core::redact;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::path::{Path, PathBuf};

@@ -12,10 +12,9 @@ use crate::configuration::config_errors::parse_problems;
 use crate::data_directory::control_file;
 use crate::{Instance, PgError};
 use agent_core::readiness::{Problem, Verdict};
-use agent_core::redact;
-use agent_core::units::Size;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use units::Size;
 
 /// The first major version that can report `shared_memory_size` without starting.
 const MEMORY_SIZE_VERSION: u32 = 15;

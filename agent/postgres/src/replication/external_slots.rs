@@ -5,7 +5,7 @@ use crate::replication::logical_slots::{is_copy, mark_as_copy};
 use crate::replication::slots::{SLOT_PREFIX, call_function};
 use crate::sql::session::Session;
 use crate::{PgError, SlotView, Slots};
-use agent_core::pg::Lsn;
+use pg_formats::Lsn;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 

@@ -7,10 +7,10 @@
 use crate::RemoteServers;
 use crate::configuration::owned_settings::STANDBY_CLUSTER_PARAMETER;
 use agent_core::cluster::SourceSite;
-use agent_core::pg::{Position, SystemId, TimelineId};
 use agent_core::site_handover::{RemoteServer, RemoteState};
 use futures::future::join_all;
 use pg_client::{Error, Target};
+use pg_formats::{Position, SystemId, TimelineId};
 use std::io;
 use std::time::Duration;
 use tokio::net::TcpStream;

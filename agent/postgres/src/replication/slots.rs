@@ -7,7 +7,7 @@ use crate::configuration::conf_text::sql_literal;
 use crate::replication::walsender::Walsender;
 use crate::sql::session::Session;
 use crate::{PgError, SlotView, Slots};
-use agent_core::pg::Lsn;
+use pg_formats::Lsn;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

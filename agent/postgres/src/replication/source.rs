@@ -3,8 +3,8 @@
 
 use crate::sql::session::Session;
 use crate::{PgError, RemoteServers, sql::status_query, sql_literal};
-use agent_core::pg::{SystemId, TimelineHistory, TimelineId};
 use agent_core::view::Upstream;
+use pg_formats::{SystemId, TimelineHistory, TimelineId};
 use std::time::{Duration, Instant};
 
 const SQL_TIMEOUT: Duration = Duration::from_secs(5);

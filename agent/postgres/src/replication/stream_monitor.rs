@@ -15,11 +15,11 @@ use crate::processes::proc_table::Process;
 use crate::replication::upstream_probe::{DiagnosisRequest, Findings};
 use crate::sql::status_query::{StatusRow, parse_upstream};
 use crate::{StreamInspector, wal::wal_files};
-use agent_core::pg::{Position, TimelineId};
 use agent_core::streaming_diagnosis::{
     ReplayProgress, StreamingDiagnosis, UpstreamAnswer, UpstreamSlotState,
 };
 use agent_core::view::{Server, Upstream};
+use pg_formats::{Position, TimelineId};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 

@@ -7,9 +7,9 @@ use crate::configuration::owned_settings::RESTORE_COMMAND_RELOAD_VERSION;
 use crate::processes::binaries::Binaries;
 use crate::replication::walsender::{WalSenderError, Walsender};
 use crate::{StreamInspector, wal::wal_files};
-use agent_core::pg::{Lsn, Position, SystemId, TimelineHistory, TimelineId};
 use agent_core::streaming_diagnosis::{OutdatedBinaries, UpstreamAnswer, UpstreamSlotState};
 use agent_core::view::Upstream;
+use pg_formats::{Lsn, Position, SystemId, TimelineHistory, TimelineId};
 use std::process::Stdio;
 use std::time::Duration;
 

@@ -6,9 +6,9 @@
 //! feedback and `r` for a status update.
 
 use crate::ServerCause;
-use agent_core::pg::{Lsn, TimelineId};
 use bytes::BytesMut;
 use pg_client::{Connection, Error, Target};
+use pg_formats::{Lsn, TimelineId};
 use postgres_protocol::message::frontend;
 use std::io;
 use std::time::Duration;

@@ -10,9 +10,9 @@ use crate::processes::proc_table::Process;
 use crate::sql::observe::PLEDGE_QUERY_TIMEOUT;
 use crate::sql::status_query::parse_upstream;
 use crate::{PgError, ServerConf, Standby};
-use agent_core::pg::Position;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use pg_formats::Position;
 use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(1);

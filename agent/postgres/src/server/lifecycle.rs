@@ -6,7 +6,7 @@
 use crate::data_directory::control_file::ControlData;
 use crate::data_directory::data_dir::DataDirCondition;
 use crate::{Instance, Lifecycle, PgError, ServerConf, data_directory::durable_file, processes::postmaster};
-use agent_core::pg::ControlState;
+use pg_formats::ControlState;
 use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(2);

@@ -10,9 +10,10 @@ use crate::wal::timeline_marks;
 use crate::{
     Checkpoints, PgError, Promotion, data_directory::durable_file, sql::status_query, wal::wal_files,
 };
-use agent_core::pg::{Lsn, Position, TimelineId, TimelineMark};
+use agent_core::timeline_mark::TimelineMark;
 use futures::FutureExt;
 use nix::sys::signal::Signal;
+use pg_formats::{Lsn, Position, TimelineId};
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 use tokio_postgres::error::SqlState;

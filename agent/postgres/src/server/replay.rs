@@ -10,8 +10,8 @@
 use crate::processes::write_progress::WriteProgress;
 use crate::sql::status_query::StatusRow;
 use crate::{PgError, ServerConf, Standby, wal::wal_files};
-use agent_core::pg::{Lsn, Position};
 use nix::sys::signal::Signal;
+use pg_formats::{Lsn, Position};
 use std::sync::PoisonError;
 use std::time::Duration;
 

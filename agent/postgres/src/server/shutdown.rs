@@ -8,8 +8,8 @@ use crate::processes::proc_table::Process;
 use crate::processes::write_progress::WriteProgress;
 use crate::server::lifecycle::records_shutdown;
 use crate::{Lifecycle, PgError, StopMode, Stopped, processes::pidfd, wal::wal_files};
-use agent_core::pg::ControlState;
 use nix::sys::signal::Signal;
+use pg_formats::ControlState;
 use std::time::{Duration, Instant};
 
 const ACTION: &str = "stop the server";

@@ -9,8 +9,8 @@ use crate::sql::heartbeat::{self, NOW_MICROS_SQL};
 use crate::sql::session::{NO_TIMEOUT, Session};
 use crate::{PgError, Promotion};
 use agent_core::ids::Epoch;
-use agent_core::pg::Lsn;
 use futures::FutureExt;
+use pg_formats::Lsn;
 use std::time::Duration;
 
 /// Describes the operation in error messages.

@@ -8,8 +8,8 @@ use crate::configuration::hba::UPGRADE_ROLE;
 use crate::sql::control::Rows;
 use crate::sql::session::Session;
 use crate::{PgError, Roles};
-use agent_core::pg::{RoleFault, RoleState};
-use agent_core::redact::Secret;
+use pg_formats::{RoleFault, RoleState};
+use redact::Secret;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

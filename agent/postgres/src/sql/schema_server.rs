@@ -5,13 +5,13 @@
 
 use crate::sql::session::{Session, error_message};
 use crate::{Instance, PgError, while_program_works};
-use agent_core::units::HumanDuration;
 use agent_ports::{PortError, SchemaServer, ScratchServer, SqlError, SqlRole, SqlRows, SqlSession};
 use futures::future::BoxFuture;
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
+use units::HumanDuration;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The `application_name` of rollout sessions. It identifies them again after their agent has died.

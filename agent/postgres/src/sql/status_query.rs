@@ -4,8 +4,8 @@
 
 use crate::configuration::conf_text::parse_conninfo;
 use crate::data_directory::control_file::StandbyLimits;
-use agent_core::pg::{Lsn, TimelineId};
 use agent_core::view::{StandbyConnection, Upstream};
+use pg_formats::{Lsn, TimelineId};
 use serde::Deserialize;
 
 /// The status query. Each function is called only in the server role that supports it. `$1` selects whether to list the

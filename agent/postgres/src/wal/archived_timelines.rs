@@ -5,7 +5,7 @@
 
 use super::wal_backlog::KillOnDrop;
 use crate::{WalArchiver, data_directory::durable_file};
-use agent_core::pg::TimelineId;
+use pg_formats::TimelineId;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;

@@ -8,7 +8,7 @@ use super::wal_files::{history, parse_segment_name, pg_wal_dir, segment_name};
 use crate::PgError;
 use crate::data_directory::control_file::ControlData;
 use crate::data_directory::durable_file;
-use agent_core::pg::{Lsn, TimelineId};
+use pg_formats::{Lsn, TimelineId};
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt;
 use std::path::Path;

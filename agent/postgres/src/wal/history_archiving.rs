@@ -15,9 +15,9 @@ use crate::configuration::conf_text::{quote_name, sql_literal};
 use crate::sql::session::Session;
 use crate::wal::history_files::{is_placeholder, status_path};
 use crate::{PgError, WalArchiver, data_directory::durable_file, wal::timeline_marks, wal::wal_files};
-use agent_core::pg::TimelineId;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use pg_formats::TimelineId;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 

@@ -10,7 +10,7 @@ use crate::{
     PgError, ServerConf, WalFiles, data_directory::control_file, data_directory::data_id,
     data_directory::durable_file, wal::wal_files,
 };
-use agent_core::pg::{TimelineHistory, TimelineId};
+use pg_formats::{TimelineHistory, TimelineId};
 use std::path::{Path, PathBuf};
 
 /// Whether the history file of `timeline` exists and is a placeholder.

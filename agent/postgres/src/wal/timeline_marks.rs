@@ -5,7 +5,8 @@
 
 use crate::data_directory::durable_file;
 use crate::{PgError, wal::wal_files::history_path};
-use agent_core::pg::{TimelineHistory, TimelineId, TimelineMark, TimelineMarks};
+use agent_core::timeline_mark::{TimelineMark, TimelineMarks};
+use pg_formats::{TimelineHistory, TimelineId};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;

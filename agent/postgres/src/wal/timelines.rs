@@ -3,7 +3,7 @@
 //! be used again.
 
 use crate::{PgError, WalFiles, lock};
-use agent_core::pg::{TimelineHistory, TimelineId};
+use pg_formats::{TimelineHistory, TimelineId};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -7,9 +7,9 @@
 use crate::configuration::conf::setting_lines;
 use crate::server::lifecycle::STANDBY_SIGNAL;
 use crate::{PgError, WalArchiver, wal::wal_files};
-use agent_core::pg::{Lsn, TimelineHistory, TimelineId};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
+use pg_formats::{Lsn, TimelineHistory, TimelineId};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};

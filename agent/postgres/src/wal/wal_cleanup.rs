@@ -9,7 +9,7 @@ use crate::wal::wal_backlog::{file_names, file_settings, segments};
 use crate::{
     PgError, WalArchiver, data_directory::control_file, data_directory::durable_file, wal::wal_files,
 };
-use agent_core::pg::{ControlFile, Lsn};
+use pg_formats::{ControlFile, Lsn};
 use std::collections::BTreeMap;
 
 /// Returns the end position in the name of a WAL summary file. It follows 24 hexadecimal digits: 8 for the timeline and

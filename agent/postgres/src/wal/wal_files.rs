@@ -2,7 +2,7 @@
 
 use crate::PgError;
 use crate::data_directory::control_file::ControlData;
-use agent_core::pg::{Lsn, Position, TimelineHistory, TimelineId};
+use pg_formats::{Lsn, Position, TimelineHistory, TimelineId};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -173,7 +173,7 @@ fn record_end(start: Lsn, length: u64, segment_size: u64, page_size: u64) -> Lsn
 #[cfg(test)]
 mod tests {
     use super::*;
-    use agent_core::pg::TimelineSwitch;
+    use pg_formats::TimelineSwitch;
     use proptest::prelude::*;
     use std::fs::File;
 

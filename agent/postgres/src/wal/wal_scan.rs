@@ -6,8 +6,8 @@
 use super::wal_files;
 use crate::data_directory::control_file::ControlData;
 use crate::{PgError, WalFiles};
-use agent_core::pg::layout::overwrite_contrecord_flag;
-use agent_core::pg::{Lsn, TimelineHistory, TimelineId, WalEnd};
+use pg_formats::layout::overwrite_contrecord_flag;
+use pg_formats::{Lsn, TimelineHistory, TimelineId, WalEnd};
 use std::fs::File;
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
@@ -266,7 +266,7 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use agent_core::pg::{ControlFile, ControlState, Position, SystemId};
+    use pg_formats::{ControlFile, ControlState, Position, SystemId};
 
     const PAGE: usize = 8192;
     const SEGMENT: usize = 1 << 20;

@@ -5,9 +5,9 @@
 //! depend on it.
 
 use agent_core::cluster::{ClusterState, SwitchoverPhase, SyncMode, SyncSite};
-use agent_core::decide::cluster::REPORT_MAX_AGE;
 use agent_core::ids::NodeId;
 use agent_core::time::MonoTime;
+use agent_core::view::REPORT_MAX_AGE;
 use agent_core::view::{ClusterView, NodeReport, Server};
 use std::collections::BTreeSet;
 
@@ -118,9 +118,9 @@ mod tests {
     use super::*;
     use agent_core::cluster::{Member, MemberKind, Promotion, Switchover, SyncRule};
     use agent_core::ids::{Epoch, RequestId};
-    use agent_core::pg::{Lsn, Position, TimelineId};
     use agent_core::time::WallTime;
     use agent_core::view::{PgObservation, Receiver, StandbyView, VoterReport};
+    use pg_formats::{Lsn, Position, TimelineId};
     use std::collections::BTreeMap;
     use std::time::Duration;
 

@@ -3,10 +3,10 @@
 use crate::driver::error::PerformError;
 use agent_core::cluster::Rejected;
 use agent_core::cluster::recovery::Refusal;
-use agent_core::pg::Position;
 use agent_ports::PortError;
 use agent_ports::grpc_error::refuse;
 use agent_postgres::PgError;
+use pg_formats::Position;
 use tonic::{Code, Status};
 
 #[derive(Debug, thiserror::Error)]

@@ -3,9 +3,10 @@
 //!
 //! Failed rewinds are counted per epoch, the numbered period in which one node is primary.
 
-use agent_core::decide::node::{CopySource, RestorableBackup};
 use agent_core::ids::Epoch;
+use agent_core::restorable_backup::RestorableBackup;
 use agent_core::time::MonoTime;
+use agent_decide::node::CopySource;
 use std::time::Duration;
 
 /// How long the result of a backup search is cached.

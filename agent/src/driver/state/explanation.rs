@@ -3,8 +3,8 @@
 //! The agent repeatedly decides what to do with its server, and each decision comes with reasons. A copy of the data
 //! directory outlasts the decision that started it, so the reasons for that decision are kept while the copy runs.
 
-use agent_core::decide::node::NodeAction;
 use agent_core::reason::Reason;
+use agent_decide::node::NodeAction;
 
 /// The reasons for the last decision.
 #[derive(Default)]

@@ -22,16 +22,16 @@ pub(super) use work::BackgroundTask;
 use super::data_state::DataState;
 use super::restore_marker::RestoreMarker;
 use agent_core::cluster::SyncRule;
-use agent_core::decide::node::{CopySource, NodeMemory, StandbyLiveness};
 use agent_core::ids::Epoch;
-use agent_core::pg::Lsn;
 use agent_core::time::MonoTime;
+use agent_decide::node::{CopySource, NodeMemory, StandbyLiveness};
+use pg_formats::Lsn;
 use streaming::Streaming;
 
 /// The state that the driver's tasks share. Its methods are the changes that span several groups.
 #[derive(Default)]
 pub(super) struct DriverState {
-    /// The facts that `agent_core::decide::node` needs from one decision to the next.
+    /// The facts that `agent_decide::node` needs from one decision to the next.
     pub memory: NodeMemory,
     pub applied: applied::AppliedState,
     pub copy: copy::CopyState,

@@ -1,7 +1,7 @@
 //! Tracks whether the local standby streams steadily, and whether its WAL advances.
 
-use agent_core::pg::Lsn;
 use agent_core::time::MonoTime;
+use pg_formats::Lsn;
 use std::time::Duration;
 
 /// How long a standby must stream at every observation before it counts as streaming. A WAL receiver whose WAL was

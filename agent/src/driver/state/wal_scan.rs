@@ -1,7 +1,7 @@
 //! Caches the latest scan of the local WAL files for the end of WAL. The agent scans during bootstrap, the first start
 //! of a cluster.
 
-use agent_core::pg::{Lsn, SystemId, WalScan};
+use pg_formats::{Lsn, SystemId, WalScan};
 
 /// The system identifier, last checkpoint and postmaster PID at the time of a scan. The scan describes the data
 /// directory only while they stay the same.

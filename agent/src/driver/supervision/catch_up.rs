@@ -7,14 +7,14 @@
 use crate::driver::actions::proposals::record_event;
 use crate::driver::node::{AppliedConf, ManagedServer, Node, server_conf};
 use agent_core::cluster::CatchUp;
-use agent_core::decide::node::Conf;
 use agent_core::ids::Epoch;
-use agent_core::pg::Position;
-use agent_core::units::Size;
 use agent_core::view::Server;
+use agent_decide::node::Conf;
 use agent_postgres::ServerConf;
+use pg_formats::Position;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
+use units::Size;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A catch-up ends if its request is not repeated within this time.

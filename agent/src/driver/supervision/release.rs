@@ -16,11 +16,11 @@ use crate::driver::peers::PeerError;
 use crate::driver::restore::may_report_position;
 use crate::lease::{PledgeError, ReleaseAnswer};
 use agent_core::cluster::{CatchUp, Release};
-use agent_core::decide::node::Conf;
 use agent_core::ids::Epoch;
-use agent_core::pg::{Lsn, Position};
 use agent_core::sabotage::Rule;
 use agent_core::view::{FenceReceipt, Server};
+use agent_decide::node::Conf;
+use pg_formats::{Lsn, Position};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

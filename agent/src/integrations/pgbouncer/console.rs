@@ -1,10 +1,10 @@
 //! Commands to one PgBouncer admin console.
 
 use super::selection::Snapshot;
-use agent_core::units::HumanDuration;
 use pg_client::{Connection, Error, Record, Target};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
+use units::HumanDuration;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a [`PoolerProbe`] keeps its session. A new login notices a changed password, and a pooler that is waiting

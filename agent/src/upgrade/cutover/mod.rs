@@ -32,7 +32,6 @@ use super::primary::{connect, fetch_new_cluster};
 use super::replication::continuity::lost_commits_since;
 use super::service::set_new_cluster_admission;
 use agent_core::cluster::{ClusterState, Upgrade, UpgradePhase};
-use agent_core::units::HumanDuration;
 use agent_postgres::Session;
 use cutover_database::PreparedCutover;
 use futures::future::OptionFuture;
@@ -40,6 +39,7 @@ use reconcile::{Difference, Direction, UpgradeGate};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use units::HumanDuration;
 
 /// How long clients may be paused before the attempt is reverted.
 const CUTOVER_TIMEOUT: Duration = Duration::from_secs(5);

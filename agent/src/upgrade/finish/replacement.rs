@@ -12,7 +12,7 @@ use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::fetch_new_cluster;
 use crate::upgrade::{Upgrades, find_bin_dir};
 use agent_core::cluster::{ClusterState, Upgrade, UpgradePhase};
-use agent_core::decide::replacement::{Candidate, waits_for};
+use agent_decide::replacement::{Candidate, waits_for};
 use agent_ports::durable;
 use agent_postgres::TreeKiller;
 use anyhow::Context;

@@ -7,7 +7,7 @@ use crate::upgrade::executor::UpgradeExecutor;
 use crate::upgrade::new_cluster::node_file::new_cluster_name;
 use crate::upgrade::primary::fetch_new_cluster;
 use agent_core::cluster::ClusterState;
-use agent_core::pg::SystemId;
+use pg_formats::SystemId;
 use repository::{IncarnationKey, Repository, UpgradeOutcome, foreign_owner, supersede};
 use std::path::Path;
 use std::time::Duration;

@@ -4,11 +4,11 @@
 use crate::upgrade::cutover::reconcile::SUBSCRIBER_LIMITS;
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::plan::findings::{Severity, check_result};
-use agent_core::units::Size;
 use agent_ports::SqlSession;
 use proto::upgrade::Check;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use units::Size;
 
 /// One apply worker and two table synchronization workers.
 const WORKERS_PER_DATABASE: u64 = 3;

@@ -13,7 +13,6 @@ use crate::upgrade::plan::findings::{Severity, check_result};
 use crate::upgrade::replication::schema::{self, ClientPrograms, SchemaCopy};
 use crate::upgrade::{Upgrades, find_bin_dir};
 use agent_core::cluster::TransferMode;
-use agent_core::redact;
 use agent_postgres::{Instance, PgError, RehearsalMode, Successor};
 use proto::upgrade::Check;
 use std::collections::BTreeMap;

@@ -12,8 +12,8 @@ use crate::upgrade::replication::schema;
 use crate::upgrade::replication::{self, ReplicationLink, SubscriptionStart};
 
 use agent_core::cluster::UpgradeRequest;
-use agent_core::pg::Lsn;
 use agent_postgres::{ConversionProgress, PgError, Successor};
+use pg_formats::Lsn;
 
 impl UpgradeExecutor<'_> {
     /// Ensures that the new cluster's agent on this node has the converted data directory.

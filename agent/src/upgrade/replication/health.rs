@@ -8,7 +8,6 @@ use crate::upgrade::executor::UpgradeExecutor;
 use crate::upgrade::primary::{Primary, query_without_timeout};
 use crate::upgrade::replication::{ReplicationStatus, UPGRADE_OBJECT_NAME};
 use agent_core::cluster::{UpgradeHealth, UpgradeUpdate};
-use agent_core::redact;
 use agent_postgres::{Session, UPGRADE_SLOT_PREFIX};
 use std::time::Instant;
 

@@ -23,9 +23,9 @@ pub(super) mod wal_marker;
 use super::error::UpgradeError;
 use super::new_cluster::node_file::FAILOVER_SLOTS_VERSION;
 use super::primary::{Primary, query_without_timeout};
-use agent_core::pg::Lsn;
 use agent_postgres::{Session, UPGRADE_SLOT_PREFIX, sql_literal};
 use database::Database;
+use pg_formats::Lsn;
 use schema::UPGRADE_SCHEMA;
 use std::time::Duration;
 

@@ -17,12 +17,12 @@ use crate::upgrade::replication::{
     ReplicationLink, execute_sql, query_text, slot_name, subscription_column, supports_failover_slots,
 };
 use agent_core::cluster::{check_switchover_target, missing_upgrade_slots};
-use agent_core::units::HumanDuration;
 use agent_ports::wall_time::stamp;
 use agent_postgres::{Session, UPGRADE_SLOT_PREFIX, sql_literal};
 use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::Instant;
+use units::HumanDuration;
 
 /// How long the standbys may take to synchronize the slots. Clients keep working meanwhile.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(20);

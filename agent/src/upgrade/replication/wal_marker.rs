@@ -7,8 +7,8 @@
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::replication::database::Database;
 use crate::upgrade::replication::{UPGRADE_OBJECT_NAME, query_text, slot_name, subscription_column};
-use agent_core::pg::Lsn;
 use agent_postgres::Session;
+use pg_formats::Lsn;
 
 /// The feature level (protocol version) from which every agent can continue an upgrade that uses WAL markers.
 pub(in crate::upgrade) const MIN_FEATURE_LEVEL: u64 = 3;

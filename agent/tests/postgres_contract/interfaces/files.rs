@@ -1,10 +1,10 @@
-//! Compares `agent_core::pg::layout` with the files that the servers write.
+//! Compares `pg_formats::layout` with the files that the servers write.
 
 use super::on_all_versions;
 use crate::fixture::{Node, TIMEOUT};
-use agent_core::pg::Lsn;
-use agent_core::pg::layout::{ControlLayout, slot};
 use agent_postgres::StopMode;
+use pg_formats::Lsn;
+use pg_formats::layout::{ControlLayout, slot};
 use repository::{WalFileContent, WalName};
 use std::fs;
 use std::io::Write;

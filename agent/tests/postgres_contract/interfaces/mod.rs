@@ -5,7 +5,7 @@ mod names;
 mod source;
 
 use crate::fixture::{Fixture, Node};
-use agent_core::pg::SUPPORTED_VERSIONS;
+use pg_formats::SUPPORTED_VERSIONS;
 
 /// Runs `test` with a new primary of each supported major version.
 fn on_all_versions(mut test: impl AsyncFnMut(u32, &Fixture, &Node)) {

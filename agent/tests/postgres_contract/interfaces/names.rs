@@ -6,12 +6,12 @@
 use super::on_all_versions;
 use super::source::{SourceFile, product_files};
 use crate::fixture::Node;
-use agent_core::pg::SUPPORTED_VERSIONS;
+use pg_formats::SUPPORTED_VERSIONS;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 const HEADER: &str = "\
-# The PostgreSQL names that pgctl uses. File offsets are in libs/core/src/pg/layout.rs.
+# The PostgreSQL names that pgctl uses. File offsets are in libs/pg-formats/src/layout.rs.
 # A name that some supported versions lack is followed by the versions that have it, and by the files that use it.
 # Check that each of these files handles the other versions, and then regenerate this list:
 #   PGCTL_BLESS=1 scripts/run-tests 'test(/^interfaces::names::/)'

@@ -9,11 +9,11 @@ use agent_core::cluster::{
     RolloutStep, StepClass,
 };
 use agent_core::ids::{Epoch, NodeId, RequestId};
-use agent_core::pg::TimelineId;
 use agent_core::time::WallTime;
 use agent_ports::SchemaServer;
 use agent_rollout::Rollouts;
 use ddl::plan::{Class, PlanOptions, Step};
+use pg_formats::TimelineId;
 use std::sync::Arc;
 use tokio::sync::watch;
 

@@ -11,11 +11,11 @@ use crate::output::{self, Format, bytes};
 use crate::progress::{self, LOG_INTERVAL};
 use crate::quantity::quantity;
 use crate::wall_time::format_duration;
-use agent_core::units::Unit;
 use proto::archive::{BackupOutcome, BackupProgress, CreateBackupRequest};
 use serde::Serialize;
 use std::io::IsTerminal;
 use std::time::Duration;
+use units::Unit;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -5,7 +5,7 @@ use crate::globals::Globals;
 use crate::repositories::RepositoryArgs;
 use crate::request_error::RequestError;
 use crate::session::Session;
-use agent_core::pg::TimelineId;
+use pg_formats::TimelineId;
 use proto::archive as wire;
 use proto::archive::archive_client::ArchiveClient;
 use repository::{BackupList, BackupSummary, Pin, Tablespace, WalGap};

@@ -4,7 +4,6 @@ use super::super::CommandContext;
 use super::{change, read};
 use crate::failure::Failure;
 use crate::output::{self, confirm};
-use agent_core::redact;
 use proto::control::{Assignment, Settings};
 use std::fmt::Write as _;
 use std::fs::OpenOptions;

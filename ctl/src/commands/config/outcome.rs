@@ -6,7 +6,6 @@ use crate::commands::reload;
 use crate::commands::select_agent::{Unsuitable, check_archiving};
 use crate::failure::Failure;
 use crate::output;
-use agent_core::redact;
 use proto::control::{Assignment, Cluster, Member};
 
 /// The schedules of the jobs that need a repository.

@@ -11,10 +11,10 @@ use crate::globals::Globals;
 use crate::output::{self, Format, confirm, escape_control};
 use crate::quantity::quantity;
 use crate::session::{Intent, Session};
-use agent_core::units::Unit;
 use ddl::plan::Step;
 use proto::rollout::{Limits, Plan, StartRequest, Status};
 use std::time::{Duration, Instant};
+use units::Unit;
 
 pub const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// How long the agents may be unresponsive before the outcome is reported as unknown. The rollout itself continues.
@@ -192,7 +192,7 @@ pub fn print_plan(steps: &[Step]) {
     planning::print_steps(steps);
     let count = planning::dangers(steps).count();
     if count > 0 {
-        eprintln!("{}:", agent_core::units::counted(count, "danger"));
+        eprintln!("{}:", units::counted(count, "danger"));
     }
     for (number, finding) in planning::dangers(steps) {
         eprintln!(
@@ -266,7 +266,7 @@ fn finish(format: Format, status: &Status) -> Result<(), Failure> {
         "done" => output::line(format!(
             "{}: {} done; other sessions waited at most {} ms; schema {}",
             limits::one_line(&rollout.name),
-            agent_core::units::counted(rollout.steps.len(), "step"),
+            units::counted(rollout.steps.len(), "step"),
             rollout.longest_stall_ms,
             rollout.fingerprint
         )),

@@ -7,8 +7,8 @@ use super::{agents, expand, versions};
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::quantity::quantity;
-use agent_core::units::Unit;
 use ddl::expand::{Contraction, Keep, contract};
+use units::Unit;
 
 /// Make a schema version from `pgctl ddl expand` permanent, or discard it with --back
 ///

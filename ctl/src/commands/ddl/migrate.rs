@@ -15,7 +15,6 @@ use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format, confirm, escape_control};
 use crate::session::Session;
-use agent_core::units::counted;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use ddl::migrate::{File, Migration, Series, State, Tool};
 use ddl::plan::{Step, append_record};
@@ -24,6 +23,7 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Instant;
+use units::counted;
 
 /// How many files one rollout marks as applied. This keeps its plan below the size limit.
 const FILES_PER_RECORD: usize = 40;

@@ -233,7 +233,7 @@ fn warnings(step: &Step, schema: &SchemaReply) -> Vec<String> {
 fn text(plan: &PlanOutput) -> String {
     let mut lines = vec![format!(
         "{} in {}, PostgreSQL {}, schema read from {}{}",
-        agent_core::units::counted(plan.steps.len(), "step"),
+        units::counted(plan.steps.len(), "step"),
         plan.database,
         plan.server_version / 10_000,
         plan.schema_of,

@@ -9,7 +9,6 @@ use crate::globals::Globals;
 use crate::output::escape_control;
 use crate::session::{Intent, Session};
 use agent_core::cluster::{ROLLOUT_BYTES_MAX, ROLLOUT_STEPS_MAX};
-use agent_core::units::Size;
 use ddl::analysis::{Finding, Severity};
 use ddl::catalog::{Catalog, SearchPath};
 use ddl::lint::Options;
@@ -17,6 +16,7 @@ use ddl::plan::{Class, PlanOptions, Step};
 use proto::rollout as wire;
 use proto::rollout::{SchemaReply, SchemaRequest};
 use std::path::PathBuf;
+use units::Size;
 
 /// The parser recurses once per nesting level. This stack size is enough for the longest statement that it accepts.
 const STACK_BYTES: usize = 512 << 20;

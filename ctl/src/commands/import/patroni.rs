@@ -7,11 +7,11 @@
 //! reported as not imported.
 
 use super::document::{is_true, list_remaining, quoted, take, take_lines, take_table, take_text, text_of};
-use agent_core::pg::overrides_setting;
-use agent_core::units::Unit;
+use pg_formats::overrides_setting;
 use serde_json::{Value, json};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use units::Unit;
 
 /// The default port on which the agents connect to each other. Further nodes on the same machine use the following
 /// ports.

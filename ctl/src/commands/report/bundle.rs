@@ -67,7 +67,7 @@ fn hide_url_users(text: &str) -> String {
     for piece in pieces {
         let end = piece.find(|c: char| c.is_whitespace() || "/\"'".contains(c));
         hidden += &match piece[..end.unwrap_or(piece.len())].rfind('@') {
-            Some(at) => format!("://{}{}", agent_core::redact::MASK, &piece[at..]),
+            Some(at) => format!("://{}{}", redact::MASK, &piece[at..]),
             None => format!("://{piece}"),
         };
     }

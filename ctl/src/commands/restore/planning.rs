@@ -3,7 +3,7 @@
 use super::{Args, PreparedPlan, incarnation, target};
 use crate::failure::Failure;
 use crate::repositories::{OpenedRepository, repository_failure};
-use agent_core::pg::TimelineId;
+use pg_formats::TimelineId;
 use repository::{
     BackupMetadata, Inventory, PlanError, RecoveryTarget, RestoreEstimate, RestoreRequest, Segment, chain,
     check_commit_after_target, check_unfinished_drop, inventory, inventory_from, last_record_in,

@@ -10,8 +10,8 @@ use super::{Args, PreparedPlan, describe, parse_target_time, plan_restore, resto
 use crate::failure::Failure;
 use crate::repositories::{OpenedRepository, RepositoryArgs};
 use agent_core::cluster::ARCHIVE_PARAMETERS;
-use agent_core::pg::{Lsn, TimelineHistory, TimelineId, overrides_setting, parse_setting};
 use pg_client::Target;
+use pg_formats::{Lsn, TimelineHistory, TimelineId, overrides_setting, parse_setting};
 use pg_temp_server::{PORT, StopPolicy, TempServer};
 use repository::{RecoverySetup, TablespaceRemap};
 use std::collections::BTreeMap;

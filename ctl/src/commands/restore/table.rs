@@ -62,7 +62,7 @@ pub(super) async fn run(format: Format, args: &Args, parent_dir: &Path) -> Resul
     if tables.is_empty() {
         output::warn_unlogged("the restore");
         for statement in source.psql.lines(DATABASE_PROPERTIES_SQL)? {
-            let statement = agent_core::redact::sql(&statement);
+            let statement = redact::sql(&statement);
             report.warn(format!(
                 "a property of the database is not loaded; to restore it, run: {statement}"
             ));

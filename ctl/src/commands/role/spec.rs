@@ -5,7 +5,6 @@
 //! granted to these groups, and a login becomes a member of the group that matches its access level.
 
 use crate::failure::Failure;
-use agent_core::redact;
 use pg_quote::{identifier as quote_identifier, literal};
 use serde::Deserialize;
 use std::collections::BTreeMap;

@@ -4,8 +4,8 @@
 use super::{NodeOptions, absolute, setup_error};
 use crate::failure::Failure;
 use crate::pg_tools::major_version;
-use agent_core::pg::SUPPORTED_VERSIONS;
 use nix::unistd::{Uid, User};
+use pg_formats::SUPPORTED_VERSIONS;
 use proto::control::Cluster;
 use std::net::{IpAddr, UdpSocket};
 use std::path::{Path, PathBuf};

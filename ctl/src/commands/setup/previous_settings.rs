@@ -5,7 +5,7 @@ use super::node_file::NodeFile;
 use super::rebuild::selection::{Mode, Selection};
 use crate::failure::Failure;
 use agent_core::cluster::InitialState;
-use agent_core::pg::parse_setting;
+use pg_formats::parse_setting;
 use std::collections::BTreeMap;
 use std::path::Path;
 

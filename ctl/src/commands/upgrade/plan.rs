@@ -217,7 +217,7 @@ fn lines(to: u32, plan: &Plan) -> Vec<String> {
     let mut lines = vec![format!(
         "Upgrade from {} to {to}: {} in all databases (checked on {})",
         version_name(reply.server_version),
-        agent_core::units::Size(reply.bytes),
+        units::Size(reply.bytes),
         reply.node
     )];
     // What needs attention comes last, so that it stays on the screen.

@@ -74,7 +74,7 @@ pub(super) fn show(format: Format, status: &Status) -> Result<(), Failure> {
     if let Some(lag) = upgrade.lag_bytes {
         let lag_text = match lag {
             0 => "less than 1 MiB".to_owned(),
-            bytes => agent_core::units::Size(bytes).to_string(),
+            bytes => units::Size(bytes).to_string(),
         };
         print_field("lag", lag_text)?;
     }

@@ -79,7 +79,7 @@ pub async fn run(
             Err(error) => {
                 eprintln!(
                     "pgctl: {error}; retrying in {}",
-                    agent_core::units::HumanDuration(retry_delay)
+                    units::HumanDuration(retry_delay)
                 )
             }
         }

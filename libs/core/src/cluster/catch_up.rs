@@ -8,9 +8,9 @@
 
 use super::{ClusterState, SyncMode};
 use crate::ids::{Epoch, NodeId};
-use crate::pg::Position;
-use crate::redact::Secret;
 use crate::view::{PgObservation, ServerPhase, StandbyView, Upstream};
+use pg_formats::Position;
+use redact::Secret;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 

@@ -15,9 +15,9 @@
 
 use super::{JobCommand, Member, Secrets, Settings, StonithProof, SyncRule};
 use crate::ids::{DataId, Epoch, NodeId, RequestId};
-use crate::pg::{Lsn, Position, SystemId, TimelineId};
 use crate::time::WallTime;
 use crate::view::FenceReceipt;
+use pg_formats::{Lsn, Position, SystemId, TimelineId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -2,9 +2,9 @@
 
 use super::{ClusterState, Pledged, SyncMode};
 use crate::ids::NodeId;
-use crate::pg::Position;
 use crate::streaming_diagnosis::UpstreamAnswer;
 use crate::view::{ClusterView, PgObservation, Server};
+use pg_formats::Position;
 use std::time::Duration;
 
 /// A node whose last report is older than this does not count as responding.
@@ -159,9 +159,9 @@ mod tests {
     use super::*;
     use crate::cluster::{Member, MemberKind, SyncRule};
     use crate::ids::Epoch;
-    use crate::pg::{Lsn, TimelineHistory, TimelineId};
     use crate::time::MonoTime;
     use crate::view::{NodeReport, PgObservation, PrimaryView, Receiver, StandbyView, VoterReport};
+    use pg_formats::{Lsn, TimelineHistory, TimelineId};
     use std::collections::BTreeMap;
 
     const N1: NodeId = NodeId(1);

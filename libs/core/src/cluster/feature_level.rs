@@ -12,9 +12,10 @@ use super::outcome::{Outcome, conflict};
 use super::{
     AUTO, Applied, Cause, ClusterState, Command, EpochChange, ProcedureCommand, Rejected, promotion_gate,
 };
-use crate::pg::{TimelineId, TimelineMark};
 use crate::reason::Reason;
 use crate::time::WallTime;
+use crate::timeline_mark::TimelineMark;
+use pg_formats::TimelineId;
 use serde::{Deserialize, Serialize};
 
 /// The highest feature level that this version supports. Commands, fields and settings of a level are used only once

@@ -74,7 +74,7 @@ pub struct ManualFence {
 /// Describes the lease holder's own proof that its server can no longer write, if there is one. The proof is either a
 /// fence receipt, which confirms that the server has stopped, or a WAL position in `released`, which a node reports
 /// only for a server that is in recovery or shut down.
-pub(crate) fn self_fencing_proof(
+pub fn self_fencing_proof(
     state: &ClusterState,
     receipt: Option<&FenceReceipt>,
     released: &BTreeMap<NodeId, Release>,

@@ -6,7 +6,8 @@
 use super::outcome::conflict;
 use super::{Cause, ClusterState, EpochChange, Rejected};
 use crate::ids::NodeId;
-use crate::pg::{TimelineId, TimelineMark, TimelineMarks};
+use crate::timeline_mark::{TimelineMark, TimelineMarks};
+use pg_formats::TimelineId;
 use std::collections::BTreeSet;
 
 /// Returns the node ID that follows `node`.

@@ -10,7 +10,8 @@
 
 use super::{Cause, ClusterState, EpochRecord};
 use crate::ids::{DataId, Epoch, NodeId};
-use crate::pg::{ControlFile, ControlState, Position, TimelineId, TimelineMark, TimelineMarks};
+use crate::timeline_mark::{TimelineMark, TimelineMarks};
+use pg_formats::{ControlFile, ControlState, Position, TimelineId};
 
 impl ClusterState {
     /// Returns whether `timeline` was reserved by a grant, or predates the first grant. Numbers below the oldest

@@ -33,6 +33,7 @@ pub mod promotion_gate;
 mod quorum;
 mod record;
 pub mod recovery;
+mod redaction;
 mod removal;
 mod restarts;
 mod restore;
@@ -66,7 +67,7 @@ pub use command::{Cause, Command, EpochChange, Release, UNKNOWN_LOSS};
 pub use comparisons::{COMPARISON_LEVEL, ComparisonRecord, DataDifference, Rotation, TablePosition};
 pub use failover_risk::{FailoverRisk, failover_risk};
 pub use feature_level::{FEATURE_LEVEL, GateDecision};
-pub(crate) use fencing::self_fencing_proof;
+pub use fencing::self_fencing_proof;
 pub use fencing::{ManualFence, StonithMode, StonithProof};
 pub use handover_checks::{PrimaryCondition, check_clients_can_follow, check_would_start};
 pub use outcome::{Applied, Rejected};
@@ -74,6 +75,7 @@ pub use pooler_pause::{POOLER_PAUSE_LEVEL, PoolerDatabases, PoolerPause};
 pub use procedure::*;
 pub use quorum::{Pledged, Quorum, Replica};
 pub use record::{ClusterRecord, InitialState, KnownRepository, PortableState, RECORD_LEVEL, RecordId};
+pub use redaction::{RedactedSettings, UnknownSecret, redact_record};
 pub use removal::{Membership, RemovalStep};
 pub use restarts::{RESTART_IN_EPOCH_LEVEL, RestartCommand, RestartOutcome, RollingRestart};
 pub use restore::{
@@ -97,7 +99,7 @@ pub use state::{
     ClusterState, EpochRecord, Event, ManualFailoverRequest, Member, MemberKind, Pause, Promotion, Secrets,
     Switchover, SwitchoverOutcome, SwitchoverPhase,
 };
-pub(crate) use switchover_target::missing_slots;
+pub use switchover_target::missing_slots;
 pub use switchover_target::{
     TARGET_MAX_AGE, TargetError, check_logical_slots, check_switchover_target, choose_target,
     missing_upgrade_slots, standbys_are_cut_off,
@@ -110,3 +112,7 @@ pub use upgrade_in_place::TransferMode;
 pub use upgrade_inheritance::{ARCHIVE_PARAMETERS, Inheritance, Predecessor};
 pub use upgrade_options::{NO_BACKUP, UPGRADE_OPTIONS_LEVEL, UpgradeHealth, UpgradeOptions, UpgradeUpdate};
 pub use voters::LeaseVoters;
+
+/// A JSON object with a label for each event kind and cause whose ID does not explain itself. Any other ID is shown
+/// with spaces for its hyphens.
+pub const EVENT_LABELS: &str = include_str!("event_labels.json");

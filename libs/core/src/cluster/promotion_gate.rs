@@ -23,13 +23,13 @@ use super::{
     SyncRule, UNKNOWN_LOSS, self_fencing_proof,
 };
 use crate::ids::NodeId;
-use crate::pg::Position;
 use crate::reason::Reason;
 use crate::sabotage::Rule;
-use crate::units::Size;
 use messages::uncovered;
+use pg_formats::Position;
 use restore::{data_is_on_restored_timeline, no_restore_in_progress};
 use std::collections::BTreeSet;
+use units::Size;
 
 /// Evaluates every check for the grant. The grant is accepted if all of them pass.
 ///

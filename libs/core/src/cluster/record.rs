@@ -5,10 +5,10 @@
 
 use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, CredentialRegistry, JobKind, Member};
-use crate::pg::TimelineId;
-use crate::redact::{self, Secret};
 use crate::shared_config::{SharedConfig, is_server_key};
 use crate::time::WallTime;
+use pg_formats::TimelineId;
+use redact::Secret;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -8,8 +8,8 @@ use super::{
     Applied, ClusterState, MemberKind, ProcedureKind, Switchover, SwitchoverOutcome, SwitchoverPhase,
 };
 use crate::ids::{NodeId, RequestId};
-use crate::pg::Lsn;
 use crate::time::WallTime;
+use pg_formats::Lsn;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 

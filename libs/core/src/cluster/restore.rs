@@ -10,8 +10,8 @@
 use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, EpochChange, MemberKind};
 use crate::ids::{Epoch, NodeId, RequestId};
-use crate::pg::{Position, TimelineId};
 use crate::time::WallTime;
+use pg_formats::{Position, TimelineId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -28,7 +28,7 @@ pub enum RestorePoint {
     Immediate,
     /// A time, in milliseconds since 1970.
     Time(i64),
-    Lsn(crate::pg::Lsn),
+    Lsn(pg_formats::Lsn),
     Xid(u64),
     /// A restore point of `pg_create_restore_point`.
     Name(String),

@@ -9,8 +9,8 @@
 
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::time::WallTime;
-use crate::units::Size;
 use serde::{Deserialize, Serialize};
+use units::Size;
 
 /// The maximum number of steps in a rollout.
 pub const ROLLOUT_STEPS_MAX: usize = 200;
@@ -409,7 +409,7 @@ impl RolloutStep {
     /// Returns the start of the step's redacted SQL on one line, at most 100 characters.
     #[must_use]
     pub fn title(&self) -> String {
-        let text = crate::redact::sql(&self.sql.join("; "));
+        let text = redact::sql(&self.sql.join("; "));
         let mut title = String::new();
         for word in text.split_whitespace() {
             if !title.is_empty() {

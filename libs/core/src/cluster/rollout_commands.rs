@@ -16,7 +16,7 @@ use super::{
 };
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::time::WallTime;
-use crate::units::counted;
+use units::counted;
 
 fn truncate_text(text: &str) -> String {
     text.chars().take(MESSAGE_MAX).collect()

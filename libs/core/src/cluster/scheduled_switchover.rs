@@ -4,8 +4,8 @@ use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind};
 use crate::ids::{NodeId, RequestId};
 use crate::time::WallTime;
-use crate::units::utc;
 use serde::{Deserialize, Serialize};
+use units::utc;
 
 /// A switchover that an operator has scheduled.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,7 +1,6 @@
 //! The cluster-wide PostgreSQL settings. They are the same on every node, and `node.toml` overrides them.
 
 use super::{Settings, SettingsError};
-use crate::redact;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

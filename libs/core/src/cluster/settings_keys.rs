@@ -10,8 +10,8 @@ use super::{
 };
 use crate::schedule::{Schedule, ScheduleError};
 use crate::timing::TimingProfile;
-use crate::units::{Unit, ValueError};
 use std::collections::BTreeMap;
+use units::{Unit, ValueError};
 
 /// The definition of one cluster setting.
 pub struct SettingKey {

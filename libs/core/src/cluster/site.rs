@@ -15,8 +15,8 @@
 use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind, PROCEDURE_LEVEL, ProcedureKind, Rejected, UPGRADE_LEVEL};
 use crate::ids::{Epoch, NodeId};
-use crate::redact::Secret;
 use crate::time::WallTime;
+use redact::Secret;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -9,10 +9,10 @@
 
 use super::{LeaseVoters, ManualFence, Replica, Settings, StonithProof, SyncRule};
 use crate::ids::{DataId, Epoch, NodeId, RequestId};
-use crate::pg::{Lsn, SystemId, TimelineId};
-use crate::redact::Secret;
 use crate::time::WallTime;
 use crate::view::StandbyConnection;
+use pg_formats::{Lsn, SystemId, TimelineId};
+use redact::Secret;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -43,7 +43,7 @@ pub struct ClusterState {
     /// The timeline reserved for the current epoch.
     pub timeline: TimelineId,
     /// The lease holder's WAL position at the grant (not a time). Its new timeline forks at or after this position.
-    pub granted_at: Option<crate::pg::Position>,
+    pub granted_at: Option<pg_formats::Position>,
     /// Set once the lease holder accepts writes, which is when the synchronous set has acknowledged a write of the
     /// current epoch.
     pub promotion: Option<Promotion>,
@@ -243,9 +243,9 @@ pub struct EpochRecord {
     pub timeline: TimelineId,
     /// The mark in that timeline's history file; `None` if unused IDs identify it instead. Requires feature level 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub mark: Option<crate::pg::TimelineMark>,
+    pub mark: Option<crate::timeline_mark::TimelineMark>,
     /// The lease holder's position at the grant.
-    pub position: Option<crate::pg::Position>,
+    pub position: Option<pg_formats::Position>,
     pub granted_at: WallTime,
     /// When the lease holder started to accept writes, if it has.
     pub opened_at: Option<WallTime>,

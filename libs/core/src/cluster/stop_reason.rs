@@ -19,7 +19,7 @@ impl ClusterState {
     #[must_use]
     pub fn stop_reason_command(&self, epoch: Epoch, why: &str, at: WallTime) -> Option<Command> {
         let record = self.history.iter().find(|record| record.epoch == epoch)?;
-        let why: String = crate::redact::text(why).chars().take(MAX_REASON_CHARS).collect();
+        let why: String = redact::text(why).chars().take(MAX_REASON_CHARS).collect();
         Some(match self.level >= STOP_REASON_LEVEL {
             true => Command::RecordStop { epoch, why, at },
             false => Command::Note {
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
     use crate::cluster::Cause;
     use crate::ids::NodeId;
-    use crate::pg::TimelineId;
+    use pg_formats::TimelineId;
 
     const HOUR_MS: u64 = 3_600_000;
 

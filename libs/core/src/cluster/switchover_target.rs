@@ -159,7 +159,7 @@ pub fn standbys_are_cut_off(
 /// A standby normally reports these itself, in `missing_slots`. One that has just started has not queried the primary
 /// yet, and marks that list as `unchecked`. Until then, the slots in both data directories (`slot_names`) are compared,
 /// and each of the primary's counts unless it is known to be physical, or belongs to a major upgrade.
-pub(crate) fn missing_slots<'a>(state: &ClusterState, view: &'a ClusterView, node: NodeId) -> Vec<&'a str> {
+pub fn missing_slots<'a>(state: &ClusterState, view: &'a ClusterView, node: NodeId) -> Vec<&'a str> {
     let observation_of = |node| view.reports.get(&node)?.1.pg.as_ref();
     let Some(standby) = observation_of(node) else {
         return Vec::new();

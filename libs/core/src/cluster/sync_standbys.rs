@@ -41,7 +41,7 @@ impl ClusterState {
     /// Reduces `standbys` to those that commits on `primary` should wait for. Each preference applies only if enough
     /// standbys remain. `sync_site` comes first, because it is a durability guarantee. Then come the nodes that can be
     /// promoted: a commit that only other nodes have would block an automatic failover.
-    pub(crate) fn prefer_standbys(&self, primary: NodeId, standbys: &mut BTreeSet<NodeId>) {
+    pub fn prefer_standbys(&self, primary: NodeId, standbys: &mut BTreeSet<NodeId>) {
         let mut prefer = |preferred: &dyn Fn(&NodeId) -> bool| {
             if standbys.iter().filter(|node| preferred(node)).count() >= self.required_standbys() as usize {
                 standbys.retain(preferred);
@@ -56,7 +56,7 @@ impl ClusterState {
     /// Returns whether a switchover may go to `node` although commits do not wait for it, because `sync_site` has left
     /// only unpromotable nodes in the synchronous set. A clean shutdown sends all WAL to `node`, and the checks before
     /// the promotion verify that.
-    pub(crate) fn replaces_synchronous_target(&self, node: NodeId) -> bool {
+    pub fn replaces_synchronous_target(&self, node: NodeId) -> bool {
         let rule = self.sync_rule().filter(|rule| rule.k > 0);
         self.settings.sync_site == SyncSite::Other
             && self.may_be_synchronous(node)
@@ -87,7 +87,7 @@ impl ClusterState {
 
     /// Returns the state that would result from `settings`. If they change synchronous replication, its rule is the one
     /// that the primary would choose if every standby streams.
-    pub(crate) fn with_settings(&self, settings: &Settings) -> ClusterState {
+    pub fn with_settings(&self, settings: &Settings) -> ClusterState {
         let mut proposed = self.clone();
         proposed.settings = settings.clone();
         let sync_settings = |it: &Settings| (it.sync_mode, it.sync_standbys, it.sync_site);

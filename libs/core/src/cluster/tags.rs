@@ -7,8 +7,8 @@ use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, MemberKind};
 use crate::ids::NodeId;
 use crate::time::WallTime;
-use crate::units::Unit;
 use std::collections::BTreeMap;
+use units::Unit;
 
 /// The feature level (the protocol version that all agents understand) from which tags take effect. Below it, only
 /// `noloadbalance` does.

@@ -19,8 +19,8 @@ use super::{
     UpgradeUpdate,
 };
 use crate::ids::{Epoch, NodeId, RequestId};
-use crate::redact::Secret;
 use crate::time::WallTime;
+use redact::Secret;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 

@@ -7,7 +7,7 @@
 
 use super::{Check, Problem, Verdict};
 use crate::ids::NodeId;
-use crate::redact::is_secret_name;
+use redact::is_secret_name;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -3,9 +3,9 @@
 use super::{Check, Problem, ServerProfile, Verdict};
 use crate::cluster::{ClusterState, missing_slots};
 use crate::ids::NodeId;
-use crate::units::{HumanDuration, Size};
 use crate::view::{ClusterView, FenceLayerState, FencingReport, WatchdogReport, WatchdogState};
 use std::time::Duration;
+use units::{HumanDuration, Size};
 
 /// How long an idle startup process may leave received WAL unreplayed.
 const IDLE_REPLAY_LIMIT: Duration = Duration::from_secs(2);

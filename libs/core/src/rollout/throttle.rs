@@ -2,7 +2,7 @@
 //! replication.
 
 use crate::cluster::RolloutLimits;
-use crate::units::Size;
+use units::Size;
 
 /// The measurements that decide whether a backfill must pause.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

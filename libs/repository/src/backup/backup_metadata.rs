@@ -11,8 +11,8 @@ use crate::error::Error;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::wal::inventory::{Inventory, SegmentRange, WalGap};
-use agent_core::pg::{Lsn, SystemId, TimelineId};
 use futures::StreamExt;
+use pg_formats::{Lsn, SystemId, TimelineId};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 

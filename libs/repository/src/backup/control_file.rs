@@ -3,7 +3,7 @@
 //! A read that overlaps a checkpoint's write can return torn content. The manifest would then have the checksum of that
 //! content, and the restored server would not start.
 
-use agent_core::pg::layout::ControlLayout;
+use pg_formats::layout::ControlLayout;
 
 /// The result of checking a control file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

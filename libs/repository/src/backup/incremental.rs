@@ -8,7 +8,7 @@ use crate::backup::backup_metadata::BackupMetadata;
 use crate::backup::manifest::{Manifest, checksum_digits, serialize_manifest};
 use crate::error::{ArchiveError, FileError, IncrementalError};
 use crate::restore::tablespaces::LOST_AND_FOUND;
-use agent_core::pg::Lsn;
+use pg_formats::Lsn;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom, Write};

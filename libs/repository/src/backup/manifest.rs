@@ -1,6 +1,6 @@
 //! Reads and writes PostgreSQL's `backup_manifest`.
 
-use agent_core::pg::{Lsn, SystemId, TimelineId};
+use pg_formats::{Lsn, SystemId, TimelineId};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

@@ -2,7 +2,7 @@
 
 use crate::error::ArchiveError;
 use crate::store::WRITE_MAX;
-use agent_core::pg::tar_header::{self, BLOCK_BYTES, TarHeader};
+use pg_formats::tar_header::{self, BLOCK_BYTES, TarHeader};
 
 /// A file, directory or link in the archive.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use crate::backup::tar::{Entry, EntryKind, TarParser, Visitor};
 use crate::dump::{Dump, DumpWriter, read_dump};
 use crate::error::{ArchiveError, Error, FileError, Refusal};
 use crate::repository::Repository;
-use agent_core::pg::tar_header::{self, BLOCK_BYTES, TarHeader};
+use pg_formats::tar_header::{self, BLOCK_BYTES, TarHeader};
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -120,8 +120,8 @@ mod tests {
     use super::*;
     use crate::dump::Format;
     use crate::format::layout::IncarnationKey;
-    use agent_core::pg::SystemId;
     use object_store::memory::InMemory;
+    use pg_formats::SystemId;
     use std::sync::Arc;
 
     async fn store_directory(dir: &Path) -> (Repository, Result<Dump, Error>) {

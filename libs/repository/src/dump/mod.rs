@@ -315,8 +315,8 @@ pub async fn read_dump(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use agent_core::pg::SystemId;
     use object_store::memory::InMemory;
+    use pg_formats::SystemId;
 
     #[tokio::test]
     async fn keeps_newest_scheduled_runs_and_manual_dumps() {

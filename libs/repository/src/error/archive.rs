@@ -1,9 +1,9 @@
 //! Errors in reading the tar archive of a backup or dump, and in extracting its entries.
 
 use super::file::FileError;
-use agent_core::pg::Lsn;
-use agent_core::units::Size;
+use pg_formats::Lsn;
 use std::io;
+use units::Size;
 
 /// The reason why a tar archive could not be stored, verified or extracted.
 #[derive(Debug, thiserror::Error)]

@@ -1,8 +1,8 @@
 //! Errors in the configuration of a repository.
 
 use super::file::FileError;
-use agent_core::units::ValueError;
 use std::path::PathBuf;
+use units::ValueError;
 
 /// An invalid setting in a `[[repository]]` entry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -5,10 +5,10 @@
 
 use super::file::FileError;
 use super::object::EncodeError;
-use agent_core::units::HumanDuration;
 use std::io;
 use std::process::ExitStatus;
 use std::time::Duration;
+use units::HumanDuration;
 
 /// The reason why the repository key or a data key is unavailable.
 #[derive(Debug, thiserror::Error)]

@@ -1,7 +1,7 @@
 //! Errors in encoding and decoding the objects of a repository.
 
-use agent_core::units::Size;
 use std::io;
+use units::Size;
 
 /// The reason why an object could not be encoded.
 #[derive(Debug, thiserror::Error)]

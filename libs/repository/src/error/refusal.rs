@@ -5,7 +5,7 @@ use super::object::EncodeError;
 use super::restore::{DestinationError, TablespaceError};
 use super::source::SourceError;
 use crate::wal::wal_check::WalDamage;
-use agent_core::pg::{Lsn, SystemId};
+use pg_formats::{Lsn, SystemId};
 use tokio::task::JoinError;
 
 /// The cause of an [`Error::Refused`](crate::Error::Refused).

@@ -1,7 +1,7 @@
 //! Errors that concern the destination of a restore: the data directory and the tablespace locations.
 
 use super::file::FileError;
-use agent_core::pg::SystemId;
+use pg_formats::SystemId;
 use std::io;
 use std::path::PathBuf;
 

@@ -1,6 +1,6 @@
 //! Errors in reading a data directory for a backup.
 
-use agent_core::pg::tar_header::NAME_MAX;
+use pg_formats::tar_header::NAME_MAX;
 
 /// The reason why a data directory cannot be backed up.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

@@ -11,7 +11,7 @@
 use crate::format::envelope::{Kind, hash};
 use crate::wal::page_header::tests::segment_file;
 use crate::*;
-use agent_core::pg::{SystemId, TimelineId};
+use pg_formats::{SystemId, TimelineId};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;

@@ -8,7 +8,7 @@
 //! deletion of WAL and of other objects.
 
 use crate::wal::wal_name::Segment;
-use agent_core::pg::{SystemId, TimelineId};
+use pg_formats::{SystemId, TimelineId};
 use std::fmt;
 
 /// The key of the object that marks a store as a repository and holds its ID.

@@ -15,7 +15,7 @@ use crate::restore::timeline_choice::{Ambiguous, TimelineNote};
 use crate::wal::inventory::Inventory;
 use crate::wal::wal_name::Segment;
 use crate::wal::wal_scan::{CLOCK_SKEW_MS, find_record};
-use agent_core::pg::{Lsn, TimelineId};
+use pg_formats::{Lsn, TimelineId};
 
 /// The archived WAL of one timeline, starting at `from`.
 #[derive(Debug, Clone, Copy)]

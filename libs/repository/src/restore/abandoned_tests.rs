@@ -10,8 +10,8 @@ use crate::restore::timeline_choice::{Ambiguous, TimelineNote};
 use crate::wal::inventory::Inventory;
 use crate::wal::wal_name::Segment;
 use crate::wal::wal_records::tests::{SEGMENT, wal};
-use agent_core::pg::{Lsn, TimelineHistory, TimelineId, TimelineSwitch};
 use futures::FutureExt;
+use pg_formats::{Lsn, TimelineHistory, TimelineId, TimelineSwitch};
 use std::collections::BTreeMap;
 
 const SEGMENT_BYTES: u64 = SEGMENT as u64;

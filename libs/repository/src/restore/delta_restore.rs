@@ -10,8 +10,8 @@
 
 use crate::error::{DestinationError, FileError, TablespaceError};
 use crate::restore::tablespaces::{self, TablespaceMapping};
-use agent_core::pg::SystemId;
 use nix::fcntl::{Flock, FlockArg};
+use pg_formats::SystemId;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::PermissionsExt;

@@ -13,8 +13,8 @@ use crate::wal::inventory::Inventory;
 use crate::wal::wal_name::{Segment, WalName};
 use crate::wal::wal_records::{record_type, xid};
 use crate::wal::wal_scan::{find_record, replayable_segments};
-use agent_core::pg::Lsn;
 use futures::FutureExt;
+use pg_formats::Lsn;
 
 /// `RM_HEAP_ID` and `XLOG_HEAP_INPLACE`.
 const HEAP_INPLACE: (u8, u8) = (10, 0x70);

@@ -24,7 +24,7 @@ use crate::wal::inventory::{Inventory, SegmentRange};
 use crate::wal::wal_check::{OpenRecord, WalDamage, check_and_visit_records, check_continuation};
 use crate::wal::wal_name::{Segment, WalName};
 use crate::wal::wal_records::RecordReader;
-use agent_core::pg::{Lsn, TimelineId};
+use pg_formats::{Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
@@ -398,7 +398,7 @@ pub(super) mod tests {
     use crate::config::RepositoryConfig;
     use crate::wal::page_header::tests::{MIB, segment_file};
     use crate::wal::{WalFileContent, WalSource};
-    use agent_core::pg::SystemId;
+    use pg_formats::SystemId;
     use std::sync::Arc;
 
     /// Returns a recovery plan that replays segments 4 to 9 of timeline 1, then timeline 3, which is archived up to

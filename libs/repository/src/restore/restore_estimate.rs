@@ -11,8 +11,8 @@ use crate::repository::Repository;
 use crate::restore::restore_plan::{RecoveryTarget, RestorePlan};
 use crate::timestamp;
 use crate::wal::inventory::Inventory;
-use agent_core::units::Size;
 use serde::{Deserialize, Serialize};
+use units::Size;
 
 /// The measurements in the result of a restore drill (a test restore). A drill runs with little memory at the lowest
 /// priority, so a real restore is rarely slower.
@@ -226,7 +226,7 @@ mod tests {
     use super::*;
     use crate::backup::backup_metadata::tests::entry;
     use crate::wal::inventory::SegmentRange;
-    use agent_core::pg::{Lsn, TimelineId};
+    use pg_formats::{Lsn, TimelineId};
     use std::collections::BTreeSet;
 
     const SEGMENT_BYTES: u64 = 16 << 20;
@@ -244,7 +244,7 @@ mod tests {
         };
         let plan = RestorePlan {
             backup: "b".to_owned(),
-            start: agent_core::pg::Lsn(0),
+            start: pg_formats::Lsn(0),
             target,
             target_at: None,
             timeline_note: None,

@@ -10,7 +10,7 @@ use crate::backup::backup_metadata::{BackupMetadata, chain, complete_backups, da
 use crate::restore::timeline_choice::{Ambiguous, TimelineNote};
 use crate::timestamp::show_briefly;
 use crate::wal::inventory::{Inventory, SegmentRange, WalGap};
-use agent_core::pg::{Lsn, TimelineId};
+use pg_formats::{Lsn, TimelineId};
 use serde::Serialize;
 
 /// The point at which recovery stops.

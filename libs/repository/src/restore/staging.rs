@@ -16,7 +16,7 @@ use crate::wal::inventory::Inventory;
 use crate::wal::read_ahead::{ReadAhead, prefetched, read_ahead_depth};
 use crate::wal::wal_name::{Segment, WalName};
 use crate::wal::wal_records::RecordReader;
-use agent_core::pg::{Lsn, TimelineId};
+use pg_formats::{Lsn, TimelineId};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::task::JoinHandle;

@@ -14,7 +14,7 @@ use crate::repository::Repository;
 use crate::restore::tablespaces::{TablespaceMapping, TablespaceRemap, map_tablespaces, restored_sizes};
 use crate::restore::{restore_delta, restore_into};
 use crate::verify::verify;
-use agent_core::pg::{Lsn, SystemId};
+use pg_formats::{Lsn, SystemId};
 use std::fs;
 use std::path::{Path, PathBuf};
 use tempfile::TempDir;

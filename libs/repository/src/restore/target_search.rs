@@ -18,9 +18,9 @@ use crate::wal::inventory::{Inventory, SegmentRange};
 use crate::wal::wal_name::{Segment, WalName};
 use crate::wal::wal_records::{RecordReader, main_data, record_type, xid};
 use crate::wal::wal_scan::first_commit_after;
-use agent_core::pg::Lsn;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, StreamExt};
+use pg_formats::Lsn;
 
 /// The maximum amount of WAL that is read concurrently.
 const MAX_READ_AHEAD_BYTES: u64 = 64 << 20;

@@ -4,7 +4,7 @@
 //! timeline. A recovery target in such WAL needs a warning or an explicit choice.
 
 use crate::timestamp::format_micros;
-use agent_core::pg::{Lsn, TimelineId};
+use pg_formats::{Lsn, TimelineId};
 use serde::Serialize;
 use std::fmt;
 

@@ -1,7 +1,7 @@
 //! Maps timestamps to consecutively numbered days, weeks, months and years, in UTC. Retention uses the numbers for its
 //! daily, weekly, monthly and yearly rules.
 
-use agent_core::units::utc;
+use units::utc;
 
 const DAY_MS: i64 = 86_400_000;
 

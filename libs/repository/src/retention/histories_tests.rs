@@ -11,7 +11,7 @@ use crate::restore::restore_plan::{RecoveryTarget, plan};
 use crate::retention::pins::{DrillProof, Pin};
 use crate::wal::inventory::tests::MIB;
 use crate::wal::inventory::{Inventory, SegmentRange};
-use agent_core::pg::{Lsn, TimelineHistory, TimelineId, TimelineSwitch};
+use pg_formats::{Lsn, TimelineHistory, TimelineId, TimelineSwitch};
 use std::collections::{BTreeMap, BTreeSet};
 use test_support::Rng;
 

@@ -2,10 +2,10 @@
 //! `retention` configuration, including the unusual `aside` and `evidence`.
 
 use crate::error::{ConfigError, PeriodError};
-use agent_core::units::Unit;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
+use units::Unit;
 
 const DAY_MS: i64 = 86_400_000;
 

@@ -10,7 +10,7 @@ use super::policy::RetentionPolicy;
 use crate::backup::backup_metadata::{BackupMetadata, chain, complete_backups};
 use crate::retention::pins::{DrillProof, Pin};
 use crate::wal::inventory::{Inventory, SegmentRange, ranges_from_numbers};
-use agent_core::pg::TimelineId;
+use pg_formats::TimelineId;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -12,7 +12,7 @@ use crate::backup::backup_metadata::tests::entry;
 use crate::retention::pins::{DrillProof, Pin};
 use crate::wal::inventory::Inventory;
 use crate::wal::inventory::tests::{MIB, inventory_with};
-use agent_core::pg::TimelineId;
+use pg_formats::TimelineId;
 
 const HOUR: i64 = 3_600_000;
 const HOURS_PER_DAY: u64 = 24;

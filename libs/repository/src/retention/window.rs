@@ -6,7 +6,7 @@
 
 use crate::backup::backup_metadata::{BackupMetadata, complete_backups};
 use crate::wal::inventory::Inventory;
-use agent_core::pg::{Lsn, TimelineId};
+use pg_formats::{Lsn, TimelineId};
 use serde::Serialize;
 
 /// A time range in one timeline history, every point of which can be restored.

@@ -1,7 +1,7 @@
 //! Configuration of repositories in cloud object stores: S3, Google Cloud Storage and Azure Blob Storage.
 
 use crate::error::ConfigError;
-use agent_core::redact::Secret;
+use redact::Secret;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::PathBuf;

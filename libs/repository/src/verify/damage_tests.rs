@@ -21,7 +21,7 @@ use crate::retention::{RetentionPeriod, RetentionPolicy};
 use crate::wal::wal_name::{Segment, WalName};
 use crate::wal::{WalFileContent, WalSource};
 use crate::{Secret, wal::page_header};
-use agent_core::pg::{Lsn, SystemId, TimelineId};
+use pg_formats::{Lsn, SystemId, TimelineId};
 use std::fs;
 use std::path::PathBuf;
 use tempfile::TempDir;

@@ -2,9 +2,9 @@
 
 use crate::backup::control_file::ControlCheck;
 use crate::backup::tar::Entry;
-use agent_core::pg::Lsn;
-use agent_core::pg::layout::ControlLayout;
-use agent_core::pg::page::{PAGE_SIZE, PAGES_PER_FILE, first_page, is_intact};
+use pg_formats::Lsn;
+use pg_formats::layout::ControlLayout;
+use pg_formats::page::{PAGE_SIZE, PAGES_PER_FILE, first_page, is_intact};
 
 /// The maximum number of bad pages listed per backup.
 const MAX_REPORTED_PAGES: usize = 20;
@@ -137,7 +137,7 @@ impl PageChecker {
 mod tests {
     use super::*;
     use crate::backup::tar::EntryKind;
-    use agent_core::pg::page::checksum;
+    use pg_formats::page::checksum;
 
     fn entry(path: &str) -> Entry {
         Entry {

@@ -21,9 +21,9 @@ use crate::store::ListedObject;
 use crate::wal::page_header::check_segment;
 use crate::wal::wal_check::{OpenRecord, check_records};
 use crate::wal::wal_name::Segment;
-use agent_core::pg::{SystemId, TimelineHistory, TimelineId};
 use futures::StreamExt;
 use futures::future::OptionFuture;
+use pg_formats::{SystemId, TimelineHistory, TimelineId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of objects read concurrently.

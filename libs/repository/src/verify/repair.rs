@@ -13,7 +13,7 @@ use crate::wal::inventory::inventory;
 use crate::wal::page_header::check_segment;
 use crate::wal::wal_name::Segment;
 use crate::wal::wal_repair::copy_to_quarantine;
-use agent_core::pg::SystemId;
+use pg_formats::SystemId;
 use std::collections::BTreeMap;
 
 /// Repairs as many of `findings` as possible, and records the source repository in each. Damaged objects are saved in

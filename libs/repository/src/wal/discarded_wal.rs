@@ -81,9 +81,9 @@ mod tests {
     use super::*;
     use crate::store::CreateOutcome;
     use crate::wal::inventory::inventory;
-    use agent_core::pg::SystemId;
     use bytes::Bytes;
     use object_store::memory::InMemory;
+    use pg_formats::SystemId;
     use std::sync::Arc;
 
     #[tokio::test]
@@ -119,7 +119,7 @@ mod tests {
                 .expect("read the inventory");
             let gaps = archived.wal_gaps();
             assert_eq!(gaps.len(), 1, "{gaps:?}");
-            let is_recorded = archived.was_discarded(agent_core::pg::TimelineId(1), 3);
+            let is_recorded = archived.was_discarded(pg_formats::TimelineId(1), 3);
             (gaps[0].given_up.clone().unwrap_or_default(), is_recorded)
         };
         assert_eq!(why().await, ("discarded by n1: too much waited".to_owned(), true));

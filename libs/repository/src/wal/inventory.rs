@@ -10,7 +10,8 @@ use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::wal::discarded_wal::{DiscardedWal, discarded_wal_records};
 use crate::wal::wal_name::{Segment, WalName};
-use agent_core::pg::{Lsn, TimelineHistory, TimelineId, TimelineMark, TimelineMarks};
+use agent_core::timeline_mark::{TimelineMark, TimelineMarks};
+use pg_formats::{Lsn, TimelineHistory, TimelineId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -14,8 +14,8 @@ use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::wal::inventory::{Inventory, SegmentRange, inventory, without_segments};
 use crate::wal::wal_name::Segment;
-use agent_core::pg::TimelineId;
 use futures::{StreamExt, TryStreamExt, stream};
+use pg_formats::TimelineId;
 use std::collections::{BTreeSet, VecDeque};
 
 /// The number of concurrent requests.

@@ -2,7 +2,7 @@
 
 use crate::error::{Error, SegmentError};
 use crate::wal::wal_name::Segment;
-use agent_core::pg::{Lsn, SystemId};
+use pg_formats::{Lsn, SystemId};
 
 /// `XLP_LONG_HEADER`: the first page of each segment has the long header.
 const LONG_HEADER: u16 = 2;

@@ -118,7 +118,7 @@ pub(crate) async fn prefetched<T, E>(fetch: Option<Fetch<T, E>>) -> Option<Arc<T
 #[cfg(test)]
 mod tests {
     use super::*;
-    use agent_core::pg::TimelineId;
+    use pg_formats::TimelineId;
 
     fn segment(number: u64) -> Segment {
         Segment::numbered(TimelineId(1), number, 1 << 20)

@@ -9,8 +9,8 @@
 use crate::wal::wal_records::{
     ALIGNMENT, FIRST_IS_CONTRECORD, LONG_HEADER_BYTES, SHORT_HEADER_BYTES, record_type,
 };
-use agent_core::pg::Lsn;
-use agent_core::pg::layout::overwrite_contrecord_flag;
+use pg_formats::Lsn;
+use pg_formats::layout::overwrite_contrecord_flag;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 

@@ -11,7 +11,7 @@ use crate::wal::wal_name::{Segment, WalName};
 use crate::wal::wal_records::LONG_HEADER_BYTES;
 use crate::wal::wal_repair::RepairOutcome;
 use crate::wal::{PutOutcome, WalFileContent, WalSource};
-use agent_core::pg::Lsn;
+use pg_formats::Lsn;
 
 /// The intact one of two copies of a segment. The value is the damage in the other copy.
 #[derive(Debug, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! Parses and formats the names of the files in `pg_wal` that a server archives.
 
-use agent_core::pg::{Lsn, TimelineId};
+use pg_formats::{Lsn, TimelineId};
 use std::fmt;
 
 /// The name of a WAL segment.

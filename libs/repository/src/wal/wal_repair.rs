@@ -144,9 +144,9 @@ mod tests {
     use crate::store::faulty_store::{FaultyStore, keys};
     use crate::wal::page_header::tests::segment_file;
     use crate::wal::wal_name::{Segment, WalName};
-    use agent_core::pg::{SystemId, TimelineId};
     use object_store::memory::InMemory;
     use object_store::{ObjectStore, ObjectStoreExt, PutPayload, path::Path};
+    use pg_formats::{SystemId, TimelineId};
     use std::sync::Arc;
 
     const MIB: u64 = 1 << 20;

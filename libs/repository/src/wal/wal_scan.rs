@@ -9,9 +9,9 @@ use crate::timestamp;
 use crate::wal::inventory::Inventory;
 use crate::wal::wal_name::{Segment, WalName};
 use crate::wal::wal_records::RecordReader;
-use agent_core::pg::{Lsn, TimelineId};
 use futures::future::FutureExt;
 use futures::stream::{self, StreamExt};
+use pg_formats::{Lsn, TimelineId};
 
 /// The number of segments that are read concurrently.
 const CONCURRENCY: usize = 2;

@@ -6,7 +6,7 @@
 
 use crate::test_data::{Records, Workspace, entries_for, incarnation, is_startable, segment_with};
 use crate::workload::{BACKUPS_KEPT, DUMPS_KEPT, key_state, secret};
-use agent_core::pg::TimelineId;
+use pg_formats::TimelineId;
 use repository::{
     BackupMetadata, Repository, Secret, backups, dumps, inventory, read_dump, rekey, restore_into, verify,
 };

@@ -1,7 +1,7 @@
 //! The data that the kill test's workers write, and their journal. All content derives from its name, so a checker can
 //! compute what it must be.
 
-use agent_core::pg::{Lsn, SystemId, TimelineId};
+use pg_formats::{Lsn, SystemId, TimelineId};
 use repository::{IncarnationKey, RepositoryConfig, Segment, WalFileContent, WalName, WalSource};
 use std::fs::{self, File};
 use std::io::Write;

@@ -18,11 +18,11 @@ use crate::data_directory::tablespaces::{list_tablespaces, set_aside_version_dir
 use crate::data_directory::volumes::disk_usage;
 use crate::wal::wal_files::{parse_segment_name, segment_name};
 use crate::{DataCopy, Instance, PgError};
-use agent_core::pg::page::{PAGE_SIZE, first_page, is_intact};
-use agent_core::pg::{Lsn, TimelineId};
 use agent_core::view::Upstream;
 use futures::{StreamExt, stream};
 use local::{LocalCopy, OldData};
+use pg_formats::page::{PAGE_SIZE, first_page, is_intact};
+use pg_formats::{Lsn, TimelineId};
 use source::{Checkpoint, Chunk, Entry, Source};
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};

@@ -5,7 +5,7 @@ use crate::data_directory::control_file;
 use crate::sql::session::Session;
 use crate::sql::status_query::timeline_of_walfile;
 use crate::{PgError, sql_literal};
-use agent_core::pg::{Lsn, Position, TimelineId};
+use pg_formats::{Lsn, Position, TimelineId};
 use std::str::FromStr;
 use std::time::Duration;
 use tokio_postgres::Statement;

@@ -7,8 +7,8 @@
 use super::slot_wal::Standby;
 use super::{SlotSettings, plan, state_file};
 use crate::{LogicalSlots, PgError, ServerConf};
-use agent_core::pg::allows_logical_slots;
 use agent_core::view::Upstream;
+use pg_formats::allows_logical_slots;
 use std::collections::BTreeSet;
 use std::process::Stdio;
 use std::time::Duration;

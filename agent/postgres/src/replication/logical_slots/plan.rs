@@ -2,7 +2,7 @@
 //! keep their position after a failover. The decision is a pure function of both servers' slots.
 
 use crate::replication::slots::{SLOT_PREFIX, UPGRADE_SLOT_PREFIX, UPGRADE_STREAM_SLOT_PREFIX};
-use agent_core::pg::Lsn;
+use pg_formats::Lsn;
 use std::collections::BTreeSet;
 
 /// A logical slot, as listed in `pg_replication_slots`.

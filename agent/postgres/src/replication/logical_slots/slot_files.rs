@@ -13,7 +13,7 @@ use crate::PgError;
 use crate::configuration::conf_text::sql_literal;
 use crate::data_directory::durable_file;
 use crate::sql::session::Session;
-use agent_core::pg::Lsn;
+use pg_formats::Lsn;
 use std::ops::RangeInclusive;
 use std::path::Path;
 

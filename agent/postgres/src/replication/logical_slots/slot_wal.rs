@@ -9,7 +9,7 @@ use crate::PgError;
 use crate::data_directory::durable_file;
 use crate::sql::session::Session;
 use crate::wal::wal_files::{parse_segment_name, pg_wal_dir};
-use agent_core::pg::Lsn;
+use pg_formats::Lsn;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::OpenOptions;
 use std::io::{self, ErrorKind, Write};

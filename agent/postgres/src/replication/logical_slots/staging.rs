@@ -7,7 +7,7 @@ use super::{ACTION, SQL_TIMEOUT, SYNC_INTERVAL, SlotCopy, SlotSettings, state_fi
 use crate::data_directory::data_id;
 use crate::sql::session::Session;
 use crate::{LogicalSlots, PgError};
-use agent_core::pg::Lsn;
+use pg_formats::Lsn;
 use std::collections::BTreeMap;
 use std::time::Instant;
 

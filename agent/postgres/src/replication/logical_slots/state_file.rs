@@ -2,8 +2,8 @@
 //! primary to the standbys, so that logical slots survive a failover.
 
 use super::plan::has_consumer;
-use agent_core::pg::Lsn;
-use agent_core::pg::layout::slot::{
+use pg_formats::Lsn;
+use pg_formats::layout::slot::{
     CATALOG_XMIN, CHECKSUM, DATABASE, FAILOVER, FAILOVER_FORMAT_VERSION, INVALIDATED, PERSISTENCY,
     RESTART_LSN, SYNCED, VERSION,
 };

@@ -5,7 +5,7 @@
 
 use super::state_file::any_logical;
 use crate::{LogicalSlots, PgError};
-use agent_core::pg::Lsn;
+use pg_formats::Lsn;
 use std::time::Duration;
 
 const ACTION: &str = "skip the WAL that logical consumers may have received";

@@ -5,8 +5,8 @@ use crate::Observer;
 use crate::configuration::conf_state::ConfirmedConf;
 use crate::sql::status_query::{StatusRow, parse_upstream, timeline_of_walfile};
 use crate::wal::wal_files;
-use agent_core::pg::{Position, TimelineHistory};
 use agent_core::view::{PrimaryView, Receiver, Server, ServerPhase, StandbyConnection, StandbyView};
+use pg_formats::{Position, TimelineHistory};
 use std::sync::atomic::Ordering;
 
 impl Observer<'_> {

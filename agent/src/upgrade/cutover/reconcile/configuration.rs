@@ -5,7 +5,6 @@ use super::Difference;
 use crate::upgrade::error::UpgradeError;
 use crate::upgrade::primary::{query_pairs, query_without_timeout};
 use agent_core::cluster::ARCHIVE_PARAMETERS;
-use agent_core::redact;
 use agent_postgres::{PREVIEW_MARK, Session};
 use std::collections::BTreeMap;
 

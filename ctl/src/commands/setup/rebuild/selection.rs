@@ -5,8 +5,8 @@
 use super::super::repositories;
 use crate::commands::restore::recovered_copy::{needs_external_path, selects_own_certificate};
 use agent_core::cluster::{ARCHIVE_PARAMETERS, ClusterRecord, InitialState, Settings};
-use agent_core::redact::{self, has_placeholder};
 use agent_core::shared_config::{SharedConfig, SharedValue, is_server_key};
+use redact::has_placeholder;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;

@@ -5,7 +5,7 @@ use crate::failure::Failure;
 use crate::local_node;
 use crate::repositories::{OpenedRepository, repository_failure};
 use agent_core::cluster::ClusterRecord;
-use agent_core::pg::TimelineId;
+use pg_formats::TimelineId;
 use repository::{
     IncarnationKey, LatestRecord, Repository, RepositoryConfig, latest_record, predecessor_at, predecessors,
 };

@@ -48,7 +48,7 @@ impl StepError {
 
     /// Truncates the message to the length that a record stores.
     #[must_use]
-    pub(crate) fn bounded(&self) -> StepError {
+    pub fn bounded(&self) -> StepError {
         StepError {
             class: self.class,
             message: super::tracking::truncate_text(&self.message),

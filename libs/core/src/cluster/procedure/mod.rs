@@ -26,7 +26,7 @@ pub use progress::{WorkProgress, WorkUnit};
 pub use record::{
     ErrorTimes, ProcedureKey, ProcedureKind, ProcedureOutcome, ProcedureRecord, ProcedureState, Procedures,
 };
-pub(crate) use reinit::PRIMARY_CHANGED;
+pub use reinit::PRIMARY_CHANGED;
 pub use reinit::{Reinit, ReinitPhase};
 pub use restart_plan::{RestartCandidate, RestartPlan, RestartSelection};
 pub use status::ProcedureStatus;

@@ -14,7 +14,7 @@ use crate::time::WallTime;
 use crate::view::PgObservation;
 use serde::{Deserialize, Serialize};
 
-pub(crate) const PRIMARY_CHANGED: &str = "the primary changed before the data directory was replaced";
+pub const PRIMARY_CHANGED: &str = "the primary changed before the data directory was replaced";
 
 /// A request to replace one node's data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,7 +14,8 @@ pub use refusal::Refusal;
 
 use super::{Cause, ClusterRecord, ClusterState};
 use crate::ids::{DataId, Epoch, NodeId};
-use crate::pg::{Position, TimelineId, TimelineMarks, TimelineSwitch};
+use crate::timeline_mark::TimelineMarks;
+use pg_formats::{Position, TimelineId, TimelineSwitch};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -3,8 +3,8 @@
 use super::Plan;
 use super::plan::{repositories, unreadable_repositories};
 use crate::cluster::{ClusterState, Pledged, Quorum, SyncMode};
-use crate::units::Size;
 use std::collections::BTreeMap;
+use units::Size;
 
 impl Plan {
     /// States the possible loss. It has no upper bound, because the majority may have continued alone.

@@ -3,7 +3,8 @@
 use super::{Refusal, RepositorySurvey, Survey, Surveys};
 use crate::cluster::{ClusterRecord, ClusterState};
 use crate::ids::{Epoch, NodeId};
-use crate::pg::{Position, TimelineId, TimelineMark, TimelineMarks};
+use crate::timeline_mark::{TimelineMark, TimelineMarks};
+use pg_formats::{Position, TimelineId};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 

@@ -1,6 +1,6 @@
 //! The reasons why a recovery is refused.
 
-use crate::pg::Position;
+use pg_formats::Position;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {

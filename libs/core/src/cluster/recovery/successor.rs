@@ -7,8 +7,8 @@ use crate::cluster::{
     UNKNOWN_LOSS,
 };
 use crate::ids::RequestId;
-use crate::pg::TimelineId;
 use crate::time::WallTime;
+use pg_formats::TimelineId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The node IDs that are skipped, because the lost majority may have assigned them.

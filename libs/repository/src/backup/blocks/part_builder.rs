@@ -12,7 +12,7 @@ use crate::error::{ArchiveError, EncodeError};
 use crate::format::codec::FRAME_BYTES;
 use crate::format::envelope::{Kind, hash, seal};
 use crate::format::part_encoder::{PartEncoder, SpareBuffers};
-use agent_core::pg::relation_file;
+use pg_formats::relation_file;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;

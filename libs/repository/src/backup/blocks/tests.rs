@@ -15,7 +15,7 @@ use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::restore::{Destination, RestoreStats, restore};
 use crate::verify::verify;
-use agent_core::pg::SystemId;
+use pg_formats::SystemId;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};

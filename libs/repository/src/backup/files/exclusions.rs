@@ -1,6 +1,6 @@
 //! Decides which files of a data directory a base backup omits. The result is that of `pg_basebackup`.
 
-use agent_core::pg::relation_file;
+use pg_formats::relation_file;
 
 /// Directories whose contents the server recreates at startup, or that belong to the source server alone.
 const EMPTIED_DIRECTORIES: [&str; 8] = [

@@ -7,7 +7,7 @@ use crate::backup::uploads::UploadTargets;
 use crate::error::{Error, SourceError};
 use crate::restore::delta_restore::CONTROL_FILE;
 use crate::restore::tablespaces::{PG_TBLSPC, split_path};
-use agent_core::pg::tar_header::NAME_MAX;
+use pg_formats::tar_header::NAME_MAX;
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind};

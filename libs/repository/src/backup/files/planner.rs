@@ -10,7 +10,7 @@ use super::tar_entry::archived_size;
 use crate::backup::blocks::{BLOCK, PART_BYTES};
 use crate::backup::tar::EntryKind;
 use crate::error::Error;
-use agent_core::pg::relation_file;
+use pg_formats::relation_file;
 use std::ops::Range;
 use std::sync::Arc;
 

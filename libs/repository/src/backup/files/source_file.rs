@@ -5,9 +5,9 @@
 
 use super::listing::unless_vanished;
 use super::stamp::{self, Clocks};
-use agent_core::pg::page::is_intact;
-use agent_core::pg::{Lsn, relation_file};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use pg_formats::page::is_intact;
+use pg_formats::{Lsn, relation_file};
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -111,7 +111,7 @@ pub(super) fn is_damaged(
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use agent_core::pg::page::{PAGE_SIZE, checksum};
+    use pg_formats::page::{PAGE_SIZE, checksum};
 
     /// Returns page `number` with a valid checksum. Its content is derived from `lsn` and `number`.
     pub(crate) fn page(number: u32, lsn: u32) -> Vec<u8> {

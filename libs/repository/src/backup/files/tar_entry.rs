@@ -2,7 +2,7 @@
 
 use crate::backup::tar::{Entry, EntryKind};
 use crate::error::SourceError;
-use agent_core::pg::tar_header::{self, BLOCK_BYTES, NameTooLong, TarHeader};
+use pg_formats::tar_header::{self, BLOCK_BYTES, NameTooLong, TarHeader};
 
 /// The offsets of the ustar fields `mode` and `mtime`, which have 7 and 11 octal digits.
 const MODE_AT: usize = 100;

@@ -7,7 +7,7 @@ use crate::backup::control_file::tests::control_file;
 use crate::backup::{BackupIdentity, BlockReuse};
 use crate::error::Refusal;
 use crate::{IncarnationKey, Progress, Repository, RepositoryConfig, find_interrupted, restore_into, verify};
-use agent_core::pg::{SystemId, TimelineId};
+use pg_formats::{SystemId, TimelineId};
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::{FileExt, symlink};

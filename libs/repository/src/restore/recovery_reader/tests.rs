@@ -7,7 +7,7 @@ use crate::format::layout::IncarnationKey;
 use crate::restore::recovery::tests::sample_plan;
 use crate::wal::wal_check::tests::{SEGMENT, reseal, wal};
 use crate::wal::wal_name::Segment;
-use agent_core::pg::TimelineId;
+use pg_formats::TimelineId;
 use std::collections::BTreeMap;
 use std::fs;
 

@@ -3,7 +3,7 @@
 use super::*;
 use crate::backup::backup_metadata::tests::entry;
 use crate::wal::wal_records::tests::{SEGMENT, filler, record, wal};
-use agent_core::pg::{TimelineHistory, TimelineId, TimelineSwitch};
+use pg_formats::{TimelineHistory, TimelineId, TimelineSwitch};
 use std::collections::BTreeMap;
 
 const BYTES: u64 = SEGMENT as u64;

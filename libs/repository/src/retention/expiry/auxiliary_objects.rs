@@ -297,9 +297,9 @@ mod tests {
     use crate::retention::RetentionPeriod;
     use crate::retention::expiry::{ExpiryReport, expire};
     use crate::store::faulty_store::{FaultyStore, keys};
-    use agent_core::pg::SystemId;
     use object_store::ObjectStore;
     use object_store::memory::InMemory;
+    use pg_formats::SystemId;
     use std::sync::Arc;
 
     const DAY: i64 = 86_400_000;

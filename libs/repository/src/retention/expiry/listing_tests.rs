@@ -4,9 +4,9 @@ use super::faults_tests::{back_up, days_from_now, incarnation, open, policy};
 use super::{RetentionSnapshot, expire};
 use crate::store::faulty_store::keys;
 use crate::wal::wal_name::Segment;
-use agent_core::pg::TimelineId;
 use object_store::memory::InMemory;
 use object_store::{ObjectStoreExt, PutPayload};
+use pg_formats::TimelineId;
 use std::sync::Arc;
 
 /// The number of 1 MiB segments in one directory.

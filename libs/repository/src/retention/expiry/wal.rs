@@ -14,7 +14,7 @@ use crate::retention::RetentionDecision;
 use crate::retention::pins;
 use crate::wal::inventory::{SegmentRange, ranges_from_numbers};
 use crate::wal::wal_name::WalName;
-use agent_core::pg::TimelineId;
+use pg_formats::TimelineId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

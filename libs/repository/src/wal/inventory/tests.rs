@@ -1,7 +1,7 @@
 //! Tests gap detection and recovery ranges, and provides inventories for other tests.
 
 use super::*;
-use agent_core::pg::TimelineSwitch;
+use pg_formats::TimelineSwitch;
 
 pub(crate) const MIB: u64 = 1 << 20;
 

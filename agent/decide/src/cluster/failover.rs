@@ -1,0 +1,528 @@
+//! Failover: detects that the primary's lease has ended, and promotes another node. The coordinator on the Raft leader
+//! runs this. An *epoch* is a numbered period with at most one primary.
+//!
+//! 1. Each lease renewal *binds* a voter for a fixed time (its *promise*) to support no other primary. The epoch has
+//!    ended once a majority is no longer bound, or once the primary (the *lease holder*) confirms with a *fence
+//!    receipt* that its server has stopped.
+//! 2. In a *release round*, each node *pledges*: it durably abandons the old epoch, and reports its WAL position.
+//!    The best candidate may then catch up from a node that has more WAL (see `catch_up`).
+//! 3. If the safety checks of the *promotion gate* pass, the coordinator proposes the *grant*, the log entry that names
+//!    the next primary.
+//!
+//! See `docs/safety.md`, sections 2 to 4.
+
+use super::{ClusterAction, CoordinatorView, ReleaseRound, candidate, catch_up, stonith};
+use crate::Decision;
+use agent_core::cluster::{
+    CatchUp, Cause, EpochChange, EpochRecord, SwitchoverPhase, SyncRule, promotion_gate,
+};
+use agent_core::ids::{Epoch, NodeId};
+use agent_core::reason::Reason;
+use agent_core::view::{FenceReceipt, Server};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// How long the coordinator waits for the pledges of responsive nodes once it could proceed without them.
+const PLEDGE_GRACE: Duration = Duration::from_millis(300);
+/// How long a node that is worth waiting for, such as the target of a switchover, may take to pledge.
+const WAIT_FOR_TARGET: Duration = Duration::from_secs(5);
+/// A node that has reported within this time is expected to reply.
+const RESPONSIVE_WITHIN: Duration = Duration::from_millis(750);
+/// How long to wait for enough pledges before repeating the request.
+pub(super) const PLEDGE_RETRY_INTERVAL: Duration = Duration::from_millis(300);
+/// The maximum age of a reply about a promise, or of a report about the lease.
+const LEASE_REPORT_MAX_AGE: Duration = Duration::from_millis(1_000);
+/// After a network outage, a primary that was frozen instead of killed has this long to resume its lease.
+const RESUME_GRACE: Duration = Duration::from_millis(500);
+
+/// Whether the current epoch has ended.
+pub(super) enum Assessment<'a> {
+    /// The lease holder is presumed to still hold its lease.
+    Serving,
+    /// Not known yet. The decision polls the voters.
+    Unknown(Decision<ClusterAction>),
+    Ended(EndedEpoch<'a>),
+}
+
+/// An epoch that has ended: its lease holder has confirmed that its server has stopped, or a majority of the voters is
+/// no longer bound to it.
+pub(super) struct EndedEpoch<'a> {
+    pub holder: NodeId,
+    /// The release round for the next epoch, if it has begun.
+    pub round: Option<&'a ReleaseRound>,
+    /// The epoch that follows the ended one.
+    next: Epoch,
+    /// The lease holder's confirmation that its server has stopped; `None` if its lease simply expired.
+    receipt: Option<FenceReceipt>,
+}
+
+impl EndedEpoch<'_> {
+    /// Asks every member for a pledge. `rule` is the label of the decision, a stable ID that says why it was made.
+    pub fn request_pledges(&self, rule: &str) -> Decision<ClusterAction> {
+        self.request(rule, None)
+    }
+
+    fn request(&self, rule: &str, catch_up: Option<CatchUp>) -> Decision<ClusterAction> {
+        // After a clean shutdown, the receipt has the old primary's end of WAL. Standbys briefly wait to receive it.
+        let wait_for = self
+            .receipt
+            .and_then(|receipt| receipt.clean_end)
+            .map(|end| end.lsn);
+        let action = ClusterAction::AskRelease {
+            epoch: self.next,
+            receipt: self.receipt,
+            wait_for,
+            catch_up,
+        };
+        Decision::execute(rule, action)
+    }
+
+    /// Repeats the pledge request of `round` once the retry interval has passed.
+    pub fn retry_pledge_request(
+        &self,
+        view: &CoordinatorView<'_>,
+        round: &ReleaseRound,
+    ) -> Decision<ClusterAction> {
+        if view.now.since(round.asked) >= PLEDGE_RETRY_INTERVAL {
+            return self.request_pledges("ask-release-again");
+        }
+        Decision::idle("wait-for-pledges")
+            .recheck_at(round.asked.plus(PLEDGE_RETRY_INTERVAL), "ask for pledges again")
+    }
+
+    /// Waits for `reasons` under the label `rule`, and keeps requesting pledges, with `catch_up` if there is one.
+    fn keep_asking(
+        &self,
+        view: &CoordinatorView<'_>,
+        round: &ReleaseRound,
+        rule: &str,
+        reasons: Vec<Reason>,
+        catch_up: Option<CatchUp>,
+    ) -> Decision<ClusterAction> {
+        let retry_at = round.asked.plus(PLEDGE_RETRY_INTERVAL);
+        let decision = if view.now >= retry_at || view.memory.catch_up.requested() != catch_up {
+            self.request("ask-release-again", catch_up)
+        } else {
+            Decision::idle(rule)
+        };
+        Decision { reasons, ..decision }.recheck_at(retry_at, "ask for pledges again")
+    }
+}
+
+/// Determines whether the current epoch, whose lease holder is `holder`, has ended.
+pub(super) fn assess<'a>(view: &'a CoordinatorView<'_>, holder: NodeId) -> Assessment<'a> {
+    let next = view.state.epoch.next();
+    // A receipt from before the agent's restart is void once the restarted agent holds the lease.
+    let receipt = view
+        .memory
+        .receipt
+        .filter(|receipt| receipt.epoch == view.state.epoch)
+        .filter(|receipt| {
+            !(holder_is_healthy(view, holder) && is_from_earlier_incarnation(view, receipt, holder))
+        });
+    let round = view.memory.round.as_ref().filter(|round| round.epoch == next);
+    // A round without a majority is void once the lease holder is healthy again.
+    let round = round.filter(|round| {
+        let released: BTreeSet<NodeId> = round.released.keys().copied().collect();
+        receipt.is_some() || view.state.voters.is_majority(&released) || !holder_is_healthy(view, holder)
+    });
+    // The epoch that a recovery records never had a primary.
+    if receipt.is_none() && round.is_none() && !view.state.is_recovering() {
+        // A new lease holder needs time for its first renewal. No voter is bound to it until then.
+        if epoch_just_started(view) {
+            return Assessment::Serving;
+        }
+        if !majority_is_unbound(view) {
+            return poll_voters_if_silent(view).map_or(Assessment::Serving, Assessment::Unknown);
+        }
+    }
+    Assessment::Ended(EndedEpoch {
+        holder,
+        round,
+        next,
+        receipt,
+    })
+}
+
+/// Promotes a new primary.
+pub(super) fn replace_primary(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Decision<ClusterAction> {
+    if let Some(decision) = delay_failover(view, ended) {
+        return decision;
+    }
+    // A lease holder that has rejoined under a new node ID is no longer a member, but the history has its name.
+    let grant = view
+        .state
+        .history
+        .back()
+        .filter(|_| view.state.was_removed(ended.holder));
+    let name = grant.map_or_else(|| view.name(ended.holder), |grant| grant.holder_name.clone());
+    // A receipt has a `clean_end`, the server's end of WAL, only after a clean shutdown.
+    let why = match ended.receipt.map(|receipt| receipt.clean_end) {
+        Some(Some(end)) => format!("{name} {} at {end}", EpochRecord::CLEAN_SHUTDOWN_MARKER),
+        Some(None) => format!("PostgreSQL on node \"{name}\" was stopped"),
+        None if view.state.is_recovering() => "recovery after a lost majority".to_owned(),
+        None => format!("the lease of node \"{name}\" expired"),
+    };
+    let decision = match ended.round {
+        None => ended.request_pledges("begin-release"),
+        Some(round) => grant_or_wait(view, ended, round, &why),
+    };
+    stonith::add_power_off(view, ended.holder, ended.round, decision)
+}
+
+/// Proposes the best grant that the pledges of `round` allow, or waits for more pledges or for a node to catch up.
+fn grant_or_wait(
+    view: &CoordinatorView<'_>,
+    ended: &EndedEpoch<'_>,
+    round: &ReleaseRound,
+    why: &str,
+) -> Decision<ClusterAction> {
+    let wait = |rule: &str, reasons: Vec<Reason>| ended.keep_asking(view, round, rule, reasons, None);
+    let catch_up = |fallback: Option<&EpochChange>| {
+        let (request, reason) = catch_up::plan(view, round, fallback)?;
+        Some(ended.keep_asking(view, round, "wait-for-catch-up", vec![reason], Some(request)))
+    };
+    // The grant needs a candidate, which must pass the promotion gate and be able to arm any required watchdog.
+    let Some(change) = candidate::best_grant(view, round, why) else {
+        let reason = Reason::blocked(
+            "target-is-furthest",
+            "failover is waiting for a data node to pledge and report its WAL position",
+            "Agents start PostgreSQL and report automatically. If this persists, check the agent logs \
+             on the data nodes.",
+        );
+        return wait("wait-for-pledges", vec![reason]);
+    };
+    let checks = promotion_gate::check(&view.state, &change);
+    if !promotion_gate::all_passed(&checks) {
+        return catch_up(None).unwrap_or_else(|| wait("wait-for-the-gate", checks));
+    }
+    if let Some(reason) = missing_watchdog(view, change.to) {
+        return catch_up(None).unwrap_or_else(|| wait("wait-for-a-watchdog", vec![reason]));
+    }
+    if let Some(reason) = switchover_would_lose_commits(view, round, &change) {
+        return wait("wait-for-the-old-primary", vec![reason]);
+    }
+    if let Some((rule, node)) = awaited_node(view, round, &change) {
+        let reason = Reason::blocked(
+            "target-is-furthest",
+            format!(
+                "node \"{}\" has not pledged with its WAL position yet",
+                view.name(node)
+            ),
+            format!(
+                "If it does not pledge in time, node \"{}\" is promoted.",
+                view.name(change.to)
+            ),
+        );
+        return wait(rule, vec![reason]);
+    }
+    if expects_replies(view, round) {
+        // Wait briefly for the responsive nodes: they may have more WAL, and they would enlarge the next synchronous
+        // set.
+        let until = round.started.plus(PLEDGE_GRACE);
+        return Decision {
+            reasons: checks,
+            ..Decision::idle("wait-for-answers")
+        }
+        .recheck_at(until, "continue without the missing responses");
+    }
+    catch_up(Some(&change)).unwrap_or_else(|| Decision {
+        reasons: checks.clone(),
+        ..Decision::execute("grant-epoch", view.propose_grant(change, &checks))
+    })
+}
+
+fn missing_watchdog(view: &CoordinatorView<'_>, node: NodeId) -> Option<Reason> {
+    let why = candidate::lacks_watchdog(view, node)?;
+    let name = view.name(node);
+    Some(Reason::blocked(
+        "watchdog-armed",
+        format!("node \"{name}\" requires a watchdog, but cannot arm one: {why}"),
+        format!(
+            "Fix the watchdog device on node \"{name}\", or set fencing.watchdog = \"automatic\" \
+             there and restart the agent."
+        ),
+    ))
+}
+
+/// Returns whether the round has just begun, and a responsive node has not replied yet.
+fn expects_replies(view: &CoordinatorView<'_>, round: &ReleaseRound) -> bool {
+    let is_expected = |node: &NodeId| {
+        // Do not wait for a lease holder whose lease expired without a receipt. Its failure caused this round.
+        view.reports.fresh(*node, view.now, RESPONSIVE_WITHIN).is_some()
+            && (view.memory.receipt.is_some() || view.state.holder != Some(*node))
+    };
+    view.now.since(round.started) < PLEDGE_GRACE && round.pending.iter().any(is_expected)
+}
+
+/// Returns a node whose position is worth waiting for although `change` could be granted, with the decision's label.
+fn awaited_node(
+    view: &CoordinatorView<'_>,
+    round: &ReleaseRound,
+    change: &EpochChange,
+) -> Option<(&'static str, NodeId)> {
+    let is_missing = |node: &NodeId| round.position_of(*node).is_none();
+    // This wait has its own time limit.
+    if let Some(node) = candidate::primary_after_aborted_restore(view).filter(is_missing) {
+        return Some(("wait-for-the-logical-slots", node));
+    }
+    // A switchover allows for the crash recovery of a primary that has failed meanwhile.
+    let holder_limit = match view.state.switchover {
+        Some(_) => Duration::from_millis(view.state.settings.switchover_deadline_ms),
+        None => WAIT_FOR_TARGET,
+    };
+    let waited = view.now.since(round.started);
+    if let Some(holder) =
+        returning_holder(view, change).filter(|node| is_missing(node) && waited < holder_limit)
+    {
+        return Some(("wait-for-the-old-primary", holder));
+    }
+    if waited >= WAIT_FOR_TARGET {
+        return None;
+    }
+    if let Some(node) = candidate::awaited_candidate(view, round, change.to) {
+        return Some(("wait-for-a-better-candidate", node));
+    }
+    let target = switchover_target(view, change).filter(is_missing)?;
+    Some(("wait-for-the-target", target))
+}
+
+/// Blocks `change` if a switchover had to kill the primary, and only that node may have the last commits. A switchover
+/// promises to lose nothing, so it waits without a time limit for the node to recover and supply them.
+fn switchover_would_lose_commits(
+    view: &CoordinatorView<'_>,
+    round: &ReleaseRound,
+    change: &EpochChange,
+) -> Option<Reason> {
+    let holder = returning_holder(view, change).filter(|node| round.position_of(*node).is_none())?;
+    let is_voluntary =
+        view.state.is_stopped_by_switchover(holder) && !view.state.switchover.as_ref()?.is_emergency();
+    (is_voluntary && change.cause != Cause::ManualFailover).then(|| {
+        let (from, to) = (view.name(holder), view.name(change.to));
+        Reason::blocked(
+            "target-is-furthest",
+            format!("node \"{from}\" did not shut down cleanly, and may have commits that node \"{to}\" lacks"),
+            format!(
+                "The switchover continues once PostgreSQL has started on node \"{from}\". If it cannot start, fix the \
+                 cause or run \"pgctl failover --to {to} --accept-data-loss\"."
+            ),
+        )
+    })
+}
+
+/// Returns the target of a switchover that has stopped the primary.
+fn switchover_target(view: &CoordinatorView<'_>, change: &EpochChange) -> Option<NodeId> {
+    let target = view
+        .state
+        .switchover
+        .as_ref()
+        .filter(|running| running.epoch == view.state.epoch && running.phase == SwitchoverPhase::Stopping)?
+        .to;
+    // The target of an in-place restart is the primary itself. If it did not shut down cleanly, it may be gone.
+    let stopped_cleanly = change.receipt.is_some_and(|receipt| receipt.clean_end.is_some());
+    (view.state.holder != Some(target) || stopped_cleanly).then_some(target)
+}
+
+/// Returns the old primary if a change that an operator requested would lose commits that it can supply once it runs as
+/// a standby.
+fn returning_holder(view: &CoordinatorView<'_>, change: &EpochChange) -> Option<NodeId> {
+    let holder = change.receipt?.node;
+    let pg = view.fresh_report(holder)?.pg.as_ref()?;
+    let restarts = (view.state.pause.is_none() || view.state.is_stopped_by_switchover(holder))
+        && !view.state.fenced.contains_key(&holder)
+        && view.state.was_granted_with(pg.data)
+        && !matches!(pg.server, Server::NoData | Server::Unusable { .. });
+    let is_requested = change.cause == Cause::ManualFailover || view.state.switchover.is_some();
+    let accepts_loss = is_requested && change.may_lose_bytes.is_some();
+    (accepts_loss && restarts && view.state.supports_catch_up()).then_some(holder)
+}
+
+/// Returns whether the coordinator has known the current epoch for less than the duration of a promise.
+fn epoch_just_started(view: &CoordinatorView<'_>) -> bool {
+    view.memory
+        .epoch_since
+        .is_none_or(|since| view.now.since(since) < view.state.settings.timing.promise())
+}
+
+/// Returns whether the agent has restarted since it issued `receipt`. An incarnation is the number of an agent's start.
+fn is_from_earlier_incarnation(view: &CoordinatorView<'_>, receipt: &FenceReceipt, holder: NodeId) -> bool {
+    view.fresh_report(holder)
+        .is_some_and(|report| receipt.incarnation < report.incarnation)
+}
+
+/// Returns whether `holder` has recently reported that it has time left on the current epoch's lease and is not fenced.
+/// In a report, `holder` is the state of the node's own lease, and `left` is its remaining time.
+pub(super) fn holder_is_healthy(view: &CoordinatorView<'_>, holder: NodeId) -> bool {
+    view.reports
+        .fresh(holder, view.now, LEASE_REPORT_MAX_AGE)
+        .and_then(|report| report.holder.as_ref())
+        .is_some_and(|held| held.epoch == view.state.epoch && !held.left.is_zero() && held.fenced.is_none())
+}
+
+/// Returns whether a majority of the voters has recently replied that no promise binds it.
+fn majority_is_unbound(view: &CoordinatorView<'_>) -> bool {
+    // `memory.bound` holds each voter's last reply: its time, and how much longer the voter was bound. Replies from
+    // just after a network outage (`reconnected`) do not count. See `RESUME_GRACE`.
+    let unbound: BTreeSet<NodeId> = view
+        .memory
+        .bound
+        .iter()
+        .filter(|(_, (at, bound))| bound.is_zero() && view.now.since(*at) <= LEASE_REPORT_MAX_AGE)
+        .filter(|(_, (at, _))| {
+            view.memory
+                .reconnected
+                .is_none_or(|since| at.since(since) >= RESUME_GRACE)
+        })
+        .map(|(node, _)| *node)
+        .collect();
+    view.state.voters.is_majority(&unbound)
+}
+
+/// Polls the voters if the lease may have expired: the coordinator's own voter is no longer bound, or the reports show
+/// that a majority is not.
+fn poll_voters_if_silent(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> {
+    let next = view.state.epoch.next();
+    // `bound_for` is how much longer a voter's promise lasts, so zero means that it is no longer bound.
+    let local_bound = view.fresh_report(view.me).map(|report| report.voter.bound_for);
+    let unbound_by_report: BTreeSet<NodeId> = view
+        .state
+        .voters
+        .all()
+        .into_iter()
+        .filter(|node| {
+            view.fresh_report(*node)
+                .is_some_and(|report| report.voter.bound_for.is_zero())
+        })
+        .collect();
+    let polled_recently = view
+        .memory
+        .bound
+        .values()
+        .any(|(at, _)| view.now.since(*at) < Duration::from_millis(100));
+    if polled_recently
+        || !(local_bound == Some(Duration::ZERO) || view.state.voters.is_majority(&unbound_by_report))
+    {
+        return None;
+    }
+    let reason = Reason::blocked(
+        "lease-over",
+        "this voter has received no lease renewal from the primary and is polling the other voters",
+        "Wait for the primary to renew the lease, or for a majority of the voters to confirm that it \
+         expired.",
+    );
+    let receipt = view.memory.receipt;
+    Some(Decision::execute("ask-the-voters", ClusterAction::AskBound { next, receipt }).with_reason(reason))
+}
+
+/// Returns a decision that postpones the failover, because automation is paused or the last failover was too recent.
+fn delay_failover(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Option<Decision<ClusterAction>> {
+    let is_manual = view.state.manual_failover.is_some() || view.state.switchover.is_some();
+    if let Some(pause) = &view.state.pause
+        && !is_manual
+    {
+        let reason = Reason::blocked(
+            "automation-is-on",
+            format!("automatic failover is paused: {}", pause.reason),
+            "Run \"pgctl resume\" or \"pgctl failover --to NODE\".",
+        );
+        return Some(Decision::wait("paused", reason));
+    }
+    // Do not delay if an operator asked for the change, if the primary is known to have stopped, or if it never
+    // accepted writes (`promotion` is `None`).
+    if is_manual || ended.receipt.is_some() || view.state.promotion.is_none() {
+        return None;
+    }
+    let epoch_start = view.memory.epoch_since?;
+    let pause = failover_delay(view.memory.short_epochs, view.state.settings.failover_pause_ms);
+    if view.now.since(epoch_start) >= pause {
+        return None;
+    }
+    let until = epoch_start.plus(pause);
+    let reason = Reason::blocked(
+        "no-flapping",
+        format!(
+            "the last change of primary was {} s ago",
+            view.now.since(epoch_start).as_secs()
+        ),
+        format!(
+            "Automatic failover resumes {} s after that change. To fail over now, run \"pgctl failover \
+             --to NODE\".",
+            pause.as_secs()
+        ),
+    );
+    Some(Decision::wait("no-flapping", reason).recheck_at(until, "the pause between failovers ends"))
+}
+
+/// Returns how long an epoch must last before an automatic failover may end it. The delay is zero after a stable epoch,
+/// and doubles with each consecutive short one, up to `longest_ms`. A single second failure is therefore handled
+/// immediately, but an unstable network cannot keep moving the primary.
+fn failover_delay(short_epochs: u32, longest_ms: u64) -> Duration {
+    // The delay is 2 s after one short epoch. The limit on the shift prevents an overflow.
+    let delay_ms = if short_epochs == 0 {
+        0
+    } else {
+        1_000_u64 << short_epochs.min(16)
+    };
+    Duration::from_millis(delay_ms.min(longest_ms))
+}
+
+/// Handles a voter that has pledged to the next epoch although the lease holder is healthy. That voter can no longer
+/// renew the current epoch's lease. So the next epoch is granted to the same lease holder, which continues without
+/// interruption.
+pub(super) fn repair_orphaned_pledge(
+    view: &CoordinatorView<'_>,
+    holder: NodeId,
+) -> Option<Decision<ClusterAction>> {
+    let epoch = view.state.epoch;
+    // A report's `pledge` is the highest epoch to which the node has pledged.
+    let has_orphaned_pledge = view
+        .reports
+        .reports
+        .values()
+        .any(|(_, report)| report.pledge > epoch);
+    let is_healthy = holder_is_healthy(view, holder);
+    let since = view.memory.orphaned_pledge_since?;
+    // Act only once this state has lasted for one lease renewal interval.
+    if !has_orphaned_pledge || !is_healthy || view.now.since(since) < view.state.settings.timing.renew() {
+        return None;
+    }
+    let why = format!(
+        "a voter pledged to epoch {} although primary \"{}\" is healthy",
+        epoch.next(),
+        view.name(holder)
+    );
+    regrant_to_holder(view, holder, "mend-stray-pledge", why, Clone::clone)
+}
+
+/// Grants the next epoch to the current lease holder without interrupting it. `rule` is the label of the decision. The
+/// closure derives the new synchronous rule (which standbys commits wait for) from the current one.
+pub(super) fn regrant_to_holder(
+    view: &CoordinatorView<'_>,
+    holder: NodeId,
+    rule: &str,
+    why: String,
+    change: impl FnOnce(&SyncRule) -> SyncRule,
+) -> Option<Decision<ClusterAction>> {
+    let next = view.state.epoch.next();
+    let sync = SyncRule {
+        epoch: next,
+        ..change(view.state.sync_rule()?)
+    };
+    let change = EpochChange {
+        from: view.state.epoch,
+        to: holder,
+        cause: Cause::PledgeRepair,
+        why,
+        released: BTreeMap::new(),
+        receipt: None,
+        sync,
+        may_lose_bytes: None,
+        at: view.wall,
+        decided: None,
+    };
+    let checks = promotion_gate::check(&view.state, &change);
+    Some(Decision {
+        reasons: checks.clone(),
+        ..Decision::execute(rule, view.propose_grant(change, &checks))
+    })
+}

@@ -1,0 +1,476 @@
+//! The coordinator's steps in a rolling restart: one server at a time, and the next one only when commits can continue
+//! without it.
+//!
+//! In `RollingRestart`, `left` holds the remaining nodes, `turn` is the node that is restarting, and `in_place` means
+//! that the primary restarts without a switchover. `holder` is the primary. Strings such as `restart-next` label
+//! decisions and checks, and are part of the public API.
+
+use super::evaluator::START_WINDOW_MS;
+use super::step::{Start, Step, Wait};
+use crate::Decision;
+use crate::cluster::{ClusterAction, CoordinatorView};
+use agent_core::cluster::{
+    Command, PrimaryCondition, ProcedureKey, ProcedureKind, RestartCandidate, RestartCommand, RestartPlan,
+    RestartSelection, RollingRestart, TargetError, check_would_start,
+};
+use agent_core::ids::{NodeId, RequestId};
+use agent_core::reason::Reason;
+use agent_core::schedule::Schedule;
+use agent_core::streaming_diagnosis::UpstreamAnswer;
+use agent_core::time::WallTime;
+use agent_core::view::{PgObservation, Server, ServerPhase};
+use std::collections::BTreeSet;
+
+/// How long after the request a node may still report that it would not start. The operator may just have fixed that.
+const RECHECK_GRACE_MS: u64 = 15_000;
+/// How long after the start of its turn a restarted standby may be unable to connect to its upstream.
+const RECONNECT_TIMEOUT_MS: u64 = 45_000;
+
+/// Requests the equivalent of `pgctl restart --pending` when `restart_schedule` is due.
+pub(in crate::cluster) fn request_scheduled_restart(
+    view: &CoordinatorView<'_>,
+    holder: NodeId,
+) -> Option<Decision<ClusterAction>> {
+    let state = &view.state;
+    if state.restart.is_some() || state.pause.is_some() || state.switchover.is_some() {
+        return None;
+    }
+    let schedule = Schedule::parse(&state.settings.restart_schedule).ok()??;
+    if schedule.zone_is_missing() {
+        // Falling back to UTC would restart servers outside the maintenance window.
+        return None;
+    }
+    let WallTime(now) = view.wall;
+    // Find a scheduled time that is at most `START_WINDOW_MS` ago. The request ID includes it, so that it leads to only
+    // one restart.
+    let due = schedule.last_due(now, now.saturating_sub(START_WINDOW_MS))?;
+    let request = RequestId(format!("restart-schedule-{due}"));
+    if state
+        .last_restart
+        .as_ref()
+        .is_some_and(|last| last.request == request)
+    {
+        return None;
+    }
+    // Plan the restart of the nodes that have settings waiting for one. `lowered` lists parameters whose lower value
+    // must take effect on the primary before the standbys.
+    let candidate = |(node, _)| {
+        let pg = view.fresh_report(node).and_then(|report| report.pg.as_ref());
+        RestartCandidate {
+            node,
+            is_primary: node == holder,
+            has_pending_restart: pg.is_some_and(|pg| !pg.pending_restart.is_empty()),
+            has_lowered: pg.is_some_and(|pg| !pg.lowered.is_empty()),
+        }
+    };
+    let candidates: Vec<_> = state.data_members().map(candidate).collect();
+    let selection = RestartSelection {
+        nodes: &[],
+        only_pending: true,
+        in_place: false,
+    };
+    let plan = RestartPlan::new(&candidates, &selection);
+    if plan.nodes.is_empty() {
+        return None;
+    }
+    let restart_command = RestartCommand::Request {
+        in_place: plan.in_place,
+        nodes: plan.nodes.into_iter().collect(),
+        due: Some(WallTime(due)),
+    };
+    let command = Command::Restart {
+        request: Some(request),
+        action: restart_command,
+        at: view.wall,
+    };
+    Some(Decision::execute(
+        "restart-by-schedule",
+        ClusterAction::Propose(command),
+    ))
+}
+
+/// Returns the next step: starts the turn of the next node, or follows the current turn.
+pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestart) -> Step {
+    match rolling.turn {
+        None => start_next(view, holder, rolling),
+        Some(_) if view.state.pause.is_some() => Step::Idle,
+        Some(node) => continue_turn(view, holder, rolling, node),
+    }
+}
+
+/// Returns the step that begins the next node's turn, or the reason why no node can restart yet.
+fn start_next(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestart) -> Step {
+    let next = next_node(view, holder, rolling);
+    let command = match &next {
+        Ok(node) => match check_may_stop(view, holder, rolling, *node) {
+            Ok(()) => Ok((
+                "restart-next",
+                command(RestartCommand::Begin { node: *node }, view.wall),
+            )),
+            Err(error) => Err(await_recheck(view, rolling, &error)),
+        },
+        // Keep waiting, but fail if one of the remaining nodes is lost.
+        Err(reason) => Err(blocked(reason.clone()).requiring_nodes(rolling.left.iter().copied())),
+    };
+    Step::Start(Start {
+        due: rolling.due,
+        // `continues` lets a restart that has begun go on after its scheduled time window, which one slow shutdown can
+        // outlast. This applies even if it must first wait for the synchronous set to settle.
+        continues: has_begun(view) && (next.is_ok() || all_standbys_are_in_service(view, holder)),
+        command,
+    })
+}
+
+/// Checks that a server which is in service is not stopped although it, or the successor of a serving primary, is known
+/// to fail at its next start.
+fn check_may_stop(
+    view: &CoordinatorView<'_>,
+    holder: NodeId,
+    rolling: &RollingRestart,
+    node: NodeId,
+) -> Result<(), TargetError> {
+    let is_in_service = match node == holder {
+        true => condition(view, holder) != PrimaryCondition::RefusesLogins,
+        false => is_standby_in_service(view, node),
+    };
+    if !is_in_service {
+        return Ok(());
+    }
+    check_would_start(&view.state, &view.reports, node)?;
+    if !rolling.left.contains(&holder) || rolling.in_place || condition(view, holder).is_failing() {
+        return Ok(());
+    }
+    match super::switchover::select_target(view, None) {
+        // Waiting for these slots may be endless, so report them before the first standby restarts.
+        Err(error) if error.id == TargetError::LACKS_UPGRADE_SLOTS => Err(error),
+        _ if node != holder => Ok(()),
+        Ok(successor) => check_would_start(&view.state, &view.reports, successor),
+        Err(error) if error.id == TargetError::NOT_READY => Err(error),
+        // The primary's turn waits for an eligible standby.
+        Err(_) => Ok(()),
+    }
+}
+
+/// Waits briefly for a node to repeat the check that failed with `error`, and then fails the restart.
+fn await_recheck(view: &CoordinatorView<'_>, rolling: &RollingRestart, error: &TargetError) -> Wait {
+    let requested = last_event_time(view, "restart-ordered").max(rolling.due);
+    let waited_ms = requested.map_or(u64::MAX, |at| view.wall.0.abs_diff(at.0));
+    let left = std::time::Duration::from_millis(RECHECK_GRACE_MS.saturating_sub(waited_ms));
+    let failure = format!("{}. {}", error.detail, error.hint.trim_end_matches('.'));
+    blocked(Reason::blocked("server-would-return", &error.detail, &error.hint))
+        .until(view.now.plus(left), failure)
+}
+
+fn last_event_time(view: &CoordinatorView<'_>, kind: &str) -> Option<WallTime> {
+    let event = view.state.events.iter().rfind(|event| event.kind == kind);
+    event.map(|event| event.at)
+}
+
+/// Returns the step while it is the turn of `node`: complete the turn, fail, switch over, or keep waiting.
+fn continue_turn(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestart, node: NodeId) -> Step {
+    let report = view.fresh_report(node);
+    // `restarted` is the node's own report that it has restarted its server for this request.
+    let restarted = report
+        .and_then(|report| report.restarted.as_ref())
+        .filter(|restarted| restarted.request == rolling.request);
+    let name = view.name(node);
+    let last_switchover = view.state.last_switchover.as_ref();
+    let own_switchover = last_switchover.filter(|last| last.request == rolling.switchover_request_id());
+    let has_switched_over = own_switchover.is_some_and(|own| own.succeeded);
+    let is_back = is_back(view, holder, rolling, node);
+    let failure = restarted.and_then(|restarted| restarted.failure.clone());
+    if let Some(why) = failure.or_else(|| start_obstacle(view, holder, node)) {
+        return Step::Fail(format!("could not restart node \"{name}\": {why}"));
+    }
+    let done = || Step::propose("restart-done", command(RestartCommand::Done { node }, view.wall));
+    // `held` is the reason why the server kept its previous settings.
+    if let Some(held) = restarted.and_then(|restarted| restarted.held.as_ref()) {
+        return Step::Fail(format!(
+            "node \"{name}\" is running with its previous settings: {held}"
+        ));
+    }
+    if let Some(why) = reconnect_failure(view, node).filter(|_| restarted.is_some() && !is_back) {
+        return Step::Fail(format!(
+            "node \"{name}\" was restarted, but cannot stream from its upstream: {why}"
+        ));
+    }
+    // The turn normally ends when the node has reported its restart and is back in service.
+    match restarted {
+        // The next server's shutdown could stall for the same reason.
+        Some(restarted) if is_back && restarted.killed && rolling.left.len() > 1 => Step::Fail(format!(
+            "could not restart node \"{name}\" cleanly: its shutdown stalled, so the server was killed and has \
+             recovered"
+        )),
+        Some(_) if is_back => done(),
+        // A primary that is not restarted in place must first hand over its role.
+        None if node == holder && !rolling.in_place => switch_over(view, rolling),
+        // The node's agent was restarted afterward, and no longer reports the restart.
+        None if node == holder && has_switched_over && is_back => done(),
+        // An in-place restart is a switchover to the same node, and that has not succeeded.
+        None if node == holder && !has_switched_over && report.is_some() => {
+            let why = own_switchover.map_or("its shutdown was not started", |own| own.message.as_str());
+            Step::Fail(format!("could not restart node \"{name}\": {why}"))
+        }
+        _ => {
+            let reason = Reason::blocked(
+                "server-is-back",
+                format!("node \"{name}\" is restarting"),
+                "Wait for the node to return to service. Run \"pgctl explain\" to see what blocks it.",
+            );
+            let decision = Decision::wait("restart-in-progress", reason);
+            // Wait for the node's agent, and fail if the node is lost. `None` means that no attempt is known to have
+            // failed.
+            Step::Wait(Wait::on_node(view, node, None, decision).requiring_nodes([node]))
+        }
+    }
+}
+
+/// Returns whether `node` is in service, as far as that depends on the node itself.
+fn is_back(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestart, node: NodeId) -> bool {
+    let server = observation(view, node).map(|pg| &pg.server);
+    if node == holder {
+        // `promotion` is set once the synchronous set has acknowledged the primary's first write.
+        return matches!(server, Some(Server::Primary(_)))
+            && view.state.promotion.is_some()
+            && !view.state.is_stopped_by_switchover(holder);
+    }
+    // No standby can connect to a primary that refuses logins, so that one restarts next.
+    is_standby_in_service(view, node)
+        || (primary_comes_first(view, holder, rolling) && matches!(server, Some(Server::Standby(_))))
+}
+
+fn is_standby_in_service(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+    view.is_streaming(node) || view.is_delayed_and_up(node)
+}
+
+/// Returns why the agent of a standby does not even try to start its server.
+fn start_obstacle(view: &CoordinatorView<'_>, holder: NodeId, node: NodeId) -> Option<String> {
+    if view.state.fenced.contains_key(&node) {
+        return Some("it was fenced manually; run \"pgctl unfence\" first".to_owned());
+    }
+    match &observation(view, node)?.server {
+        Server::Unusable { why } if node != holder => Some(why.clone()),
+        _ => None,
+    }
+}
+
+/// Returns the error with which the upstream of a standby rejects it, once that has lasted too long.
+fn reconnect_failure(view: &CoordinatorView<'_>, node: NodeId) -> Option<String> {
+    // The standbys reconnect after each change of primary, too.
+    let turn_began = last_event_time(view, "server-restarts")?;
+    let since = view
+        .state
+        .history
+        .back()
+        .map_or(turn_began, |it| it.granted_at.max(turn_began));
+    match observation(view, node)?.not_streaming.as_ref()?.answer.as_ref()? {
+        UpstreamAnswer::Refused { why, .. } | UpstreamAnswer::Unreachable { why }
+            if view.wall.0.saturating_sub(since.0) > RECONNECT_TIMEOUT_MS =>
+        {
+            Some(why.clone())
+        }
+        _ => None,
+    }
+}
+
+/// Returns whether a server has begun to restart since the restart was requested, according to the event log.
+fn has_begun(view: &CoordinatorView<'_>) -> bool {
+    let events = view.state.events.iter().rev();
+    events
+        .take_while(|event| event.kind != "restart-ordered")
+        .any(|event| event.kind == "server-restarts")
+}
+
+fn all_standbys_are_in_service(view: &CoordinatorView<'_>, holder: NodeId) -> bool {
+    let mut nodes = view.state.data_members();
+    nodes.all(|(node, _)| node == holder || is_standby_in_service(view, node))
+}
+
+pub(super) fn command(restart_command: RestartCommand, at: WallTime) -> Command {
+    Command::Restart {
+        request: None,
+        action: restart_command,
+        at,
+    }
+}
+
+fn blocked(reason: Reason) -> Wait {
+    Wait::blocked(Decision::wait("restart-blocked", reason))
+}
+
+/// Returns whether a scheduled restart is too late to switch over. The primary's step gets a window of its own, because
+/// slow standbys may have used up the first.
+fn has_missed_its_window(view: &CoordinatorView<'_>, rolling: &RollingRestart) -> bool {
+    let key = ProcedureKey::new(ProcedureKind::Restart, &rolling.request);
+    let turn_began = view.state.procedures.find(&key).map(|record| record.step_since);
+    rolling.due.is_some_and(|due| {
+        let since = turn_began.map_or(due, |began| began.max(due));
+        view.wall.0 > since.0.saturating_add(START_WINDOW_MS)
+    })
+}
+
+/// Restarts the primary by a switchover. Its server restarts when it rejoins as a standby.
+fn switch_over(view: &CoordinatorView<'_>, rolling: &RollingRestart) -> Step {
+    const ID: &str = "another-node-takes-over";
+    let last_switchover = view.state.last_switchover.as_ref();
+    let mut request = rolling.switchover_request_id();
+    // If the first primary has restarted before its standbys, its successor needs a switchover of its own.
+    let is_used = view
+        .state
+        .requests
+        .iter()
+        .any(|(id, result)| *id == request && result.is_ok());
+    let is_this_turns =
+        last_switchover.is_some_and(|last| last.request == request && Some(last.from) == rolling.turn);
+    if is_used && !is_this_turns {
+        request.0.push_str("-2");
+    }
+    // The switchover has ended, but this node is still the primary.
+    if let Some(last_switchover) =
+        last_switchover.filter(|last_switchover| last_switchover.request == request)
+    {
+        return Step::Fail(format!("could not switch over: {}", last_switchover.message));
+    }
+    // A repeated request gets its first result, so the switchover cannot be requested again.
+    match view
+        .state
+        .requests
+        .iter()
+        .find(|(request_id, _)| *request_id == request)
+    {
+        Some((_, Err(rejected))) => return Step::Fail(format!("could not switch over: {rejected}")),
+        Some((_, Ok(_))) => {
+            return Step::Fail("the node became the primary again before its restart".to_owned());
+        }
+        None => {}
+    }
+    if has_missed_its_window(view, rolling) {
+        return Step::Fail("the scheduled time window has passed: no standby could take over".to_owned());
+    }
+    if let Err(rejected) = view.state.may_start(ProcedureKind::Switchover) {
+        let reason = Reason::blocked(ID, rejected.to_string(), "The restart continues afterward.");
+        return Step::Wait(blocked(reason));
+    }
+    // `None` selects the best standby.
+    match super::switchover::select_target(view, None) {
+        Ok(to) => {
+            let at = view.wall;
+            Step::propose("restart-hands-over", Command::StartSwitchover { request, to, at })
+        }
+        Err(error) => Step::Wait(blocked(Reason::blocked(
+            ID,
+            error.detail,
+            "Wait for an eligible standby, or cancel the restart and run \"pgctl restart --in-place\". Writes \
+             are unavailable during an in-place restart.",
+        ))),
+    }
+}
+
+/// Chooses the next node to restart, normally standbys first. With an in-place restart the primary goes first, because
+/// standbys can lower a parameter only after the primary has. So does a primary that refuses logins.
+fn next_node(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestart) -> Result<NodeId, Reason> {
+    let mut standbys: Vec<NodeId> = rolling
+        .left
+        .iter()
+        .copied()
+        .filter(|node| *node != holder)
+        .collect();
+    if primary_comes_first(view, holder, rolling)
+        || (rolling.left.contains(&holder) && (rolling.in_place || standbys.is_empty()))
+    {
+        return Ok(holder);
+    }
+    // Delayed standbys come last, because they confirm no commits for a long time after their restart.
+    let is_delayed = |node: NodeId| view.state.delay_ms(node) > 0;
+    standbys.sort_by_key(|node| is_delayed(*node));
+    let can_restart = |node: &&NodeId| {
+        // A standby that is out of service may need its restart to replay that WAL. A delayed one keeps the old values.
+        let has_new_settings = !rolling.in_place
+            || has_replayed_restart(view, rolling, **node)
+            || is_out_of_service(view, **node)
+            || is_delayed(**node);
+        view.fresh_report(**node).is_some()
+            && has_new_settings
+            && commits_continue_without(view, holder, **node)
+    };
+    standbys.iter().find(can_restart).copied().ok_or_else(|| {
+        let names: Vec<String> = standbys.iter().map(|node| view.name(*node)).collect();
+        Reason::blocked(
+            "commits-go-on-meanwhile",
+            format!(
+                "each remaining node is required for synchronous commits or is not reporting: {}",
+                names.join(", ")
+            ),
+            "Wait for another standby to stream. Check \"pgctl list\".",
+        )
+    })
+}
+
+/// Returns whether the primary is still to be restarted, and would not accept a restarted standby before that.
+fn primary_comes_first(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestart) -> bool {
+    rolling.left.contains(&holder)
+        && view.state.promotion.is_some()
+        && condition(view, holder) == PrimaryCondition::RefusesLogins
+}
+
+/// Returns whether the server of `node` is stopped, or cannot be queried for another reason than its startup.
+fn is_out_of_service(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+    observation(view, node).is_some_and(|pg| match pg.server {
+        Server::Down | Server::Unusable { .. } => true,
+        Server::Unresponsive { .. } => pg.probes.slowest().1.is_late(),
+        Server::Starting { phase } => matches!(phase, ServerPhase::RefusingAgent | ServerPhase::Stopping),
+        Server::NoData | Server::Busy { .. } | Server::Standby(_) | Server::Primary(_) => false,
+    })
+}
+
+/// Returns whether a standby has replayed the WAL from the primary's restart, which records the lowered parameters. A
+/// standby that restarts earlier starts with the old values. `granted_at` is the position of a primary that
+/// needed a new epoch for its restart.
+fn has_replayed_restart(view: &CoordinatorView<'_>, rolling: &RollingRestart, node: NodeId) -> bool {
+    let pg = view.fresh_report(node).and_then(|report| report.pg.as_ref());
+    match (pg.map(|pg| &pg.server), view.state.granted_at) {
+        (Some(Server::Standby(standby)), Some(granted)) => {
+            standby.replay > granted.lsn && Some(standby.replay) >= rolling.resumed_at
+        }
+        _ => false,
+    }
+}
+
+fn observation<'a>(view: &'a CoordinatorView<'_>, node: NodeId) -> Option<&'a PgObservation> {
+    view.fresh_report(node)?.pg.as_ref()
+}
+
+fn condition(view: &CoordinatorView<'_>, holder: NodeId) -> PrimaryCondition {
+    PrimaryCondition::of(view.fresh_report(holder))
+}
+
+/// Returns whether `node` may go down as far as synchronous commits are concerned: either they can continue without it,
+/// or they would block whichever standby is restarted. A node that commits do not wait for always may.
+fn commits_continue_without(view: &CoordinatorView<'_>, holder: NodeId, node: NodeId) -> bool {
+    let Some(rule) = view.state.sync_rule().filter(|rule| rule.members.contains(&node)) else {
+        return true;
+    };
+    let mut others_streaming: BTreeSet<NodeId> = match observation(view, holder).map(|pg| &pg.server) {
+        Some(Server::Primary(primary)) => view.state.members_streaming(&primary.standbys),
+        // The primary's agent has no session, so only the standbys' own reports show who streams.
+        _ if condition(view, holder).is_failing() => {
+            let members = rule.members.iter().copied();
+            members
+                .filter(|member| {
+                    view.is_streaming(*member) || (*member == node && !is_out_of_service(view, node))
+                })
+                .collect()
+        }
+        _ => return false,
+    };
+    // `k` is the number of standbys that must confirm a commit.
+    let required_standbys = rule.k as usize;
+    let is_streaming = others_streaming.remove(&node);
+    // Wait while the synchronous rule is changing. Otherwise the node may go down if it confirms nothing anyway, if the
+    // rule has no member to spare, or if enough others are streaming.
+    // A failing primary may never complete such a change.
+    (!view.state.has_multiple_sync_rules() || condition(view, holder).is_failing())
+        && (!is_streaming
+            || rule.members.len() <= required_standbys
+            || others_streaming.len() >= required_standbys)
+}

@@ -1,0 +1,279 @@
+//! The coordinator's steps in a switchover (a planned change of primary), until the old primary has shut down. The
+//! failover rules then promote the target.
+//!
+//! In the phase `Preparing`, the old primary runs a checkpoint, and the coordinator waits until the target is
+//! reporting, caught up and synchronous. If that takes too long, the switchover fails and the primary is unchanged. In
+//! the phase `Stopping`, the old primary shuts down.
+//!
+//! None of this needs a session with the old primary. Without one, the target's own report shows that it is streaming.
+//!
+//! The old primary is called `holder`, because it holds the *lease*, the time-limited permission to be primary. A
+//! majority of the voters must *release* that lease (stop supporting it) before the target is promoted. A `Reason` is
+//! the result of one check, and is `open` if it passed.
+
+use super::step::{Step, Wait};
+use crate::Decision;
+use crate::cluster::{ClusterAction, CoordinatorView};
+use agent_core::cluster::{
+    ClusterState, Command, PrimaryCondition, Replica, Switchover, SwitchoverPhase, SyncMode, TargetError,
+    check_clients_can_follow, check_logical_slots, check_switchover_target, choose_target,
+    standbys_are_cut_off,
+};
+use agent_core::ids::NodeId;
+use agent_core::reason::Reason;
+use agent_core::time::MonoTime;
+use agent_core::view::REPORT_MAX_AGE;
+use agent_core::view::{ClusterView, NodeReport, Server};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use units::Size;
+
+/// The maximum lag of the target, in bytes, when the old primary is ordered to stop.
+const MAX_TARGET_LAG: u64 = 16 << 20;
+
+/// Orders the primary to stop once it has finished preparing and all checks pass, and waits otherwise.
+pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, switchover: &Switchover) -> Step {
+    if switchover.epoch != view.state.epoch {
+        return Step::Fail("the epoch in which the switchover was requested has ended".to_owned());
+    }
+    if switchover.phase == SwitchoverPhase::Stopping {
+        let reason = Reason::blocked(
+            "old-primary-stopped",
+            format!("primary \"{}\" is shutting down", view.name(holder)),
+            "Wait for the last session to end. Run \"pgctl explain\" on the primary to list the \
+             blocking sessions.",
+        );
+        return Step::Wait(Wait::in_progress(Decision::wait("switchover-stopping", reason)));
+    }
+    let reasons = switchover_checks(&view.state, &view.reports, view.now, holder, switchover.to);
+    let report = view.fresh_report(holder);
+    let prepared = report.is_some_and(|report| report.prepared_for.as_ref() == Some(&switchover.request));
+    if prepared && reasons.iter().all(|reason| reason.open) {
+        let command = Command::StopForSwitchover {
+            request: switchover.request.clone(),
+            at: view.wall,
+        };
+        let decision = Decision::execute("switchover-stop", ClusterAction::Propose(command));
+        return Step::Execute(Decision { reasons, ..decision });
+    }
+    let mut wait = Wait::blocked(Decision {
+        reasons,
+        ..Decision::idle("switchover-preparing")
+    });
+
+    // While the primary reports that it is preparing, show what it waits for. No deadline applies here, because the
+    // primary limits its own preparation.
+    let preparation = report.and_then(|report| report.preparation.as_ref());
+    if let Some(preparation) = preparation.filter(|preparation| preparation.request == switchover.request) {
+        wait.decision.reasons.push(Reason::blocked(
+            "switchover-is-quick",
+            &preparation.obstacle,
+            "Wait. The primary continues to serve clients.",
+        ));
+        return Step::Wait(wait);
+    }
+    // Otherwise, the switchover fails if it is not ready by its deadline.
+    let limit = Duration::from_millis(view.state.settings.switchover_deadline_ms);
+    let failure = format!(
+        "not ready within {} s: {}; the primary is unchanged",
+        limit.as_secs(),
+        wait.error_message_or("the checkpoint on the primary did not finish")
+    );
+    let since = view.memory.switchover_since.unwrap_or(view.now);
+    Step::Wait(wait.until(since.plus(limit), failure))
+}
+
+/// Returns the node `requested`, or else the best standby, provided that it can be promoted.
+pub(super) fn select_target(
+    view: &CoordinatorView<'_>,
+    requested: Option<NodeId>,
+) -> Result<NodeId, TargetError> {
+    let age = |node| {
+        let (at, _) = view.reports.reports.get(&node)?;
+        Some(view.now.since(*at))
+    };
+    let to = match requested {
+        Some(to) => check_switchover_target(&view.state, &view.reports, age, to).map(|_| to),
+        None => choose_target(&view.state, &view.reports, age),
+    }?;
+    check_clients_can_follow(&view.state, &view.reports, to)?;
+    check_logical_slots(&view.state, &view.reports, to).map(|()| to)
+}
+
+/// The inputs of the switchover checks, which every node has.
+struct CheckInputs<'a> {
+    state: &'a ClusterState,
+    reports: &'a ClusterView,
+    now: MonoTime,
+}
+
+impl CheckInputs<'_> {
+    fn fresh(&self, node: NodeId) -> Option<&NodeReport> {
+        self.reports
+            .fresh(node, self.now, REPORT_MAX_AGE)
+            .map(|report| &**report)
+    }
+
+    fn name(&self, node: NodeId) -> String {
+        self.state.name_of(node)
+    }
+
+    fn server(&self, node: NodeId) -> Option<&Server> {
+        Some(&self.fresh(node)?.pg.as_ref()?.server)
+    }
+
+    /// Returns the replica (a node with its data directory) as which `to` streams in this epoch, and its lag in bytes.
+    /// The evidence is the primary's list of connections, or else the target's WAL receiver.
+    fn stream_of(&self, holder: NodeId, to: NodeId) -> Option<(Replica, u64)> {
+        let replica = |name: &str| self.state.parse_application_name(to, name);
+        if let Some(Server::Primary(primary)) = self.server(holder) {
+            let mut streaming = primary.standbys.iter().filter(|standby| standby.streaming);
+            return streaming.find_map(|standby| {
+                let lag = primary.position.lsn.bytes_since(standby.flush);
+                Some((replica(&standby.application_name)?, lag))
+            });
+        }
+        let Server::Standby(standby) = self.server(to)? else {
+            return None;
+        };
+        let receiver = standby.receiver.as_ref().filter(|receiver| receiver.streaming)?;
+        let lag = receiver.latest_end.bytes_since(standby.position.lsn);
+        Some((replica(&standby.upstream.as_ref()?.application_name)?, lag))
+    }
+
+    fn standbys_are_cut_off(&self) -> bool {
+        let age = |node| Some(self.now.since(self.reports.reports.get(&node)?.0));
+        standbys_are_cut_off(self.state, self.reports, age)
+    }
+}
+
+/// Evaluates the checks that must pass before clients are paused, and again before the old primary is stopped.
+#[must_use]
+pub fn switchover_checks(
+    state: &ClusterState,
+    reports: &ClusterView,
+    now: MonoTime,
+    holder: NodeId,
+    to: NodeId,
+) -> Vec<Reason> {
+    let view = &CheckInputs { state, reports, now };
+    if to == holder {
+        // In an in-place restart the target is the primary itself, which has all its WAL.
+        return vec![voters_can_release(view, to)];
+    }
+    let target_name = view.name(to);
+    let condition = PrimaryCondition::of(view.fresh(holder));
+    if condition == PrimaryCondition::Absent {
+        return vec![Reason::blocked(
+            "primary-serves",
+            format!(
+                "node \"{}\" has not recently reported as primary",
+                view.name(holder)
+            ),
+            "Wait for the node to report, or for a failover.",
+        )];
+    }
+    let stream = view.stream_of(holder, to);
+    let streaming_check = match stream.map(|(_, lag_bytes)| lag_bytes) {
+        None if view.standbys_are_cut_off() => Reason::passed(
+            "target-streams",
+            "no standby can stream, because the primary refuses connections",
+        ),
+        None => Reason::blocked(
+            "target-streams",
+            format!("node \"{target_name}\" is not streaming from the primary"),
+            format!("Start node \"{target_name}\" and check \"pgctl explain\"."),
+        ),
+        Some(bytes) if bytes > MAX_TARGET_LAG => Reason::blocked(
+            "target-streams",
+            format!(
+                "node \"{target_name}\" is {} behind (limit: {})",
+                Size(bytes),
+                Size(MAX_TARGET_LAG)
+            ),
+            "Wait for the standby to catch up, or choose another node.",
+        ),
+        Some(bytes) => Reason::passed(
+            "target-streams",
+            format!("node \"{target_name}\" is {} behind", Size(bytes)),
+        ),
+    };
+    // In synchronous mode, the synchronous set must not be changing, and must list the target's replica. As an
+    // exception, the target need not be listed if `sync_site` has left only unpromotable nodes in the set.
+    let in_sync = view.state.settings.sync_mode == SyncMode::Async
+        || (!view.state.has_multiple_sync_rules()
+            && view
+                .state
+                .sync_rule()
+                .zip(stream)
+                .is_some_and(|(rule, (replica, _))| {
+                    rule.lists(replica) || view.state.replaces_synchronous_target(to)
+                }));
+    let sync_check = if in_sync {
+        Reason::passed(
+            "target-in-sync",
+            format!("node \"{target_name}\" is in the synchronous set"),
+        )
+    } else if condition.is_failing() {
+        // A failing primary may be unable to change the set. The promotion gate still requires every commit.
+        Reason::passed("target-in-sync", "not required, because the primary is failing")
+    } else {
+        Reason::blocked(
+            "target-in-sync",
+            format!("node \"{target_name}\" is not in the synchronous set, or the set is changing"),
+            "A streaming standby joins the set automatically unless it is in maintenance.",
+        )
+    };
+    let reporting_check = if view.fresh(to).is_some() {
+        Reason::passed("target-reports", format!("node \"{target_name}\" is reporting"))
+    } else {
+        Reason::blocked(
+            "target-reports",
+            format!("node \"{target_name}\" has not reported recently"),
+            format!("Start the agent on node \"{target_name}\"."),
+        )
+    };
+    vec![
+        reporting_check,
+        streaming_check,
+        sync_check,
+        voters_can_release(view, to),
+    ]
+}
+
+/// Checks that the target and a majority of the voters could agree to a new primary immediately. A restarted agent has
+/// forgotten which lease it supported, so it refuses until that lease must have expired (its `quarantine`). The cluster
+/// would have no primary for that long.
+fn voters_can_release(view: &CheckInputs<'_>, to: NodeId) -> Reason {
+    const ID: &str = "voters-may-release";
+    let can_release = |node: &NodeId| {
+        view.fresh(*node)
+            .is_some_and(|report| report.voter.quarantine.is_zero())
+    };
+    let ready_voters: BTreeSet<NodeId> = view.state.voters.all().into_iter().filter(can_release).collect();
+    if can_release(&to) && view.state.voters.is_majority(&ready_voters) {
+        return Reason::passed(
+            ID,
+            "the target and a majority of the voters can release the lease immediately",
+        );
+    }
+    let unready_nodes: Vec<String> = view
+        .state
+        .voters
+        .all()
+        .into_iter()
+        .chain([to])
+        .collect::<BTreeSet<NodeId>>()
+        .into_iter()
+        .filter(|node| !can_release(node))
+        .map(|node| view.name(node))
+        .collect();
+    Reason::blocked(
+        ID,
+        format!(
+            "agents that just restarted or are not reporting cannot release the lease yet: {}",
+            unready_nodes.join(", ")
+        ),
+        "Wait for their promises to expire. \"pgctl config check\" shows the promise duration.",
+    )
+}

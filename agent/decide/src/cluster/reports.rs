@@ -1,0 +1,148 @@
+//! Updates what the coordinator (the Raft leader's decision logic) remembers from the nodes' status reports:
+//!
+//! * Where the primary's WAL ends, which limits the data loss of a failover. The primary's node is the *lease holder*:
+//!   it keeps renewing a time-limited permission to accept writes with the voters.
+//! * When the last network outage ended, that is, when a majority of the voters became reachable again.
+
+use super::CoordinatorMemory;
+use agent_core::cluster::ClusterState;
+use agent_core::ids::NodeId;
+use agent_core::time::MonoTime;
+use agent_core::view::{ClusterView, PgObservation, Server};
+use pg_formats::Position;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// The reported end of WAL is trusted only if the last renewal came at most this long after the report. The lease
+/// holder reports several times in that period.
+const MAX_UNREPORTED_TIME: Duration = Duration::from_millis(1_000);
+/// A voter that reported or answered within this time is in contact.
+const IN_CONTACT: Duration = Duration::from_millis(500);
+/// A longer loss of contact is an outage. The election of a Raft leader takes less.
+const OUTAGE: Duration = Duration::from_millis(1_250);
+
+/// The known end of the lease holder's WAL, and the age of that information.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PrimaryWalEstimate {
+    /// The highest end that the lease holder or a streaming standby has reported. This is a lower bound.
+    pub end: Option<Position>,
+    /// When the lease holder itself last reported its end. A standby knows only what it has received.
+    pub reported_at: Option<MonoTime>,
+    /// When the lease holder last renewed its lease, according to the voters' reports.
+    pub renewed_at: Option<MonoTime>,
+}
+
+/// A node's [`PrimaryWalEstimate`] as it accompanies a pledge: with ages, because nodes share no clock.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PrimaryWalReport {
+    end: Option<Position>,
+    reported_ms_ago: Option<u64>,
+    renewed_ms_ago: Option<u64>,
+}
+
+impl PrimaryWalEstimate {
+    /// Returns this estimate for another node.
+    #[must_use]
+    pub fn report(&self, now: MonoTime) -> PrimaryWalReport {
+        let age = |at: MonoTime| now.0.saturating_sub(at.0);
+        PrimaryWalReport {
+            end: self.end,
+            reported_ms_ago: self.reported_at.map(age),
+            renewed_ms_ago: self.renewed_at.map(age),
+        }
+    }
+
+    /// Adds what another node knows about the same epoch. A new Raft leader may have missed the last reports.
+    pub fn merge(&mut self, other: PrimaryWalReport, now: MonoTime) {
+        let time = |age: u64| MonoTime(now.0.saturating_sub(age));
+        self.end = self.end.max(other.end);
+        self.reported_at = self.reported_at.max(other.reported_ms_ago.map(time));
+        self.renewed_at = self.renewed_at.max(other.renewed_ms_ago.map(time));
+    }
+
+    /// Returns the end of the lease holder's WAL; `None` if it may have written much more since its last report.
+    #[must_use]
+    pub fn known_end(&self) -> Option<Position> {
+        let reported_at = self.reported_at?;
+        let unreported_time = self
+            .renewed_at
+            .map_or(Duration::ZERO, |last_renewal| last_renewal.since(reported_at));
+        self.end.filter(|_| unreported_time <= MAX_UNREPORTED_TIME)
+    }
+}
+
+impl CoordinatorMemory {
+    /// Updates `contact`, the time of the last contact with a majority of the voters. If that contact ends an outage,
+    /// also sets `reconnected`. Call it before each decision.
+    pub fn track_contact(&mut self, me: NodeId, state: &ClusterState, reports: &ClusterView, now: MonoTime) {
+        let reported = reports.reports.iter().map(|(node, (at, _))| (*node, *at));
+        // `bound` holds each voter's latest reply to the coordinator's poll about the lease.
+        let answered = self.bound.iter().map(|(node, (at, _))| (*node, *at));
+        let recently_heard = reported
+            .chain(answered)
+            .filter(|(_, at)| now.since(*at) <= IN_CONTACT);
+        // If this node and the recently heard ones are a majority, `replace` records the contact and returns the time
+        // of the previous one. A long gap between the two was an outage.
+        if state
+            .voters
+            .is_majority(&recently_heard.map(|(node, _)| node).chain([me]).collect())
+            && self
+                .contact
+                .replace(now)
+                .is_some_and(|previous_contact| now.since(previous_contact) > OUTAGE)
+        {
+            self.reconnected = Some(now);
+        }
+    }
+
+    /// Records that this node has become the coordinator after `previous`, which may be itself. If `previous` was the
+    /// primary on another node, its failure explains the change. Any other change is treated as the end of a network
+    /// outage.
+    pub fn on_leader_change(&mut self, previous: NodeId, state: &ClusterState, me: NodeId, now: MonoTime) {
+        // There is a primary, and it is not the case that it was the previous leader on another node.
+        if state
+            .holder
+            .is_some_and(|holder| holder != previous || holder == me)
+        {
+            self.reconnected = Some(now);
+        }
+    }
+
+    /// Updates the memory from the latest reports.
+    pub fn record_reports(&mut self, state: &ClusterState, reports: &ClusterView) {
+        self.catch_up.record_reports(state, reports);
+        for (report_time, report) in reports.reports.values() {
+            let position = report.pg.as_ref().and_then(PgObservation::position);
+            // Ignore the lease holder's position if its data directory was replaced by an older copy.
+            let data_identity = report.pg.as_ref().and_then(|pg| pg.data);
+            let is_holder_data = state.holder == Some(report.node) && state.was_granted_with(data_identity);
+            if is_holder_data && position.is_some() {
+                // Before its promotion, the lease holder is a standby with a position from an earlier epoch.
+                self.primary_wal.end = self.primary_wal.end.max(position);
+                self.primary_wal.reported_at = self.primary_wal.reported_at.max(Some(*report_time));
+            } else if let Some(Server::Standby(standby)) = report.pg.as_ref().map(|pg| &pg.server)
+                && let Some(receiver) = &standby.receiver
+                && let Some(position) = position.filter(|position| position.timeline == state.timeline)
+            {
+                // A standby on the current timeline knows the end of WAL that its upstream announced last.
+                let lsn = position.lsn.max(receiver.latest_end);
+                self.primary_wal.end = self.primary_wal.end.max(Some(Position { lsn, ..position }));
+            }
+            // `silent_for` is how long ago this voter last received a lease renewal from the current primary.
+            if report.voter.epoch == state.epoch
+                && let Some(since_renewal) = report.voter.silent_for
+            {
+                let ms_since_renewal = u64::try_from(since_renewal.as_millis()).unwrap_or(u64::MAX);
+                let renewed = MonoTime(report_time.0.saturating_sub(ms_since_renewal));
+                self.primary_wal.renewed_at = self.primary_wal.renewed_at.max(Some(renewed));
+            }
+            // Track since when each agent has supported a higher feature level (protocol version) than the cluster
+            // uses.
+            if report.level > state.level {
+                self.higher_level_since.entry(report.node).or_insert(*report_time);
+            } else {
+                self.higher_level_since.remove(&report.node);
+            }
+        }
+    }
+}

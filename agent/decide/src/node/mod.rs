@@ -1,0 +1,589 @@
+//! Decides the next action for this node's PostgreSQL server.
+//!
+//! There is one way to become primary: a server starts as a standby, and is promoted under a grant
+//! ([`primary`]). A server that is found writable without a grant is killed. Every other server follows the lease
+//! holder ([`standby`]), or waits. Before anything else, the lease holder must justify keeping its lease ([`tenure`]).
+//!
+//! Terms (see `docs/safety.md`):
+//!
+//! * A *grant* is the log entry that starts an *epoch* and names its *lease holder*, the only node that may be primary.
+//! * A *pledge* is this node's durable commitment never to support an earlier epoch again.
+//! * A *fence receipt* confirms to the other nodes that this node's server has stopped.
+//! * The *guard* is a separate process that kills the server when the lease expires.
+
+mod bootstrap;
+mod busy;
+mod config_alerts;
+mod copy_source;
+mod fenced;
+mod former_primary;
+mod not_streaming;
+mod paused;
+mod primary;
+mod reinit;
+mod removed;
+mod replay;
+mod restarts;
+mod restoring;
+mod retry;
+mod site;
+mod slots;
+mod stall;
+mod standby;
+mod standby_liveness;
+mod stopping;
+mod successor;
+mod sync;
+mod tenure;
+mod unhealthy;
+mod upgrading;
+
+pub use busy::{decide_while_busy, fence_if_unhealthy};
+pub use config_alerts::Effect;
+pub use copy_source::{CopySource, FIND_BACKUP_RULE};
+pub use reinit::REINIT_REQUESTED;
+pub use replay::{ReplayUrgency, replay_urgency};
+pub use stall::StallDetector;
+pub use standby_liveness::StandbyLiveness;
+
+mod grants;
+
+use super::Decision;
+use agent_core::cluster::{
+    ClusterState, Command, RestoreTarget, ServerSettings, SitePhase, SyncMode, SyncRule,
+};
+use agent_core::ids::{Epoch, NodeId, RequestId};
+use agent_core::reason::Reason;
+use agent_core::restorable_backup::RestorableBackup;
+use agent_core::shared::Shared;
+use agent_core::time::MonoTime;
+use agent_core::timeline_mark::TimelineMark;
+use agent_core::view::{NodeReport, PgObservation, Server, Upstream, WatchdogReport};
+use grants::{foreign_timeline, has_seen_all_grants, ungranted_write};
+use pg_formats::{Lsn, SystemId, TimelineId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// All inputs of a node's decision.
+#[derive(Debug, Clone, PartialEq)]
+pub struct NodeView<'a> {
+    pub me: NodeId,
+    pub state: std::borrow::Cow<'a, ClusterState>,
+    pub now: MonoTime,
+    /// The epoch that this node has pledged to.
+    pub pledge: Epoch,
+    /// The state of this node's lease, the time-limited permission to be primary.
+    pub lease: LeaseView,
+    /// The latest observation of this node's server and data directory.
+    pub pg: PgObservation,
+    /// The content of the server's include file; `None` until this agent has written it.
+    pub conf: Option<Conf>,
+    /// The lease holder's latest report, unless it is stale.
+    pub holder: Option<Shared<NodeReport>>,
+    /// The other nodes' latest reports, excluding stale ones.
+    pub peers: Vec<Shared<NodeReport>>,
+    pub memory: NodeMemory,
+    /// The watchdog, if one is configured.
+    pub watchdog: Option<WatchdogReport>,
+    /// The latest complete backup in the repositories: `None` until they were searched, and `Some(None)` if there is
+    /// none.
+    pub backup: Option<Option<RestorableBackup>>,
+}
+
+/// The state of the lease thread.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LeaseView {
+    /// The epoch for which this node renews, or last renewed.
+    pub epoch: Epoch,
+    /// Whether this node holds a valid lease for that epoch.
+    pub valid: bool,
+    /// The latest epoch whose server this agent has stopped. The node never holds that epoch again.
+    pub fenced: Epoch,
+    /// The reason why this node has no guard, and therefore no lease; `None` if it has one or needs none.
+    pub unguarded: Option<String>,
+    /// The lease has expired and the server is frozen, but the lease can resume.
+    pub suspended: bool,
+    /// The server was frozen until a moment ago, so its health probes are still overdue.
+    pub just_resumed: bool,
+    /// The guard still enforces a deadline of this epoch that an earlier agent gave it.
+    pub inherited: bool,
+}
+
+/// The state that the agent keeps between decisions. Losing the parts that are not stored on disk causes only delays,
+/// and is never unsafe.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct NodeMemory {
+    /// The epoch in which this agent has started to accept writes.
+    pub client_gate_epoch: Option<Epoch>,
+    /// The data is known to be in the timeline history of this epoch's lease holder. Stored on disk.
+    pub lineage: Option<Epoch>,
+    /// A rewind was started and has not succeeded, so the server must not be started. Stored on disk.
+    pub rewind_incomplete: bool,
+    /// The data was rewound or restored and has not been consistent since, so it needs WAL from an upstream. Stored on
+    /// disk.
+    pub needs_wal: bool,
+    /// The data was found to have diverged from this epoch's lease holder.
+    pub diverged: Option<Epoch>,
+    /// Rewinding to this epoch's lease holder failed repeatedly for a permanent cause, so the node must be
+    /// reinitialized.
+    pub rewind_failed: Option<Epoch>,
+    /// During a change of the synchronous rule: the new rule, and the LSN of the WAL marker written after every WAL
+    /// sender was notified of it.
+    pub sync_mark: Option<(SyncRule, Lsn)>,
+    /// When each missing member of the synchronous set last confirmed WAL.
+    pub absent_since: BTreeMap<NodeId, MonoTime>,
+    /// Tracks which standbys are still confirming WAL.
+    pub standby_liveness: StandbyLiveness,
+    /// Since when this standby has not been streaming although it has an upstream.
+    pub not_streaming_since: Option<MonoTime>,
+    /// Since when copies of logical slots have been ready for a restart of this standby.
+    pub slots_ready_since: Option<MonoTime>,
+    /// Detects that a server which is not serving makes no progress.
+    pub stall: StallDetector,
+    /// The postmaster whose shutdown the agent has turned into a fast one.
+    pub hastened_postmaster: Option<i32>,
+    /// The switchover whose preparatory checkpoint has completed.
+    pub checkpoint_for: Option<RequestId>,
+    /// Since when a newly started agent has been waiting for a lease for the primary that it found running.
+    pub adopting_since: Option<MonoTime>,
+    /// When the last attempt of a long job, such as a copy or rewind, failed. The next one is delayed.
+    pub job_failed_at: Option<MonoTime>,
+    /// The number of consecutive failures of long jobs.
+    pub jobs_failed: u32,
+    /// The sources from which a copy has failed in this epoch.
+    pub failed_copy_sources: BTreeSet<CopySource>,
+    /// The agent's incarnation: a counter of its starts.
+    pub incarnation: u64,
+    /// The rolling restart for which this node's server was last started.
+    pub restarted_for: Option<RequestId>,
+    /// The switchover for which the primary was restarted within its epoch.
+    pub restarted_in_place: Option<RequestId>,
+    /// Whether a server that is running at bootstrap is adopted without a restart.
+    pub adopts_running_server: bool,
+    /// Whether an operator has requested a reinitialization.
+    pub reinit_requested: bool,
+    /// Set if the data directory is, or is being replaced by, that of an in-place restore. Stored on disk.
+    pub restored: Option<RestoredData>,
+    /// The agent stopped the server and has not started it since.
+    pub stopped_by_agent: bool,
+    /// Another agent has reported that this node was removed from the cluster.
+    pub removed: bool,
+    /// The last error of each side task that is failing, such as applying passwords.
+    pub failing_effects: BTreeMap<Effect, String>,
+}
+
+/// The progress of an in-place restore on this node's data directory. The agent stores it on disk.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoredData {
+    /// The ID of the restore.
+    pub id: RequestId,
+    /// The number of the recovery target that the data was restored to (`InPlaceRestore::round`).
+    pub round: u32,
+    /// Whether the backup has been restored completely. Until then the data directory is empty, or still the old one.
+    pub ready: bool,
+    /// The backup that was restored.
+    pub backup: String,
+}
+
+/// The settings in the agent's include file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Conf {
+    pub upstream: Option<Upstream>,
+    pub slot: Option<String>,
+    pub synchronous_standby_names: String,
+    /// The physical slots of the synchronous standbys, so that logical replication consumers receive no change that a
+    /// failover would lose.
+    pub synchronous_slots: Vec<String>,
+    pub slot_budget_bytes: u64,
+    /// Whether to reject new clients and terminate existing sessions.
+    pub refuse_clients: bool,
+    /// Whether this is a standby cluster, which promotes no node without an operator's request.
+    pub standby_cluster: bool,
+    /// `recovery_min_apply_delay`.
+    pub apply_delay_ms: u64,
+    /// The cluster-wide PostgreSQL settings.
+    pub settings: ServerSettings,
+}
+
+impl Conf {
+    /// Returns the configuration of `node` with no upstream and an unsatisfiable synchronous rule, so that the server
+    /// acknowledges no commit even if someone promotes it manually.
+    #[must_use]
+    pub fn without_upstream(state: &ClusterState, node: NodeId) -> Conf {
+        Conf {
+            upstream: None,
+            slot: None,
+            synchronous_standby_names: SyncRule::unsatisfiable(),
+            synchronous_slots: Vec::new(),
+            slot_budget_bytes: state.settings.slot_budget_bytes,
+            refuse_clients: state.clients.refused.is_some(),
+            // `following` is set in a standby cluster, which replicates from a cluster at another site.
+            standby_cluster: state
+                .following
+                .as_ref()
+                .is_some_and(|site| site.phase == SitePhase::Following),
+            // A node that is being promoted must not delay its replay.
+            apply_delay_ms: match state.holder {
+                Some(holder) if holder == node => 0,
+                // Zero would keep the operator's own delay.
+                _ if state.recovers_from(node) => 1,
+                _ => state.delay_ms(node),
+            },
+            settings: state.settings.postgres.clone(),
+        }
+    }
+}
+
+/// An action on this node's PostgreSQL server.
+#[derive(Debug, Clone, PartialEq)]
+pub enum NodeAction {
+    /// Runs `initdb`.
+    CreateDatabase,
+    /// Takes a base backup of the primary or one of its standbys, into an empty data directory.
+    Copy { from: Upstream, epoch: Epoch },
+    /// Restores a backup from a repository into an empty data directory. The backup is in the timeline history of the
+    /// epoch's lease holder.
+    Restore { backup: String, epoch: Epoch },
+    /// Runs `pg_rewind` against the primary.
+    Rewind { from: Upstream, epoch: Epoch },
+    /// If `source` responds, stops the server and renames the data directory, so that a new copy can be made. Nothing
+    /// is deleted.
+    SetDataAside { why: String, source: Upstream },
+    /// Starts the server, as a standby.
+    Start { conf: Conf },
+    /// Changes the running server's configuration. `lineage` records that the data is now known to be in that epoch's
+    /// timeline history.
+    Configure { conf: Conf, lineage: Option<Epoch> },
+    /// Records that the data has diverged from the epoch's lease holder. If `source` responds, stops the server so that
+    /// it can be rewound.
+    StopDiverged { epoch: Epoch, source: Upstream },
+    /// Promotes the server to the timeline reserved for the epoch, and applies its configuration meanwhile.
+    Promote { grant: Grant, conf: Conf },
+    /// Commits the epoch's first write, waits until the synchronous set has it, and records that in the replicated
+    /// state.
+    OpenClientGate { epoch: Epoch },
+    /// Kills every server process and issues the fence receipt.
+    Fence { epoch: Epoch, why: String },
+    /// Stops a server that must not run on this node, and kills any process that remains.
+    Stop,
+    /// Stops a standby for a requested restart. It is then started like any server that is down.
+    Restart,
+    /// Shuts the server down cleanly and issues the fence receipt.
+    Shutdown { epoch: Epoch },
+    /// Shuts the primary down and starts it again under the same lease, for `switchover`. With `conf`, it serves no
+    /// client. Unless the shutdown is clean and the start succeeds, the epoch ends.
+    RestartInPlace {
+        epoch: Epoch,
+        switchover: RequestId,
+        conf: Conf,
+    },
+    /// Turns the shutdown in progress into a fast one, without waiting for it.
+    HastenShutdown,
+    /// Kills a server whose shutdown has stalled.
+    AbortShutdown,
+    /// Runs a checkpoint before a switchover, which shortens the shutdown.
+    Checkpoint { request: RequestId },
+    /// Writes a WAL marker after every WAL sender has been notified of the rule. `from_zero` is set if commits
+    /// previously waited for no standby, which requires a checkpoint first.
+    MarkSync { rule: SyncRule, from_zero: bool },
+    /// Proposes a command to Raft.
+    Propose(Command),
+    /// Stops the server, sets the data directory aside unless that is already done, and restores a backup to be
+    /// recovered to `target`. With `resumes`, the current restored data continues recovery instead.
+    RestoreInPlace {
+        id: RequestId,
+        round: u32,
+        target: RestoreTarget,
+        resumes: bool,
+    },
+    /// Replaces the restored data with the data directory that was set aside.
+    PutBack { id: RequestId },
+    /// Removes the restore marker, so that the data directory is started like any other from now on.
+    KeepRestored { id: RequestId },
+    /// Marks the data directory as diverged, so that its position does not count until it is rewound.
+    MarkDiverged { why: String },
+}
+
+impl NodeAction {
+    /// Returns whether this action stops a standby on the agent's own initiative.
+    #[must_use]
+    pub fn stops_standby(&self) -> bool {
+        matches!(
+            self,
+            NodeAction::Stop | NodeAction::StopDiverged { .. } | NodeAction::SetDataAside { .. }
+        )
+    }
+}
+
+/// The permission to promote this node's server, derived from the grant in the Raft log. It is constructed only after
+/// the epoch's lease was found valid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Grant {
+    epoch: Epoch,
+    timeline: TimelineId,
+    mark: Option<TimelineMark>,
+}
+
+impl Grant {
+    /// Returns the epoch in which the server becomes writable.
+    #[must_use]
+    pub fn epoch(&self) -> Epoch {
+        self.epoch
+    }
+
+    /// Returns the timeline reserved for that epoch.
+    #[must_use]
+    pub fn timeline(&self) -> TimelineId {
+        self.timeline
+    }
+
+    /// Returns the mark that the timeline's history file must get.
+    #[must_use]
+    pub fn mark(&self) -> Option<TimelineMark> {
+        self.mark
+    }
+}
+
+/// Returns the next actions for this node's server.
+#[must_use]
+pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
+    if let Some(decision) = removed::decide(view) {
+        return decision;
+    }
+    let tenure = tenure::assess(view, None);
+    let release = tenure.as_ref().and_then(|tenure| tenure.decision(view));
+    let mut decision = decide_with_divergence(view, release);
+    decision.reasons.extend(tenure.map(|tenure| tenure.reason()));
+    decision.reasons.extend(unhealthy::reasons(view));
+    decision.reasons.extend(config_alerts::reasons(view));
+    decision
+}
+
+/// Returns `release`, the decision that ends this node's epoch, or else the decision for its role. Also marks a data
+/// directory that was written to without a grant.
+fn decide_with_divergence(
+    view: &NodeView<'_>,
+    release: Option<Decision<NodeAction>>,
+) -> Decision<NodeAction> {
+    // If the server was writable without a grant, its data has diverged. `divergence` then describes the evidence.
+    let divergence = ungranted_write(view);
+    let is_down = view.pg.server == Server::Down && release.is_none();
+    let is_standby = matches!(view.pg.server, Server::Standby(_)) && release.is_none();
+    match divergence {
+        // The timeline's number suggests that the data is compatible, so no other decision may come first.
+        Some(why) if (is_down || is_standby) && foreign_timeline(view).is_some() => {
+            Decision::execute("written-without-a-grant", NodeAction::MarkDiverged { why })
+        }
+        // A grant that this agent has not seen yet may explain why the server was writable. Do not start the server
+        // meanwhile, because a start as a standby would erase the evidence.
+        Some(why) if is_down && !has_seen_all_grants(view) => {
+            let reason = Reason::blocked(
+                "newest-epoch-known",
+                format!(
+                    "{why} known to this agent (pledged epoch: {}, latest known epoch: {})",
+                    view.pledge, view.state.epoch
+                ),
+                "Start the other agents, so that this agent receives the current cluster state or the \
+                 pledged epoch is granted.",
+            );
+            let decision = Decision::wait("wait-for-the-newest-epoch", reason);
+            // Catch up by writing a marker to the log: once this agent has applied `RecordAgentStart`, it has seen all
+            // earlier grants. That command needs feature level (protocol version) 2 on all agents.
+            match view.state.level {
+                0 | 1 => decision,
+                _ => decision.then(NodeAction::Propose(Command::RecordAgentStart {
+                    node: view.me,
+                    start: view.memory.incarnation,
+                })),
+            }
+        }
+        Some(why) if is_down => {
+            Decision::execute("written-without-a-grant", NodeAction::MarkDiverged { why })
+        }
+        // Stop the server first, then mark the data directory.
+        Some(why) if has_seen_all_grants(view) => release
+            .unwrap_or_else(|| decide_by_role(view))
+            .then(NodeAction::MarkDiverged { why }),
+        // Do not mark the data yet, because a grant may still be missing from this agent's state.
+        Some(_) | None => release.unwrap_or_else(|| decide_by_role(view)),
+    }
+}
+
+/// Dispatches to the first module that applies: special states such as a manual fence or a restore come first, and then
+/// the node's role as bootstrap participant, primary or standby.
+fn decide_by_role(view: &NodeView<'_>) -> Decision<NodeAction> {
+    match &view.pg.server {
+        Server::Unusable { .. } if view.can_reinitialize() && view.state.restores.running.is_none() => {}
+        Server::Unusable { why } => {
+            return Decision::wait(
+                "data-directory-unusable",
+                Reason::blocked(
+                    "data-directory-usable",
+                    why.clone(),
+                    "Fix the reported problem with the data directory.",
+                ),
+            );
+        }
+        Server::Busy { job } => {
+            return Decision::wait(
+                "job-at-work",
+                Reason::blocked(
+                    "server-free",
+                    format!("an operation is in progress: {job}"),
+                    "Wait for the operation to finish.",
+                ),
+            );
+        }
+        Server::NoData | Server::Down | Server::Starting { .. } | Server::Standby(_) => {}
+        Server::Primary(_) | Server::Unresponsive { .. } => {}
+    }
+    if let Some(decision) = stopping::decide(view) {
+        return restarts::prepare_switchover(view, decision);
+    }
+    if let Some(decision) = fenced::decide(view) {
+        return decision;
+    }
+    if let Some((ours, found)) = view.state.system_id.zip(view.foreign_system_id()) {
+        return foreign_data(ours, found);
+    }
+    if let Some(decision) = restoring::decide(view) {
+        return decision;
+    }
+    // `site` decides in a standby cluster. `paused::restrict` limits a decision during a cluster-wide pause. In a
+    // standby cluster, that applies only while the cluster is following its source.
+    if let Some(decision) = site::decide(view) {
+        let phase = view.state.following.as_ref().map(|it| it.phase);
+        return match phase {
+            Some(SitePhase::Following) => paused::restrict(view, decision),
+            _ => decision,
+        };
+    }
+    if let Some(decision) = upgrading::decide(view) {
+        return decision;
+    }
+    let decision = match view.state.holder {
+        None => bootstrap::decide(view),
+        Some(holder) if holder == view.me => restarts::prepare_switchover(view, primary::decide(view)),
+        Some(holder) => standby::decide(view, holder),
+    };
+    former_primary::postpone_start(view, paused::restrict(view, decision))
+}
+
+/// Refuses to use a data directory that belongs to another database cluster.
+fn foreign_data(cluster_system_id: SystemId, found: SystemId) -> Decision<NodeAction> {
+    let reason = Reason::blocked(
+        "data-is-of-this-cluster",
+        format!("the data directory has system identifier {found}, but the cluster has {cluster_system_id}"),
+        "Nothing was changed. Set \"data_dir\" to an empty directory, or move the existing data away.",
+    );
+    Decision::wait("foreign-data", reason)
+}
+
+impl NodeView<'_> {
+    /// Returns whether this node holds a valid lease for the current epoch.
+    fn has_lease(&self) -> bool {
+        self.lease.valid && self.lease.epoch == self.state.epoch
+    }
+
+    /// Returns the data directory's system identifier if it is not the cluster's.
+    fn foreign_system_id(&self) -> Option<SystemId> {
+        let ours = self.state.system_id?;
+        self.pg.system_id().filter(|found| *found != ours)
+    }
+
+    fn without_upstream(&self) -> Conf {
+        Conf::without_upstream(&self.state, self.me)
+    }
+
+    /// Returns the configuration for a standby of `holder`.
+    fn standby_conf(&self, holder: NodeId) -> Option<Conf> {
+        Some(Conf {
+            upstream: Some(self.upstream(self.replication_source(holder))?),
+            slot: Some(self.state.slot_name(self.me)),
+            ..self.without_upstream()
+        })
+    }
+
+    /// Returns the node to stream from: the standby named by `replicatefrom` while that standby is streaming, and
+    /// otherwise `holder`.
+    fn replication_source(&self, holder: NodeId) -> NodeId {
+        let source = self
+            .state
+            .streams_from(self.me)
+            .filter(|_| !self.must_confirm_commits());
+        let source = source.and_then(|source| self.peers.iter().find(|report| report.node == source));
+        source
+            .filter(|report| copy_source::streaming_position(self, report).is_some())
+            .map_or(holder, |report| report.node)
+    }
+
+    /// Returns whether strict mode blocks commits unless cascading standbys, such as this one, connect to the primary.
+    fn must_confirm_commits(&self) -> bool {
+        let state = &self.state;
+        let is_strict = state.settings.sync_mode == SyncMode::Strict && state.may_be_synchronous(self.me);
+        state
+            .sync_rule()
+            .filter(|_| is_strict && !state.is_standby_cluster())
+            .is_some_and(|rule| {
+                // Count the synchronous standbys that stream directly from the primary.
+                let direct_standbys = self.peers.iter().filter(|peer| {
+                    rule.members.contains(&peer.node)
+                        && state
+                            .streams_from(peer.node)
+                            .is_none_or(|source| source == rule.primary)
+                        && copy_source::streaming_position(self, peer).is_some()
+                });
+                direct_standbys.count() < state.required_standbys() as usize
+            })
+    }
+
+    /// Returns the parameters for connecting to the server of a node, which is the lease holder or a standby to cascade
+    /// from. They include this node's `application_name` in the current epoch.
+    fn upstream(&self, holder: NodeId) -> Option<Upstream> {
+        let (host, port) = self.state.replication_address(holder)?;
+        let mut reports = self.peers.iter().chain(&self.holder);
+        let reported_certified = reports.find_map(|report| {
+            let pg = report.pg.as_ref().filter(|_| report.node == holder)?;
+            pg.certified
+        });
+        // `certified` means that the upstream has a certificate from the cluster's CA, so the connection verifies it.
+        // Without a report from the upstream, keep the current setting.
+        let current_setting = || {
+            let current = self.conf.as_ref().and_then(|conf| conf.upstream.as_ref());
+            current.is_some_and(|current| {
+                current.certified && (current.host.as_str(), current.port) == (host, port)
+            })
+        };
+        Some(Upstream {
+            certified: reported_certified.unwrap_or_else(current_setting),
+            host: host.to_owned(),
+            port,
+            // The upstream is a member of this cluster, not a server of a source cluster.
+            outside: false,
+            application_name: self
+                .state
+                .application_name(self.me, self.state.epoch, self.pg.data),
+        })
+    }
+
+    /// Returns how long this standby has not been streaming although it has an upstream.
+    fn without_stream_for(&self) -> Duration {
+        let since = self.memory.not_streaming_since;
+        since.map_or(Duration::ZERO, |since| self.now.since(since))
+    }
+}
+
+/// Returns the physical slots that the server of `me` should have: one for each other data node, so that every node's
+/// WAL is retained whichever becomes primary. On a standby, each slot is advanced to its owner's position.
+#[must_use]
+pub fn wanted_slots(
+    me: NodeId,
+    state: &ClusterState,
+    positions: &BTreeMap<NodeId, Lsn>,
+) -> BTreeMap<String, Option<Lsn>> {
+    let other_data_nodes = state.data_members().filter(|(id, _)| *id != me);
+    other_data_nodes
+        .map(|(id, _)| (state.slot_name(id), positions.get(&id).copied()))
+        .collect()
+}

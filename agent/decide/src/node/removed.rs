@@ -1,0 +1,25 @@
+//! A node that was removed from the cluster: its server stays down, and its data directory is left as it is.
+
+use super::{Decision, NodeAction, NodeView};
+use agent_core::reason::Reason;
+use agent_core::view::Server;
+
+/// Returns the decision for a removed node; `None` while the node is a member.
+pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
+    if !view.memory.removed && !view.state.was_removed(view.me) {
+        return None;
+    }
+    let reason = Reason::blocked(
+        "node-is-a-member",
+        "this node was removed from the cluster",
+        "Stop its agent. To add the node again, empty its \"state_dir\" and run \"pgctl member add\".",
+    );
+    Some(match &view.pg.server {
+        Server::NoData | Server::Down | Server::Unusable { .. } | Server::Busy { .. } => {
+            Decision::wait("removed", reason)
+        }
+        Server::Starting { .. } | Server::Standby(_) | Server::Primary(_) | Server::Unresponsive { .. } => {
+            Decision::execute("removed", NodeAction::Stop).with_reason(reason)
+        }
+    })
+}

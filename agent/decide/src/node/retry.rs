@@ -1,0 +1,38 @@
+//! The delays before a failed job or a crashed server is tried again.
+
+use super::{NodeView, restarts};
+use agent_core::time::MonoTime;
+use std::time::Duration;
+
+/// The delay before a failed long job is retried.
+const JOB_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The maximum delay between two copies. The delay grows because each copy forces a checkpoint and a WAL switch on its
+/// source.
+const MAX_COPY_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+impl NodeView<'_> {
+    /// Like `may_retry`, with an exponential backoff for copies.
+    pub(super) fn may_copy(&self) -> Result<(), MonoTime> {
+        // The delay doubles with each failure after the first. The limit on the doublings keeps the shift small.
+        let doublings = self.memory.jobs_failed.saturating_sub(1).min(8);
+        let pause = JOB_RETRY_DELAY
+            .saturating_mul(1 << doublings)
+            .min(MAX_COPY_RETRY_DELAY);
+        match self.memory.job_failed_at {
+            Some(at) if self.now < at.plus(pause) => Err(at.plus(pause)),
+            _ => self.may_retry(),
+        }
+    }
+
+    /// Checks whether a failed long job (such as a copy or rewind) or a crash-looping server may be retried now. The
+    /// error is the earliest time for the retry.
+    pub(super) fn may_retry(&self) -> Result<(), MonoTime> {
+        match self.memory.job_failed_at {
+            Some(at) if self.now < at.plus(JOB_RETRY_DELAY) => Err(at.plus(JOB_RETRY_DELAY)),
+            _ => match restarts::start_delay(self) {
+                Some(left) => Err(self.now.plus(left)),
+                None => Ok(()),
+            },
+        }
+    }
+}

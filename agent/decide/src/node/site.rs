@@ -1,0 +1,329 @@
+//! Node decisions in a standby cluster: a read-only cluster that replicates from a source cluster. One node, the
+//! standby leader, streams from the source, the other nodes stream from it, and no node is promoted.
+//!
+//! `state.following` is set in a standby cluster, and its `site` describes the source cluster. `state.creator` is the
+//! standby leader, and `state.holder` is this cluster's own primary until it has stopped.
+//!
+//! The labels of decisions and checks are part of the public API. In them, `other-site` means the source cluster,
+//! `line` means timeline history and `came-off` means succeeded.
+
+use super::not_streaming::{self, Remedy};
+use super::{Conf, Decision, NodeAction, NodeView};
+use agent_core::cluster::{Command, SitePhase, SourceSite};
+use agent_core::ids::NodeId;
+use agent_core::reason::Reason;
+use agent_core::streaming_diagnosis::UpstreamAnswer;
+use agent_core::time::WallTime;
+use agent_core::view::{Server, ServerPhase, StandbyView, Upstream};
+use std::time::Duration;
+
+/// The ID of the check that `pgctl explain` shows as blocked in a standby cluster.
+const BLOCKED_CHECK_ID: &str = "no-other-site-is-followed";
+/// How long to wait for one server of the source cluster before trying the next.
+const SOURCE_SERVER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a server must stay diverged before it is rewound. The source cluster may change its primary again
+/// meanwhile.
+const REWIND_DELAY: Duration = Duration::from_secs(10);
+/// How long a streaming problem must last before the server is restarted or reinitialized.
+const REMEDY_DELAY: Duration = Duration::from_secs(60);
+
+/// Returns this node's decision in a standby cluster; `None` if the ordinary rules apply.
+pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
+    let following = view.state.following.as_ref()?;
+    // The cluster is still becoming a standby cluster. Its primary has stopped (`tenure`), and waits.
+    if following.phase == SitePhase::Stopping {
+        let reason = Reason::blocked(
+            BLOCKED_CHECK_ID,
+            "the cluster is stopped to become a standby cluster",
+            "The servers restart as standbys after a majority of the voters confirms the stop.",
+        );
+        return (view.state.holder == Some(view.me)).then(|| Decision::wait("site-stopping", reason));
+    }
+    let Some(leader) = view.state.creator else {
+        let reason = Reason::blocked(
+            BLOCKED_CHECK_ID,
+            format!("this cluster is a standby cluster of {}", following.site),
+            "Start the agents on the data nodes, so that one can be chosen to stream from the source \
+             cluster.",
+        );
+        return Some(Decision::wait("no-leader-of-the-site", reason));
+    };
+    let is_promoting = following.phase == SitePhase::TakingOver;
+    // The leader streams from the source cluster, until this cluster is being promoted. The other nodes stream from the
+    // leader.
+    let source_upstream = choose_source_server(view, &following.site);
+    let conf = match (leader == view.me, is_promoting) {
+        (true, true) => Some(view.without_upstream()),
+        (true, false) => Some(Conf {
+            upstream: Some(source_upstream.clone()),
+            slot: following.site.slot.clone(),
+            ..view.without_upstream()
+        }),
+        (false, _) => view.standby_conf(leader),
+    };
+    let Some(conf) = conf else {
+        let reason = Reason::blocked(
+            "holder-address-known",
+            format!(
+                "the PostgreSQL address of node \"{}\" is unknown",
+                view.state.name_of(leader)
+            ),
+            "Wait for the agent on that node to announce its \"postgres.advertise\" address.",
+        );
+        return Some(Decision::wait("holder-has-no-address", reason));
+    };
+    Some(decide_for_server(view, leader, &source_upstream, conf))
+}
+
+/// Chooses the action from the server's state. `conf` is the configuration that it should have, and `source_upstream`
+/// is a server of the source cluster, against which any node may be rewound.
+fn decide_for_server(
+    view: &NodeView<'_>,
+    leader: NodeId,
+    source_upstream: &Upstream,
+    conf: Conf,
+) -> Decision<NodeAction> {
+    // An operator has requested a reinitialization, and it can begin.
+    if view.can_reinitialize() {
+        return set_data_aside(source_upstream, super::REINIT_REQUESTED.to_owned());
+    }
+    match &view.pg.server {
+        Server::NoData => copy_data_directory(view, leader, source_upstream),
+        Server::Down => start_or_repair(view, source_upstream, conf),
+        Server::Standby(_) if view.conf.as_ref() != Some(&conf) => Decision::execute(
+            "follow-the-other-site",
+            NodeAction::Configure { conf, lineage: None },
+        ),
+        Server::Standby(standby) => decide_for_running_standby(view, leader, source_upstream, standby),
+        // The server was promoted manually. Its writes are detected later, by comparison with the source cluster.
+        Server::Primary(_) => Decision::execute("writable-without-the-epoch", NodeAction::Stop),
+        Server::Starting { .. } => decide_for_starting_server(view, &conf),
+        Server::Unresponsive { why } => Decision::wait(
+            "server-unresponsive",
+            Reason::blocked(
+                "server-answers",
+                why.clone(),
+                "Wait for PostgreSQL to respond. If this persists, check the server log.",
+            ),
+        ),
+        Server::Unusable { .. } | Server::Busy { .. } => Decision::idle("server-not-free"),
+    }
+}
+
+/// Decides for a server that is still starting. Until it is consistent, it can change its upstream only by a restart.
+fn decide_for_starting_server(view: &NodeView<'_>, wanted: &Conf) -> Decision<NodeAction> {
+    let Some(diagnosis) = &view.pg.not_streaming else {
+        return Decision::idle("server-starting");
+    };
+    let reason = Reason::blocked(
+        "server-has-replayed",
+        "recovery has not reached a consistent state",
+        "Wait for replay to finish. It may need WAL from the primary of the source cluster.",
+    );
+    let is_outdated = view
+        .conf
+        .as_ref()
+        .is_some_and(|conf| conf.upstream != wanted.upstream);
+    // Restart only to switch to another upstream, and only once a test connection to the current one has a result
+    // (`answer`).
+    // A server that is replaying while it serves reads is left alone, and reconfigured afterward.
+    let serves_reads = view.pg.server.phase() == Some(ServerPhase::Replaying);
+    match is_outdated && !serves_reads && wanted.upstream.is_some() && diagnosis.answer.is_some() {
+        true => Decision::execute("restart-to-stream", NodeAction::Stop).with_reason(reason),
+        false => Decision::wait("server-replays", reason),
+    }
+}
+
+/// Chooses the server of the source cluster to connect to: the current one while it streams, and otherwise each in
+/// turn.
+fn choose_source_server(view: &NodeView<'_>, site: &SourceSite) -> Upstream {
+    let current = view.conf.as_ref().and_then(|conf| conf.upstream.as_ref());
+    let current = current.and_then(|current| {
+        let mut servers = site.servers.iter();
+        servers.position(|(host, port)| (host, *port) == (&current.host, current.port))
+    });
+    let waited = view.without_stream_for();
+    let count = site.servers.len().max(1);
+    // Move on by one server for each elapsed timeout and each failed job.
+    let next_index = waited.as_secs() / SOURCE_SERVER_TIMEOUT.as_secs() + u64::from(view.memory.jobs_failed);
+    let next_index = usize::try_from(next_index).unwrap_or(0) % count;
+    let index = current
+        .filter(|_| waited < SOURCE_SERVER_TIMEOUT)
+        .unwrap_or(next_index);
+    let (host, port) = site.servers.get(index).cloned().unwrap_or_default();
+    Upstream {
+        host,
+        port,
+        application_name: view.state.name.clone(),
+        // The server is outside this cluster, so it has no certificate from this cluster's CA.
+        certified: false,
+        outside: true,
+    }
+}
+
+/// Copies a data directory: the standby leader copies from the source cluster, and the other nodes from the leader.
+fn copy_data_directory(
+    view: &NodeView<'_>,
+    leader: NodeId,
+    source_upstream: &Upstream,
+) -> Decision<NodeAction> {
+    if let Err(at) = view.may_copy() {
+        return wait_after_failed_job(view).recheck_at(at, "try to copy again");
+    }
+    let epoch = view.state.epoch;
+    if leader == view.me {
+        let from = source_upstream.clone();
+        return Decision::execute("copy-from-the-other-site", NodeAction::Copy { from, epoch });
+    }
+    let leader_report = view.peers.iter().find(|report| report.node == leader);
+    let leader_is_running = leader_report
+        .and_then(|report| report.pg.as_ref())
+        .is_some_and(|pg| matches!(pg.server, Server::Standby(_)));
+    match view.upstream(leader).filter(|_| leader_is_running) {
+        Some(from) => Decision::execute("copy-from-standby", NodeAction::Copy { from, epoch }),
+        None => Decision::wait(
+            "wait-for-a-source",
+            Reason::blocked(
+                "primary-serves",
+                format!(
+                    "node \"{}\" has not copied the source cluster yet",
+                    view.state.name_of(leader)
+                ),
+                "Wait for the copy to finish. Run \"pgctl explain\" to see its state.",
+            ),
+        ),
+    }
+}
+
+/// Returns the decision that waits after a failed job, such as a copy or rewind, with its error.
+fn wait_after_failed_job(view: &NodeView<'_>) -> Decision<NodeAction> {
+    let decision = Decision::idle("job-failed");
+    match &view.pg.last_error {
+        Some(error) => decision.with_reason(Reason::blocked(
+            "last-attempt-came-off",
+            error.clone(),
+            "The agent retries shortly.",
+        )),
+        None => decision,
+    }
+}
+
+/// Returns the decision that moves the data directory out of the way, so that a new copy can be made.
+fn set_data_aside(source_upstream: &Upstream, why: String) -> Decision<NodeAction> {
+    let source = source_upstream.clone();
+    Decision::execute("set-data-aside", NodeAction::SetDataAside { why, source })
+}
+
+/// Decides for a stopped server: replaces its data after a failed or incomplete rewind, rewinds it if it has diverged,
+/// and otherwise starts it.
+fn start_or_repair(view: &NodeView<'_>, source_upstream: &Upstream, conf: Conf) -> Decision<NodeAction> {
+    if let Err(at) = view.may_retry() {
+        return wait_after_failed_job(view).recheck_at(at, "try again");
+    }
+    let epoch = view.state.epoch;
+    if view.memory.rewind_incomplete || view.memory.rewind_failed == Some(epoch) {
+        let error = view
+            .pg
+            .last_error
+            .clone()
+            .unwrap_or_else(|| "see the agent's log".to_owned());
+        return set_data_aside(
+            source_upstream,
+            format!("could not rewind the data directory to the source cluster: {error}"),
+        );
+    }
+    if view.memory.diverged == Some(epoch) {
+        let from = source_upstream.clone();
+        return Decision::execute("rewind", NodeAction::Rewind { from, epoch });
+    }
+    Decision::execute("start-and-follow", NodeAction::Start { conf })
+}
+
+/// Decides for a running standby whose configuration is current. If it does not stream, chooses the remedy.
+fn decide_for_running_standby(
+    view: &NodeView<'_>,
+    leader: NodeId,
+    source_upstream: &Upstream,
+    standby: &StandbyView,
+) -> Decision<NodeAction> {
+    // Settings that are lower than on the primary pause replay until the server restarts.
+    if let Some(remedy) = view
+        .pg
+        .not_streaming
+        .as_ref()
+        .and_then(not_streaming::insufficient_settings)
+    {
+        return Decision::execute("start-with-the-primarys-settings", NodeAction::Stop)
+            .with_reason(remedy.reason());
+    }
+    let is_leader = leader == view.me;
+    // The leader records the system identifier if the cluster has none yet. The caller sets the command's time.
+    if let (true, None, Some(system_id)) = (is_leader, view.state.system_id, view.pg.system_id()) {
+        let command = Command::AdoptSystem {
+            node: view.me,
+            system_id,
+            at: WallTime(0),
+        };
+        return Decision::execute("tell-the-system-id", NodeAction::Propose(command));
+    }
+    let is_streaming = standby
+        .receiver
+        .as_ref()
+        .is_some_and(|receiver| receiver.streaming);
+    if is_streaming || standby.upstream.is_none() {
+        return Decision::idle("streaming");
+    }
+    let waited = view.without_stream_for();
+    let upstream_name = match is_leader {
+        true => format!("{}:{}", source_upstream.host, source_upstream.port),
+        false => view.state.name_of(leader),
+    };
+    // `answer` is the result of the agent's test connection to the upstream.
+    let answer = view
+        .pg
+        .not_streaming
+        .as_ref()
+        .and_then(|found| found.answer.as_ref());
+    // The standby does not stream. If it has diverged from its upstream, rewind it after a delay.
+    if let Some(UpstreamAnswer::Diverged { at }) = answer {
+        let epoch = view.state.epoch;
+        let reason = Reason::blocked(
+            "standby-is-on-the-line",
+            format!(
+                "this standby's WAL ends at {}, but upstream \"{upstream_name}\" forked off that timeline at {at}",
+                standby.position
+            ),
+            format!(
+                "The standby is rewound if this persists for {} s.",
+                REWIND_DELAY.as_secs()
+            ),
+        );
+        let source = source_upstream.clone();
+        return match waited > REWIND_DELAY {
+            true => Decision::execute("stop-to-rewind", NodeAction::StopDiverged { epoch, source }),
+            false => Decision::wait("not-streaming", reason),
+        };
+    }
+    // For any other cause, apply the remedy once the problem has persisted. `None` skips the comparison with the
+    // upstream's version, and `reason.found` is the description of the problem.
+    match not_streaming::remedy_for_upstream(view, &upstream_name, None) {
+        Some(Remedy::Restart(reason)) if waited > REMEDY_DELAY => {
+            Decision::execute("restart-to-stream", NodeAction::Stop).with_reason(reason)
+        }
+        Some(Remedy::Reinitialize(reason)) if waited > REMEDY_DELAY => {
+            set_data_aside(source_upstream, reason.found.clone()).with_reason(reason)
+        }
+        Some(remedy) => Decision::wait("not-streaming", remedy.reason()),
+        None => Decision::wait(
+            "not-streaming",
+            Reason::blocked(
+                "standby-streams",
+                format!(
+                    "not streaming from upstream \"{upstream_name}\" for {} s",
+                    waited.as_secs()
+                ),
+                "The standby connects as soon as the source cluster has a writable primary.",
+            ),
+        ),
+    }
+}

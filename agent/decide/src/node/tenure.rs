@@ -1,0 +1,462 @@
+//! Decides whether the lease holder may keep its lease. No other node can become primary while it does.
+//!
+//! [`assess`] runs before every other decision of a node: in the node loop, while an action is running, and in the
+//! health monitor. See "Keeping the lease" in `docs/safety.md`.
+//!
+//! Invariants:
+//!
+//! * The lease is kept only for a stated [`Justification`]. The matches on the server's state have no wildcard, so a
+//!   new state does not compile without an answer.
+//! * An operator's request applies in every state, and needs no session on the server.
+//! * A server that may be serving clients is never stopped merely because the agent cannot observe it.
+
+use super::stall::STEP_STALL_TIMEOUT;
+use super::successor::{NoSuccessor, successor};
+use super::{Decision, NodeAction, NodeView, fenced, restarts, unhealthy};
+use agent_core::cluster::SitePhase;
+use agent_core::ids::RequestId;
+use agent_core::reason::Reason;
+use agent_core::view::{NodeReport, PrimaryView, Server, ServerPhase, StandbyView, WatchdogState};
+use pg_formats::ControlState;
+use std::time::Duration;
+use units::HumanDuration;
+
+/// How long a promoted server may wait for its first commit while no standby is catching up.
+const FIRST_COMMIT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// A streaming standby that lags by more bytes than this is still catching up.
+const CATCH_UP_BYTES: u64 = 16 << 20;
+const SWITCHOVER_RULE: &str = "stop-for-switchover";
+
+/// What the lease holder must do with its lease. `rule` is the released ID of the decision.
+pub(super) enum Tenure {
+    Keep(Justification),
+    /// Shut the server down cleanly, which releases the lease.
+    ShutDown {
+        rule: &'static str,
+        why: &'static str,
+    },
+    /// Restart the server for this switchover, and keep the lease meanwhile.
+    Restart(RequestId),
+    /// Kill the server and release the lease. `why` states the cause for the cluster's history.
+    Release {
+        rule: &'static str,
+        why: String,
+    },
+}
+
+/// Why the lease holder may keep its lease.
+pub(super) enum Justification {
+    /// The server answers as a primary, and has accepted writes in this epoch.
+    Serves,
+    /// The server runs as a primary. The agent cannot query it, but has no evidence that clients cannot.
+    MayServe,
+    /// The named step is making progress, and ends or times out.
+    Step(String),
+    /// An operator has paused the cluster, and may be working on the server.
+    Paused,
+    /// The server has a problem, but killing it would only do harm, because no node could take over.
+    NoSuccessor { problem: String, why: NoSuccessor },
+}
+
+impl Tenure {
+    /// Returns the decision that stops the server; `None` if it keeps running.
+    pub(super) fn decision(&self, view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
+        let epoch = view.state.epoch;
+        let mut decision = match self {
+            Tenure::Keep(_) => return None,
+            Tenure::ShutDown { rule, .. } => Decision::execute(rule, NodeAction::Shutdown { epoch }),
+            Tenure::Restart(switchover) => restarts::restart_primary(view, switchover.clone()),
+            Tenure::Release { rule, why } => {
+                let why = why.clone();
+                Decision::execute(rule, NodeAction::Fence { epoch, why })
+            }
+        };
+        decision.reasons.extend(fenced::reason(view));
+        Some(decision)
+    }
+
+    /// Returns the check that `pgctl explain` shows.
+    pub(super) fn reason(&self) -> Reason {
+        const ID: &str = "holder-may-keep-lease";
+        let ending = "Wait for the next primary to be chosen.";
+        match self {
+            Tenure::ShutDown { why, .. } => Reason::blocked(ID, *why, ending),
+            Tenure::Release { why, .. } => Reason::blocked(ID, why, ending),
+            Tenure::Restart(_) => Reason::passed(ID, "in progress: restarting the primary in place"),
+            Tenure::Keep(Justification::Serves) => Reason::passed(ID, "PostgreSQL is serving as the primary"),
+            Tenure::Keep(Justification::MayServe) => Reason::passed(
+                ID,
+                "the agent cannot query PostgreSQL, but has no evidence that clients cannot",
+            ),
+            Tenure::Keep(Justification::Step(step)) => Reason::passed(ID, format!("in progress: {step}")),
+            Tenure::Keep(Justification::Paused) => {
+                Reason::passed(ID, "PostgreSQL is not serving, but the cluster is paused")
+            }
+            Tenure::Keep(Justification::NoSuccessor { problem, why }) => Reason::blocked(
+                ID,
+                format!("{problem}; the lease is kept because {why}"),
+                "Fix the problem on this node, or restore a standby that can take over.",
+            ),
+        }
+    }
+}
+
+/// Returns whether this node may keep its lease; `None` if it holds no epoch, or has already ended it.
+///
+/// `operation` names the work in progress on the server, if any. The observation may then be outdated or show a partial
+/// change, so only requests and probe results count. Each operation has its own timeout.
+pub(super) fn assess(view: &NodeView<'_>, operation: Option<&str>) -> Option<Tenure> {
+    if !holds_epoch(view) {
+        return None;
+    }
+    let requested = requested_release(view).or_else(|| planned_stop(view, operation));
+    if requested.is_some() {
+        return requested;
+    }
+    // The server's state comes first. A health problem may be tolerated, which must not hide a reason to release.
+    Some(match operation.map_or_else(|| by_server_state(view), step) {
+        kept @ Tenure::Keep(_) => health_problem(view).unwrap_or(kept),
+        ended @ (Tenure::ShutDown { .. } | Tenure::Restart(_) | Tenure::Release { .. }) => ended,
+    })
+}
+
+fn holds_epoch(view: &NodeView<'_>) -> bool {
+    // An in-place restore replaces the data only after a majority has released the epoch. A restarted agent does not
+    // remember that, and must not kill the restored server for it.
+    let restored = view.memory.restored.as_ref();
+    let is_restoring = restored.is_some_and(|data| view.state.restores.was_committed(&data.id) != Some(true));
+    view.state.holder == Some(view.me) && view.lease.fenced < view.state.epoch && !is_restoring
+}
+
+fn step(name: &str) -> Tenure {
+    Tenure::Keep(Justification::Step(name.to_owned()))
+}
+
+fn release(rule: &'static str, why: impl Into<String>) -> Tenure {
+    let why = why.into();
+    Tenure::Release { rule, why }
+}
+
+/// Releases the lease if another node can take over. Otherwise the server is left running, because it may recover.
+fn release_to_successor(view: &NodeView<'_>, rule: &'static str, problem: String) -> Tenure {
+    match successor(view) {
+        Ok(_) => release(rule, problem),
+        Err(why) => Tenure::Keep(Justification::NoSuccessor { problem, why }),
+    }
+}
+
+/// Executes a manual fence or failover, and honors a recorded power-off, on which other nodes may have relied.
+fn requested_release(view: &NodeView<'_>) -> Option<Tenure> {
+    let state = &view.state;
+    if state.fenced.contains_key(&view.me) {
+        return Some(release("fenced-by-hand", "an operator fenced this node"));
+    }
+    if state.holder_power_off_proof().is_some() {
+        let why = format!("this machine was powered off by STONITH in epoch {}", state.epoch);
+        return Some(release("turned-off-in-this-epoch", why));
+    }
+    let request = state.manual_failover.as_ref();
+    let request = request.filter(|request| request.epoch == state.epoch && request.to != view.me)?;
+    // Yielding to a node that has just died would leave the cluster without a primary.
+    let target = view.peers.iter().find(|report| report.node == request.to)?;
+    matches!(target.pg.as_ref()?.server, Server::Standby(_)).then(|| {
+        let to = state.name_of(request.to);
+        let why = format!("a manual failover to node \"{to}\" was requested");
+        release("ordered-to-yield", why)
+    })
+}
+
+/// Stops the primary for a procedure. The shutdown has its own timeout, so the health probes do not interrupt it.
+fn planned_stop(view: &NodeView<'_>, operation: Option<&str>) -> Option<Tenure> {
+    let state = &view.state;
+    let is_switchover =
+        state.is_stopped_by_switchover(view.me) && restarts::completed_restart(view).is_none();
+    let (rule, why) = if state.restores.running.is_some() {
+        (
+            "stop-the-primary",
+            "the cluster is stopped for an in-place restore",
+        )
+    } else if state
+        .following
+        .as_ref()
+        .is_some_and(|it| it.phase == SitePhase::Stopping)
+    {
+        (
+            "stop-the-primary",
+            "the cluster is stopped to become a standby cluster",
+        )
+    } else if state.stopped_by_upgrade().is_some() {
+        ("stop-the-primary", "the cluster is stopped for a major upgrade")
+    } else if is_switchover && view.has_lease() {
+        (SWITCHOVER_RULE, "the primary is stopped for a switchover")
+    } else {
+        return None;
+    };
+    if let Some(operation) = operation {
+        return Some(step(operation));
+    }
+    // A clean shutdown reports the end of WAL from the data directory, so that must be the cluster's.
+    let can_shut_down = view.foreign_system_id().is_none()
+        && match &view.pg.server {
+            Server::Primary(primary) => !is_switchover || primary.position.timeline >= state.timeline,
+            Server::Starting { .. } | Server::Unresponsive { .. } => is_switchover,
+            Server::Standby(_) | Server::Busy { .. } => false,
+            Server::NoData | Server::Unusable { .. } | Server::Down => false,
+        };
+    // Only a server that is known to be this epoch's primary may start as one again.
+    let is_known_primary = matches!(view.pg.server, Server::Primary(_))
+        && state.promotion.is_some()
+        && state.was_granted_with(view.pg.data)
+        && !view.data_is_damaged();
+    let in_place = state.restart_in_place(view.me);
+    Some(
+        match in_place.filter(|_| rule == SWITCHOVER_RULE && is_known_primary) {
+            _ if !can_shut_down => release("end-the-epoch", why),
+            Some(switchover) => Tenure::Restart(switchover.request.clone()),
+            None => Tenure::ShutDown { rule, why },
+        },
+    )
+}
+
+/// Acts on evidence from the probes that the server serves no client.
+fn health_problem(view: &NodeView<'_>) -> Option<Tenure> {
+    let (rule, problem) = unhealthy::fatal_problem(view)?;
+    Some(release_to_successor(view, rule, problem))
+}
+
+fn by_server_state(view: &NodeView<'_>) -> Tenure {
+    match &view.pg.server {
+        Server::NoData => release_unless_paused(
+            view,
+            "holder-lost-its-data",
+            "the data directory is empty or missing",
+        ),
+        Server::Unusable { why } => {
+            let why = format!("PostgreSQL is not running, and its data directory is unusable: {why}");
+            release_unless_paused(view, "holder-data-unusable", &why)
+        }
+        Server::Busy { job } => {
+            let why = format!("PostgreSQL is not running, and its data directory is in use: {job}");
+            release_unless_paused(view, "holder-data-unusable", &why)
+        }
+        Server::Down => when_down(view),
+        Server::Primary(_) | Server::Unresponsive { .. } | Server::Starting { .. }
+            if view.lease.suspended =>
+        {
+            step("waiting for the suspended lease to resume")
+        }
+        Server::Starting { phase } => when_not_serving(view, *phase),
+        Server::Standby(standby) => when_standby(view, standby),
+        Server::Primary(primary) => when_primary(view, primary),
+        Server::Unresponsive { .. } if may_serve(view) => Tenure::Keep(Justification::MayServe),
+        Server::Unresponsive { why } => {
+            let problem = format!("PostgreSQL is not responding ({why})");
+            bounded(
+                view,
+                "waiting for PostgreSQL to respond",
+                &problem,
+                STEP_STALL_TIMEOUT,
+            )
+        }
+    }
+}
+
+/// Returns whether a server that the agent cannot query may be serving as the primary: its postmaster is running, and
+/// either the control file or the epoch's first commit shows that it has left recovery.
+fn may_serve(view: &NodeView<'_>) -> bool {
+    let has_left_recovery = match view.pg.control {
+        Some(control) => control.state == ControlState::InProduction,
+        None => has_accepted_writes(view),
+    };
+    view.pg.postmaster_pid.is_some() && has_left_recovery
+}
+
+fn has_accepted_writes(view: &NodeView<'_>) -> bool {
+    view.state.promotion.is_some() || view.memory.client_gate_epoch == Some(view.state.epoch)
+}
+
+/// Releases the lease of a server that is not running, unless an operator may have stopped it during a pause.
+fn release_unless_paused(view: &NodeView<'_>, rule: &'static str, why: &str) -> Tenure {
+    let is_wanted = view.state.manual_failover.is_some()
+        || view.memory.stopped_by_agent
+        || restarts::is_this_nodes_turn(view);
+    match view.state.pause.is_some() && !is_wanted {
+        true => Tenure::Keep(Justification::Paused),
+        false => release(rule, why),
+    }
+}
+
+/// Keeps the lease for the step `name` until that has made no progress for `limit`. The server serves no client, so it
+/// is killed even if no node can take over: it then restarts, and can be granted the next epoch. A restart does not
+/// repair a disk, though.
+fn bounded(view: &NodeView<'_>, name: &str, problem: &str, limit: Duration) -> Tenure {
+    if view.memory.stall.stalled_for(view.now) < limit {
+        return step(name);
+    }
+    if view.state.pause.is_some() {
+        return Tenure::Keep(Justification::Paused);
+    }
+    let why = format!("{problem}, and has made no progress for {}", HumanDuration(limit));
+    match unhealthy::is_waiting_for_disk(&view.pg.probes) {
+        true => release_to_successor(view, "holder-stalls", why),
+        false => release("holder-stalls", why),
+    }
+}
+
+/// A stopped server keeps the lease only to be started for its promotion.
+fn when_down(view: &NodeView<'_>) -> Tenure {
+    let pg = &view.pg;
+    let was_promoted = pg
+        .control
+        .is_some_and(|control| control.newest_timeline() >= view.state.timeline);
+    let (rule, why) = if view.foreign_system_id().is_some() {
+        ("holder-data-unusable", unhealthy::FOREIGN_DATA)
+    } else if has_accepted_writes(view) || was_promoted {
+        ("server-died", "PostgreSQL exited unexpectedly")
+    } else if view.data_is_damaged() {
+        ("holder-cannot-start", "the data directory is inconsistent")
+    } else if view.memory.job_failed_at.is_some() {
+        ("holder-cannot-start", "PostgreSQL could not be started")
+    } else if pg.probes.is_crash_looping() {
+        (
+            "holder-crash-loops",
+            "PostgreSQL repeatedly exited shortly after startup",
+        )
+    } else {
+        return bounded(
+            view,
+            "starting PostgreSQL",
+            "PostgreSQL is not running",
+            STEP_STALL_TIMEOUT,
+        );
+    };
+    release_unless_paused(view, rule, why)
+}
+
+fn when_not_serving(view: &NodeView<'_>, phase: ServerPhase) -> Tenure {
+    let limit = match phase {
+        ServerPhase::RefusingAgent | ServerPhase::Unknown if may_serve(view) => {
+            return Tenure::Keep(Justification::MayServe);
+        }
+        ServerPhase::Stopping => Duration::from_millis(view.state.settings.hang_after_ms),
+        ServerPhase::Startup | ServerPhase::WaitingForWal | ServerPhase::Replaying => STEP_STALL_TIMEOUT,
+        ServerPhase::RefusingAgent | ServerPhase::Unknown => STEP_STALL_TIMEOUT,
+    };
+    let state = format!("PostgreSQL is {}", phase.describe());
+    bounded(view, &state, &state, limit)
+}
+
+/// A standby keeps the lease only if it can still be promoted in this epoch.
+fn when_standby(view: &NodeView<'_>, standby: &StandbyView) -> Tenure {
+    let state = &view.state;
+    if standby.position.timeline >= state.timeline {
+        // Its writes may be on other nodes, so it needs a new epoch and timeline.
+        return release(
+            "promoted-once-already",
+            "the server restarted after its promotion",
+        );
+    }
+    let is_replaced = !state.was_granted_with(view.pg.data) || view.foreign_system_id().is_some();
+    if is_replaced || view.pg.diverged.is_some() {
+        // The data directory that is gone may already have accepted writes in this epoch.
+        let why = "the data directory was replaced after the epoch was granted";
+        return release("not-the-data-that-were-granted", why);
+    }
+    if !view.has_lease() {
+        // The lease thread ends an epoch that the voters do not confirm.
+        return step("asking the voters to confirm the lease");
+    }
+    if state.granted_at.is_some_and(|granted| standby.position < granted) {
+        return release(
+            "behind-its-grant",
+            "the server has less WAL than when the epoch was granted",
+        );
+    }
+    let watchdog = view.watchdog.as_ref().filter(|watchdog| watchdog.required);
+    if let Some(watchdog) = watchdog.filter(|watchdog| watchdog.state == WatchdogState::Absent) {
+        let why = format!(
+            "could not arm the watchdog that \"fencing.watchdog\" requires: {}",
+            watchdog.detail
+        );
+        return release("watchdog-cannot-be-armed", why);
+    }
+    bounded(
+        view,
+        "promoting the standby",
+        "PostgreSQL is still in recovery",
+        STEP_STALL_TIMEOUT,
+    )
+}
+
+fn when_primary(view: &NodeView<'_>, primary: &PrimaryView) -> Tenure {
+    if super::foreign_timeline(view).is_some() {
+        let why = "the server was promoted outside pgctl";
+        return release("not-promoted-under-this-epoch", why);
+    }
+    if !view.has_lease() {
+        return when_adopting(view);
+    }
+    if primary.position.timeline < view.state.timeline {
+        let why = "the server is writable on the timeline of an earlier epoch";
+        return release("not-promoted-under-this-epoch", why);
+    }
+    // Clients that connect directly do not wait for the agent's first commit.
+    let served_ago = view.pg.probes.client_served_ms_ago.map(Duration::from_millis);
+    if has_accepted_writes(view) || served_ago.is_some_and(|ago| ago < FIRST_COMMIT_STALL_TIMEOUT) {
+        return Tenure::Keep(Justification::Serves);
+    }
+    let is_stalled = view.memory.stall.stalled_for(view.now) >= FIRST_COMMIT_STALL_TIMEOUT;
+    if !is_stalled || view.peers.iter().any(|peer| is_catching_up(view, primary, peer)) {
+        return step("waiting for the first commit to be acknowledged");
+    }
+    if view.state.pause.is_some() {
+        return Tenure::Keep(Justification::Paused);
+    }
+    let problem = format!(
+        "the first commit of the new primary was not acknowledged within {}",
+        HumanDuration(FIRST_COMMIT_STALL_TIMEOUT)
+    );
+    if lacks_synchronous_standbys(view) {
+        let why = NoSuccessor::TooFewStandbys;
+        return Tenure::Keep(Justification::NoSuccessor { problem, why });
+    }
+    release_to_successor(view, "holder-stalls", problem)
+}
+
+/// Returns whether fewer standbys are running than a commit needs. Any other primary would then wait too.
+fn lacks_synchronous_standbys(view: &NodeView<'_>) -> bool {
+    let running = view.peers.iter().filter(|peer| {
+        let server = peer.pg.as_ref().map(|pg| &pg.server);
+        matches!(server, Some(Server::Standby(_))) && view.state.may_be_synchronous(peer.node)
+    });
+    let required = view.state.sync_rule().map_or(0, |rule| rule.k);
+    running.count() < required as usize
+}
+
+/// Returns whether a standby has WAL to replay or receive before it can acknowledge a commit of any primary.
+fn is_catching_up(view: &NodeView<'_>, primary: &PrimaryView, peer: &NodeReport) -> bool {
+    let Some(Server::Standby(standby)) = peer.pg.as_ref().map(|pg| &pg.server) else {
+        return false;
+    };
+    let is_streaming = standby.receiver.as_ref().is_some_and(|it| it.streaming);
+    let backlog = match is_streaming {
+        true => primary.position.lsn.bytes_since(standby.position.lsn),
+        false => standby.position.lsn.bytes_since(standby.replay),
+    };
+    backlog > CATCH_UP_BYTES && view.state.may_be_synchronous(peer.node)
+}
+
+/// A restarted agent may keep a running primary only if a majority confirms its epoch in time.
+fn when_adopting(view: &NodeView<'_>) -> Tenure {
+    let timeout = view.adoption_timeout();
+    let since = view.memory.adopting_since;
+    if since.is_none_or(|since| view.now.since(since) <= timeout) {
+        return step("asking the voters to confirm the lease");
+    }
+    let why = format!(
+        "a majority of the voters did not confirm epoch {} within {}",
+        view.state.epoch,
+        HumanDuration(timeout)
+    );
+    release("adoption-failed", why)
+}

@@ -1,0 +1,313 @@
+//! Rules for a server that is running but unhealthy.
+//!
+//! The agent probes the server and its disks, and `view.pg.probes` has the results. For each probe, `silent_ms` is how
+//! long it has been unanswered, and `why` describes the problem.
+//!
+//! * **Hung server, stalled disk or lost files**: `tenure` releases the lease only on evidence that the server serves
+//!   no client, and only if another node can take over. Anything less raises an alert.
+//! * **Full WAL volume**: the primary switches over to a node with free space. If there is none, it stays the primary.
+//! * **Exhausted connections**: this is load, not failure, so it is only reported.
+//! * **Crash loop**: the node gives up the primary's lease, and restarts are delayed.
+//!
+//! The agent takes no action while the cluster is paused or the node is in maintenance, because an operator may be
+//! working on the server.
+
+use super::stall::STEP_STALL_TIMEOUT;
+use super::successor::successor;
+use super::{NodeAction, NodeView};
+use agent_core::cluster::{Command, Switchover};
+use agent_core::ids::RequestId;
+use agent_core::probe_results::{CRASH_LOOP_THRESHOLD, CRASH_WINDOW_MS, ProbeResults};
+use agent_core::reason::Reason;
+use agent_core::time::WallTime;
+use agent_core::view::{Server, ServerPhase};
+use std::time::Duration;
+use units::Size;
+
+/// The delay before restarting a crash-looping server. It doubles with each further crash.
+const INITIAL_RESTART_DELAY: Duration = Duration::from_secs(5);
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
+/// The interval after which a failed switchover is attempted again.
+const SWITCHOVER_RETRY_MS: u64 = 60_000;
+
+pub(super) const FOREIGN_DATA: &str = "the data directory was replaced by that of another database cluster";
+
+/// Returns the rule ID and the description of a problem for which the lease holder should give way to another node.
+pub(super) fn fatal_problem(view: &NodeView<'_>) -> Option<(&'static str, String)> {
+    // `just_resumed` means that the server was frozen until a moment ago, so its probes are overdue for that reason.
+    if !view.has_lease() || view.lease.just_resumed || no_action_hint(view).is_some() {
+        return None;
+    }
+    let may_be_primary = match &view.pg.server {
+        Server::Primary(_) | Server::Unresponsive { .. } => true,
+        Server::Starting {
+            phase: ServerPhase::RefusingAgent,
+        } => true,
+        // Recovery can saturate a disk, so a stall counts only if recovery makes no progress either.
+        Server::Standby(_) | Server::Starting { .. } => {
+            if view.memory.stall.stalled_for(view.now) < STEP_STALL_TIMEOUT {
+                return None;
+            }
+            false
+        }
+        Server::NoData | Server::Unusable { .. } | Server::Down | Server::Busy { .. } => false,
+    };
+    if let Some((path, why)) = stalled_disk(view) {
+        return Some(("disk-stalls", format!("the disk of \"{path}\" {why}")));
+    }
+    if !may_be_primary {
+        return None;
+    }
+    let (probes, limit) = (&view.pg.probes, view.state.settings.hang_after_ms);
+    if view.foreign_system_id().is_some() {
+        return Some(("holder-data-unusable", FOREIGN_DATA.to_owned()));
+    }
+    // Open sessions can outlive their files for a while, but no client can connect again.
+    if view.pg.files_deleted && probes.fresh.silent_ms >= limit {
+        let why = "the data directory was deleted, and PostgreSQL accepts no new session";
+        return Some(("holder-lost-its-data", why.to_owned()));
+    }
+    // The server hangs if it has served no one for `hang_after_ms`, and its disk is not the cause.
+    (!is_waiting_for_disk(probes) && probes.unavailable_ms() >= limit).then(|| {
+        let (probe_name, probe) = probes.slowest();
+        let silent = format_seconds(probe.silent_ms);
+        let why = format!(
+            "the health probe for {probe_name} has had no answer for {silent}: {}",
+            probe.why
+        );
+        ("server-hangs", why)
+    })
+}
+
+/// Proposes a switchover if the WAL volume is full, before the server crashes.
+pub(super) fn switch_over_if_disk_full(view: &NodeView<'_>) -> Option<NodeAction> {
+    let reserve = view.state.settings.disk_reserve_bytes;
+    let full = view.pg.probes.wal_disk()?.is_full(reserve);
+    let change_pending = view.state.switchover.is_some() || view.state.manual_failover.is_some();
+    if !full || change_pending || no_action_hint(view).is_some() {
+        return None;
+    }
+    // Attempts within one minute share a request ID, so that a failed one is not repeated immediately.
+    let attempt = view.now.0 / SWITCHOVER_RETRY_MS;
+    let request = RequestId(format!(
+        "{}-{}-e{}-{attempt}",
+        Switchover::DISK_FULL,
+        view.me,
+        view.state.epoch
+    ));
+    if view
+        .state
+        .requests
+        .iter()
+        .any(|(request_id, _)| *request_id == request)
+    {
+        return None;
+    }
+    Some(NodeAction::Propose(Command::StartSwitchover {
+        request,
+        to: successor(view).ok()?,
+        at: WallTime(0),
+    }))
+}
+
+/// Returns the remaining delay before a crash-looping server may be started; `None` if it may be started now.
+pub(super) fn restart_delay(probes: &ProbeResults) -> Option<Duration> {
+    let since_crash = Duration::from_millis(probes.crashed_ms_ago?);
+    let extra_crashes = probes.crashes.checked_sub(CRASH_LOOP_THRESHOLD)?;
+    // Double the delay for each extra crash. The limit on the exponent prevents an overflow.
+    let pause = INITIAL_RESTART_DELAY
+        .saturating_mul(1 << extra_crashes.min(8))
+        .min(MAX_RESTART_DELAY);
+    pause.checked_sub(since_crash).filter(|left| !left.is_zero())
+}
+
+/// Returns whether a probe has been unanswered for `hang_after_ms`.
+pub(super) fn is_hung(view: &NodeView<'_>) -> bool {
+    let (_, probe) = view.pg.probes.slowest();
+    probe.silent_ms >= view.state.settings.hang_after_ms
+}
+
+/// Returns whether a disk probe is late. A restart does not help a server that is waiting for its disk.
+pub(super) fn is_waiting_for_disk(probes: &ProbeResults) -> bool {
+    probes
+        .slowest_disk()
+        .is_some_and(|disk| disk.write_probe.is_late())
+}
+
+/// Returns the path of a stalled disk and a description of the stall, if any.
+fn stalled_disk(view: &NodeView<'_>) -> Option<(String, String)> {
+    let probes = &view.pg.probes;
+    let disk = probes.disks.iter().max_by_key(|disk| probes.stalled_ms(disk))?;
+    (probes.stalled_ms(disk) >= view.state.settings.io_stall_after_ms).then(|| {
+        let silent = format_seconds(disk.write_probe.silent_ms);
+        (
+            disk.path.clone(),
+            format!("has not completed a write for {silent}: {}", disk.write_probe.why),
+        )
+    })
+}
+
+/// Returns a hint if a pause or maintenance keeps the agent from acting on a health problem.
+fn no_action_hint(view: &NodeView<'_>) -> Option<&'static str> {
+    if view.state.pause.is_some() {
+        Some("The agent takes no action while the cluster is paused. Run \"pgctl resume\".")
+    } else if view.state.maintenance.contains(&view.me) {
+        Some(
+            "The agent takes no action while the node is in maintenance. Run \"pgctl member maintenance \
+             NODE off\".",
+        )
+    } else {
+        None
+    }
+}
+
+/// Returns a failed check for each health problem of this node's server and disks.
+pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
+    let probes = &view.pg.probes;
+    let is_primary = view.state.holder == Some(view.me);
+    let mut reasons = Vec::new();
+    // The server responds late. The hint depends on whether this node is the primary and another can take over.
+    let (probe_name, probe) = probes.slowest();
+    if probe.is_late() {
+        let detail = format!(
+            "the health probe for {probe_name} has had no answer for {}: {}",
+            format_seconds(probe.silent_ms),
+            probe.why
+        );
+        let hint = match (no_action_hint(view), is_primary) {
+            (Some(why), _) => why.to_owned(),
+            (None, true) if is_waiting_for_disk(probes) => {
+                "PostgreSQL is waiting for its disk. See the check \"disk-takes-writes\".".to_owned()
+            }
+            (None, true) => format!(
+                "Check the load, pg_hba.conf and locks on system catalogs. If logins keep failing, run \"pgctl \
+                 switchover\" or \"pgctl restart --in-place\". {}",
+                match successor(view) {
+                    Ok(to) => format!(
+                        "Node \"{}\" takes over only if PostgreSQL serves no one for {}.",
+                        view.state.name_of(to),
+                        format_seconds(view.state.settings.hang_after_ms)
+                    ),
+                    Err(why) => format!("No node can take over, because {why}."),
+                }
+            ),
+            (None, false) => {
+                "Check for a stopped process, exhausted memory or a stalled disk, then restart PostgreSQL."
+                    .to_owned()
+            }
+        };
+        reasons.push(Reason::blocked("server-works", detail, hint));
+    }
+    // A disk completes writes late.
+    for disk in probes.disks.iter().filter(|disk| disk.write_probe.is_late()) {
+        let detail = format!(
+            "the disk of \"{}\" ({}) has not completed a write for {}: {}",
+            disk.path,
+            disk.purpose(),
+            format_seconds(disk.write_probe.silent_ms),
+            disk.write_probe.why
+        );
+        let hint = match (no_action_hint(view), is_primary) {
+            (Some(why), _) => why.to_owned(),
+            (None, true) => match successor(view) {
+                Ok(to) => format!(
+                    "If the stall lasts {}, node \"{}\" takes over.",
+                    format_seconds(view.state.settings.io_stall_after_ms),
+                    view.state.name_of(to)
+                ),
+                Err(why) => format!("Check the disk. Failover is not possible, because {why}."),
+            },
+            (None, false) => "Check the kernel log for the cause of the stall, and fix the disk.".to_owned(),
+        };
+        reasons.push(Reason::blocked("disk-takes-writes", detail, hint));
+    }
+    reasons.extend(full_disk_reasons(view, is_primary));
+    // The remaining problems have fixed hints.
+    if let Some(connections) = probes
+        .connections
+        .filter(|connections| connections.are_exhausted())
+    {
+        reasons.push(Reason::blocked(
+            "connections-are-free",
+            format!(
+                "{} of {} connections are in use",
+                connections.used, connections.limit
+            ),
+            "PostgreSQL keeps running, and the agent takes no action. Terminate idle sessions, use a \
+             connection pooler, or increase \"max_connections\".",
+        ));
+    }
+    if probes.is_crash_looping() {
+        let mut hint =
+            "Fix the error shown in the server log. The agent restarts PostgreSQL after a delay.".to_owned();
+        if !is_primary && view.state.promotion.is_some() && view.state.holder.is_some() {
+            hint += &format!(
+                " If files or WAL are damaged or missing, run \"pgctl reinit {}\". Do not run pg_resetwal.",
+                view.state.name_of(view.me)
+            );
+        }
+        reasons.push(Reason::blocked(
+            "server-stays-up",
+            format!(
+                "PostgreSQL exited shortly after startup {} times within {}",
+                probes.crashes,
+                format_seconds(CRASH_WINDOW_MS)
+            ),
+            hint,
+        ));
+    }
+    if !view.pg.ineffective_settings.is_empty() {
+        reasons.push(Reason::blocked(
+            "settings-take-effect",
+            format!(
+                "settings have no effect: {}",
+                view.pg.ineffective_settings.join("; ")
+            ),
+            "Correct or remove each setting where it is defined. Changes to \"postgres.parameters\" in \
+             node.toml require an agent restart.",
+        ));
+    }
+    reasons
+}
+
+/// Returns a failed check for each volume whose free space is below the reserve. A ballast file is reserved space that
+/// the agent can free in an emergency.
+fn full_disk_reasons(view: &NodeView<'_>, is_primary: bool) -> Vec<Reason> {
+    let reserve = view.state.settings.disk_reserve_bytes;
+    let full = view.pg.probes.disks.iter().filter(|disk| disk.is_full(reserve));
+    full.map(|disk| {
+        let detail = format!(
+            "the volume of \"{}\" ({}) has {} free of {}, below the reserve of {}{}",
+            disk.path,
+            disk.purpose(),
+            Size(disk.free_bytes.unwrap_or_default()),
+            Size(disk.total_bytes),
+            Size(disk.full_threshold(reserve)),
+            if disk.ballast_bytes == 0 {
+                "; no ballast file is left"
+            } else {
+                ""
+            }
+        );
+        let free_space_hint = "Free disk space: drop or move data, and check for replication slots that \
+                    retain WAL and for archiving failures.";
+        // Only a full WAL volume on the primary leads to a switchover.
+        let hint = match (disk.wal && is_primary, no_action_hint(view)) {
+            (true, None) => match successor(view) {
+                Ok(to) => format!(
+                    "Node \"{}\" takes over. {free_space_hint}",
+                    view.state.name_of(to)
+                ),
+                Err(why) => format!("The primary role cannot move, because {why}. {free_space_hint}"),
+            },
+            _ => free_space_hint.to_owned(),
+        };
+        Reason::blocked("disk-has-room", detail, hint)
+    })
+    .collect()
+}
+
+/// Formats milliseconds as seconds with one decimal place.
+fn format_seconds(ms: u64) -> String {
+    format!("{}.{} s", ms / 1_000, ms % 1_000 / 100)
+}

@@ -1,0 +1,197 @@
+//! Simulates the coordinator, which makes the cluster-wide decisions. It runs on every node that believes it is the
+//! Raft leader.
+//!
+//! The primary (the lease `holder`) may write only while a majority of the voting nodes keeps renewing its lease. Each
+//! term of a primary is a numbered epoch. A failover takes two rounds of messages (see `docs/safety.md`, sections 2 and
+//! 3):
+//!
+//! * `AskBound` asks each voter how much longer it must support the old lease. The replies arrive in `on_bound`.
+//! * `AskRelease` asks each node to pledge durably never to support the old epoch again, and to report its WAL
+//!   position. The replies arrive in `on_released`.
+//!
+//! A `Mutant` is a deliberate bug that the simulator must detect. `node` is an index into the simulated nodes, and
+//! `id(node)` is its node ID.
+
+use crate::event::Msg;
+use crate::mutants::Mutant;
+use crate::raft::id;
+use crate::world::World;
+use agent_core::cluster::Release;
+use agent_core::ids::Epoch;
+use agent_decide::cluster::{
+    self, ClusterAction, CoordinatorView, PrimaryWalEstimate, PrimaryWalReport, ReleaseRound,
+};
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+impl World {
+    /// Runs one iteration of the coordinator on `node`: builds its view, decides, and executes the actions.
+    pub fn coordinate(&mut self, node: usize) {
+        self.agent(node).coordinate_pending = false;
+        if !self.believes_is_leader(node) {
+            return;
+        }
+        let state = self.state(node);
+        let now = self.nodes[node].clock.mono(self.now);
+        let wall = self.wall();
+        self.track_orphaned_pledges(node);
+        self.track_silent_jobs(node, &state);
+        // Some mutants show the coordinator a falsified cluster state. This is `None` for all others.
+        let falsified_state = Mutant::coordinators_state(self.mutant, &state);
+        let uses_real_estimate = self.mutant != Some(Mutant::UnknownLagIsNone);
+        let agent = self.agent(node);
+        agent.coordinator.record_reports(&state, &agent.reports);
+        agent
+            .coordinator
+            .track_contact(id(node), &state, &agent.reports, now);
+        // The view owns its inputs, so the reports and the coordinator's memory are moved in, and moved back after the
+        // decision.
+        let mut view = CoordinatorView {
+            me: id(node),
+            state: falsified_state.map_or(Cow::Borrowed(&*state), Cow::Owned),
+            reports: std::mem::take(&mut agent.reports),
+            now,
+            wall,
+            memory: std::mem::take(&mut agent.coordinator),
+        };
+        if !uses_real_estimate {
+            // `Mutant::UnknownLagIsNone` assumes that the highest pledged position is the primary's end of WAL.
+            let round = view.memory.round.as_ref();
+            let positions = round.map(|round| round.released.values().filter_map(|release| release.position));
+            view.memory.primary_wal = PrimaryWalEstimate {
+                end: positions.and_then(Iterator::max),
+                reported_at: Some(now),
+                renewed_at: None,
+            };
+        }
+        let decision = cluster::decide(&view);
+        let CoordinatorView { reports, memory, .. } = view;
+        agent.reports = reports;
+        agent.coordinator = memory;
+        // Check that the decision is properly explained.
+        self.check_explained(
+            node,
+            &decision.rule,
+            decision.actions.len(),
+            &decision.reasons,
+            decision.wake_at.is_some(),
+        );
+        if !decision.actions.is_empty() || self.verbose {
+            self.trace(|| format!("n{} coordinator: {}", node + 1, decision.rule));
+        }
+        self.agent(node).coordinator_reasons = decision.reasons;
+        for action in decision.actions {
+            match action {
+                ClusterAction::Propose(command) => self.propose(node, command),
+                ClusterAction::AskBound { next, receipt } => {
+                    self.broadcast(node, &Msg::AskBound { next, receipt });
+                }
+                ClusterAction::AskRelease {
+                    epoch,
+                    receipt,
+                    wait_for,
+                    catch_up,
+                } => {
+                    self.agent(node)
+                        .coordinator
+                        .catch_up
+                        .record_request(catch_up, now);
+                    // Start a round of release requests for this epoch, or ask all members again in the existing one.
+                    let recipients: std::collections::BTreeSet<_> = state.members.keys().copied().collect();
+                    let round = &mut self.agent(node).coordinator.round;
+                    match round.as_mut().filter(|round| round.epoch == epoch) {
+                        Some(round) => {
+                            round.asked = now;
+                            round.pending = recipients;
+                        }
+                        None => {
+                            *round = Some(ReleaseRound {
+                                epoch,
+                                started: now,
+                                asked: now,
+                                released: BTreeMap::new(),
+                                pending: recipients,
+                            });
+                        }
+                    }
+                    self.broadcast(
+                        node,
+                        &Msg::AskRelease {
+                            epoch,
+                            receipt,
+                            wait_for,
+                            catch_up,
+                        },
+                    );
+                }
+                // Powers off the old primary's machine through a fence device.
+                ClusterAction::TurnOff { node: target, epoch } => self.turn_off(node, target, epoch),
+            }
+        }
+    }
+
+    /// Tracks since when a node has been pledged to an epoch that never started, although the current lease holder is
+    /// healthy.
+    fn track_orphaned_pledges(&mut self, node: usize) {
+        let state = self.state(node);
+        let now = self.nodes[node].clock.mono(self.now);
+        let repair_enabled = self.mutant != Some(Mutant::NoPledgeRepair);
+        let agent = self.agent(node);
+        let orphaned = agent
+            .reports
+            .reports
+            .values()
+            .any(|(_, report)| report.pledge > state.epoch);
+        // The primary is healthy if it has reported within the last second that it has time left on this epoch's lease.
+        let holder_healthy = state
+            .holder
+            .and_then(|holder| agent.reports.fresh(holder, now, Duration::from_secs(1)))
+            .and_then(|report| report.holder)
+            .is_some_and(|held| held.epoch == state.epoch && !held.left.is_zero());
+        if orphaned && holder_healthy && repair_enabled {
+            agent.coordinator.orphaned_pledge_since.get_or_insert(now);
+        } else {
+            agent.coordinator.orphaned_pledge_since = None;
+        }
+    }
+
+    /// Records that voter `by` must wait for another `bound` before it may support epoch `next`.
+    pub fn on_bound(&mut self, node: usize, by: usize, next: Epoch, bound: Duration) {
+        let state = self.state(node);
+        let now = self.nodes[node].clock.mono(self.now);
+        if state.epoch.next() == next {
+            self.agent(node).coordinator.bound.insert(id(by), (now, bound));
+            self.coordinate_soon(node);
+        }
+    }
+
+    /// Records the reply of node `by` to a release request. `None` is a refusal.
+    pub fn on_released(
+        &mut self,
+        node: usize,
+        by: usize,
+        epoch: Epoch,
+        release: Option<Release>,
+        primary_wal: PrimaryWalReport,
+    ) {
+        if self.state(node).epoch.next() == epoch {
+            let now = self.nodes[node].clock.mono(self.now);
+            self.agent(node).coordinator.primary_wal.merge(primary_wal, now);
+        }
+        let Some(round) = self
+            .agent(node)
+            .coordinator
+            .round
+            .as_mut()
+            .filter(|round| round.epoch == epoch)
+        else {
+            return;
+        };
+        round.pending.remove(&id(by));
+        if let Some(release) = release {
+            round.released.insert(id(by), release);
+        }
+        self.coordinate_soon(node);
+    }
+}

@@ -1,0 +1,572 @@
+//! Simulates the node loop, in which an agent observes its server, decides and executes. Mirrors the agent's driver.
+//!
+//! Timers and Raft entries wake the loop. `run_node_loop` passes a `NodeView` to the real decision code, and each
+//! resulting action to `perform`. A slow action runs as the node's single *job*; *tasks* run beside the loop.
+//! Branches that test for a `Mutant` inject a deliberate bug; skip them to read the correct behavior.
+//!
+//! Each *epoch* has at most one primary, the lease holder. It accepts writes (opens its *client gate*) once the epoch's
+//! first commit is acknowledged. In a failover, nodes *pledge*: they durably commit not to support an earlier epoch. To
+//! *fence* a server is to kill it. See `docs/safety.md`, sections 2 and 3.
+
+use crate::clock::MS;
+use crate::event::Timer;
+use crate::jobs::Job;
+use crate::mutants::Mutant;
+use crate::node::Agent;
+use crate::postgres::{CommitOrigin, RunState};
+use crate::raft::id;
+use crate::tasks::Tasks;
+use crate::wal::WalPoint;
+use crate::world::{REPORT_INTERVAL, World};
+use agent_core::cluster::{Cause, ClusterState, Command, SwitchoverPhase, SyncRule};
+use agent_core::ids::{Epoch, RequestId};
+use agent_core::lease::GuardState;
+use agent_core::lease::{Holder, Voter};
+use agent_core::time::WallTime;
+use agent_core::view::{ClusterView, Server};
+use agent_decide::cluster::CoordinatorMemory;
+use agent_decide::node::{self, Conf, LeaseView, NodeAction, NodeMemory, NodeView};
+use pg_formats::Lsn;
+use std::borrow::Cow;
+use std::time::Duration;
+
+/// The interval of the node loop when no event wakes it.
+const TICK: u64 = 150 * MS;
+/// The size of the commits that the agent itself writes: the first of an epoch, and the marker of a synchronous rule.
+const AGENT_COMMIT_BYTES: u64 = 100;
+/// The delay before the agent first tries to write the marker of a synchronous rule, in microseconds.
+const SYNC_MARKER_DELAY: u64 = 100;
+/// The delay until the agent learns that the first commit of an epoch was acknowledged, in microseconds.
+const ACK_DELAY: u64 = 200;
+/// Decisions ignore reports that are older than this.
+const REPORT_FRESH: Duration = Duration::from_secs(3);
+
+impl World {
+    /// Starts the agent of `node`. Only the state on its disk survives from the previous run.
+    pub fn start_agent(&mut self, node: usize) {
+        let reading = self.reading(node);
+        let now = self.nodes[node].clock.mono(self.now);
+        let last_log_index = self.raft.last_index();
+        // The commit index is durable before an entry is applied. Agents up to 0.3.0 saved it only with the next entry,
+        // so the decisions for a stopped server must still tolerate an older state. Such an agent therefore starts up
+        // to five entries before the one that it had applied when it stopped.
+        let previously_applied = self.nodes[node].applied_floor.min(last_log_index);
+        let lost_entries = if self.nodes[node].server.run == RunState::Down {
+            self.rng.index(6)
+        } else if self.mutant == Some(Mutant::CommitIndexSavedLate) {
+            self.rng.index(3)
+        } else {
+            0
+        };
+        let start_index = previously_applied.saturating_sub(lost_entries);
+        let mutant = self.mutant;
+        let sim_node = &mut self.nodes[node];
+        sim_node.incarnation += 1;
+        sim_node.agent_since = self.now;
+        let mut voter = if mutant == Some(Mutant::NoQuarantine) {
+            Voter::on_start(sim_node.disk.pledge, Duration::ZERO, reading)
+        } else {
+            Voter::on_start(sim_node.disk.pledge, sim_node.disk.promise_limit, reading)
+        };
+        voter.allow_promises(sim_node.disk.promise_limit);
+        let switchover_status = switchover_status(&self.raft.states[start_index]);
+        let coordinator = CoordinatorMemory {
+            epoch_since: Some(now),
+            switchover_since: switchover_status.is_some().then_some(now),
+            ..CoordinatorMemory::default()
+        };
+        sim_node.agent = Some(Agent {
+            applied: start_index,
+            voter,
+            holder: None,
+            old_deadline: None,
+            // Tracks which voters the lease depends on. Of earlier deadlines, only an upper bound is known.
+            support: agent_core::lease::Support::unknown(reading.plus(sim_node.disk.promise_limit)),
+            fenced: Epoch(0),
+            fencing: None,
+            receipt: None,
+            memory: NodeMemory {
+                lineage: sim_node.disk.lineage,
+                rewind_incomplete: sim_node.disk.broken,
+                incarnation: sim_node.incarnation,
+                restored: sim_node.disk.restore.as_ref().map(|mark| mark.data.clone()),
+                ..NodeMemory::default()
+            },
+            conf: None,
+            reports: ClusterView::default(),
+            coordinator,
+            switchover_seen: switchover_status,
+            job: None,
+            diverged_timeline: 0,
+            opening: None,
+            marking: None,
+            checkpointing: false,
+            proposals: Vec::new(),
+            releasing: false,
+            catch_up: None,
+            node_loop_pending: false,
+            coordinate_pending: false,
+            explain: Vec::new(),
+            coordinator_reasons: Vec::new(),
+            renewal_replies: Vec::new(),
+            tasks: Tasks::default(),
+        });
+        self.trace(|| format!("n{} agent starts at entry {start_index}", node + 1));
+        self.check_readable(node, start_index);
+        self.follow_epoch(node);
+        self.tick(node);
+        let delay = self.rng.below(REPORT_INTERVAL);
+        self.agent_after(node, delay, Timer::Report);
+    }
+
+    pub fn stop_agent(&mut self, node: usize) {
+        let sim_node = &mut self.nodes[node];
+        let Some(agent) = sim_node.agent.take() else {
+            return;
+        };
+        if agent.job.as_ref().is_some_and(Job::is_copy) {
+            self.coverage.count("a copy was interrupted");
+        }
+        sim_node.applied_floor = agent.applied;
+        // The guard is the process that kills the server when the lease expires. A writable server counts as unguarded
+        // if it already was, if it has no guard, or if the machine was frozen, because the guard can then act only now.
+        let unprotected = sim_node.unguarded || sim_node.guard.is_none() || sim_node.host_frozen;
+        sim_node.unguarded = sim_node.server.writable() && unprotected;
+
+        sim_node.resumed = sim_node.host_frozen.then_some(self.now).or(sim_node.resumed);
+        sim_node.frozen = false;
+        sim_node.host_frozen = false;
+        let deferred = std::mem::take(&mut sim_node.deferred_events);
+        self.poll_guard(node);
+        for event in deferred {
+            self.after(0, event);
+        }
+        self.trace(|| format!("n{} agent exited", node + 1));
+    }
+
+    pub fn tick(&mut self, node: usize) {
+        let delay = TICK + self.rng.below(20 * MS);
+        self.agent_after(node, delay, Timer::Tick);
+        self.wake_node_loop(node);
+    }
+
+    /// Applies the Raft log on `node` up to index `to`.
+    pub fn apply_up_to(&mut self, node: usize, to: usize) {
+        let now = self.nodes[node].clock.mono(self.now);
+        if self.nodes[node].frozen {
+            return;
+        }
+        let Some(agent) = &mut self.nodes[node].agent else {
+            return;
+        };
+        if agent.applied >= to {
+            return;
+        }
+        let from = agent.applied;
+        agent.applied = to;
+        self.check_readable(node, to);
+        let epoch_before = self.raft.states[from].epoch;
+        let rule_before = self.raft.states[from].sync_rule().cloned();
+        let state = self.raft.states[to].clone();
+        let agent = self.agent(node);
+        // A new epoch resets the coordinator's memory, except for the count of consecutive short epochs that ended in a
+        // failover.
+        if state.epoch != epoch_before {
+            let pause = Duration::from_millis(state.settings.failover_pause_ms);
+            let lasted = agent.coordinator.epoch_since.map(|since| now.since(since));
+            let was_short_epoch = epoch_before > Epoch(0) && lasted.is_some_and(|lasted| lasted < pause);
+            let ended_in_failover = state
+                .history
+                .back()
+                .is_some_and(|last| last.cause == Cause::Failover);
+            agent.coordinator = CoordinatorMemory {
+                epoch_since: Some(now),
+                short_epochs: match was_short_epoch && ended_in_failover {
+                    true => agent.coordinator.short_epochs + 1,
+                    false => 0,
+                },
+                ..CoordinatorMemory::default()
+            };
+        }
+
+        if state.sync_rule() != rule_before.as_ref() && agent.memory.sync_mark.is_some() {
+            agent.memory.sync_mark = None;
+        }
+        let switchover = switchover_status(&state);
+        if agent.switchover_seen != switchover {
+            agent.coordinator.switchover_since = switchover.is_some().then_some(now);
+            agent.switchover_seen = switchover;
+        }
+        self.follow_epoch(node);
+        self.wake_node_loop(node);
+    }
+
+    /// Runs one iteration of the node loop: observes, decides and executes.
+    pub fn run_node_loop(&mut self, node: usize) {
+        self.agent(node).node_loop_pending = false;
+        self.run_tasks(node);
+        if self.nodes[node].kind == agent_core::cluster::MemberKind::Witness {
+            return;
+        }
+        if self.mutant == Some(Mutant::EpochWaitsForNames) {
+            self.follow_epoch(node);
+        }
+        let state = self.state(node);
+        let pg = self.observe(node);
+        self.update_memory(node, &state, &pg);
+        let reading = self.reading(node);
+        let now = self.nodes[node].clock.mono(self.now);
+        let backup = self.newest_backup();
+        let mutant = self.mutant;
+        let without_lease = mutant == Some(Mutant::PromoteWithoutLease);
+        let guard_deadline = self.nodes[node].guard.as_ref().and_then(GuardState::armed);
+        let agent = self.agent(node);
+        // Assemble the inputs of the decision.
+        let lease = LeaseView {
+            inherited: guard_deadline.is_some_and(|(epoch, _)| epoch == state.epoch),
+            epoch: if without_lease {
+                state.epoch
+            } else {
+                agent.holder.as_ref().map_or(Epoch(0), Holder::epoch)
+            },
+            valid: without_lease
+                || agent
+                    .holder
+                    .as_ref()
+                    .is_some_and(|lease_holder| lease_holder.is_valid(reading)),
+            fenced: agent.fenced,
+            unguarded: None,
+            suspended: agent
+                .holder
+                .as_ref()
+                .is_some_and(|lease_holder| lease_holder.is_suspended(reading)),
+            just_resumed: false,
+        };
+        let lease_holder = state.holder.filter(|lease_holder| *lease_holder != id(node));
+        let mut view = NodeView {
+            me: id(node),
+            state: Cow::Borrowed(&state),
+            now,
+            pledge: agent.voter.pledge(),
+            lease,
+            pg,
+            conf: agent.conf.take(),
+            holder: lease_holder
+                .and_then(|lease_holder| agent.reports.fresh(lease_holder, now, REPORT_FRESH))
+                .cloned(),
+            peers: agent
+                .reports
+                .reports
+                .values()
+                .filter(|(at, report)| report.node != id(node) && now.since(*at) <= REPORT_FRESH)
+                .map(|(_, report)| report.clone())
+                .collect(),
+            memory: std::mem::take(&mut agent.memory),
+            watchdog: None,
+            backup: Some(backup),
+        };
+        match mutant {
+            Some(Mutant::PromotesReplacedData) if state.holder == Some(id(node)) => {
+                let granted = state.sync_rule().and_then(|rule| rule.data.get(&id(node)));
+                view.pg.data = granted.copied().or(view.pg.data);
+            }
+            // Posing as an unrecovered copy hides the divergence from the decision code.
+            Some(Mutant::DivergedDataCounts) => view.pg.unrecovered = true,
+            Some(Mutant::DivergedByStaleState) if view.pg.server == Server::Down => {
+                view.pledge = view.pledge.min(state.epoch);
+            }
+            _ => {}
+        }
+        let shuts_down = |job: &Job| {
+            matches!(
+                job.action,
+                NodeAction::Shutdown { .. } | NodeAction::RestartInPlace { .. }
+            )
+        };
+        let mut decision =
+            match mutant.is_none_or(Mutant::affects_restarts) && agent.job.as_ref().is_some_and(shuts_down) {
+                true => node::decide_while_busy(&view, "shutdown"),
+                false => node::decide(&view),
+            };
+        let NodeView { conf, memory, .. } = view;
+        agent.conf = conf;
+        agent.memory = memory;
+        self.review_if_stuck(node, &mut decision);
+        self.check_explained(
+            node,
+            &decision.rule,
+            decision.actions.len(),
+            &decision.reasons,
+            decision.wake_at.is_some(),
+        );
+        let agent = self.agent(node);
+        if agent.explain != decision.reasons || !decision.actions.is_empty() {
+            agent.explain = decision.reasons;
+            self.trace(|| format!("n{} {} {:?}", node + 1, decision.rule, decision.actions));
+        }
+        for action in decision.actions {
+            self.perform(node, action);
+        }
+    }
+
+    /// Executes one action of a decision.
+    fn perform(&mut self, node: usize, action: NodeAction) {
+        let has_job = self.agent(node).job.is_some();
+        match action {
+            // The previous version did not fence a server again in an epoch that it had already fenced.
+            NodeAction::Fence { epoch, .. }
+                if self.mutant == Some(Mutant::FencedOnceIsEnough) && self.agent(node).fenced >= epoch => {}
+            NodeAction::Fence { epoch, why } => self.fence(node, epoch, &why),
+            NodeAction::MarkDiverged { .. } => {
+                let records_divergence =
+                    !self.nodes[node].runs_old_version && self.mutant != Some(Mutant::DivergedDataCounts);
+                if let Some(data) = self.nodes[node]
+                    .server
+                    .data
+                    .as_mut()
+                    .filter(|_| records_divergence)
+                {
+                    data.diverged = true;
+                    let newest = data.newest_timeline;
+                    let agent = self.agent(node);
+                    agent.diverged_timeline = agent.diverged_timeline.max(newest);
+                    self.coverage.count("a data directory was marked as diverged");
+                }
+                self.wake_node_loop(node);
+            }
+            NodeAction::Propose(command) => {
+                if self.mutant == Some(Mutant::RulePublishedAfterApply)
+                    && let Command::SyncBegin { rule, .. } = &command
+                {
+                    let state = self.state(node);
+                    let mut conf = self.conf_without_upstream(node);
+                    conf.synchronous_standby_names = state.synchronous_standby_names(rule);
+                    self.reload_server(node, &conf);
+                }
+                self.propose(node, command);
+            }
+            NodeAction::HastenShutdown => {
+                self.agent(node).memory.hastened_postmaster = self.observe(node).postmaster_pid;
+            }
+            NodeAction::OpenClientGate { epoch } => self.open_client_gate(node, epoch),
+            NodeAction::MarkSync { rule, from_zero } => {
+                if self.agent(node).marking.as_ref() != Some(&rule) {
+                    self.agent(node).marking = Some(rule.clone());
+                    let generation = self.nodes[node].server.generation;
+                    self.agent_after(
+                        node,
+                        SYNC_MARKER_DELAY,
+                        Timer::SyncMarker {
+                            rule,
+                            from_zero,
+                            generation,
+                        },
+                    );
+                }
+            }
+            NodeAction::Checkpoint { request } if self.plan.tasks && !self.nodes[node].runs_old_version => {
+                self.prepare_switchover(node, &request);
+            }
+            NodeAction::Checkpoint { request } => {
+                if !self.agent(node).checkpointing {
+                    self.agent(node).checkpointing = true;
+                    let delay = self.draw_duration(10 * MS, 500 * MS);
+                    self.agent_after(node, delay, Timer::CheckpointDone { request });
+                }
+            }
+            // The log decides whether a database already exists, because this node's state may be outdated.
+            NodeAction::CreateDatabase => {
+                let (node_id, at) = (id(node), WallTime(0));
+                self.propose(node, Command::ChooseCreator { node: node_id, at });
+            }
+            // The remaining actions are skipped during a job, a fence or the making of a pledge (`releasing`).
+            _ if has_job || self.agent(node).fencing.is_some() || self.agent(node).releasing => {}
+            NodeAction::Start { conf } => self.perform_start(node, conf),
+            NodeAction::Configure { conf, lineage } => self.perform_configure(node, conf, lineage),
+            action => self.begin_job(node, action),
+        }
+    }
+
+    /// Returns whether `conf` may be applied, which a pledge forbids if `conf` has an upstream.
+    fn may_attach(&mut self, node: usize, conf: &Conf) -> bool {
+        let attaches = conf.upstream.is_some() && !self.pledge_forbids_upstream(node);
+        if attaches {
+            self.check_may_follow(node);
+        }
+        conf.upstream.is_none() || attaches
+    }
+
+    /// Returns whether the node has pledged to an epoch that has not started yet, and so must not receive WAL.
+    pub fn pledge_forbids_upstream(&mut self, node: usize) -> bool {
+        let state = self.state(node);
+        self.agent(node).voter.pledge() > state.epoch && !state.is_standby_cluster()
+    }
+
+    pub fn perform_start(&mut self, node: usize, conf: Conf) {
+        if self.may_attach(node, &conf) {
+            self.start_server(node, &conf);
+            self.agent(node).conf = Some(conf);
+
+            if let Some(restart) = self
+                .state(node)
+                .restart
+                .as_ref()
+                .filter(|restart| restart.turn == Some(id(node)))
+            {
+                let restart = restart.request.clone();
+                self.coverage.count("a rolling restart restarted a server");
+                self.agent(node).memory.restarted_for = Some(restart);
+            }
+        }
+    }
+
+    /// Applies `conf`, unless a pledge forbids its upstream. `lineage` is stored durably first: it is the epoch whose
+    /// primary's timeline history is known to include this node's data.
+    fn perform_configure(&mut self, node: usize, conf: Conf, lineage: Option<Epoch>) {
+        if !self.may_attach(node, &conf) {
+            return;
+        }
+        if let Some(epoch) = lineage {
+            self.agent(node).memory.lineage = Some(epoch);
+            self.nodes[node].disk.lineage = Some(epoch);
+        }
+        self.begin_job(node, NodeAction::Configure { conf, lineage });
+    }
+
+    /// Writes the first commit of `epoch`, unless `opening` shows that it is already in progress. The node accepts
+    /// client writes once that commit is acknowledged and recorded.
+    fn open_client_gate(&mut self, node: usize, epoch: Epoch) {
+        if self.agent(node).opening == Some(epoch) {
+            return;
+        }
+        self.agent(node).opening = Some(epoch);
+        let point = self.commit(node, AGENT_COMMIT_BYTES, CommitOrigin::FirstOfEpoch(epoch));
+        match point {
+            None => self.agent(node).opening = None,
+            Some(point) if self.mutant == Some(Mutant::GateBeforeFirstCommit) => {
+                self.on_first_commit_acknowledged(node, epoch, point);
+            }
+            Some(_) => {}
+        }
+    }
+
+    pub fn schedule_first_commit_ack(&mut self, node: usize, epoch: Epoch, point: WalPoint) {
+        let timer = Timer::FirstCommitAcknowledged { epoch, place: point };
+        self.agent_after(node, ACK_DELAY, timer);
+    }
+
+    pub fn on_first_commit_acknowledged(&mut self, node: usize, epoch: Epoch, point: WalPoint) {
+        if self.agent(node).opening != Some(epoch) {
+            return;
+        }
+        let position = self.wal.position(point);
+        let command = Command::OpenClientGate {
+            epoch,
+            timeline: position.timeline,
+            lsn: position.lsn,
+            at: WallTime(0),
+        };
+        self.propose(node, command);
+    }
+
+    /// Writes the WAL marker that completes the change to the rule in `marking`, once a new connection sees the rule.
+    ///
+    /// `from_zero` means that commits waited for no standby before, so this also waits until they do. `generation` is
+    /// the server's generation when the change began.
+    pub fn write_sync_marker(&mut self, node: usize, rule: SyncRule, from_zero: bool, generation: u64) {
+        if self.agent(node).marking.as_ref() != Some(&rule) {
+            return;
+        }
+        let state = self.state(node);
+        let server = &self.nodes[node].server;
+        // Give up if the server has restarted, exited or stopped being writable, or if the rule is no longer current.
+        if server.generation != generation || !server.writable() || state.sync_rule() != Some(&rule) {
+            self.agent(node).marking = None;
+            return;
+        }
+        let mut wanted = state.synchronous_standby_names(&rule);
+        if self.mutant == Some(Mutant::NameWithoutEpoch) {
+            wanted.clone_from(&server.names.text);
+        }
+        // `k` is the number of standbys that a commit must wait for. If the rule is not active yet, try again shortly.
+        let rule_active = server.names.text == wanted && (!from_zero || server.commits_wait == (rule.k > 0));
+        let skips_marker = self.mutant == Some(Mutant::SyncDoneWithoutMarker);
+        if !rule_active && !skips_marker {
+            self.agent_after(
+                node,
+                10 * MS,
+                Timer::SyncMarker {
+                    rule,
+                    from_zero,
+                    generation,
+                },
+            );
+            return;
+        }
+        let lsn = if skips_marker {
+            Some(0)
+        } else {
+            self.commit(node, AGENT_COMMIT_BYTES, CommitOrigin::Client)
+                .map(|point| point.lsn)
+        };
+        let agent = self.agent(node);
+        agent.marking = None;
+        if let Some(lsn) = lsn {
+            agent.memory.sync_mark = Some((rule, Lsn(lsn)));
+            self.wake_node_loop(node);
+        }
+    }
+
+    /// Proposes `command` to the Raft leader, unless the same proposal is pending.
+    pub fn propose(&mut self, node: usize, command: Command) {
+        // Proposals that differ only in their time are duplicates.
+        let command = command.at(WallTime(0));
+        let agent = self.agent(node);
+        if agent.proposals.iter().any(|(_, running)| *running == command) {
+            return;
+        }
+        self.tickets += 1;
+        let ticket = self.tickets;
+        self.agent(node).proposals.push((ticket, command.clone()));
+        self.send_proposal(node, ticket, command.at(self.wall()));
+        self.agent_after(node, 1_000 * MS, Timer::ProposalLost { ticket });
+    }
+
+    pub fn proposal_lost(&mut self, node: usize, ticket: u64) {
+        self.on_proposed(node, ticket, false);
+    }
+
+    /// Handles the result of the proposal with the ID `ticket`, unless that proposal has already ended.
+    pub fn on_proposed(&mut self, node: usize, ticket: u64, accepted: bool) {
+        let agent = self.agent(node);
+        let Some(at) = agent.proposals.iter().position(|(running, _)| *running == ticket) else {
+            return;
+        };
+        let (_, command) = agent.proposals.remove(at);
+        if let Command::OpenClientGate { epoch, .. } = &command {
+            agent.opening = None;
+            if accepted {
+                agent.memory.client_gate_epoch = Some(*epoch);
+            }
+        }
+        self.task_proposal_ended(node, &command, accepted);
+        if let Command::ChooseCreator { node: creator, .. } = command
+            && accepted
+            && creator == id(node)
+            && self.agent(node).job.is_none()
+            && self.nodes[node].server.data.is_none()
+        {
+            self.begin_job(node, NodeAction::CreateDatabase);
+        }
+        self.wake_node_loop(node);
+    }
+}
+
+/// Returns the switchover in progress, and whether its old primary is stopping.
+fn switchover_status(state: &ClusterState) -> Option<(RequestId, bool)> {
+    let running = state.switchover.as_ref()?;
+    Some((
+        running.request.clone(),
+        running.phase == SwitchoverPhase::Stopping,
+    ))
+}

@@ -1,0 +1,371 @@
+//! Simulates an agent's long operations, or jobs: copies, rewinds, reloads, promotions and shutdowns.
+//!
+//! Each node runs one job at a time. `begin_job` draws its duration and sets a timer. When the timer fires, `job_done`
+//! applies the job's effect to the simulated server and to the agent's memory, or records that it failed.
+//!
+//! An epoch is one term of a primary. To fence a server is to kill it. An in-place restore (`RestoreInPlace`) replaces
+//! the node's data with a backup, and is then either reverted (`PutBack`) or kept (`KeepRestored`). `SetDataAside`
+//! renames the data directory so that a new copy can be made.
+
+use crate::clock::MS;
+use crate::event::Timer;
+use crate::mutants::Mutant;
+use crate::postgres::{CommitOrigin, Data, RunState, Step};
+use crate::raft::{id, index};
+use crate::restart_in_place::Stage;
+use crate::tasks::SOURCE;
+use crate::wal::WalPoint;
+use crate::world::World;
+use agent_core::cluster::Replica;
+use agent_core::ids::Epoch;
+use agent_core::view::Upstream;
+use agent_decide::node::{CopySource, NodeAction};
+use pg_formats::ControlState;
+
+/// A long operation that excludes all others on its node.
+#[derive(Debug)]
+pub struct Job {
+    /// Matches the job with its `Timer::JobDone`.
+    pub token: u64,
+    pub action: NodeAction,
+    /// The server's generation (its count of starts and exits) when the job started.
+    generation: u64,
+    /// The node that the job copies from, and the generation of that node's server.
+    source: Option<(usize, u64)>,
+    /// The progress of a restart in place.
+    pub stage: Stage,
+}
+
+impl Job {
+    /// Returns whether the job creates a data directory by copy or restore.
+    pub fn is_copy(&self) -> bool {
+        matches!(self.action, NodeAction::Copy { .. } | NodeAction::Restore { .. })
+    }
+}
+
+/// The end of WAL after `initdb`.
+const START_LSN: u64 = 1 << 24;
+
+impl World {
+    /// Returns the name of the job that is modifying the data directory, if any.
+    pub fn busy_with_data(&self, node: usize) -> Option<&'static str> {
+        let job = self.nodes[node].agent.as_ref()?.job.as_ref()?;
+        match job.action {
+            NodeAction::CreateDatabase => Some("initdb"),
+            NodeAction::Copy { .. } => Some("base backup"),
+            NodeAction::Rewind { .. } => Some("rewind"),
+            NodeAction::Restore { .. } => Some("restore"),
+            NodeAction::RestoreInPlace { .. } => Some("restore in place"),
+            NodeAction::PutBack { .. } => Some("reverting the restore"),
+            _ => None,
+        }
+    }
+
+    /// Starts `action` as the node's job, and schedules its completion after a simulated duration.
+    pub fn begin_job(&mut self, node: usize, action: NodeAction) {
+        let mut source = None;
+        let delay = match &action {
+            NodeAction::CreateDatabase => self.rng.between(100, 400) * MS,
+            NodeAction::Copy { from, .. } | NodeAction::Rewind { from, .. } => {
+                source = Some(self.node_and_generation_of(from));
+                if matches!(action, NodeAction::Rewind { .. }) {
+                    // Until the rewind succeeds, the data directory is unusable, also after an agent restart.
+                    self.agent(node).memory.rewind_incomplete = true;
+                    self.nodes[node].disk.broken = true;
+                }
+                self.draw_duration(100 * MS, self.plan.longest_copy)
+            }
+            NodeAction::Restore { .. } => self.draw_duration(100 * MS, self.plan.longest_copy),
+            NodeAction::SetDataAside { source: from, .. } => {
+                source = Some(self.node_and_generation_of(from));
+                self.rng.between(1, 10) * MS
+            }
+            NodeAction::RestoreInPlace {
+                id, round, target, ..
+            } => {
+                self.begin_restore(node, id, *round, target);
+                self.draw_duration(100 * MS, self.plan.longest_copy)
+            }
+            // The agent waits for the replay before it asks for the promotion.
+            NodeAction::Promote { .. } if !self.has_replayed_all(node) => return,
+            // Here and below, `+ 1` makes the job end just after the server's own step.
+            NodeAction::Configure { conf, .. } => self.reload_server(node, conf) + 1,
+            NodeAction::Promote { grant, conf } => {
+                let (epoch, timeline, mark) = (grant.epoch(), grant.timeline(), grant.mark());
+                let reading = self.reading(node);
+                // A promotion needs a valid lease, the time-limited permission to be primary. A mutant is a deliberate
+                // bug that the simulator must detect, and this one skips the check.
+                let holds_lease = self.mutant == Some(Mutant::PromoteWithoutLease)
+                    || self
+                        .agent(node)
+                        .holder
+                        .as_ref()
+                        .is_some_and(|h| h.is_valid(reading) && h.epoch() == epoch);
+                if !holds_lease {
+                    return;
+                }
+                // If the data directory already knows the granted timeline number or a higher one, PostgreSQL would
+                // choose a different number.
+                let newest = self.nodes[node]
+                    .server
+                    .data
+                    .map_or(0, |data| data.newest_timeline);
+                if newest >= timeline.0 && self.mutant.is_none() {
+                    self.fence(node, epoch, "the timeline ID is already in use");
+                    return;
+                }
+                let delay = self.draw_duration(15 * MS, 160 * MS);
+                self.server_after(
+                    node,
+                    delay,
+                    Step::Promoted {
+                        epoch,
+                        timeline,
+                        mark,
+                    },
+                );
+                let configured = self.reload_server(node, conf);
+                delay.max(configured) + 1
+            }
+            NodeAction::Shutdown { epoch } | NodeAction::RestartInPlace { epoch, .. } => {
+                let epoch = *epoch;
+                let server = &mut self.nodes[node].server;
+                server.run = RunState::Stopping;
+                server.waiting.clear();
+                let delay = self.draw_duration(15 * MS, 300 * MS);
+                self.server_after(node, delay, Step::Stopped { epoch });
+                delay + 1
+            }
+            NodeAction::StopDiverged { .. } | NodeAction::Stop | NodeAction::Restart => {
+                self.rng.between(10, 60) * MS
+            }
+            // All other jobs are short.
+            _ => self.rng.between(1, 10) * MS,
+        };
+        self.tickets += 1;
+        let token = self.tickets;
+        let generation = self.nodes[node].server.generation;
+        self.agent(node).job = Some(Job {
+            token,
+            action,
+            generation,
+            source,
+            stage: Stage::Shutdown,
+        });
+        self.agent_after(node, delay, Timer::JobDone { token });
+    }
+
+    /// Applies the effect of the job `token`. Most jobs fail or have no effect if the server has started or exited
+    /// meanwhile.
+    pub fn job_done(&mut self, node: usize, token: u64) {
+        if self.agent(node).job.as_ref().is_none_or(|job| job.token != token) {
+            return;
+        }
+        let Some(job) = self.agent(node).job.take() else {
+            return;
+        };
+        if matches!(job.action, NodeAction::RestartInPlace { .. }) {
+            return self.continue_restart(node, job);
+        }
+        let now = self.nodes[node].clock.mono(self.now);
+        let same_server = self.nodes[node].server.generation == job.generation;
+        match job.action {
+            NodeAction::CreateDatabase => {
+                // Start the WAL on timeline 1, which has no parent.
+                let branch = self.wal.begin(1, None);
+                let id = self.allocate_data_id(node);
+                self.nodes[node].server.data = Some(Data {
+                    id,
+                    position: WalPoint {
+                        branch,
+                        lsn: START_LSN,
+                    },
+                    control_timeline: 1,
+                    state: ControlState::ShutDown,
+                    newest_timeline: 1,
+                    unrecovered: false,
+                    diverged: false,
+                });
+            }
+            NodeAction::Copy { epoch, .. } => match self.source_data(node, job.source) {
+                Some(data) if same_server && self.nodes[node].server.data.is_none() => {
+                    self.coverage.count("a data directory was copied");
+                    let id = self.allocate_data_id(node);
+                    self.nodes[node].server.data = Some(Data {
+                        id,
+                        ..World::as_copied(data)
+                    });
+                    self.record_lineage(node, epoch);
+                }
+                _ => {
+                    self.coverage.count("a copy was interrupted");
+                    let memory = &mut self.agent(node).memory;
+                    memory.job_failed_at = Some(now);
+                    // Only standbys are excluded as sources. If the failed source was the primary, it is retried.
+                    memory.failed_copy_sources.insert(CopySource::Standby);
+                }
+            },
+            NodeAction::Rewind { epoch, .. } => match self.source_data(node, job.source) {
+                Some(data) if same_server => {
+                    // Record where the data ended before the rewind, for the simulator's checks.
+                    if let Some(before) = self.nodes[node].server.data {
+                        let replica = Replica {
+                            node: id(node),
+                            data: Some(before.id),
+                        };
+                        self.checks.rewound.push((replica, before.position));
+                    }
+                    let id = self.allocate_data_id(node);
+                    self.nodes[node].server.data = Some(Data {
+                        id,
+                        state: ControlState::InArchiveRecovery,
+                        ..data
+                    });
+                    self.record_lineage(node, epoch);
+                }
+                _ => {
+                    let agent = self.agent(node);
+                    agent.memory.rewind_failed = Some(epoch);
+                    agent.memory.job_failed_at = Some(now);
+                }
+            },
+            NodeAction::Restore { backup, epoch } => match self.restored(&backup) {
+                Some(data) if same_server && self.nodes[node].server.data.is_none() => {
+                    self.coverage.count("a backup was restored");
+                    let id = self.allocate_data_id(node);
+                    self.nodes[node].server.data = Some(Data { id, ..data });
+                    self.record_lineage(node, epoch);
+                }
+                _ => {
+                    self.coverage.count("a copy was interrupted");
+                    let memory = &mut self.agent(node).memory;
+                    memory.job_failed_at = Some(now);
+                    memory.failed_copy_sources.insert(CopySource::Repository);
+                }
+            },
+            NodeAction::RestoreInPlace { .. } => self.finish_restore(node),
+            NodeAction::PutBack { .. } => self.revert_restore(node),
+            NodeAction::KeepRestored { .. } => self.keep_restored(node),
+            // A requested reinitialization advances by one step, if its source is available.
+            NodeAction::SetDataAside { .. }
+                if self.reinit_is_due(node) && self.source_data(node, job.source).is_some() =>
+            {
+                self.reinitialize(node)
+            }
+            // Keep the data until a source to copy from is available.
+            NodeAction::SetDataAside { .. }
+                if self.nodes[node].server.run == RunState::Down
+                    && self.source_data(node, job.source).is_some() =>
+            {
+                self.nodes[node].server.data = None;
+                self.mark_data_intact(node);
+            }
+            NodeAction::Configure { conf, .. } if same_server => self.agent(node).conf = Some(conf),
+            NodeAction::Promote { conf, .. } if same_server => {
+                self.agent(node).conf = Some(conf);
+                self.agent(node).memory.reinit_requested = false;
+                self.keep_restored(node);
+            }
+            NodeAction::Stop | NodeAction::Restart | NodeAction::AbortShutdown if same_server => {
+                self.kill_server(node)
+            }
+            NodeAction::StopDiverged { epoch, .. } => {
+                if same_server {
+                    self.kill_server(node);
+                }
+                self.agent(node).memory.diverged = Some(epoch);
+            }
+            // A shutdown takes effect in `shut_down`. A job whose condition above has failed has no effect.
+            _ => {}
+        }
+        self.report(node);
+        self.wake_node_loop(node);
+    }
+
+    /// Completes a clean shutdown of the primary of `epoch`. Its agent then confirms the stop, or fences the server if
+    /// processes remain.
+    pub fn shut_down(&mut self, node: usize, epoch: Epoch) {
+        // Write a last record of 100 bytes, because WAL senders send all remaining WAL before they exit. `commit` needs
+        // a running primary. Setting `commits_wait` keeps it from acknowledging the record like a client's commit.
+        self.nodes[node].server.run = RunState::Primary;
+        let previous_commits_wait = self.nodes[node].server.commits_wait;
+        self.nodes[node].server.commits_wait = true;
+        let end = self.commit(node, 100, CommitOrigin::FirstOfEpoch(Epoch(0)));
+        self.nodes[node].server.commits_wait = previous_commits_wait;
+        let all_processes_exited = self.try_kill_server(node);
+        if !all_processes_exited {
+            // The server writes nothing more, even though some processes remain.
+            self.nodes[node].server.serves_until = Some(self.reading(node));
+            self.stop_responding_at_deadline(node);
+        }
+        if let Some(data) = &mut self.nodes[node].server.data {
+            data.state = ControlState::ShutDown;
+        }
+        let clean_end = end.map(|point| self.wal.position(point));
+        // Only an agent that is running, and is still waiting for this shutdown, reacts to it.
+        let is_shutdown = |job: &Job| matches!(job.action, NodeAction::Shutdown { .. });
+        let agent = self.nodes[node]
+            .agent
+            .as_ref()
+            .filter(|_| !self.nodes[node].frozen);
+        if !agent.is_some_and(|agent| agent.job.as_ref().is_some_and(is_shutdown)) {
+            return;
+        }
+        if all_processes_exited {
+            // The receipt is the agent's confirmation that its server has stopped.
+            self.issue_receipt(node, epoch, clean_end);
+        } else {
+            self.fence(node, epoch, "processes remain after the shutdown");
+        }
+    }
+
+    /// Returns the upstream's node and its server's current generation. An `outside` upstream belongs to the cluster
+    /// that this one follows. It gets the pseudo node index `SOURCE`, whose generation is not used.
+    fn node_and_generation_of(&self, upstream: &Upstream) -> (usize, u64) {
+        if upstream.outside {
+            return (SOURCE, 0);
+        }
+        let from = upstream_node(upstream);
+        (from, self.nodes[from].server.generation)
+    }
+
+    /// Returns the data of a copy's source, if the same server is still running and `node` can log in to it.
+    fn source_data(&self, node: usize, source: Option<(usize, u64)>) -> Option<Data> {
+        let (from, generation) = source?;
+        if from == SOURCE {
+            return self.source_cluster_data();
+        }
+        let server = &self.nodes[from].server;
+        let runs = matches!(server.run, RunState::Primary | RunState::Standby);
+        let serves = runs && server.generation == generation && self.net.reaches(node, from, self.now);
+        let logs_in = self.accepts_password(from, &self.state(node).secrets.replication_password);
+        server.data.filter(|_| serves && logs_in)
+    }
+
+    /// Records that the node's data is in the timeline history of the primary of `epoch`.
+    fn record_lineage(&mut self, node: usize, epoch: Epoch) {
+        self.mark_data_intact(node);
+        self.agent(node).memory.lineage = Some(epoch);
+        self.nodes[node].disk.lineage = Some(epoch);
+    }
+
+    /// Forgets any divergence, unfinished rewind and failed job of the node's data directory.
+    pub fn mark_data_intact(&mut self, node: usize) {
+        self.nodes[node].disk.broken = false;
+        let memory = &mut self.agent(node).memory;
+        memory.rewind_incomplete = false;
+        memory.diverged = None;
+        memory.rewind_failed = None;
+        memory.job_failed_at = None;
+    }
+}
+
+/// Returns the index of the node that `upstream` names. Hosts are called `n1`, `n2` and so on.
+fn upstream_node(upstream: &Upstream) -> usize {
+    let number: u64 = upstream
+        .host
+        .trim_start_matches('n')
+        .parse()
+        .expect("a host name of the form nN");
+    index(agent_core::ids::NodeId(number))
+}

@@ -1,0 +1,261 @@
+//! Decides whether the cluster accepts writes right now.
+//!
+//! It does if the lease is valid, the lease holder's server is seen to serve as a primary, and enough standbys can
+//! confirm its commits. Each function returns the first of these that is missing: as a critical problem if there is
+//! evidence against it, and as an unknown one otherwise.
+
+use super::evidence::{REPORT_DELAY, describe_server};
+use super::{Answer, Evidence, Problem, Severity};
+use agent_core::cluster::SwitchoverPhase;
+use agent_core::ids::NodeId;
+use agent_core::probe_results::ProbeResults;
+use agent_core::readiness::Check;
+use agent_core::view::{PrimaryView, Server, ServerPhase};
+use std::time::Duration;
+
+const EXPLAIN: &str = "Run \"pgctl explain\".";
+
+type Available = Result<(), Problem>;
+
+pub(super) fn check(evidence: &Evidence<'_>) -> Available {
+    // A valid lease on this node is itself the support of a majority, even while Raft has no leader.
+    let holds_lease = evidence.state.holder == Some(evidence.me) && lease(evidence, evidence.me).is_ok();
+    if !evidence.reaches_majority() && !holds_lease {
+        return Err(no_majority(evidence));
+    }
+    let available = match evidence.state.is_standby_cluster() {
+        true => follows_source(evidence),
+        false => accepts_writes(evidence),
+    };
+    match available {
+        // The missing log entries may name another primary.
+        Err(_) if evidence.state_is_behind() => Err(unknown(format!(
+            "{} has not caught up with the cluster state",
+            evidence.state.name_of(evidence.me)
+        ))),
+        available => available,
+    }
+}
+
+/// Describes that this agent has no fresh reports from a majority. The other agents may be down, or may be working
+/// without it.
+pub(super) fn no_majority(evidence: &Evidence<'_>) -> Problem {
+    let voters = evidence.state.voters.all().into_iter();
+    let missing = voters.filter(|node| *node != evidence.me && evidence.report(*node).is_none());
+    let predicate = format!(
+        "is not in contact with a majority of the agents (no recent report from {})",
+        evidence.names(missing)
+    );
+    let remedy = "Start the other agents, or restore the network. If they are lost, see \"pgctl recover\". \
+                  If they are running, check their state volumes for free space and errors. Without a majority, \
+                  no node can stay or become primary.";
+    let problem = evidence.problem(evidence.me, "no-majority", &predicate, remedy);
+    problem.with_severity(Severity::Unknown)
+}
+
+fn outage(summary: impl Into<String>) -> Problem {
+    Problem::new("unavailable", summary, EXPLAIN).with_severity(Severity::Critical)
+}
+
+fn unknown(summary: impl Into<String>) -> Problem {
+    Problem::new("availability-unknown", summary, EXPLAIN).with_severity(Severity::Unknown)
+}
+
+/// Checks that the standby leader streams. The other nodes stream from it even while it is cut off from the source.
+fn follows_source(evidence: &Evidence<'_>) -> Available {
+    match evidence.state.creator.map(|leader| evidence.streams(leader)) {
+        Some(Answer::Yes) => Ok(()),
+        Some(Answer::Unknown) => Err(unknown("the standby leader's server has not been observed")),
+        Some(Answer::No) | None => Err(outage("no node is streaming from the source cluster")),
+    }
+}
+
+fn accepts_writes(evidence: &Evidence<'_>) -> Available {
+    let state = evidence.state;
+    if let Some(why) = &state.clients.refused {
+        return Err(outage("this cluster is rejecting clients during a major upgrade").with_cause(why));
+    }
+    let holder = state
+        .holder
+        .ok_or_else(|| outage("the cluster has no primary yet"))?;
+    if state.is_recovering() {
+        return Err(outage("a recovery after a lost majority is in progress"));
+    }
+    let switchover = state.switchover.as_ref().filter(|it| it.epoch == state.epoch);
+    if switchover.is_some_and(|it| it.phase == SwitchoverPhase::Stopping) {
+        return Err(outage("a switchover is in progress"));
+    }
+    lease(evidence, holder)?;
+    let primary = serves(evidence, holder)?;
+    commits_are_confirmed(evidence, primary)?;
+    // Standbys that stream can still be slow to flush, or to replay for `remote_apply`.
+    if evidence.pg(holder).is_some_and(|pg| pg.probes.commit_is_stuck) {
+        return Err(Problem {
+            remedy: "Check the disks of the standbys. With \"remote_apply\", end the queries that block their replay.".to_owned(),
+            ..outage("commits are waiting for a synchronous standby")
+        });
+    }
+    is_reachable(evidence, holder)
+}
+
+/// Checks that the primary's port is not closed to other machines. The agent itself uses the Unix socket. Clients may
+/// have another route than the standbys, so the result is at worst unknown.
+fn is_reachable(evidence: &Evidence<'_>, holder: NodeId) -> Available {
+    let others = || evidence.responding().into_iter().filter(|node| *node != holder);
+    let connection_error = |node: NodeId| evidence.report(node)?.profile.as_ref()?.connection_error(holder);
+    // The holder's own result shows that the failure has lasted.
+    let is_closed = evidence.passes(holder, Check::Clients) == Answer::No
+        && others().any(|node| connection_error(node).is_some())
+        && others().all(|node| evidence.streams(node) != Answer::Yes);
+    if !is_closed {
+        return Ok(());
+    }
+    Err(unknown(format!(
+        "no other node can connect to PostgreSQL on primary {}",
+        evidence.state.name_of(holder)
+    )))
+}
+
+/// Checks that `holder` has a valid lease for the current epoch, and has begun to accept writes in it.
+fn lease(evidence: &Evidence<'_>, holder: NodeId) -> Available {
+    let name = evidence.state.name_of(holder);
+    let Some((age, report)) = evidence
+        .reports
+        .get(&holder)
+        .filter(|_| !evidence.is_silent(holder))
+    else {
+        return Err(silent_holder(evidence, &name));
+    };
+    let phase = report.pg.as_ref().and_then(|pg| pg.server.phase());
+    let rejects_agent = phase == Some(ServerPhase::RefusingAgent);
+    match report.holder.filter(|lease| lease.epoch == evidence.state.epoch) {
+        None => Err(unknown(format!(
+            "{name} has not reported since it was chosen as primary"
+        ))),
+        Some(lease) if lease.fenced.is_some() => Err(outage(format!(
+            "primary {name} has stopped, and no node has taken over yet"
+        ))),
+        Some(lease) if lease.left.is_zero() => Err(outage(format!("primary {name} has no valid lease"))),
+        // A restarted agent needs a login to confirm the primary again. Direct clients do not wait for that.
+        Some(lease) if !lease.client_gate_open && rejects_agent && evidence.state.promotion.is_some() => {
+            Err(unknown(format!(
+                "PostgreSQL on primary {name} is rejecting the agent's connections"
+            )))
+        }
+        Some(lease) if !lease.client_gate_open => {
+            Err(outage(format!("primary {name} is not accepting writes yet")))
+        }
+        // With the fastest timing profiles, a lease can be shorter than the normal delay of a report.
+        Some(lease) if *age >= lease.left.max(REPORT_DELAY) => Err(unknown(format!(
+            "primary {name} has not reported a renewal of its lease"
+        ))),
+        Some(_) => Ok(()),
+    }
+}
+
+/// Judges a lease holder that sends no reports. Renewals travel separately, so the lease has ended only if a majority
+/// of the voters is no longer bound by one.
+fn silent_holder(evidence: &Evidence<'_>, name: &str) -> Problem {
+    let mut unbound = evidence.responding();
+    unbound.retain(|node| {
+        evidence
+            .report(*node)
+            .is_some_and(|it| it.voter.bound_for.is_zero())
+    });
+    match evidence.state.voters.is_majority(&unbound) {
+        true => outage(format!(
+            "the lease of primary {name} has expired, and no node has taken over yet"
+        )),
+        false => unknown(format!(
+            "primary {name} sends no reports, but may still hold its lease"
+        )),
+    }
+}
+
+/// Checks that the holder's server serves clients as a primary. Returns its state if the agent could query it.
+fn serves<'a>(evidence: &Evidence<'a>, holder: NodeId) -> Result<Option<&'a PrimaryView>, Problem> {
+    let name = evidence.state.name_of(holder);
+    let unobserved = || {
+        unknown(format!(
+            "PostgreSQL on {name} has not been observed as the primary"
+        ))
+    };
+    let pg = evidence
+        .pg(holder)
+        .filter(|_| !evidence.observation_is_outdated(holder));
+    let pg = pg.ok_or_else(unobserved)?;
+    let described = format!("PostgreSQL on primary {name} is {}", describe_server(&pg.server));
+    match &pg.server {
+        _ if pg.probes.unavailable_ms() >= evidence.state.settings.hang_after_ms => Err(outage(format!(
+            "PostgreSQL on primary {name} is serving no clients"
+        ))),
+        _ if pg.probes.stopped_for_wraparound => Err(outage(format!(
+            "primary {name} rejects writes to prevent transaction ID wraparound"
+        ))),
+        // The observation is from before the promotion.
+        Server::Standby(_) => Err(unobserved()),
+        Server::Primary(primary) if primary.position.timeline < evidence.state.timeline => Err(unobserved()),
+        Server::Primary(primary) if primary.read_only => Err(Problem {
+            id: "primary-read-only".to_owned(),
+            remedy: "Turn \"default_transaction_read_only\" off.".to_owned(),
+            ..outage(format!("primary {name} is read-only"))
+        }),
+        Server::Primary(primary) => Ok(Some(primary)),
+        Server::Unresponsive { .. }
+        | Server::Starting {
+            phase: ServerPhase::RefusingAgent,
+        } => match shows_service(&pg.probes, evidence.max_age()) {
+            true => Ok(None),
+            false => Err(unknown(described)),
+        },
+        Server::NoData
+        | Server::Unusable { .. }
+        | Server::Down
+        | Server::Busy { .. }
+        | Server::Starting { .. } => Err(outage(described)),
+    }
+}
+
+/// Returns whether the probes show that a server works although the agent could not query its status.
+fn shows_service(probes: &ProbeResults, max_age: Duration) -> bool {
+    let is_recent = |ms_ago: Option<u64>| ms_ago.is_some_and(|ms| Duration::from_millis(ms) <= max_age);
+    // `connections` is the result of a query, so it tells an answered probe from one that has never run.
+    let answers = probes.connections.is_some() && !probes.kept.is_late();
+    !probes.postmaster.is_late()
+        && (answers || is_recent(probes.client_served_ms_ago) || is_recent(probes.wal_advanced_ms_ago))
+}
+
+/// Checks that as many synchronous standbys are streaming as each commit waits for.
+fn commits_are_confirmed(evidence: &Evidence<'_>, primary: Option<&PrimaryView>) -> Available {
+    let state = evidence.state;
+    let Some(rule) = state.sync_rule() else {
+        return Err(unknown("the primary has no synchronous rule"));
+    };
+    let connections = primary.map_or(&[][..], |primary| &primary.standbys);
+    let connected = state.members_streaming(connections);
+    // A connection outlives a standby that has lost power, so it counts only if no WAL awaits its confirmation.
+    let mut caught_up = connections.to_vec();
+    caught_up.retain(|it| primary.is_some_and(|primary| it.flush >= primary.position.lsn));
+    let caught_up = state.members_streaming(&caught_up);
+    let confirms = |node: &NodeId| match evidence.streams(*node) {
+        _ if caught_up.contains(node) => Answer::Yes,
+        Answer::No if connected.contains(node) => Answer::Unknown,
+        answer => answer,
+    };
+    let count = |answer: Answer| {
+        rule.members
+            .iter()
+            .filter(|node| confirms(node) == answer)
+            .count()
+    };
+    let needed = rule.k as usize;
+    if count(Answer::Yes) >= needed {
+        Ok(())
+    } else if count(Answer::Yes) + count(Answer::Unknown) >= needed {
+        Err(unknown(
+            "too few synchronous standbys are known to confirm commits",
+        ))
+    } else {
+        Err(outage("commits are waiting for a synchronous standby"))
+    }
+}

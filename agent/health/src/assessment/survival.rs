@@ -1,0 +1,397 @@
+//! Predicts whether writes would continue without an operator after the loss of some nodes.
+//!
+//! Each requirement yields a [`Prediction`] if it is in doubt, and the worst one is the result. A failed takeover check
+//! puts a loss at risk rather than making it fatal, because it never blocks a promotion. It affects only these:
+//!
+//! | Failed check | Prediction |
+//! |---|---|
+//! | State volume | Every loss after which the majority depends on that node |
+//! | State volume, configuration, data directory | The loss of the primary, if that standby must pledge |
+//! | Fencing, with `stonith = required` | The loss of the primary, because any node may have to power it off |
+//! | Any check | The loss of the primary, if that node would have to take over |
+
+use super::{Answer, Evidence, LOSS_IS_UNKNOWN, Loss, Outcome, Problem, Severity};
+use agent_core::cluster::{Pledged, Quorum, StonithMode, SyncMode};
+use agent_core::ids::NodeId;
+use agent_core::readiness::Check;
+use agent_core::view::{NodeReport, Server, StandbyView, WatchdogState};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// To pledge, a standby writes to its state directory, and disconnects from the primary by reloading its configuration.
+const PLEDGE_CHECKS: [Check; 3] = [Check::StateVolume, Check::Configuration, Check::DataDirectory];
+
+/// An outcome, and its explanation for users.
+pub(super) type Prediction = (Outcome, String);
+
+/// Predicts the loss of each responding node.
+pub(super) fn node_losses(evidence: &Evidence<'_>) -> Vec<Loss> {
+    let nodes = evidence.responding().into_iter();
+    nodes
+        .map(|node| loss(evidence, evidence.state.name_of(node), &BTreeSet::from([node])))
+        .collect()
+}
+
+/// Predicts the loss of each site, if there are several.
+pub(super) fn site_losses(evidence: &Evidence<'_>) -> Vec<Loss> {
+    let mut sites: BTreeMap<String, BTreeSet<NodeId>> = BTreeMap::new();
+    for node in evidence.state.members.keys() {
+        if let Some(site) = evidence.state.tags_of(*node).get("site") {
+            sites.entry(format!("site {site}")).or_default().insert(*node);
+        }
+    }
+    let sites = sites.iter().filter(|_| sites.len() > 1);
+    sites
+        .map(|(name, nodes)| loss(evidence, name.clone(), nodes))
+        .collect()
+}
+
+fn loss(evidence: &Evidence<'_>, name: String, lost: &BTreeSet<NodeId>) -> Loss {
+    let (outcome, consequence) = after_losing(evidence, lost);
+    Loss {
+        lost: name,
+        outcome,
+        consequence,
+    }
+}
+
+/// Summarizes the losses that the cluster is not known to survive, with one problem for each outcome.
+pub(super) fn problems(losses: &[Loss]) -> Vec<Problem> {
+    let kinds = [
+        (Outcome::Stops, Severity::Warning, "loss-is-fatal", "would not"),
+        (Outcome::AtRisk, Severity::Warning, "loss-is-risky", "might not"),
+        (
+            Outcome::Unknown,
+            Severity::Unknown,
+            LOSS_IS_UNKNOWN,
+            "is not known to",
+        ),
+    ];
+    let problems = kinds.into_iter().filter_map(|(outcome, severity, id, verb)| {
+        let losses = losses.iter().filter(|loss| loss.outcome == outcome);
+        let (lost, mut causes): (Vec<&str>, Vec<&str>) = losses
+            .map(|loss| (loss.lost.as_str(), loss.consequence.as_str()))
+            .unzip();
+        causes.dedup();
+        let summary = format!("the cluster {verb} survive the loss of {}", lost.join(" or "));
+        let remedy = "Keep each of these nodes running until the cause is fixed.";
+        let problem = Problem::new(id, summary, remedy).with_cause(causes.join("; "));
+        (!lost.is_empty()).then(|| problem.with_severity(severity))
+    });
+    problems.collect()
+}
+
+/// Predicts the consequence of losing the nodes in `lost`.
+pub(super) fn after_losing(evidence: &Evidence<'_>, lost: &BTreeSet<NodeId>) -> Prediction {
+    let state = evidence.state;
+    let remaining = Remaining {
+        evidence,
+        nodes: &evidence.responding() - lost,
+        fails_over: !state.is_standby_cluster() && state.holder.is_some_and(|holder| lost.contains(&holder)),
+    };
+    let mut predictions = Vec::from_iter(remaining.majority());
+    if remaining.fails_over {
+        let paused = (Outcome::Stops, "automatic failover is paused".to_owned());
+        predictions.extend(state.pause.is_some().then_some(paused));
+        predictions.extend(remaining.successor());
+        predictions.extend(remaining.every_commit());
+        predictions.extend(remaining.power_off());
+    }
+    let service = match state.is_standby_cluster() {
+        true => remaining.replication(),
+        false => remaining.commits(),
+    };
+    // Of equally bad predictions, the earliest is the most fundamental.
+    let worse = |later: Prediction, earlier: Prediction| if earlier.0 >= later.0 { earlier } else { later };
+    predictions.into_iter().rfold(service, worse)
+}
+
+/// The responding nodes that remain after a loss.
+struct Remaining<'a> {
+    evidence: &'a Evidence<'a>,
+    nodes: BTreeSet<NodeId>,
+    /// Whether the primary is lost.
+    fails_over: bool,
+}
+
+impl Remaining<'_> {
+    fn data_nodes(&self) -> impl Iterator<Item = NodeId> {
+        let data_nodes = self.evidence.state.data_members().map(|(node, _)| node);
+        data_nodes.filter(|node| self.nodes.contains(node))
+    }
+
+    fn answering(&self, check: Check, answer: Answer) -> BTreeSet<NodeId> {
+        let nodes = self.nodes.iter().copied();
+        nodes
+            .filter(|node| self.evidence.passes(*node, check) == answer)
+            .collect()
+    }
+
+    /// Requires a majority of the voters that can renew a lease, and write their pledges and the Raft log.
+    fn majority(&self) -> Option<Prediction> {
+        let voters = &self.evidence.state.voters;
+        if !voters.is_majority(&self.nodes) {
+            return Some((Outcome::Stops, "no majority remains".to_owned()));
+        }
+        let mut cut_off = self.nodes.clone();
+        cut_off.retain(|node| self.evidence.misses_renewals(*node));
+        if !voters.is_majority(&(&self.nodes - &cut_off)) {
+            let names = self.evidence.names(cut_off);
+            let text =
+                format!("the remaining majority depends on {names}, which lease renewals do not reach");
+            return Some((Outcome::AtRisk, text));
+        }
+        let failing = self.answering(Check::StateVolume, Answer::No);
+        if !voters.is_majority(&(&self.nodes - &failing)) {
+            let names = self.evidence.names(failing);
+            let text = format!("the remaining majority depends on the failing state volume of {names}");
+            return Some((Outcome::AtRisk, text));
+        }
+        let mut late = self.nodes.clone();
+        late.retain(|node| self.evidence.is_late(*node));
+        if !voters.is_majority(&(&self.nodes - &late)) {
+            let names = self.evidence.names(late);
+            let text = format!("the remaining majority depends on {names}, whose reports are late");
+            return Some((Outcome::Unknown, text));
+        }
+        // Only a failover is certain to write to the state volumes.
+        let passing = self.answering(Check::StateVolume, Answer::Yes);
+        (self.fails_over && !voters.is_majority(&passing)).then(|| {
+            let names = self
+                .evidence
+                .names(self.answering(Check::StateVolume, Answer::Unknown));
+            let text = format!("the state volume of {names} has not been checked");
+            (Outcome::Unknown, text)
+        })
+    }
+
+    /// Requires a standby that is ready to be promoted. It first fetches any WAL that another standby has.
+    fn successor(&self) -> Option<Prediction> {
+        let state = self.evidence.state;
+        let mut obstacles = Vec::new();
+        let mut has_ready_standby = false;
+        for node in self.data_nodes() {
+            match obstacle(self.evidence, node) {
+                None => has_ready_standby = true,
+                Some((outcome, why)) => obstacles.push((outcome, format!("{} {why}", state.name_of(node)))),
+            }
+        }
+        if has_ready_standby {
+            // In asynchronous mode, the most advanced standby is promoted even if another one is in better condition.
+            let rivals = obstacles
+                .into_iter()
+                .filter(|(outcome, _)| *outcome != Outcome::Stops);
+            let (outcome, why) = rivals
+                .max()
+                .filter(|_| state.settings.sync_mode == SyncMode::Async)?;
+            return Some((outcome, format!("any standby may be promoted, and {why}")));
+        }
+        let outcome = obstacles.iter().map(|(outcome, _)| *outcome).min();
+        let reasons: Vec<&str> = obstacles.iter().map(|(_, why)| why.as_str()).collect();
+        let (outcome, text) = match outcome {
+            None => return Some((Outcome::Stops, "no standby remains".to_owned())),
+            Some(Outcome::Stops) => (Outcome::Stops, "no standby can be promoted"),
+            Some(Outcome::AtRisk) => (Outcome::AtRisk, "no standby is ready to take over"),
+            Some(_) => (Outcome::Unknown, "no standby is known to be ready"),
+        };
+        Some((outcome, format!("{text} ({})", reasons.join("; "))))
+    }
+
+    /// Requires that the remaining data directories together have every acknowledged commit, by the promotion gate's
+    /// own rule.
+    fn every_commit(&self) -> Option<Prediction> {
+        let evidence = self.evidence;
+        let is_covered = |counts: &dyn Fn(NodeId) -> bool| {
+            // Below feature level 4, the new primary cannot fetch WAL from another standby.
+            let is_source = |node| evidence.state.level >= 4 || evidence.state.is_auto_promotable(node);
+            let nodes = self.data_nodes().filter(|node| counts(*node) && is_source(*node));
+            let pledged: Pledged = nodes
+                .map(|node| (node, evidence.pg(node).and_then(|pg| pg.data)))
+                .collect();
+            let quorums = Quorum::possible(&evidence.state.sync);
+            quorums.iter().all(|quorum| quorum.covered_by(&pledged))
+        };
+        let has_position = |node| evidence.pg(node).is_some_and(|pg| pg.position().is_some());
+        let can_pledge = |node| {
+            has_position(node)
+                && PLEDGE_CHECKS
+                    .iter()
+                    .all(|it| evidence.passes(node, *it) != Answer::No)
+        };
+        if evidence.state.settings.sync_mode == SyncMode::Async || is_covered(&can_pledge) {
+            return None;
+        }
+        let (outcome, text) = if is_covered(&has_position) {
+            let text = "the failover needs a standby whose configuration or directories fail their checks";
+            (Outcome::AtRisk, text)
+        } else if is_covered(&|node| has_position(node) || evidence.streams(node) == Answer::Unknown) {
+            (Outcome::Unknown, "a synchronous standby has not been observed")
+        } else {
+            (
+                Outcome::Stops,
+                "no remaining standby is known to have every commit",
+            )
+        };
+        Some((outcome, text.to_owned()))
+    }
+
+    /// Requires a usable fence device on every node that may coordinate the failover, if STONITH is required.
+    fn power_off(&self) -> Option<Prediction> {
+        if self.evidence.state.settings.stonith != StonithMode::Required {
+            return None;
+        }
+        let doubts = [
+            (Answer::No, Outcome::AtRisk, "fails"),
+            (Answer::Unknown, Outcome::Unknown, "has no result"),
+        ];
+        doubts.into_iter().find_map(|(answer, outcome, verb)| {
+            let names = self.evidence.names(self.answering(Check::Fencing, answer));
+            let text = format!("STONITH is required, and the fencing check {verb} on {names}");
+            (!names.is_empty()).then_some((outcome, text))
+        })
+    }
+
+    /// Returns whether at least `needed` of the remaining nodes that satisfy `counts` are streaming.
+    fn enough_stream(&self, needed: usize, counts: impl Fn(NodeId) -> bool) -> Answer {
+        let standbys = self.data_nodes().filter(|node| counts(*node));
+        let answers: Vec<Answer> = standbys.map(|node| self.evidence.streams(node)).collect();
+        if answers.iter().filter(|it| **it == Answer::Yes).count() >= needed {
+            Answer::Yes
+        } else if answers.iter().filter(|it| **it != Answer::No).count() >= needed {
+            Answer::Unknown
+        } else {
+            Answer::No
+        }
+    }
+
+    /// Predicts for a standby cluster, which only needs a streaming standby.
+    fn replication(&self) -> Prediction {
+        let (outcome, text) = match self.enough_stream(1, |_| true) {
+            Answer::Yes => (Outcome::Survives, "replication continues"),
+            Answer::Unknown => (Outcome::Unknown, "no remaining standby has been observed"),
+            Answer::No => (Outcome::Stops, "no standby remains"),
+        };
+        (outcome, text.to_owned())
+    }
+
+    /// Predicts how commits are confirmed afterward. With too few standbys, strict mode blocks them, while quorum mode
+    /// waits for fewer standbys.
+    fn commits(&self) -> Prediction {
+        let state = self.evidence.state;
+        // In a failover, one of the standbys becomes the primary and no longer confirms commits.
+        let needed = state.required_standbys() as usize + usize::from(self.fails_over);
+        let enough = self.enough_stream(needed, |node| match self.fails_over {
+            _ if state.holder == Some(node) || state.maintenance.contains(&node) => false,
+            true => state.confirms_after_promotion(node),
+            false => state.may_be_synchronous(node),
+        });
+        let (outcome, text) = match (state.settings.sync_mode, self.fails_over, enough) {
+            (SyncMode::Async, true, _) => (
+                Outcome::Survives,
+                "automatic failover, which can lose recent commits",
+            ),
+            (SyncMode::Async, false, _) | (_, false, Answer::Yes) => (Outcome::Survives, "writes continue"),
+            (_, true, Answer::Yes) => (Outcome::Survives, "automatic failover without data loss"),
+            (SyncMode::Strict, _, Answer::No) => (
+                Outcome::Stops,
+                "too few synchronous standbys remain for strict mode",
+            ),
+            (SyncMode::Strict, _, Answer::Unknown) => (
+                Outcome::Unknown,
+                "a standby that strict mode needs has not been observed",
+            ),
+            (SyncMode::Quorum, true, _) => (
+                Outcome::Survives,
+                "automatic failover without data loss, then fewer copies of each commit",
+            ),
+            (SyncMode::Quorum, false, _) => (
+                Outcome::Survives,
+                "writes continue, with fewer copies of each commit",
+            ),
+        };
+        (outcome, text.to_owned())
+    }
+}
+
+/// Returns why `node` is not known to be ready for an automatic promotion. The text follows the node's name.
+fn obstacle(evidence: &Evidence<'_>, node: NodeId) -> Option<(Outcome, &'static str)> {
+    let state = evidence.state;
+    let unobserved = Some((Outcome::Unknown, "has not been observed"));
+    let Some(report) = evidence.report(node) else {
+        return unobserved;
+    };
+    if let Some(why) = exclusion(evidence, report) {
+        return Some((Outcome::Stops, why));
+    }
+    let streams = evidence.streams(node);
+    let is_observed = streams != Answer::Unknown && !evidence.is_late(node);
+    let Some(pg) = report.pg.as_ref().filter(|_| is_observed) else {
+        return unobserved;
+    };
+    let Server::Standby(standby) = &pg.server else {
+        return Some((Outcome::Stops, "has no running standby"));
+    };
+    if pg.diverged.is_some() {
+        return Some((Outcome::Stops, "has diverged from the primary"));
+    }
+    if state.settings.sync_mode == SyncMode::Async
+        && lag_bytes(evidence, node, standby) > state.settings.max_lag_bytes
+    {
+        return Some((Outcome::Stops, "is further behind than max_lag_bytes"));
+    }
+    let readiness = report.readiness.as_ref();
+    if let Some((check, ..)) = readiness.and_then(|readiness| readiness.failures().next()) {
+        return Some((Outcome::AtRisk, check.failure_summary()));
+    }
+    let reserve = state.settings.disk_reserve_bytes;
+    let risks = [
+        (streams == Answer::No, "is not streaming"),
+        (evidence.misses_renewals(node), "receives no lease renewals"),
+        (standby.replay_paused, "has paused WAL replay"),
+        (
+            pg.probes.disks.iter().any(|disk| !disk.has_headroom(reserve)),
+            "is low on disk space",
+        ),
+        (
+            !pg.probes.is_fit_for_primary(reserve),
+            "responds slowly or crashes repeatedly",
+        ),
+    ];
+    if let Some((_, why)) = risks.into_iter().find(|(applies, _)| *applies) {
+        return Some((Outcome::AtRisk, why));
+    }
+    let is_checked = readiness.is_some_and(|readiness| readiness.unknowns().next().is_none());
+    (!is_checked).then_some((Outcome::Unknown, "has takeover checks without a result"))
+}
+
+/// Returns why the coordinator never chooses the node, whatever the state of its server.
+fn exclusion(evidence: &Evidence<'_>, report: &NodeReport) -> Option<&'static str> {
+    let state = evidence.state;
+    let watchdog = report.watchdog.as_ref();
+    if state.fenced.contains_key(&report.node) {
+        Some("is fenced")
+    } else if state.maintenance.contains(&report.node) {
+        Some("is in maintenance")
+    } else if watchdog.is_some_and(|it| it.required && it.state == WatchdogState::Absent) {
+        Some("lacks its required watchdog")
+    } else {
+        state.no_failover_reason(report.node)
+    }
+}
+
+/// Returns how much of the primary's WAL a standby has not flushed.
+///
+/// Two reports are of different moments, which overstates the lag under load. So the primary's own view of the standby
+/// is used if it has one.
+fn lag_bytes(evidence: &Evidence<'_>, node: NodeId, standby: &StandbyView) -> u64 {
+    let state = evidence.state;
+    let server = evidence.holder_report().and_then(|report| report.pg.as_ref());
+    let Some(Server::Primary(primary)) = server.map(|pg| &pg.server) else {
+        let end = standby.receiver.as_ref().map(|receiver| receiver.latest_end);
+        return end.map_or(u64::MAX, |end| end.bytes_since(standby.position.lsn));
+    };
+    let connections = primary.standbys.iter();
+    let flushed = connections
+        .filter(|it| state.parse_application_name(node, &it.application_name).is_some())
+        .fold(standby.position.lsn, |flushed, it| flushed.max(it.flush));
+    primary.position.lsn.bytes_since(flushed)
+}

@@ -1,0 +1,590 @@
+//! Renders `/metrics` in the Prometheus text format. Metric names end in their unit, and every series has the labels
+//! `scope` (the cluster name) and `name` (the node name).
+//!
+//! Each function adds one group of series from the node's latest health snapshot. `page.gauge` adds a single value, and
+//! `page.labeled` adds one value per set of labels. Values are floats: `count` converts an integer, `seconds` a
+//! duration, and `from_bool` a flag. Most metrics are omitted while their value is unknown.
+//!
+//! Metric names and label values are part of the public API, so some differ from the terms in the code, such as
+//! `given_up` for discarded. The help text of each metric states its meaning.
+
+use super::checks::RequestContext;
+use super::prometheus::{MetricsPage, count, from_bool, seconds};
+use super::{HealthSnapshot, RequestTime, assessment_metrics};
+use agent_core::cluster::{Cause, DrilledBackup, JobKind, JobOutcome, JobRecord};
+use agent_core::health_checks::HEALTH_CHECKS;
+use agent_core::probe_results::{Disk, ProbeResults, ProbeStatus};
+use agent_core::view::{Server, StandbyConnection, StandbyView};
+use std::time::Duration;
+
+/// Renders all series of this node.
+pub(super) fn text(snapshot: &HealthSnapshot, now: RequestTime) -> String {
+    let context = RequestContext { snapshot, now };
+    let mut page = MetricsPage::new(&snapshot.state.name, &snapshot.name);
+    agent(&mut page, &context);
+    lease(&mut page, &context);
+    server(&mut page, &context);
+    archive(&mut page, &context);
+    cluster(&mut page, &context);
+    assessment_metrics::cluster(&mut page, &context);
+    assessment_metrics::comparisons(&mut page, &context);
+    assessment_metrics::logical_slots(&mut page, &context);
+    assessment_metrics::takeover_checks(&mut page, &context);
+    procedures(&mut page, &context);
+    upgrade(&mut page, &context);
+    page.into_text()
+}
+
+/// Adds the series about the agent itself: its version, its responsiveness, its Raft node and its health checks.
+fn agent(page: &mut MetricsPage, context: &RequestContext<'_>) {
+    let snapshot = context.snapshot;
+    page.labeled(
+        "pgctl_agent_info",
+        "The agent's version.",
+        [(vec![("version", snapshot.agent_version.clone())], 1.0)],
+    );
+    page.gauge(
+        "pgctl_loop_age_seconds",
+        "Time since the agent's control loop last ran.",
+        seconds(context.loop_age()),
+    );
+    if let Some(age) = context.probe_age() {
+        page.gauge(
+            "pgctl_probe_age_seconds",
+            "Time since PostgreSQL was last probed.",
+            seconds(age),
+        );
+    }
+    if let Some(writes) = snapshot.log_writes {
+        page.gauge(
+            "pgctl_raft_log_fsync_seconds",
+            "Time taken to flush the last Raft log write to disk.",
+            seconds(writes.last),
+        );
+        page.gauge(
+            "pgctl_raft_log_fsync_p99_seconds",
+            "99th percentile of the flush time of the last 256 Raft log writes.",
+            seconds(writes.p99),
+        );
+    }
+    let local_report = snapshot.view.reports.get(&snapshot.node);
+    // `local_report` is the status report that this node sends to its peers. Its `silences_ms` holds the longest delay
+    // of a lease message from each peer.
+    let silences = local_report
+        .into_iter()
+        .flat_map(|(_, report)| &report.silences_ms);
+    page.labeled(
+        "pgctl_peer_longest_silence_seconds",
+        "Longest delay of a lease renewal or its reply from each peer since this agent started.",
+        silences.map(|(peer, ms)| (vec![("peer", snapshot.state.name_of(*peer))], count(*ms) / 1000.0)),
+    );
+    // `open_port` says whether the agent accepts clients without authentication.
+    if let Some(accepts_unauthenticated) = local_report.and_then(|(_, report)| report.open_port) {
+        page.gauge(
+            "pgctl_port_open",
+            "1 if the agent accepts unauthenticated clients.",
+            from_bool(accepts_unauthenticated),
+        );
+    }
+    // Only a node that reports on a PostgreSQL server has health checks.
+    if let Some((_, report)) = local_report.filter(|(_, report)| report.pg.is_some()) {
+        let fails = |id: &str| {
+            report
+                .explain
+                .iter()
+                // `explain` lists the checks that the node evaluated, and `open` means that a check passed.
+                .any(|reason| reason.id == id && !reason.open)
+        };
+        page.labeled(
+            "pgctl_check_failing",
+            "1 if a health check of this node fails; `pgctl explain` shows the cause.",
+            HEALTH_CHECKS.map(|id| (vec![("check", id.to_owned())], from_bool(fails(id)))),
+        );
+    }
+    let is_leader = snapshot.raft_leader == Some(snapshot.node);
+    page.gauge("pgctl_raft_leader", "1 on the Raft leader.", from_bool(is_leader));
+}
+
+/// Adds a series for each unfinished procedure, which is a long operation that the agents execute in steps.
+fn procedures(page: &mut MetricsPage, context: &RequestContext<'_>) {
+    let state = &context.snapshot.state;
+    let series = state.procedures.unfinished().map(|record| {
+        let labels = vec![
+            ("id", record.id.to_string()),
+            ("kind", record.key.kind.name().to_owned()),
+            ("state", state.procedure_status(record).state.name().to_owned()),
+        ];
+        (labels, from_bool(record.error.is_some()))
+    });
+    page.labeled(
+        "pgctl_procedure_failing",
+        "For each procedure in progress: 1 if the last attempt at its current step failed.",
+        series,
+    );
+}
+
+/// Adds the series of a major upgrade. Both clusters report them, because the old HTTP port is forwarded to the new
+/// cluster after the cutover.
+fn upgrade(page: &mut MetricsPage, context: &RequestContext<'_>) {
+    let state = &context.snapshot.state;
+    // The old cluster has the record `upgrade`, and the new cluster has `predecessor`.
+    let health = match (&state.upgrade, &state.predecessor) {
+        (Some(upgrade), _) => upgrade.current_health(),
+        (None, Some(predecessor)) => predecessor.health.as_ref(),
+        (None, None) => None,
+    };
+    let Some(health) = health else { return };
+    page.gauge(
+        "pgctl_upgrade_replication_failing",
+        "During a major upgrade: 1 if an error stops replication between the clusters.",
+        from_bool(health.error.is_some()),
+    );
+    if let Some(lag) = health.lag_bytes {
+        page.gauge(
+            "pgctl_upgrade_lag_bytes",
+            "During a major upgrade: WAL that the subscribing cluster has not confirmed, in whole mebibytes.",
+            count(lag),
+        );
+    }
+    if let Some(possible) = health.can_roll_back {
+        page.gauge(
+            "pgctl_upgrade_rollback_possible",
+            "After the cutover of a major upgrade: 1 if a rollback would keep all writes.",
+            from_bool(possible),
+        );
+    }
+}
+
+/// Adds the series about the lease (the time-limited permission to be primary) and its epoch (a numbered period with at
+/// most one primary).
+fn lease(page: &mut MetricsPage, context: &RequestContext<'_>) {
+    let snapshot = context.snapshot;
+    let remaining = context.lease_remaining();
+    page.gauge(
+        "pgctl_epoch",
+        "Latest epoch known to this node.",
+        count(snapshot.state.epoch.0),
+    );
+    page.gauge(
+        "pgctl_lease_held",
+        "1 if this node holds the lease.",
+        from_bool(remaining.is_some_and(|remaining| !remaining.is_zero())),
+    );
+    page.gauge(
+        "pgctl_lease_left_seconds",
+        "Time until the lease expires; 0 without a lease.",
+        seconds(remaining.unwrap_or_default()),
+    );
+    page.gauge(
+        "pgctl_client_gate_open",
+        "1 if this node is accepting writes.",
+        from_bool(snapshot.client_gate_open),
+    );
+    page.gauge(
+        "pgctl_fencing",
+        "1 while this node is fencing its server.",
+        from_bool(snapshot.fencing),
+    );
+}
+
+/// Adds the series about the local PostgreSQL server: first those of every server, then those of its current role.
+fn server(page: &mut MetricsPage, context: &RequestContext<'_>) {
+    // This is `None` without a recent probe.
+    let server_state = context.fresh_server().ok();
+    let running = matches!(server_state, Some(Server::Primary(_) | Server::Standby(_)));
+    page.gauge(
+        "pgctl_postgres_running",
+        "1 if PostgreSQL is responding.",
+        from_bool(running),
+    );
+    let primary = matches!(server_state, Some(Server::Primary(_)));
+    page.gauge(
+        "pgctl_postgres_primary",
+        "1 if the server is out of recovery.",
+        from_bool(primary),
+    );
+    if let Some(probe) = &context.snapshot.probe {
+        page.gauge(
+            "pgctl_postgres_version_num",
+            "server_version_num.",
+            f64::from(probe.pg.version_num),
+        );
+        let pending_restarts = u64::try_from(probe.pg.pending_restart.len()).unwrap_or(u64::MAX);
+        page.gauge(
+            "pgctl_postgres_pending_restart_settings",
+            "Number of settings pending a restart.",
+            count(pending_restarts),
+        );
+    }
+    if let Some(probe) = &context.snapshot.probe {
+        probe_metrics(page, &probe.pg.probes);
+    }
+    match server_state {
+        // A primary reports its WAL position and the lag of each connected standby.
+        Some(Server::Primary(view)) => {
+            page.gauge(
+                "pgctl_postgres_timeline",
+                "The current timeline.",
+                f64::from(view.position.timeline.0),
+            );
+            page.gauge(
+                "pgctl_postgres_wal_bytes",
+                "End of the durable WAL.",
+                count(view.position.lsn.0),
+            );
+            let state = &context.snapshot.state;
+            let name = |standby: &StandbyConnection| {
+                // Label by member name, because a standby's `application_name` changes with each epoch.
+                let member = state.members.iter().find(|(id, _)| {
+                    state
+                        .parse_application_name(**id, &standby.application_name)
+                        .is_some()
+                });
+                let name = member.map_or(&standby.application_name, |(_, member)| &member.name);
+                vec![("standby", name.clone())]
+            };
+            let end = view.position.lsn;
+            page.labeled(
+                "pgctl_replication_flush_lag_bytes",
+                "WAL that a connected standby has not flushed to disk.",
+                view.standbys
+                    .iter()
+                    .map(|standby| (name(standby), count(end.bytes_since(standby.flush)))),
+            );
+            page.labeled(
+                "pgctl_replication_replay_lag_bytes",
+                "WAL that a connected standby has not replayed.",
+                view.standbys
+                    .iter()
+                    .map(|standby| (name(standby), count(end.bytes_since(standby.replay)))),
+            );
+        }
+        Some(Server::Standby(view)) => {
+            page.gauge(
+                "pgctl_postgres_timeline",
+                "The current timeline.",
+                f64::from(view.position.timeline.0),
+            );
+            page.gauge(
+                "pgctl_postgres_wal_bytes",
+                "End of the durable WAL.",
+                count(view.position.lsn.0),
+            );
+            page.gauge(
+                "pgctl_postgres_replayed_wal_bytes",
+                "End of the replayed WAL.",
+                count(view.replay.0),
+            );
+            let streams = view.receiver.as_ref().is_some_and(|receiver| receiver.streaming);
+            page.gauge(
+                "pgctl_postgres_streaming",
+                "1 if the standby is streaming.",
+                from_bool(streams),
+            );
+            page.gauge(
+                "pgctl_postgres_replay_paused",
+                "1 if replay is paused.",
+                from_bool(view.replay_paused),
+            );
+            if let Some(end) = context.primary_lsn(view) {
+                let lag = end.bytes_since(view.replay);
+                page.gauge(
+                    "pgctl_postgres_replay_lag_bytes",
+                    "WAL of the primary that this standby has not replayed.",
+                    count(lag),
+                );
+            }
+        }
+        Some(
+            Server::NoData
+            | Server::Unusable { .. }
+            | Server::Down
+            | Server::Busy { .. }
+            | Server::Starting { .. }
+            | Server::Unresponsive { .. },
+        )
+        | None => {}
+    }
+}
+
+/// Adds the series about scheduled backup jobs and WAL archiving. A restore drill is a test restore.
+fn archive(page: &mut MetricsPage, context: &RequestContext<'_>) {
+    let snapshot = context.snapshot;
+    let last_successes = &snapshot.state.jobs.last_done;
+    // Report the last success of each kind of job. The recorded times are in milliseconds.
+    for (kind, metric, help) in [
+        (
+            JobKind::Backup,
+            "pgctl_backup_last_success_timestamp_seconds",
+            "Unix time of the last successful backup.",
+        ),
+        (
+            JobKind::Drill,
+            "pgctl_drill_last_success_timestamp_seconds",
+            "Unix time of the last successful restore drill.",
+        ),
+        (
+            JobKind::Dump,
+            "pgctl_dump_last_success_timestamp_seconds",
+            "Unix time of the last successful scheduled dump.",
+        ),
+        (
+            JobKind::Expire,
+            "pgctl_expire_last_success_timestamp_seconds",
+            "Unix time of the last successful scheduled backup expiration.",
+        ),
+        (
+            JobKind::Verify,
+            "pgctl_verify_last_success_timestamp_seconds",
+            "Unix time of the last successful scheduled repository verification.",
+        ),
+    ] {
+        if let Some(record) = last_successes.get(&kind) {
+            page.gauge(metric, help, count(record.ended.0 / 1_000));
+        }
+    }
+    // Report how long the last drill took, and how far it recovered each backup.
+    if let Some(record) = last_successes.get(&JobKind::Drill) {
+        page.gauge(
+            "pgctl_drill_last_duration_seconds",
+            "Duration of the last restore drill.",
+            count(record.ended.0.saturating_sub(record.began.0) / 1_000),
+        );
+        // `reached` is the time of the latest recovered commit. `which` is `newest` for the repository's latest backup,
+        // and otherwise `older`.
+        let reached_series = |drilled: &DrilledBackup| {
+            let labels = vec![
+                ("repository", drilled.repository.clone()),
+                ("which", drilled.which.clone()),
+            ];
+            Some((labels, count(drilled.reached?.0 / 1_000)))
+        };
+        page.labeled(
+            "pgctl_drill_last_reached_timestamp_seconds",
+            "Unix time of the latest commit recovered by the last restore drill, for the newest backup \
+             and an older one.",
+            record.drilled.iter().filter_map(reached_series),
+        );
+    }
+    // `Alarm` means that the verification completed but found a problem.
+    let is_completed_verify = |record: &&JobRecord| {
+        record.kind == JobKind::Verify && matches!(record.outcome, JobOutcome::Done | JobOutcome::Alarm)
+    };
+    if let Some(record) = snapshot.state.jobs.records.iter().rev().find(is_completed_verify) {
+        page.gauge(
+            "pgctl_verify_alarm",
+            "1 if the last scheduled repository verification found damage that could not be repaired.",
+            count(u64::from(record.outcome == JobOutcome::Alarm)),
+        );
+    }
+    let local_report = snapshot.view.reports.get(&snapshot.node);
+    // The remaining series describe this node's WAL archiving, if it reports any.
+    let Some(report) = local_report.and_then(|(_, report)| report.archive.as_ref()) else {
+        return;
+    };
+    page.gauge(
+        "pgctl_archive_ready_files",
+        "Number of WAL files waiting to be archived.",
+        count(report.ready),
+    );
+    page.gauge(
+        "pgctl_archive_oldest_ready_seconds",
+        "Age of the oldest WAL file waiting to be archived; 0 if there is none.",
+        seconds(Duration::from_millis(report.oldest_ready_ms.unwrap_or(0))),
+    );
+    page.gauge(
+        "pgctl_archive_archived_files",
+        "Files archived since the agent started.",
+        count(report.archived),
+    );
+    page.gauge(
+        "pgctl_archive_failed_files",
+        "Failed attempts to archive a file since the agent started.",
+        count(report.failed),
+    );
+    page.gauge(
+        "pgctl_archive_quarantined_files",
+        "Files quarantined because they differed from the archived copy, since the agent started.",
+        count(report.quarantined),
+    );
+    page.gauge(
+        "pgctl_archive_damage_found",
+        "Damaged WAL segments, and backups with damaged pages, found since the agent started.",
+        count(report.damaged),
+    );
+    if let Some(missing) = report.missing_segments {
+        page.gauge(
+            "pgctl_archive_missing_segments",
+            "WAL segments missing from the repositories at the last check; reported on the primary only.",
+            count(missing),
+        );
+    }
+    page.gauge(
+        "pgctl_archive_given_up_segments",
+        "Segments that this node did not archive because wal_queue_max_bytes was exceeded, since its agent started.",
+        count(report.discarded),
+    );
+}
+
+/// Adds the series that the health probes measure: responsiveness, connections, crashes and disks.
+fn probe_metrics(page: &mut MetricsPage, probe_metrics: &ProbeResults) {
+    #[expect(
+        clippy::cast_precision_loss,
+        reason = "a silence of 2^53 ms is longer than any clock runs"
+    )]
+    let silence = |status: &ProbeStatus| status.silent_ms as f64 / 1000.0;
+    // `kept` probes over a persistent connection, `fresh` opens a new connection, and `commit` tests a write.
+    let probes = [
+        ("kept", &probe_metrics.kept),
+        ("fresh", &probe_metrics.fresh),
+        ("commit", &probe_metrics.commit),
+    ];
+    page.labeled(
+        "pgctl_probe_silent_seconds",
+        "Time that a health probe has been without a response; 0 if the last probe succeeded.",
+        probes.map(|(name, status)| (vec![("probe", name.to_owned())], silence(status))),
+    );
+    if let Some(connections) = probe_metrics.connections {
+        page.gauge(
+            "pgctl_postgres_connections_used",
+            "Number of client connections.",
+            f64::from(connections.used),
+        );
+        page.gauge(
+            "pgctl_postgres_connections_limit",
+            "Maximum number of client connections, excluding reserved connections.",
+            f64::from(connections.limit),
+        );
+    }
+    page.gauge(
+        "pgctl_postgres_crashes",
+        "Number of times PostgreSQL exited shortly after startup in the last two minutes.",
+        f64::from(probe_metrics.crashes),
+    );
+    let volume = |disk: &Disk| {
+        vec![
+            ("volume", disk.purpose().replace(' ', "-")),
+            ("path", disk.path.clone()),
+        ]
+    };
+    let disks = || probe_metrics.disks.iter();
+    page.labeled(
+        "pgctl_disk_write_silent_seconds",
+        "Time that a disk write probe has been pending; 0 if the last write completed.",
+        disks().map(|disk| (volume(disk), silence(&disk.write_probe))),
+    );
+    page.labeled(
+        "pgctl_disk_free_bytes",
+        "Free space available to PostgreSQL on the volume.",
+        disks().filter_map(|disk| Some((volume(disk), count(disk.free_bytes?)))),
+    );
+    page.labeled(
+        "pgctl_disk_size_bytes",
+        "The size of the volume.",
+        disks().map(|disk| (volume(disk), count(disk.total_bytes))),
+    );
+    page.labeled(
+        "pgctl_disk_ballast_bytes",
+        "Size of the ballast file, which is released when the volume is full.",
+        disks().map(|disk| (volume(disk), count(disk.ballast_bytes))),
+    );
+}
+
+/// Adds the series about the cluster as this node sees it: its mode, synchronous replication, epochs and members.
+fn cluster(page: &mut MetricsPage, context: &RequestContext<'_>) {
+    let state = &context.snapshot.state;
+    page.gauge(
+        "pgctl_paused",
+        "1 while automatic failover is paused.",
+        from_bool(state.pause.is_some()),
+    );
+    page.gauge(
+        "pgctl_follows_site",
+        "1 if this cluster is a standby cluster.",
+        from_bool(state.is_standby_cluster()),
+    );
+    // In a standby cluster, only the standby leader streams from the source cluster.
+    let is_streaming = |standby: &StandbyView| {
+        standby
+            .receiver
+            .as_ref()
+            .is_some_and(|receiver| receiver.streaming)
+    };
+    page.gauge(
+        "pgctl_receives_from_site",
+        "1 if this node receives from the source cluster.",
+        from_bool(context.standby_leader().is_ok_and(is_streaming)),
+    );
+    page.gauge(
+        "pgctl_maintenance",
+        "1 while this node is in maintenance.",
+        from_bool(state.maintenance.contains(&context.snapshot.node)),
+    );
+    page.gauge(
+        "pgctl_in_synchronous_set",
+        "1 if this node is in the synchronous set.",
+        from_bool(context.in_synchronous_set()),
+    );
+    // `k` is the number in `synchronous_standby_names = 'ANY k (...)'`.
+    if let Some(rule) = state.sync_rule() {
+        page.gauge(
+            "pgctl_synchronous_standbys_required",
+            "Number of standbys that must confirm each commit.",
+            f64::from(rule.k),
+        );
+    }
+    // `state.history` has one record for each recent epoch. Count the records by the cause of the epoch. With `Renewal`
+    // and `PledgeRepair`, the same node stays primary: after its server failed or it returned, and because a voter had
+    // already committed to the new epoch, respectively.
+    let causes = [
+        (Cause::Creation, "creation"),
+        (Cause::Adoption, "adoption"),
+        (Cause::Failover, "failover"),
+        (Cause::Switchover, "switchover"),
+        (Cause::ManualFailover, "manual-failover"),
+        (Cause::Renewal, "renewal"),
+        (Cause::PledgeRepair, "pledge-repair"),
+        (Cause::Restore, "restore"),
+        (Cause::Recovery, "recovery"),
+    ];
+    let epochs_by_cause = causes.map(|(cause, name)| {
+        let epochs = state
+            .history
+            .iter()
+            .filter(|record| record.cause == cause)
+            .count();
+        (
+            vec![("cause", name.to_owned())],
+            count(u64::try_from(epochs).unwrap_or(u64::MAX)),
+        )
+    });
+    page.labeled(
+        "pgctl_recent_epochs",
+        "Number of epochs by cause, among the last 100.",
+        epochs_by_cause,
+    );
+    if let Some(last) = state.history.back() {
+        #[expect(
+            clippy::cast_precision_loss,
+            reason = "milliseconds since 1970 fit into 53 bits"
+        )]
+        let at = last.granted_at.0 as f64 / 1000.0;
+        page.gauge(
+            "pgctl_last_epoch_timestamp_seconds",
+            "Unix time at which the latest epoch was granted.",
+            at,
+        );
+    }
+    page.labeled(
+        "pgctl_member_up",
+        "1 if the member has reported recently.",
+        state.members.iter().map(|(node, member)| {
+            let fresh = context
+                .snapshot
+                .view
+                .fresh(*node, context.now.mono, context.max_age())
+                .is_some();
+            (vec![("member", member.name.clone())], from_bool(fresh))
+        }),
+    );
+}

@@ -1,0 +1,514 @@
+//! Tests of the cluster's assessment. Each starts with a healthy cluster and changes one thing.
+
+use super::fixture::*;
+use crate::{Answer, Assessment, Evidence, Outcome, Verdict, assess, describe_fault_tolerance, respond};
+use agent_core::cluster::{ClusterState, FEATURE_LEVEL, Pause, StonithMode, SyncMode};
+use agent_core::ids::{DataId, Epoch, NodeId};
+use agent_core::readiness::{Check, CheckOutcome, CheckResult, Readiness};
+use agent_core::reason::Reason;
+use agent_core::time::WallTime;
+use agent_core::timing::TimingProfile;
+use agent_core::view::{ClusterView, NodeReport, PgObservation, Server, StandbyView};
+use pg_formats::{Lsn, TimelineId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+const OUTDATED: Duration = Duration::from_secs(60);
+
+/// Data nodes of which n1 is the primary, as the agent on n2 sees them.
+struct Scene {
+    state: ClusterState,
+    reports: BTreeMap<NodeId, (Duration, NodeReport)>,
+}
+
+type Change = fn(&mut Scene);
+
+impl Scene {
+    /// Returns a healthy cluster in which each commit waits for `k` of the standbys.
+    fn new(nodes: u64, k: u32) -> Scene {
+        let mut state = state();
+        let ids: BTreeSet<NodeId> = (1..=nodes).map(NodeId).collect();
+        let data_node = |node: &NodeId| {
+            (
+                *node,
+                member(&format!("n{node}"), agent_core::cluster::MemberKind::Data),
+            )
+        };
+        state.members = ids.iter().map(data_node).collect();
+        state.level = FEATURE_LEVEL;
+        state.settings.sync_standbys = k;
+        state.sync[0].k = k;
+        state.sync[0].members = &ids - &BTreeSet::from([N1]);
+        state.voters.install(1, std::slice::from_ref(&ids), false);
+        let healthy = |node: &NodeId| {
+            let server = match *node {
+                N1 => Server::Primary(primary_view()),
+                _ => Server::Standby(standby_view()),
+            };
+            let mut report = report(*node, server);
+            report.readiness = Some(Readiness {
+                results: vec![CheckResult {
+                    check: Check::StateVolume,
+                    outcome: CheckOutcome::Passed,
+                }],
+                ..Readiness::default()
+            });
+            (*node, (Duration::ZERO, report))
+        };
+        let reports = ids.iter().map(healthy).collect();
+        Scene { state, reports }
+    }
+
+    /// Returns a cluster of three nodes after `change`.
+    fn after(change: impl FnOnce(&mut Scene)) -> Scene {
+        let mut scene = Scene::new(3, 1);
+        change(&mut scene);
+        scene
+    }
+
+    fn evidence(&self) -> Evidence<'_> {
+        Evidence::new(&self.state, N2, |node| {
+            self.reports.get(&node).map(|(age, report)| (*age, report))
+        })
+    }
+
+    fn assess(&self) -> Assessment {
+        assess(&self.evidence())
+    }
+
+    fn outcomes(&self) -> Vec<Outcome> {
+        self.assess().losses.iter().map(|loss| loss.outcome).collect()
+    }
+
+    fn tolerance(&self) -> String {
+        describe_fault_tolerance(&self.evidence(), &self.state.settings)
+    }
+
+    fn report(&mut self, node: NodeId) -> &mut NodeReport {
+        &mut self.reports.get_mut(&node).expect("a report").1
+    }
+
+    fn pg(&mut self, node: NodeId) -> &mut PgObservation {
+        self.report(node).pg.as_mut().expect("an observation")
+    }
+
+    fn standby(&mut self, node: NodeId) -> &mut StandbyView {
+        match &mut self.pg(node).server {
+            Server::Standby(standby) => standby,
+            other => panic!("not a standby: {other:?}"),
+        }
+    }
+
+    fn silence(&mut self, node: NodeId) {
+        self.reports.get_mut(&node).expect("a report").0 = OUTDATED;
+    }
+
+    fn tag(&mut self, node: NodeId, name: &str, value: &str) {
+        let tags = self.state.tags.entry(node).or_default();
+        tags.insert(name.to_owned(), value.to_owned());
+    }
+
+    fn fail(&mut self, node: NodeId, check: Check) {
+        let outcome = CheckOutcome::Failed {
+            cause: "/secret/path".to_owned(),
+            remedy: "Fix /secret/path.".to_owned(),
+        };
+        let readiness = self.report(node).readiness.as_mut().expect("results");
+        readiness.results.push(CheckResult { check, outcome });
+    }
+}
+
+fn unresponsive() -> Server {
+    Server::Unresponsive { why: String::new() }
+}
+
+#[test]
+fn a_healthy_cluster_is_safe() {
+    let scene = Scene::new(3, 1);
+    assert_eq!(scene.assess().verdict, Verdict::Safe, "{:?}", scene.assess());
+    assert_eq!(scene.outcomes(), [Outcome::Survives; 3]);
+    assert!(scene.tolerance().contains("survives the loss of any one node"));
+    assert!(Scene::new(5, 2).tolerance().contains("any 2 nodes"));
+    assert!(Scene::new(5, 1).tolerance().contains("any one node"));
+    assert!(Scene::new(2, 1).tolerance().contains("witness"));
+}
+
+#[test]
+fn no_further_loss_is_survivable_with_a_silent_node() {
+    let scene = Scene::after(|it| it.silence(N3));
+    assert_eq!(scene.outcomes(), [Outcome::Stops; 2]);
+    assert_eq!(scene.assess().warnings()[0], "n3 is not responding");
+    assert!(
+        scene
+            .tolerance()
+            .contains("would not survive the loss of n1 or n2")
+    );
+}
+
+#[test]
+fn a_primary_that_no_node_can_connect_to_is_not_known_to_be_writable() {
+    let verdict = |disconnected: &[NodeId]| {
+        let scene = Scene::after(|it| {
+            it.state.sync[0].k = 0;
+            it.fail(N1, Check::Clients);
+            let profile = agent_core::readiness::ServerProfile {
+                unreachable: vec![(N1, "connection refused".to_owned())],
+                ..Default::default()
+            };
+            it.report(N2).profile = Some(profile.into());
+            for node in disconnected {
+                it.standby(*node).receiver = None;
+            }
+        });
+        scene.assess().verdict
+    };
+    assert_eq!(verdict(&[N2]), Verdict::Degraded);
+    assert_eq!(verdict(&[N2, N3]), Verdict::Unknown);
+}
+
+#[test]
+fn a_long_lease_does_not_keep_an_old_report_fresh() {
+    let scene = Scene::after(|it| {
+        it.state.settings.timing = TimingProfile::Wan.timing();
+        it.reports.get_mut(&N3).expect("a report").0 = Duration::from_secs(4);
+    });
+    assert_eq!(scene.assess().verdict, Verdict::Unknown);
+    assert_eq!(
+        scene.outcomes(),
+        [Outcome::Unknown, Outcome::Unknown, Outcome::Survives]
+    );
+}
+
+#[test]
+fn a_voter_that_renewals_do_not_reach_is_no_part_of_a_majority() {
+    let cases: [Change; 2] = [
+        |it| it.report(N3).voter.silent_for = Some(OUTDATED),
+        |it| it.report(N3).uptime_s = Some(OUTDATED.as_secs()),
+    ];
+    for change in cases {
+        let outcomes = Scene::after(change).outcomes();
+        assert_eq!(outcomes, [Outcome::AtRisk, Outcome::AtRisk, Outcome::Survives]);
+    }
+}
+
+#[test]
+fn planned_work_raises_no_alarm() {
+    let upgrading = Scene::after(|it| it.report(N3).readiness = None).assess();
+    assert_eq!(upgrading.verdict, Verdict::Unknown);
+    assert!(upgrading.warnings().is_empty(), "{upgrading:?}");
+    let maintained = Scene::after(|it| it.state.maintenance.extend([N3])).assess();
+    assert_eq!(maintained.verdict, Verdict::Safe, "{maintained:?}");
+}
+
+#[test]
+fn availability_needs_evidence() {
+    let cases: [(&str, Change, Answer); 13] = [
+        ("server down", |it| it.pg(N1).server = Server::Down, Answer::No),
+        (
+            "server starting",
+            |it| it.pg(N1).server = Server::STARTUP,
+            Answer::No,
+        ),
+        (
+            "read-only",
+            |it| {
+                let mut primary = primary_view();
+                primary.read_only = true;
+                it.pg(N1).server = Server::Primary(primary);
+            },
+            Answer::No,
+        ),
+        (
+            "no sign of service",
+            |it| it.pg(N1).server = unresponsive(),
+            Answer::Unknown,
+        ),
+        (
+            "serves clients, but not the agent",
+            |it| {
+                it.pg(N1).server = unresponsive();
+                it.pg(N1).probes.client_served_ms_ago = Some(100);
+            },
+            Answer::Yes,
+        ),
+        (
+            "hung node loop",
+            |it| it.report(N1).observation_age_ms = Some(60_000),
+            Answer::Unknown,
+        ),
+        (
+            "report of the previous epoch",
+            |it| it.state.epoch = Epoch(6),
+            Answer::Unknown,
+        ),
+        (
+            "silent, and the lease has expired",
+            |it| it.silence(N1),
+            Answer::No,
+        ),
+        (
+            "silent, but still renewing",
+            |it| {
+                it.silence(N1);
+                it.report(N3).voter.bound_for = Duration::from_secs(1);
+            },
+            Answer::Unknown,
+        ),
+        (
+            "isolated agent",
+            |it| it.reports.retain(|node, _| *node == N2),
+            Answer::Unknown,
+        ),
+        (
+            "agent behind the log",
+            |it| {
+                it.report(N1).holder = None;
+                it.pg(N1).server = Server::Down;
+                it.report(N3).applied += 5;
+            },
+            Answer::Unknown,
+        ),
+        (
+            "the synchronous standby is gone",
+            |it| {
+                it.state.sync[0].members.remove(&N2);
+                it.pg(N3).server = Server::Down;
+            },
+            Answer::No,
+        ),
+        (
+            "one of two standbys is gone",
+            |it| it.pg(N3).server = Server::Down,
+            Answer::Yes,
+        ),
+    ];
+    for (name, change, expected) in cases {
+        let assessment = Scene::after(change).assess();
+        assert_eq!(assessment.available, expected, "{name}: {assessment:?}");
+        assert_eq!(assessment.losses.is_empty(), expected != Answer::Yes, "{name}");
+    }
+}
+
+#[test]
+fn an_agent_without_a_majority_says_so_and_names_no_raft_leader() {
+    let scene = Scene::after(|it| [N1, N3].into_iter().for_each(|node| it.silence(node)));
+    let assessment = scene.assess();
+    assert_eq!(assessment.verdict, Verdict::Unknown);
+    let ids: Vec<&str> = assessment.problems.iter().map(|it| it.id.as_str()).collect();
+    assert_eq!(ids, ["no-majority"]);
+    assert_eq!(scene.evidence().raft_leader(Some(N1)), None);
+}
+
+#[test]
+fn a_failover_needs_a_proven_successor() {
+    // n3 is never promoted, so everything depends on n2.
+    let cases: [(&str, Change, Outcome); 13] = [
+        ("catches up from n3", |_| {}, Outcome::Survives),
+        (
+            "older agents cannot catch up",
+            |it| it.state.level = 3,
+            Outcome::Stops,
+        ),
+        ("unreadable key", |it| it.fail(N2, Check::Tls), Outcome::AtRisk),
+        (
+            "n3 is not promoted anyway",
+            |it| it.fail(N3, Check::Tls),
+            Outcome::Survives,
+        ),
+        (
+            "older agent",
+            |it| it.report(N2).readiness = None,
+            Outcome::Unknown,
+        ),
+        (
+            "slow observation",
+            |it| it.pg(N2).server = unresponsive(),
+            Outcome::Unknown,
+        ),
+        (
+            "paused replay",
+            |it| it.standby(N2).replay_paused = true,
+            Outcome::AtRisk,
+        ),
+        (
+            "old timeline",
+            |it| it.standby(N2).position.timeline = TimelineId(2),
+            Outcome::AtRisk,
+        ),
+        (
+            "diverged",
+            |it| it.pg(N2).diverged = Some(String::new()),
+            Outcome::Stops,
+        ),
+        (
+            "maintenance",
+            |it| it.state.maintenance.extend([N2]),
+            Outcome::Stops,
+        ),
+        (
+            "commits wait for no standby",
+            |it| it.state.sync[0].k = 0,
+            Outcome::Stops,
+        ),
+        (
+            "another data directory",
+            |it| {
+                it.state.sync[0].data = [N1, N2, N3].map(|node| (node, DataId(7))).into();
+                it.pg(N2).data = Some(DataId(8));
+                it.pg(N3).data = Some(DataId(7));
+            },
+            Outcome::Stops,
+        ),
+        (
+            "STONITH is required but unusable",
+            |it| {
+                it.state.settings.stonith = StonithMode::Required;
+                it.fail(N3, Check::Fencing);
+            },
+            Outcome::AtRisk,
+        ),
+    ];
+    for (name, change, expected) in cases {
+        let mut scene = Scene::after(change);
+        scene.tag(N3, "nofailover", "true");
+        let assessment = scene.assess();
+        assert_eq!(assessment.losses[0].outcome, expected, "{name}: {assessment:?}");
+        assert!(
+            expected == Outcome::Survives || assessment.verdict != Verdict::Safe,
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn an_asynchronous_successor_must_be_within_the_lag_limit() {
+    let outcome = |lsn: u64| {
+        let scene = Scene::after(|it| {
+            it.state.settings.sync_mode = SyncMode::Async;
+            it.state.settings.max_lag_bytes = 0x100;
+            it.state.sync[0].k = 0;
+            it.tag(N2, "nofailover", "true");
+            it.standby(N3).position.lsn = Lsn(lsn);
+        });
+        scene.outcomes()[0]
+    };
+    assert_eq!(
+        [outcome(0x1F00), outcome(0x1000)],
+        [Outcome::Survives, Outcome::Stops]
+    );
+}
+
+#[test]
+fn a_standby_that_cannot_pledge_puts_the_failover_at_risk() {
+    let outcome = |check| Scene::after(|it| it.fail(N3, check)).outcomes()[0];
+    assert_eq!(outcome(Check::Configuration), Outcome::AtRisk);
+    assert_eq!(outcome(Check::Tls), Outcome::Survives);
+}
+
+#[test]
+fn a_failing_state_volume_affects_the_majority() {
+    let mut scene = Scene::after(|it| it.fail(N3, Check::StateVolume));
+    assert_eq!(
+        scene.outcomes(),
+        [Outcome::AtRisk, Outcome::AtRisk, Outcome::Survives]
+    );
+    scene.fail(N2, Check::StateVolume);
+    let assessment = scene.assess();
+    assert_eq!(assessment.available, Answer::Yes);
+    assert_eq!(assessment.problems[0].id, "majority-at-risk");
+}
+
+#[test]
+fn strict_mode_needs_its_standbys_after_the_failure() {
+    let outcomes = |k, tag: Option<(&str, &str)>| {
+        let mut scene = Scene::new(3, k);
+        scene.state.settings.sync_mode = SyncMode::Strict;
+        tag.into_iter()
+            .for_each(|(name, value)| scene.tag(N3, name, value));
+        scene.outcomes()
+    };
+    assert_eq!(outcomes(1, None), [Outcome::Survives; 3]);
+    assert_eq!(outcomes(2, None), [Outcome::Stops; 3]);
+    assert_eq!(outcomes(1, Some(("nofailover", "true")))[0], Outcome::Survives);
+    assert_eq!(outcomes(1, Some(("delay", "1h")))[0], Outcome::Stops);
+    assert_eq!(outcomes(1, Some(("nosync", "true")))[0], Outcome::Stops);
+}
+
+#[test]
+fn every_blocked_check_is_a_problem_unless_it_is_harmless() {
+    let verdict = |id: &str| {
+        let blocked = Reason::blocked(id, "", "");
+        Scene::after(|it| it.report(N3).explain.push(blocked))
+            .assess()
+            .verdict
+    };
+    assert_eq!(verdict("a-check-of-a-newer-agent"), Verdict::Degraded);
+    assert_eq!(verdict("server-free"), Verdict::Safe);
+}
+
+#[test]
+fn losing_majority_site_is_fatal_without_warning() {
+    let scene = Scene::after(|it| {
+        for (node, site) in [(N1, "a"), (N2, "a"), (N3, "b")] {
+            it.tag(node, "site", site);
+        }
+    });
+    assert_eq!(scene.outcomes()[3..], [Outcome::Stops, Outcome::Survives]);
+    assert_eq!(scene.assess().verdict, Verdict::Safe);
+}
+
+#[test]
+fn a_replaced_primary_is_silent_once_its_reported_lease_has_expired() {
+    let role = |age_ms, holder| {
+        let mut scene = Scene::after(|it| it.state.holder = Some(holder));
+        scene.reports.get_mut(&N1).expect("a report").0 = Duration::from_millis(age_ms);
+        scene.evidence().role(N1)
+    };
+    assert_eq!(
+        [role(2_100, N2), role(100, N2), role(2_100, N1)],
+        ["was primary", "primary", "primary"]
+    );
+}
+
+#[test]
+fn http_shows_problems_without_paths_or_values() {
+    let scene = Scene::after(|it| {
+        it.fail(N2, Check::Tls);
+        it.pg(N3).server = Server::Unusable {
+            why: "/secret/data".to_owned(),
+        };
+        it.report(N1)
+            .explain
+            .push(Reason::blocked("disk-has-room", "/secret/wal", "secret"));
+        it.state.pause = Some(Pause {
+            reason: "secret".to_owned(),
+            since: WallTime(0),
+            until: None,
+        });
+    });
+    assert!(
+        scene
+            .assess()
+            .problems
+            .iter()
+            .any(|it| it.cause == "/secret/path")
+    );
+    let reports = scene.reports.into_iter();
+    let mut snapshot = standby_snapshot();
+    snapshot.state = Arc::new(scene.state);
+    snapshot.view = Arc::new(ClusterView {
+        reports: reports
+            .map(|(node, (_, report))| (node, (NOW.mono, report.into())))
+            .collect(),
+    });
+    let [safety, metrics] = ["/safety", "/metrics"].map(|path| respond(path, "", &snapshot, NOW).body);
+    assert!(
+        !safety.contains("secret") && !metrics.contains("secret"),
+        "{safety}"
+    );
+    assert!(safety.contains(Check::Tls.failure_summary()), "{safety}");
+    for series in ["verdict=\"degraded\"} 1", "lost=\"n1\"} 0", "check=\"tls\"} 1"] {
+        assert!(metrics.contains(series), "{series} is missing:\n{metrics}");
+    }
+}
