@@ -23,7 +23,6 @@ mod sightings;
 mod state_dir;
 
 use crate::cluster_record::import_initial_state;
-use crate::config::{NodeConfig, Postgres};
 use crate::credentials::{reload_periodically, trust};
 use crate::driver::coordinator::Coordinator;
 use crate::driver::node::{FencingLayers, Node, NodeStartup};
@@ -37,11 +36,11 @@ use crate::server_config::{credentials, member, server_config, server_names};
 use crate::shutdown::{
     self, StopTargets, StopTrigger, consensus_failed, release_lease, unexpected_exit_error,
 };
-use crate::upgrade::{NodeFile, Upgrades};
 use crate::{endpoints, notify, telemetry};
 use agent_api::http::HttpServer;
 use agent_api::{RequestState, listen, take_over};
 use agent_archive::{self as archive, Archive, ArchiveConfig, ArchiveView};
+use agent_config::{NodeConfig, Postgres};
 use agent_consensus::{CloneError, ConsensusHandle, ConsensusStartup};
 use agent_core::cluster::ClusterState;
 use agent_core::ids::Epoch;
@@ -53,6 +52,7 @@ use agent_ports::connections::{Connector, accept_authenticated};
 use agent_ports::{Consensus, SchemaServer, WalCommands, hardening};
 use agent_postgres::Instance;
 use agent_rollout::Rollouts;
+use agent_upgrade::{NodeFile, Upgrades};
 use anyhow::Context;
 use fences::LeasedServer;
 use services::Services;
@@ -200,7 +200,8 @@ impl Agent<'_> {
         let config = Arc::new(self.config.clone());
         services.install_configuration(config.clone(), node.consensus.clone());
         let job_reports = archive.as_ref().map(|archive| {
-            archive.start_background_tasks(&node.consensus, self.incarnation, &node.meters, config)
+            let records = Arc::new(crate::cluster_record::RepositoryRecords(config));
+            archive.start_background_tasks(&node.consensus, self.incarnation, &node.meters, records)
         });
         self.start_executors(&node, &services, &stop_targets, &stop, &mut tasks);
         self.start_integrations(&node, &stop, &mut tasks);
@@ -342,7 +343,7 @@ impl Agent<'_> {
             },
             poolers: {
                 let node = node.clone();
-                Box::new(move || node.poolers.get().cloned())
+                Box::new(move || Some(node.poolers.get()?.clone()))
             },
         })
     }

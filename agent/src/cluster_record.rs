@@ -1,7 +1,7 @@
 //! Builds the cluster record for the repositories and for `pgctl join`, and imports the state of a rebuilt cluster.
 
-use crate::config::NodeConfig;
 use agent_archive::RecordSource;
+use agent_config::NodeConfig;
 use agent_core::cluster::{ClusterRecord, ClusterState, Command, InitialState};
 use agent_ports::connections::ClientIdentity;
 use agent_ports::{Consensus, ProposeError, wall_time};
@@ -17,14 +17,18 @@ use tonic::{Request, Response, Status};
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-impl RecordSource for NodeConfig {
+/// Builds the records that the archive stores.
+pub struct RepositoryRecords(pub Arc<NodeConfig>);
+
+impl RecordSource for RepositoryRecords {
     fn for_repository(&self, state: &ClusterState, encrypted: bool) -> ClusterRecord {
-        if encrypted && !self.omits_secrets {
-            let secret_file = self.security.secret_file.as_ref();
+        let config = &self.0;
+        if encrypted && !config.omits_secrets {
+            let secret_file = config.security.secret_file.as_ref();
             let secret = secret_file.and_then(|path| limits::read_to_string(path).ok());
-            return state.record(self.shared_with_secrets(), secret.map(Into::into));
+            return state.record(config.shared_with_secrets(), secret.map(Into::into));
         }
-        let mut record = state.record(self.shared_without_secrets(), None);
+        let mut record = state.record(config.shared_without_secrets(), None);
         record.redact_settings();
         record
     }

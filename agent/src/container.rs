@@ -4,8 +4,9 @@
 mod permissions;
 mod server_log;
 
-use crate::config::{ConfigError, NodeConfig};
+use agent_config::{ConfigError, NodeConfig};
 use agent_consensus::{CloneError, TooOld};
+use agent_ports::service_manager::SUPERVISED;
 use nix::errno::Errno;
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
@@ -15,8 +16,6 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// The environment variable that `supervise` sets for the agent that it starts.
-pub const SUPERVISED: &str = "PGCTL_SUPERVISED";
 /// Asks the agent to switch over and to stop the server before it exits.
 pub const SHUTDOWN: Signal = Signal::SIGUSR2;
 const RESTART_AFTER: Duration = Duration::from_millis(100);

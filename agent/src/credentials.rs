@@ -1,7 +1,7 @@
 //! Loads the TLS credentials with which agents and `pgctl` authenticate each other, and reloads them when their files
 //! change. They are either derived from the shared cluster secret, or issued by the operator's own CA (`pki`).
 
-use crate::config::Security;
+use agent_config::Security;
 use anyhow::Context;
 use std::sync::Arc;
 use std::time::Duration;

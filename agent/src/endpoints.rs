@@ -1,7 +1,7 @@
 //! Publishes the agents' addresses for `pgctl` on this host. The local agent may listen on any address, and only root
 //! can read its configuration.
 
-use crate::config::NodeConfig;
+use agent_config::NodeConfig;
 use agent_ports::{Consensus, service_manager};
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};

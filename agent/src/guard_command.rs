@@ -4,10 +4,10 @@
 //! time-limited permission to accept writes, expires. It does so even if the agent hangs. A `Rule` names a safety
 //! mechanism that a test can disable.
 
-use crate::config::{Log, LogFormat};
-use crate::lease::clock;
 use crate::telemetry;
+use agent_config::{Log, LogFormat};
 use agent_core::sabotage::Rule;
+use agent_fencing::clock;
 use agent_fencing::guard::{self, Freezer, GuardHooks};
 use agent_fencing::{Kill, KillOutcome};
 use agent_postgres::TreeKiller;

@@ -1,8 +1,7 @@
-//! The agent's I/O layer: observes the node, calls the pure decisions in `agent_core` and executes their results.
+//! The agent's I/O layer: observes the node, calls the pure decisions in `agent_decide` and executes their results.
 
 pub mod app;
 mod cluster_record;
-pub mod config;
 pub mod container;
 pub mod credentials;
 mod diagnostics;
@@ -19,4 +18,3 @@ pub mod repository_check;
 pub mod server_config;
 pub mod shutdown;
 pub mod telemetry;
-pub mod upgrade;

@@ -1,14 +1,15 @@
 //! Entry point of `pgctl-agent`: loads the configuration and runs the agent until shutdown.
 
-use agent::config::{self, ConfigError, Loaded};
 use agent::guard_command::GuardArguments;
 use agent::repository_check::RepositoryCheck;
 use agent::server_config::server_config;
-use agent::upgrade::{NodeFile, PredecessorInfo, retire_old_server};
 use agent::{app, container, credentials, telemetry};
+use agent_config::{ConfigError, Loaded};
 use agent_consensus::store::OpenError;
 use agent_consensus::{CloneError, TooOld};
+use agent_ports::service_manager::SUPERVISED;
 use agent_postgres::rejected_settings;
+use agent_upgrade::{NodeFile, PredecessorInfo, retire_old_server};
 use clap::{Parser, Subcommand};
 use std::io::{ErrorKind, Write};
 use std::os::unix::process::CommandExt;
@@ -78,7 +79,7 @@ fn main() -> ExitCode {
         let checked = check.run().map_err(telemetry::print_error);
         return checked.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
-    let loaded = match config::load(&arguments.config, config::process_environment()) {
+    let loaded = match agent_config::load(&arguments.config, agent_config::process_environment()) {
         Ok(loaded) => loaded,
         Err(error) => {
             telemetry::print_error(error);
@@ -109,7 +110,7 @@ fn main() -> ExitCode {
     }
     // In a container, this process supervises the agent as its child. `SUPERVISED` is set for that child, so that it
     // does not become a supervisor too.
-    if (arguments.container || std::process::id() == 1) && std::env::var_os(container::SUPERVISED).is_none() {
+    if (arguments.container || std::process::id() == 1) && std::env::var_os(SUPERVISED).is_none() {
         return container::supervise(&loaded.config, || is_valid(&loaded)).map_or_else(
             |error| {
                 telemetry::print_error(format!("pgctl-agent: could not supervise the agent: {error}"));

@@ -1,7 +1,6 @@
 //! `pgctl-agent check-repositories`: opens each repository as the agent would. `pgctl init` and `pgctl join` run it with
 //! the environment of the systemd service.
 
-use crate::config;
 use anyhow::Context;
 use repository::{IncarnationKey, Repository};
 use std::path::PathBuf;
@@ -24,7 +23,7 @@ pub struct RepositoryCheck {
 impl RepositoryCheck {
     /// Checks the ID, the write permission and the encryption key of every repository.
     pub fn run(&self) -> anyhow::Result<()> {
-        let node = config::load(&self.config, config::process_environment())?.config;
+        let node = agent_config::load(&self.config, agent_config::process_environment())?.config;
         let incarnation = IncarnationKey::from_parts(&node.cluster.name, &self.system_id);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.context("could not start the runtime")?.block_on(async {

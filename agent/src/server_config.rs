@@ -1,6 +1,6 @@
 //! Derives the local server's configuration and credentials from `node.toml` and the cluster state.
 
-use crate::config::{NodeConfig, Postgres};
+use agent_config::{NodeConfig, Postgres};
 use agent_core::cluster::{ClusterState, Member, MemberKind};
 use agent_ports::WalCommands;
 use agent_postgres::{Credentials, InstanceConfig};

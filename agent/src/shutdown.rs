@@ -5,12 +5,11 @@
 //! after a switchover if it is the primary.
 
 use crate::driver::node::Node;
-use crate::upgrade::{NewAgentRequest, NodeFile};
-use crate::{config, container, credentials, driver, notify};
+use crate::{container, credentials, driver, notify};
 use agent_core::view::WatchdogState;
-use agent_fencing::kernel_lease::{PacketFilter, TableId};
 use agent_ports::service_manager;
 use agent_postgres::Instance;
+use agent_upgrade::{NewAgentRequest, NodeFile};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -73,7 +72,7 @@ async fn wait_for_stdin_eof(trigger: StopTrigger) -> bool {
 
 /// Returns the settings that a reload never changes, as one string for comparison. A mistake in them passes validation,
 /// but keeps the agent from starting.
-fn unreloadable_settings(config: &config::NodeConfig) -> String {
+fn unreloadable_settings(config: &agent_config::NodeConfig) -> String {
     let server = config.postgres.as_ref().map(|postgres| {
         (
             &postgres.data_dir,
@@ -113,7 +112,7 @@ async fn reload_on_sighup(
         {
             tracing::warn!(%error, "could not reload the PostgreSQL configuration");
         }
-        match config::load(path, config::process_environment()) {
+        match agent_config::load(path, agent_config::process_environment()) {
             Err(error) => tracing::error!("keeping the current node configuration: {error}"),
             Ok(_) if limits::read_to_string(path).ok() == loaded_text => {
                 tracing::info!("reloaded the configuration")
@@ -184,7 +183,7 @@ pub fn on_signal(
 /// Returns whether `error` only asks the agent to execute itself again, as a member of an upgraded or recovered cluster.
 #[must_use]
 pub fn is_restart(error: &anyhow::Error) -> bool {
-    error.is::<crate::upgrade::Replaced>() || error.is::<agent_consensus::Recovered>()
+    error.is::<agent_upgrade::Replaced>() || error.is::<agent_consensus::Recovered>()
 }
 
 /// Returns the error to report when a task exits unexpectedly.
@@ -227,17 +226,5 @@ pub async fn release_lease(node: &Node) {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(1);
     while armed() && tokio::time::Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
-
-/// Removes the packet filter (kernel lease) of a server that has stopped permanently. The expired filter would block
-/// the next server on that port.
-pub(crate) fn remove_kernel_lease(listen: std::net::SocketAddr, state_dir: &std::path::Path) {
-    if let Ok(Some(filter)) = PacketFilter::find(
-        TableId::new(listen, state_dir),
-        Box::new(crate::lease::clock::read),
-    ) && let Err(error) = filter.remove()
-    {
-        tracing::warn!(%error, "could not remove the kernel lease of a stopped server");
     }
 }

@@ -1,6 +1,6 @@
 //! Sets up the agent's logging.
 
-use crate::config::{Log, LogFormat};
+use agent_config::{Log, LogFormat};
 use std::fmt::Display;
 use std::io::{Stderr, Write};
 use std::os::unix::fs::MetadataExt;
@@ -37,7 +37,16 @@ fn is_logged(event: &Metadata<'_>) -> bool {
 /// its parent.
 fn with_current_targets(directives: &str) -> String {
     // These former modules of `agent` are now crates, such as `agent_api`.
-    let crates = ["api", "archive", "consensus", "fencing", "postgres", "rollout"];
+    let crates = [
+        "api",
+        "archive",
+        "config",
+        "consensus",
+        "fencing",
+        "postgres",
+        "rollout",
+        "upgrade",
+    ];
     let directives = crates.iter().fold(directives.to_owned(), |directives, name| {
         directives.replace(&format!("agent::{name}"), &format!("agent_{name}"))
     });

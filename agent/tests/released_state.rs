@@ -27,7 +27,7 @@ fn the_state_directory_of_48344fd7_is_taken_over() {
 #[test]
 fn the_node_configuration_of_48344fd7_keeps_its_keys_and_values() {
     let released = include_str!("released/48344fd7/node.toml");
-    let loaded = agent::config::parse("node.toml", released, std::iter::empty()).expect("valid");
+    let loaded = agent_config::parse("node.toml", released, std::iter::empty()).expect("valid");
     let dump = loaded.dump();
     let is_kept = |line: &str| dump.lines().any(|it| it.split("  # from ").next() == Some(line));
     let lost: Vec<&str> = released.lines().filter(|line| !is_kept(line)).collect();

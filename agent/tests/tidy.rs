@@ -118,7 +118,7 @@ fn modules_of_the_agent_are_layered() {
         ),
         (
             "driver",
-            "agent_api agent_rollout crate::app crate::config crate::upgrade",
+            "agent_api agent_rollout crate::app agent_config agent_upgrade",
         ),
     ];
     for (module, others) in forbidden {

@@ -4,7 +4,6 @@
 
 pub mod cluster;
 pub mod node;
-pub mod replacement;
 
 use agent_core::reason::Reason;
 use agent_core::time::MonoTime;

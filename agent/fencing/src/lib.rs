@@ -14,6 +14,7 @@
 //! Invariant: only the [`Fencer`] declares that a server has stopped, and only for a server that is identified by more
 //! than its path.
 
+pub mod clock;
 mod fencer;
 pub mod guard;
 pub mod kernel_lease;

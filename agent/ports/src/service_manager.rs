@@ -8,6 +8,9 @@ use std::process::{ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 use units::HumanDuration;
 
+/// The environment variable that a container's supervisor sets for the agent that it starts.
+pub const SUPERVISED: &str = "PGCTL_SUPERVISED";
+
 /// Exists if and only if systemd manages the machine (sd_booted(3)).
 const SYSTEMD_RUN_DIR: &str = "/run/systemd/system";
 /// The timeout for `systemctl`, which normally replies in milliseconds. It is short because a restarted agent must be

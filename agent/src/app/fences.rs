@@ -8,11 +8,11 @@
 //! `Stonith` powers off other nodes through fence devices. A *witness* is a node without PostgreSQL.
 
 use super::Agent;
-use crate::config::{FencePolicy, edited_parameters};
 use crate::driver::node::FencingLayers;
 use crate::guard_command::GuardArguments;
-use crate::lease::{self, Fences, Lease};
+use crate::lease::{Fences, Lease};
 use crate::shutdown::StopTargets;
+use agent_config::{FencePolicy, edited_parameters};
 use agent_core::view::FenceLayerState;
 use agent_fencing::Fencer;
 use agent_fencing::guard::{Guard, GuardProgram};
@@ -107,7 +107,11 @@ impl Agent<'_> {
             return Ok(KernelLeaseSetup::Off);
         };
         let table_id = TableId::new(postgres.listen, &self.config.node.state_dir);
-        let setup = KernelLeaseSetup::start(self.config.fencing.kernel_lease, table_id, lease::clock::read)?;
+        let setup = KernelLeaseSetup::start(
+            self.config.fencing.kernel_lease,
+            table_id,
+            agent_fencing::clock::read,
+        )?;
         let report = setup.report();
         let state = match report.state {
             FenceLayerState::On => "on",
@@ -142,7 +146,7 @@ impl Agent<'_> {
         let lease = lease.clone();
         let observe_lease = move || {
             // Read the clock first, so that the lease status is at least as new as the reading.
-            let now = lease::clock::read();
+            let now = agent_fencing::clock::read();
             let status = lease.status();
             WatchdogLeaseView {
                 now,

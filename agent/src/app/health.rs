@@ -4,9 +4,8 @@
 //! snapshot, in which this node is not the primary and accepts no writes (`client_gate_open`).
 
 use super::{Clock, HttpServer, OptionalTlsAcceptor};
-use crate::config::NodeConfig;
-use crate::lease;
 use agent_api::http::HttpLimits;
+use agent_config::NodeConfig;
 use agent_core::cluster::ClusterState;
 use agent_health::{HealthSnapshot, RequestTime};
 use anyhow::Context;
@@ -43,7 +42,7 @@ pub(super) fn serve(
     let (sender, receiver) = watch::channel(Arc::new(initial));
     // Each request reads the current time, so that an outdated snapshot or an expired lease is noticed.
     let now = Arc::new(move || RequestTime {
-        reading: lease::clock::read(),
+        reading: agent_fencing::clock::read(),
         mono: clock.now(),
     });
     let server = HttpServer::start(listener, tls_acceptor, HttpLimits::default(), receiver, now)

@@ -7,7 +7,7 @@
 use super::{Agent, major_upgrade, run_task};
 use crate::driver::node::Node;
 use crate::driver::record_event;
-use crate::integrations::{HookFiles, Hooks, PoolerEvent, Poolers};
+use crate::integrations::{HookFiles, Hooks, PoolerEvent, Poolers, VirtualIp};
 use agent_core::readiness::Check;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -43,7 +43,7 @@ impl Agent<'_> {
             let report = move |error| reporting_node.readiness.report_error(Check::VirtualIp, error);
             run_task(
                 tasks,
-                addresses.run(move || serving_node.accepts_clients(), report, stop.clone()),
+                VirtualIp(addresses).run(move || serving_node.accepts_clients(), report, stop.clone()),
             );
         }
         if !self.config.poolers.is_empty() && !self.config.is_witness() {

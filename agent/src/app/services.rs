@@ -6,20 +6,20 @@
 //! Invariant: every service is wrapped in [`Authorized`].
 
 use crate::cluster_record::ConfigurationService;
-use crate::config::NodeConfig;
 use crate::diagnostics::DiagnosticsService;
 use crate::driver::coordinator::Coordinator;
 use crate::driver::node::Node;
 use crate::driver::recovery::RecoveryService;
 use crate::driver::supervision::SupervisionService;
 use crate::driver::{DriverDevices, DriverOverview, DriverServer};
-use crate::upgrade::{UpgradeService, Upgrades};
 use agent_api::control::ControlService;
 use agent_api::{Authorized, DeferredService, Freshness, ProcedureService, RequestState};
 use agent_archive::{Archive, ArchiveService};
+use agent_config::NodeConfig;
 use agent_consensus::{ConsensusHandle, ConsensusStartup, peer_server};
 use agent_ports::{Consensus, Overview};
 use agent_rollout::{RolloutService, Rollouts};
+use agent_upgrade::{UpgradeService, Upgrades};
 use anyhow::Context;
 use proto::archive::archive_server::ArchiveServer;
 use proto::control::control_server::ControlServer;

@@ -6,7 +6,7 @@ mod server_log;
 
 pub use agent_log::remember;
 
-use crate::config::{self, NodeConfig};
+use agent_config::NodeConfig;
 use agent_postgres::Binaries;
 use proto::control::diagnostics_server::Diagnostics;
 use proto::control::{GetDiagnosticsRequest, NodeDiagnostics};
@@ -72,7 +72,7 @@ impl Diagnostics for DiagnosticsService {
         let mut reply = NodeDiagnostics {
             node: self.config.node.name.clone(),
             versions: format!("pgctl-agent {}\n{}\n", proto::VERSION, operating_system()),
-            configuration: config::dump_for_report(&self.config),
+            configuration: agent_config::dump_for_report(&self.config),
             agent_log: agent_log::recent(PART_TIMEOUT).await,
             ..NodeDiagnostics::default()
         };

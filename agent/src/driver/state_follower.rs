@@ -125,8 +125,8 @@ fn settled_version(state: &ClusterState, me: NodeId, lease: &LeaseStatus) -> Opt
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lease::clock;
     use agent_core::ids::Epoch;
+    use agent_fencing::clock;
 
     const ME: NodeId = NodeId(1);
 

@@ -6,7 +6,7 @@
 //! A file records that `promotion` has run and `demotion` has not, so that the next agent runs `demotion` after a
 //! crash.
 
-use crate::config::Hook;
+use agent_config::{Hook, HookEvent};
 use agent_core::cluster::Command;
 use agent_core::ids::Epoch;
 use agent_ports::Consensus;
@@ -24,45 +24,6 @@ use units::HumanDuration;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// An event that triggers hooks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HookEvent {
-    BeforePromotion,
-    /// The new primary has started to accept clients.
-    Promotion,
-    /// A switchover is about to shut this primary down.
-    BeforeDemotion,
-    /// The local server, which was the primary, has stopped.
-    Demotion,
-    /// An operator has requested a restart of the server.
-    BeforeRestart,
-    Restart,
-}
-
-impl HookEvent {
-    pub const ALL: [HookEvent; 6] = [
-        HookEvent::BeforePromotion,
-        HookEvent::Promotion,
-        HookEvent::BeforeDemotion,
-        HookEvent::Demotion,
-        HookEvent::BeforeRestart,
-        HookEvent::Restart,
-    ];
-
-    /// Returns the name used in the configuration and passed to hooks.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            HookEvent::BeforePromotion => "before-promotion",
-            HookEvent::Promotion => "promotion",
-            HookEvent::BeforeDemotion => "before-demotion",
-            HookEvent::Demotion => "demotion",
-            HookEvent::BeforeRestart => "before-restart",
-            HookEvent::Restart => "restart",
-        }
-    }
-}
 
 /// A handle for queuing hook events. Cheap to clone.
 #[derive(Clone)]

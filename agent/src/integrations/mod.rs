@@ -6,6 +6,6 @@ mod hooks;
 mod pgbouncer;
 mod vip;
 
-pub use hooks::{HookEvent, HookFiles, Hooks};
+pub use hooks::{HookFiles, Hooks};
 pub use pgbouncer::{PauseError, PoolerEvent, PoolerProbe, Poolers};
-pub use vip::{Addresses, IpNet};
+pub use vip::VirtualIp;

@@ -12,7 +12,6 @@
 //!   agent.
 
 mod addresses;
-pub mod clock;
 mod guard_link;
 mod pledge;
 mod shared;

@@ -12,7 +12,6 @@
 //! a `FenceReceipt` confirms that the old primary has stopped.
 
 use super::addresses::Addresses;
-use super::clock;
 use super::guard_link::GuardLink;
 use super::pledge::{Pledge, PledgeError, PledgeFile};
 use super::state::LeaseState;
@@ -24,6 +23,7 @@ use agent_core::lease::{Holder, Support, Voter};
 use agent_core::timing::Timing;
 use agent_core::view::{FenceReceipt, VoterReport};
 use agent_fencing::Fencer;
+use agent_fencing::clock;
 use agent_fencing::guard::Guard;
 use agent_fencing::kernel_lease::{FilterState, KernelLease, KernelLeaseError};
 use agent_ports::resolver::AddressCache;

@@ -11,7 +11,6 @@
 //! `any_reached` and `until_any`. See "The lease" in `docs/safety.md`.
 
 use super::addresses::Addresses;
-use super::clock;
 use super::guard_link::GuardLink;
 use super::status::LeaseStatus;
 use super::wire::{Datagram, Key, Kind};
@@ -20,6 +19,7 @@ use agent_core::ids::{Epoch, NodeId};
 use agent_core::lease::{Holder, RenewAnswer, Support, Voter};
 use agent_core::time::ClockReading;
 use agent_core::timing::Timing;
+use agent_fencing::clock;
 use std::net::SocketAddr;
 use std::time::Duration;
 

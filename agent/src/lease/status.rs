@@ -4,11 +4,11 @@
 //! keeps renewing it. When it expires, a separate process, the guard, kills ("fences") the server or freezes
 //! ("suspends") it.
 
-use super::clock;
 use agent_core::ids::Epoch;
 use agent_core::time::ClockReading;
 use agent_core::timing::Timing;
 use agent_decide::node::LeaseView;
+use agent_fencing::clock;
 use std::time::Duration;
 
 /// A snapshot of the lease, for the rest of the agent.

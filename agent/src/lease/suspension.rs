@@ -8,9 +8,9 @@
 //! Suspension requires the kernel lease (`shared.kernel`), a packet filter that blocks the server's traffic while there
 //! is no lease. See "Suspension" in `docs/safety.md`.
 
-use super::clock;
 use super::shared::Lease;
 use super::status::keep_until;
+use agent_fencing::clock;
 use std::time::Duration;
 
 /// How long the voters wait for a restarting agent, unless they have promised to support this primary for longer.

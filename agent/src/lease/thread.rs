@@ -4,11 +4,11 @@
 //! UDP datagrams to the voters, and answers the renewals of other nodes. The guard is a separate process that kills the
 //! server when the lease expires, or freezes ("suspends") it.
 
-use super::clock;
 use super::guard_link::GuardLink;
 use super::pledge::{PledgeError, PledgeFile};
 use super::shared::{Fences, Lease, Shared};
 use super::wire::{Datagram, LENGTH};
+use agent_fencing::clock;
 use agent_ports::resolver::AddressCache;
 use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::time::TimeSpec;

@@ -2,10 +2,10 @@
 
 use super::Group;
 use super::results::remedy;
-use crate::config::{self, NodeConfig};
 use crate::driver::node::Node;
 use crate::driver::reporter::fencing_report;
-use crate::upgrade::NodeFile;
+use crate::integrations::VirtualIp;
+use agent_config::NodeConfig;
 use agent_core::outage_risks::expiring_certificate;
 use agent_core::readiness::{
     Check, Problem, Readiness, Verdict, VolumeSpace, check_fencing, check_state_volume,
@@ -14,6 +14,7 @@ use agent_core::reason::Reason;
 use agent_core::shared::Shared;
 use agent_core::shared_config::ConfigDigests;
 use agent_postgres::Cached;
+use agent_upgrade::NodeFile;
 use nix::unistd::{AccessFlags, access};
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -120,7 +121,7 @@ impl LocalChecks {
     fn check_node_file(&mut self) -> Verdict {
         let Some(path) = &self.path else { return Ok(()) };
         let load = || {
-            config::load(path, config::process_environment())
+            agent_config::load(path, agent_config::process_environment())
                 .map_err(|error| error.to_string())
                 .and_then(|loaded| {
                     let node = &loaded.config.node;
@@ -203,7 +204,7 @@ impl Group for LocalChecks {
             readiness.record(Check::Hooks, verdict);
         }
         if let Some(addresses) = &self.config.addresses {
-            let verdict = addresses.check().map_err(|error| {
+            let verdict = VirtualIp(addresses.clone()).check().map_err(|error| {
                 let cause = format!("could not take the virtual IP {addresses}: {error}");
                 Problem::failed(cause, remedy(Check::VirtualIp))
             });

@@ -20,8 +20,8 @@ mod server;
 pub use results::Results;
 
 use crate::driver::node::Node;
-use crate::upgrade::NodeFile;
 use agent_core::readiness::Readiness;
+use agent_upgrade::NodeFile;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;

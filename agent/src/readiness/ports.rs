@@ -4,8 +4,8 @@
 //! server is therefore tested by one other node, which returns the result in its report.
 
 use super::Group;
-use crate::config::Postgres;
 use crate::driver::node::Node;
+use agent_config::Postgres;
 use agent_core::cluster::ClusterState;
 use agent_core::ids::NodeId;
 use agent_core::readiness::{Check, Problem, Readiness, Verdict, is_compared_with, port_tester};

@@ -1,9 +1,9 @@
 //! The takeover checks of a data node's server, and its comparison with the primary.
 
 use super::Group;
-use crate::config::NodeConfig;
 use crate::driver::node::Node;
-use crate::integrations::HookEvent;
+use agent_config::HookEvent;
+use agent_config::NodeConfig;
 use agent_core::cluster::{ClusterState, SwitchoverPhase};
 use agent_core::outage_risks::{PrimaryFacts, unknown_risks};
 use agent_core::readiness::{

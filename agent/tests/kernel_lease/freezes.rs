@@ -7,8 +7,8 @@
 use crate::network::{Client, attach_test_filter, echo, from_now, in_network_namespace, table_id};
 use crate::renewer::Renewer;
 use crate::{assert_closed, assert_open, error_kind};
-use agent::lease::clock;
 use agent_core::time::ClockReading;
+use agent_fencing::clock;
 use agent_fencing::kernel_lease::{KernelLeaseError, PacketFilter, PacketFilterState};
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -12,7 +12,7 @@ mod renewer;
 mod saved_rules;
 mod setup;
 
-use agent::lease::clock;
+use agent_fencing::clock;
 use agent_fencing::kernel_lease::{KernelLeaseError, PacketFilter, PacketFilterState};
 use network::{Client, TIMEOUT, attach_test_filter, echo, from_now, in_network_namespace, table_id};
 use std::io::{self, ErrorKind};

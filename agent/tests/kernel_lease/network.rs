@@ -1,8 +1,8 @@
 //! Fixtures for the tests of the kernel lease, the packet filter that passes a server's traffic only until a deadline.
 //! Each test gets its own network namespace, with a line echo server in place of PostgreSQL, and clients.
 
-use agent::lease::clock;
 use agent_core::time::ClockReading;
+use agent_fencing::clock;
 use agent_fencing::kernel_lease::{PacketFilter, TableId};
 use nix::sched::{CloneFlags, unshare};
 use std::io::{self, BufRead, BufReader, Write};

@@ -2,8 +2,8 @@
 //! process, which tests can freeze and kill.
 
 use crate::network::{attach_test_filter, from_now};
-use agent::lease::clock;
 use agent_core::time::ClockReading;
+use agent_fencing::clock;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;

@@ -7,7 +7,7 @@
 
 use crate::network::{Client, attach_test_filter, echo, from_now, in_network_namespace, table_id};
 use crate::{assert_closed, assert_open};
-use agent::lease::clock;
+use agent_fencing::clock;
 use agent_fencing::kernel_lease::{
     PacketFilter, PacketFilterState, Redirect, Redirects, TableId, remove_saved_copies,
 };

@@ -5,10 +5,10 @@
 
 use crate::network::{Client, attach_test_filter, echo, from_now, in_network_namespace, table_id};
 use crate::{assert_closed, assert_open, error_kind};
-use agent::config::FencePolicy;
-use agent::lease::clock;
+use agent_config::FencePolicy;
 use agent_core::ids::Epoch;
 use agent_core::view::FenceLayerState;
+use agent_fencing::clock;
 use agent_fencing::kernel_lease::{
     FilterState, FilterStatus, KernelLease, KernelLeaseError, KernelLeaseSetup, probe,
 };

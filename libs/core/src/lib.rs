@@ -49,5 +49,6 @@ pub mod streaming_diagnosis;
 pub mod time;
 pub mod timeline_mark;
 pub mod timing;
+pub mod upgrade_replacement;
 pub mod view;
 pub mod watchdog;

@@ -21,11 +21,14 @@ use crate::lease::Lease;
 use agent_core::cluster::{ClusterState, Command, POOLER_PAUSE_LEVEL, PoolerDatabases, PoolerPause};
 use agent_core::ids::{Epoch, NodeId};
 use agent_ports::{Consensus, ProposeError};
+use agent_upgrade::PoolerHold;
 use console::{Console, ConsoleError, WHOLE_POOLER};
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use pg_client::Target;
 use selection::{Identity, Selected};
 use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, MutexGuard, watch};
@@ -90,6 +93,19 @@ pub struct Poolers {
     /// is the number of the latest decision after which the new cluster was seen to accept them.
     new_cluster_serves: watch::Sender<Option<u64>>,
     on_event: Box<dyn Fn(PoolerEvent) + Send + Sync>,
+}
+
+impl agent_upgrade::Poolers for Poolers {
+    fn pause(
+        &self,
+        backends: BTreeSet<i32>,
+    ) -> BoxFuture<'_, Result<PoolerHold<'_>, Box<dyn Error + Send + Sync>>> {
+        Box::pin(async { Ok(Box::new(Poolers::pause(self, backends).await?) as PoolerHold<'_>) })
+    }
+
+    fn new_cluster_serves(&self, sequence: u64) {
+        self.new_cluster_serves.send_replace(Some(sequence));
+    }
 }
 
 impl Poolers {
@@ -169,12 +185,6 @@ impl Poolers {
         self.reachable(&mut local, join_all(pausing).await)?;
         local.since = Some(begun).filter(|_| !databases_by_pooler.is_empty());
         Ok(Hold { _local: local })
-    }
-
-    /// Reports that the new cluster of an upgrade accepts clients, which this cluster's state cannot show. `sequence`
-    /// is the number of the upgrade's decision that admitted them.
-    pub fn new_cluster_serves(&self, sequence: u64) {
-        self.new_cluster_serves.send_replace(Some(sequence));
     }
 
     /// Resumes the poolers whenever the state allows it, until `stop`.

@@ -5,11 +5,9 @@
 //! lease (its time-limited permission to accept writes) has expired replies on no address.
 
 mod announce;
-mod ipnet;
 mod route;
 
-pub use ipnet::IpNet;
-
+use agent_config::{Addresses, IpNet};
 use nix::errno::Errno;
 use route::{Change, change_address, keep_other_addresses};
 use std::io;
@@ -31,14 +29,11 @@ const ANNOUNCE_SCHEDULE: [Duration; 5] = [
     Duration::from_secs(6),
 ];
 
-/// The `[address]` section of `node.toml`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Addresses {
-    pub all: Vec<IpNet>,
-    pub interface: String,
-}
+/// The virtual IP of this node.
+#[derive(Clone)]
+pub struct VirtualIp(pub Addresses);
 
-impl Addresses {
+impl VirtualIp {
     /// Runs until `stop`. `accepts_clients` says whether this node accepts clients, and `report` receives the current
     /// error.
     pub async fn run(
@@ -48,7 +43,7 @@ impl Addresses {
         mut stop: watch::Receiver<bool>,
     ) {
         let mut assignment = Assignment::default();
-        let failure = |error: io::Error| format!("could not update the virtual IP {self}: {error}");
+        let failure = |error: io::Error| format!("could not update the virtual IP {}: {error}", self.0);
         loop {
             tokio::select! {
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
@@ -67,10 +62,10 @@ impl Addresses {
             let result = result.await.map_err(io::Error::other).and_then(|result| result);
             match &result {
                 Ok(()) if wanted && is_new => {
-                    tracing::info!(addresses = %self, "virtual IP assigned to this node")
+                    tracing::info!(addresses = %self.0, "virtual IP assigned to this node")
                 }
                 Ok(()) if !wanted => {
-                    tracing::info!(addresses = %self, "virtual IP removed from this node")
+                    tracing::info!(addresses = %self.0, "virtual IP removed from this node")
                 }
                 Ok(()) | Err(_) => {}
             }
@@ -84,7 +79,7 @@ impl Addresses {
     /// # Errors
     /// The interface is missing, down or not an Ethernet interface, or the agent lacks a capability.
     pub fn check(&self) -> io::Result<()> {
-        let interface = &self.interface;
+        let interface = &self.0.interface;
         interface_index(interface)?;
         announce::mac_address(interface)?;
         let state = std::fs::read_to_string(format!("/sys/class/net/{interface}/operstate"))?;
@@ -105,17 +100,17 @@ impl Addresses {
         if !wanted {
             return self.remove();
         }
-        let if_index = interface_index(&self.interface)?;
-        let setting = format!("/proc/sys/net/ipv4/conf/{}/promote_secondaries", self.interface);
-        if self.all.iter().any(|address| address.ip.is_ipv4())
+        let if_index = interface_index(&self.0.interface)?;
+        let setting = format!("/proc/sys/net/ipv4/conf/{}/promote_secondaries", self.0.interface);
+        if self.0.all.iter().any(|address| address.ip.is_ipv4())
             && std::fs::read_to_string(setting).is_ok_and(|value| value.trim() == "0")
         {
             keep_other_addresses(if_index)?;
         }
-        for address in &self.all {
+        for address in &self.0.all {
             change_address(if_index, address, Change::Add(ADDRESS_LIFETIME))?;
             if announcements < ANNOUNCE_SCHEDULE.len() {
-                announce::announce_address(&self.interface, if_index, address)?;
+                announce::announce_address(&self.0.interface, if_index, address)?;
             }
         }
         Ok(())
@@ -123,13 +118,13 @@ impl Addresses {
 
     /// Removes every address that can be removed, and returns the last error.
     fn remove(&self) -> io::Result<()> {
-        let if_index = match interface_index(&self.interface) {
+        let if_index = match interface_index(&self.0.interface) {
             // The addresses have disappeared with the interface.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             found => found?,
         };
         let mut result = Ok(());
-        for address in &self.all {
+        for address in &self.0.all {
             match change_address(if_index, address, Change::Remove) {
                 // The address may have expired already.
                 Ok(()) | Err(Errno::EADDRNOTAVAIL) => {}
@@ -137,13 +132,6 @@ impl Addresses {
             }
         }
         result
-    }
-}
-
-impl std::fmt::Display for Addresses {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let all: Vec<String> = self.all.iter().map(ToString::to_string).collect();
-        write!(f, "{} on {}", all.join(", "), self.interface)
     }
 }
 

@@ -1,0 +1,449 @@
+//! Parses the `[fencing]` section of `node.toml`. *Fencing* stops a primary whose *lease*, its time-limited permission
+//! to accept writes, has expired. The section configures:
+//!
+//! * `kernel_lease`: a packet filter that blocks the server's traffic.
+//! * `watchdog`: a device that resets the machine if the agent hangs.
+//! * `suspend_s`: how long the server is frozen before it is killed.
+//! * `devices`: the means of powering off other nodes (STONITH). Each is a fence agent (a program such as
+//!   `fence_ipmilan`, unrelated to pgctl's agent), a command, or an HTTP call.
+
+use super::entry::{EntryError, Table, absolute, reject_unknown_fields, seconds, text};
+use super::reader::{Reader, scalar};
+use super::{FenceDevice, FenceMethod, FencePolicy, Fencing, HttpCall, is_secret};
+use ::config::{Value, ValueKind};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+use units::Unit;
+
+const DEVICES: &str = "fencing.devices";
+const FIELDS: [&str; 6] = ["node", "delay_s", "agent", "options", "command", "http"];
+const HTTP_FIELDS: [&str; 8] = [
+    "ca_file",
+    "method",
+    "url",
+    "expect",
+    "status_url",
+    "status_expect",
+    "status_contains",
+    "headers",
+];
+/// The maximum `delay_s`, in seconds.
+const DELAY_MAX: u64 = 60;
+
+pub(super) fn fencing(reader: &mut Reader) -> Fencing {
+    let kernel_lease = policy(reader, "fencing.kernel_lease").unwrap_or(FencePolicy::Automatic);
+    let watchdog = policy(reader, "fencing.watchdog").unwrap_or(FencePolicy::Off);
+    // The path is optional (`false`). Below, an invalid number yields a stand-in, so that the remaining keys are still
+    // checked.
+    let watchdog_device = super::build::path(reader, "fencing.watchdog_device", false)
+        .unwrap_or_else(|| PathBuf::from("/dev/watchdog"));
+    let watchdog_timeout_s = match reader
+        .scalar("fencing.watchdog_timeout_s")
+        .map(|text| Unit::Seconds.parse(&text))
+    {
+        None => 1,
+        Some(Ok(seconds)) if (1..=60).contains(&seconds) => seconds,
+        Some(_) => {
+            reader.reject_value("fencing.watchdog_timeout_s");
+            1
+        }
+    };
+    let suspend_s = match reader
+        .scalar("fencing.suspend_s")
+        .map(|text| Unit::Seconds.parse(&text))
+    {
+        None => 10,
+        Some(Ok(seconds)) if seconds <= 60 => seconds,
+        Some(_) => {
+            reader.reject_value("fencing.suspend_s");
+            0
+        }
+    };
+    let entries = reader.list(DEVICES);
+    let mut devices = Vec::new();
+    for (index, entry) in entries.iter().enumerate() {
+        match device(entry) {
+            Ok(device) => devices.push(device),
+            Err(error) => reader.add_problem(DEVICES, format!("entry {}: {error}", index + 1)),
+        }
+    }
+    Fencing {
+        kernel_lease,
+        watchdog,
+        watchdog_device,
+        watchdog_timeout_s,
+        suspend: Duration::from_secs(suspend_s),
+        devices,
+    }
+}
+
+fn policy(reader: &mut Reader, key: &'static str) -> Option<FencePolicy> {
+    let given = reader.text(key)?;
+    let policy = FencePolicy::ALL.into_iter().find(|policy| policy.name() == given);
+    if policy.is_none() {
+        reader.reject_value(key);
+    }
+    policy
+}
+
+fn device(entry: &Value) -> Result<FenceDevice, EntryError> {
+    let ValueKind::Table(fields) = &entry.kind else {
+        return Err(EntryError::NotATable {
+            example: "{ node = \"n1\", agent = \"/usr/sbin/fence_ipmilan\" }",
+        });
+    };
+    let fields: Table = fields
+        .iter()
+        .map(|(key, value)| (key.clone(), value.clone()))
+        .collect();
+    reject_unknown_fields(&fields, &FIELDS)?;
+    let node = text(&fields, "node")?.ok_or(EntryError::MissingNode)?;
+    // The delay may be from 0 to `DELAY_MAX` seconds.
+    let delay = seconds(&fields, "delay_s", 0, DELAY_MAX)?.unwrap_or(0);
+    let options = string_table(&fields, "options")?;
+    let method = match (text(&fields, "agent")?, fields.get("command"), fields.get("http")) {
+        (Some(program), None, None) => FenceMethod::Agent {
+            program: absolute("agent", &program)?,
+            options,
+        },
+        (None, Some(command), None) => {
+            if !options.is_empty() {
+                return Err(EntryError::MisplacedOptions {
+                    instead: "a command takes arguments",
+                });
+            }
+            let ValueKind::Array(words) = &command.kind else {
+                return Err(EntryError::invalid(
+                    "command",
+                    "a list: a program and its arguments",
+                ));
+            };
+            let mut words = words.iter().map(scalar);
+            let program = words.next().flatten().ok_or(EntryError::MissingProgram)?;
+            FenceMethod::Command {
+                program: absolute("command", &program)?,
+                arguments: words
+                    .collect::<Option<_>>()
+                    .ok_or_else(|| EntryError::invalid("command", "a list of strings"))?,
+            }
+        }
+        (None, None, Some(http)) => {
+            if !options.is_empty() {
+                return Err(EntryError::MisplacedOptions {
+                    instead: "an HTTP call takes headers",
+                });
+            }
+            FenceMethod::Http(Box::new(http_call(http)?))
+        }
+        // None or several of `agent`, `command` and `http` are set.
+        _ => return Err(EntryError::AmbiguousMethod),
+    };
+    Ok(FenceDevice {
+        node,
+        delay: Duration::from_secs(delay),
+        method,
+    })
+}
+
+/// Parses an HTTP device. `url` powers the node off, and `status_url` confirms that it is off. `expect` and
+/// `status_expect` are the HTTP status codes that mean success.
+fn http_call(value: &Value) -> Result<HttpCall, EntryError> {
+    let ValueKind::Table(fields) = &value.kind else {
+        return Err(EntryError::invalid(
+            "http",
+            "a table such as { url = \"http://pdu/3/off\", status_url = \"http://pdu/3\" }",
+        ));
+    };
+    let fields: Table = fields
+        .iter()
+        .map(|(key, value)| (key.clone(), value.clone()))
+        .collect();
+    reject_unknown_fields(&fields, &HTTP_FIELDS)?;
+    let method = text(&fields, "method")?.unwrap_or_else(|| "POST".to_owned());
+    if !["GET", "POST", "PUT", "PATCH", "DELETE"].contains(&method.as_str()) {
+        return Err(EntryError::invalid(
+            "http.method",
+            "GET, POST, PUT, PATCH or DELETE",
+        ));
+    }
+    let code = |key: &str| match fields.get(key).map(|value| &value.kind) {
+        None => Ok(200),
+        Some(ValueKind::I64(code)) if (100..=599).contains(code) => Ok(u16::try_from(*code).unwrap_or(200)),
+        Some(_) => Err(EntryError::invalid(
+            format!("http.{key}"),
+            "a status from 100 to 599",
+        )),
+    };
+    let (url, status_url) = (url(&fields, "url")?, url(&fields, "status_url")?);
+    let ca_file = text(&fields, "ca_file")?.map(PathBuf::from);
+    if ca_file.as_ref().is_some_and(|file| file.is_relative()) {
+        return Err(EntryError::invalid("http.ca_file", "an absolute path"));
+    }
+    if ca_file.is_some() && (url.starts_with("http://") || status_url.starts_with("http://")) {
+        return Err(EntryError::CaFileWithoutTls);
+    }
+    Ok(HttpCall {
+        method,
+        url,
+        ca_file,
+        expect: code("expect")?,
+        status_url,
+        status_expect: code("status_expect")?,
+        status_contains: text(&fields, "status_contains")?,
+        headers: string_table(&fields, "headers")?,
+    })
+}
+
+fn url(fields: &Table, key: &'static str) -> Result<String, EntryError> {
+    let url = text(fields, key)?.ok_or(EntryError::MissingUrl(key))?;
+    let host = url
+        .strip_prefix("http://")
+        .or_else(|| url.strip_prefix("https://"))
+        .and_then(|rest| rest.split('/').next());
+    let is_printable_ascii = url.bytes().all(|byte| byte.is_ascii_graphic());
+    match host {
+        Some(host) if is_printable_ascii && !host.is_empty() && !host.contains('@') => Ok(url),
+        _ => Err(EntryError::invalid(
+            format!("http.{key}"),
+            "http://host[:port]/path or https://host[:port]/path; put credentials in headers",
+        )),
+    }
+}
+
+fn string_table(fields: &Table, key: &str) -> Result<BTreeMap<String, String>, EntryError> {
+    let table = match fields.get(key).map(|value| &value.kind) {
+        None => return Ok(BTreeMap::new()),
+        Some(ValueKind::Table(table)) => table,
+        Some(_) => return Err(EntryError::invalid(key, "a table of strings")),
+    };
+    let mut strings = BTreeMap::new();
+    for (name, value) in table {
+        // Each value must be a single line, because it is written as a `name=value` line or an HTTP header.
+        match scalar(value).filter(|text| !text.contains(['\n', '\r', '\0'])) {
+            Some(text) if !name.contains(['=', '\n', ' ']) && name != "action" => {
+                strings.insert(name.clone(), text);
+            }
+            _ => {
+                return Err(EntryError::invalid(
+                    format!("{key}.{name}"),
+                    "a single-line string with a valid name; action is reserved",
+                ));
+            }
+        }
+    }
+    Ok(strings)
+}
+
+/// Formats the devices for `--dump-config`, with possible secrets redacted.
+pub(super) fn to_toml(devices: &[FenceDevice]) -> toml::Value {
+    let toml_string = |text: &str| toml::Value::String(text.to_owned());
+    let redacted = |table: &BTreeMap<String, String>| {
+        let masked = table.iter().map(|(name, value)| {
+            let value = if is_secret(name) { redact::MASK } else { value };
+            (name.clone(), toml_string(value))
+        });
+        toml::Value::Table(masked.collect())
+    };
+    let entries = devices.iter().map(|device| {
+        let mut entry = toml::Table::new();
+        entry.insert("node".to_owned(), toml_string(&device.node));
+        let delay = i64::try_from(device.delay.as_secs()).unwrap_or_default();
+        entry.insert("delay_s".to_owned(), toml::Value::Integer(delay));
+        match &device.method {
+            FenceMethod::Agent { program, options } => {
+                entry.insert("agent".to_owned(), toml_string(&program.display().to_string()));
+                entry.insert("options".to_owned(), redacted(options));
+            }
+            FenceMethod::Command { program, arguments } => {
+                let mut list = vec![toml_string(&program.display().to_string())];
+                list.extend(arguments.iter().map(|word| toml_string(word)));
+                entry.insert("command".to_owned(), toml::Value::Array(list));
+            }
+            FenceMethod::Http(call) => {
+                let mut http = toml::Table::new();
+                http.insert("method".to_owned(), toml_string(&call.method));
+                http.insert("url".to_owned(), toml_string(&call.url));
+                http.insert("expect".to_owned(), toml::Value::Integer(call.expect.into()));
+                http.insert("status_url".to_owned(), toml_string(&call.status_url));
+                http.insert(
+                    "status_expect".to_owned(),
+                    toml::Value::Integer(call.status_expect.into()),
+                );
+                if let Some(text) = &call.status_contains {
+                    http.insert("status_contains".to_owned(), toml_string(text));
+                }
+                if let Some(file) = &call.ca_file {
+                    http.insert("ca_file".to_owned(), toml_string(&file.display().to_string()));
+                }
+                http.insert("headers".to_owned(), redacted(&call.headers));
+                entry.insert("http".to_owned(), toml::Value::Table(http));
+            }
+        }
+        toml::Value::Table(entry)
+    });
+    toml::Value::Array(entries.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ConfigError, Loaded, parse};
+
+    const BASE_CONFIG: &str = r#"
+[node]
+name = "n1"
+state_dir = "/var/lib/pgctl"
+[cluster]
+name = "demo"
+members = [{ name = "n1", peer = "10.0.0.1:7432" }]
+[postgres]
+data_dir = "/var/lib/postgresql/demo"
+listen = "10.0.0.1:5432"
+"#;
+
+    fn read(fencing: &str) -> Result<Loaded, ConfigError> {
+        parse("node.toml", &format!("{BASE_CONFIG}{fencing}"), [])
+    }
+
+    /// Asserts that the `fencing` section is rejected with an error that contains `word`, and not the password
+    /// `hunter2`.
+    #[track_caller]
+    fn assert_rejected(fencing: &str, word: &str) {
+        let error = read(fencing).expect_err(fencing).to_string();
+        assert!(error.contains(word), "{error}");
+        assert!(!error.contains("hunter2"), "the error leaks a secret: {error}");
+    }
+
+    const THREE_DEVICES: &str = r#"
+[[fencing.devices]]
+node = "n1"
+delay_s = 5
+agent = "/usr/sbin/fence_ipmilan"
+options = { ip = "10.0.9.1", password = "hunter2", lanplus = 1 }
+[[fencing.devices]]
+node = "n2"
+command = ["/usr/local/sbin/power", "rack4"]
+[[fencing.devices]]
+node = "n3"
+[fencing.devices.http]
+url = "http://10.0.9.3:8080/7/off"
+status_url = "http://10.0.9.3:8080/7"
+status_contains = "off"
+headers = { Authorization = "Bearer hunter2" }
+"#;
+
+    #[test]
+    fn parses_all_three_device_kinds() {
+        let fencing = read(THREE_DEVICES).expect("valid").config.fencing;
+        assert_eq!(fencing.watchdog, FencePolicy::Off);
+        let [agent, command, http] = &fencing.devices[..] else {
+            panic!("expected three devices: {fencing:?}");
+        };
+        assert_eq!((agent.node.as_str(), agent.delay), ("n1", Duration::from_secs(5)));
+        let FenceMethod::Agent { options, .. } = &agent.method else {
+            panic!("the first device is not a fence agent");
+        };
+        assert_eq!(options["lanplus"], "1");
+        assert_eq!(options["password"], "hunter2");
+        let FenceMethod::Command { arguments, .. } = &command.method else {
+            panic!("the second device is not a command");
+        };
+        assert_eq!(arguments, &["rack4"]);
+        let FenceMethod::Http(call) = &http.method else {
+            panic!("the third device is not an HTTP device");
+        };
+        assert_eq!(
+            (call.method.as_str(), call.expect, call.status_expect),
+            ("POST", 200, 200)
+        );
+        assert_eq!(
+            call.headers["Authorization"], "Bearer hunter2",
+            "header names keep their case"
+        );
+    }
+
+    #[test]
+    fn dump_and_debug_output_omit_secrets() {
+        let loaded = read(THREE_DEVICES).expect("valid");
+        let dump = loaded.dump().replace(redact::MASK, "x");
+        assert!(
+            !dump.contains("hunter2") && dump.contains("fence_ipmilan"),
+            "{dump}"
+        );
+        assert!(!format!("{:?}", loaded.config).contains("hunter2"));
+        read(
+            &dump[dump.find("[fencing]").expect("the dump has this section")
+                ..dump.find("[log]").expect("shown")],
+        )
+        .expect("the dumped section is valid");
+    }
+
+    #[test]
+    fn warns_about_world_readable_device_secrets() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(file.path(), format!("{BASE_CONFIG}{THREE_DEVICES}")).expect("written");
+        let warned = |mode| {
+            use std::os::unix::fs::PermissionsExt;
+            std::fs::set_permissions(file.path(), std::fs::Permissions::from_mode(mode))
+                .expect("the test owns the file");
+            let warnings = crate::load(file.path(), []).expect("valid").warnings;
+            warnings.iter().any(|warning| warning.contains("chmod 600"))
+        };
+        assert!(warned(0o644));
+        assert!(!warned(0o600));
+    }
+
+    #[test]
+    fn rejects_invalid_devices() {
+        let device = |rest: &str| format!("[[fencing.devices]]\n{rest}\n");
+        assert_rejected(&device("agent = \"/x\""), "node is missing");
+        assert_rejected(&device("node = \"n2\""), "exactly one of agent, command and http");
+        assert_rejected(
+            &device("node = \"n2\"\nagent = \"/x\"\ncommand = [\"/y\"]"),
+            "exactly one of",
+        );
+        assert_rejected(&device("node = \"n2\"\nagent = \"fence_x\""), "absolute path");
+        assert_rejected(&device("node = \"n2\"\nagent = \"/x\"\ndelay_s = 61"), "0 to 60");
+        assert_rejected(
+            &device("node = \"n2\"\nagent = \"/x\"\noption = {}"),
+            "did you mean options?",
+        );
+        assert_rejected(
+            &device(
+                "node = \"n2\"\nagent = \"/x\"\noptions = { action = \"reboot\", password = \"hunter2\" }",
+            ),
+            "action is reserved",
+        );
+        assert_rejected(&device("node = \"n2\"\ncommand = []"), "begin with a program");
+        let http = |url: &str| {
+            device(&format!(
+                "node = \"n2\"\nhttp = {{ url = \"{url}\", status_url = \"http://x/\" }}"
+            ))
+        };
+        // The next two arguments close the quoted URL, in order to add a `ca_file` field after it.
+        assert_rejected(&http("https://x/off\", ca_file = \"ca.crt"), "absolute path");
+        assert_rejected(&http("https://x/off\", ca_file = \"/ca.crt"), "requires https://");
+        assert_rejected(&http("http://user:hunter@x/off"), "put credentials in headers");
+        assert_rejected(&http("x/off"), "must be http://");
+    }
+
+    #[test]
+    fn validates_watchdog_and_reports_its_timing() {
+        let on = read("[fencing]\nwatchdog = \"required\"\n").expect("valid");
+        assert!(on.summary().contains("watchdog: "), "{}", on.summary());
+        let off = read("").expect("valid");
+        assert!(!off.summary().contains("watchdog:"), "{}", off.summary());
+        assert_rejected("[fencing]\nwatchdog = \"maybe\"\n", "off, automatic or required");
+        assert_rejected("[fencing]\nwatchdog_timeout_s = 0\n", "1 to 60");
+        assert_rejected("[fencing]\nwatchdog_device = \"watchdog\"\n", "absolute path");
+        let short = "[fencing]\nwatchdog = \"automatic\"\n[bootstrap]\ntiming = \"lan-fast\"\n";
+        let warned = read(short).expect("valid").warnings;
+        assert!(
+            warned
+                .iter()
+                .any(|warning| warning.contains("watchdog cannot be armed")),
+            "{warned:?}"
+        );
+    }
+}

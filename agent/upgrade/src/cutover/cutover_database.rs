@@ -1,0 +1,182 @@
+//! The per-database steps of a cutover, which switches clients to the new cluster of a major upgrade, or of a rollback,
+//! which switches them back. Clients leave the source cluster for the target, and replication then runs in reverse,
+//! from the target to the source.
+//!
+//! * `prepare` does the slow work while the source still serves clients.
+//! * `finish_replication` runs while neither cluster accepts clients. It replicates the remaining changes, copies the
+//!   sequences, and positions the slot for reverse replication.
+//! * `reverse_replication` runs after the clients have moved.
+//!
+//! Consumers are the operator's own logical replication clients, whose slots move with the clients.
+
+use crate::cutover::database_pair::{DatabasePair, SlotOrigin};
+use crate::cutover::extension_rows::ExtensionRows;
+use crate::cutover::logical_slots;
+use crate::cutover::sequences::Sequences;
+use crate::error::UpgradeError;
+use crate::primary::Primary;
+use crate::replication::continuity;
+use crate::replication::database::Database;
+use crate::replication::slot_copies;
+use agent_config::HostPort;
+
+use crate::replication::{self, ReplicationLink, SubscriptionStart};
+
+use futures::future::try_join_all;
+use std::time::Duration;
+
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The result of the preparation that runs before clients are paused.
+pub(crate) struct PreparedCutover {
+    pub pairs: Vec<DatabasePair>,
+    /// The target's standbys that have not synchronized the reverse replication slots.
+    without_slot: Vec<HostPort>,
+}
+
+/// Does all the work that is possible before clients are paused: opens sessions, lets replication catch up, and creates
+/// the slots. Clients move from the source, `from`, to the target, `to`.
+pub(crate) async fn prepare(
+    from: &Primary,
+    to: &Primary,
+    databases: &[Database],
+    extension_rows: Vec<ExtensionRows>,
+) -> Result<PreparedCutover, UpgradeError> {
+    let databases = databases.iter().zip(extension_rows);
+    let mut pairs = try_join_all(databases.map(|(database, extension_rows)| async move {
+        let name = &database.name;
+        let pair = DatabasePair {
+            from: from.open(name).await?,
+            to: to.open(name).await?,
+            database: database.clone(),
+            sequences: Sequences::default(),
+            extension_rows,
+            consumers: Vec::new(),
+        };
+        // Check that the subscriber has not lost replicated commits in a failover of its own.
+        let link = ReplicationLink { from, to, database };
+        link.require_no_gap(&pair.from, &pair.to).await?;
+        // The cluster that serves clients is complete by definition, and becomes the subscriber.
+        continuity::record_baseline(&pair.from).await?;
+        pair.catch_up().await?;
+        // These steps are repeated while clients are paused. Running them now reveals failures before anything has to
+        // be reverted.
+        pair.require_no_prepared_transaction().await?;
+        let sequences = Sequences::prepare(&pair.from, &pair.to).await?;
+        let pair = DatabasePair { sequences, ..pair };
+        // Replace any slot left by a reverted attempt. Creating a slot is slow, so it happens before the pause.
+        replication::drop_slot(&pair.to, &pair.database).await?;
+        replication::create_reverse_slot(&pair.to, &pair.database).await?;
+        Ok::<_, UpgradeError>(pair)
+    }))
+    .await?;
+    let without_slot = slot_copies::synchronize_to_standbys(to, &pairs).await?;
+    // This comes last, because after a failure these slots would retain WAL on a cluster that has no consumers.
+    for index in 0..pairs.len() {
+        if let Err(why) = logical_slots::migrate_logical_slots(&mut pairs[index]).await {
+            drop_new_consumer_slots(&pairs).await;
+            return Err(why);
+        }
+    }
+    Ok(PreparedCutover { pairs, without_slot })
+}
+
+impl PreparedCutover {
+    /// Appends notes for the operator to `remarks`, and joins them into the status message for a completed switch.
+    pub fn remarks(&self, mut remarks: Vec<String>) -> String {
+        // Lists either the consumers whose slots already existed on the target, or all the others.
+        let consumers = |is_reused: bool| {
+            let consumers = self.pairs.iter().flat_map(|pair| {
+                let database = &pair.database.name;
+                let matching = pair
+                    .consumers
+                    .iter()
+                    .filter(move |consumer| (consumer.origin == SlotOrigin::Reused) == is_reused);
+                matching
+                    .map(move |consumer| format!("{} of {database} at {}", consumer.slot, consumer.start_lsn))
+            });
+            consumers.collect::<Vec<_>>().join(", ")
+        };
+        let (recreated, reused) = (consumers(false), consumers(true));
+        let unsynchronized = self.without_slot.iter().map(HostPort::to_string);
+        let unsynchronized = unsynchronized.collect::<Vec<_>>().join(", ");
+        if !recreated.is_empty() {
+            remarks.push(format!(
+                "logical replication consumers continue with the same slot names and receive the last few seconds of changes twice: {recreated}"
+            ));
+        }
+        if !reused.is_empty() {
+            remarks.push(format!(
+                "disconnected logical replication consumers resume at their previous positions on this cluster: {reused}"
+            ));
+        }
+        if !unsynchronized.is_empty() {
+            remarks.push(format!(
+                "the reverse replication slot is not yet synchronized to {unsynchronized}: a failover there would make rollback impossible"
+            ));
+        }
+        remarks.join("; ")
+    }
+}
+
+/// Drops the consumer slots that a failed attempt created. Slots that existed before are kept, because their consumers
+/// may still need them.
+pub(crate) async fn drop_new_consumer_slots(pairs: &[DatabasePair]) {
+    for pair in pairs {
+        for consumer in pair
+            .consumers
+            .iter()
+            .filter(|consumer| consumer.origin == SlotOrigin::Created)
+        {
+            if let Err(why) = logical_slots::drop_slot(&pair.to, &consumer.slot).await {
+                tracing::warn!(
+                    slot = consumer.slot,
+                    why = why.to_string(),
+                    "could not drop a leftover logical replication slot"
+                );
+            }
+        }
+    }
+}
+
+/// Waits until the target has every commit, runs `copy_rest`, and positions the reverse slots. The source must have no
+/// clients.
+pub(crate) async fn finish_replication(
+    pairs: &[DatabasePair],
+    copy_rest: impl Future<Output = Result<(), UpgradeError>>,
+) -> Result<(), UpgradeError> {
+    let drain = try_join_all(pairs.iter().map(|pair| async move {
+        pair.require_no_prepared_transaction().await?;
+        pair.wait_for_marker(DRAIN_TIMEOUT).await?;
+        pair.extension_rows.synchronize(&pair.from, &pair.to).await?;
+        pair.sequences.copy_changes(&pair.from, &pair.to).await
+    }));
+    tokio::try_join!(drain, copy_rest)?;
+    let position_reverse_slots = pairs
+        .iter()
+        .map(|pair| replication::start_reverse_slot_here(&pair.to, &pair.database));
+    try_join_all(position_reverse_slots).await.map(drop)
+}
+
+/// Reverses the direction of replication after the clients have moved. Here, `from` and `to` describe the new
+/// direction: `from` now serves the clients and publishes, and `to` has lost them and subscribes.
+pub(crate) async fn reverse_replication(
+    from: &Primary,
+    to: &Primary,
+    databases: &[Database],
+) -> Result<(), UpgradeError> {
+    for database in databases {
+        // Stop the old direction first, so that rows are not replicated back.
+        let old_direction = ReplicationLink {
+            from: to,
+            to: from,
+            database,
+        };
+        old_direction.unsubscribe().await?;
+        replication::drop_slot(&to.open(&database.name).await?, database).await?;
+        ReplicationLink { from, to, database }
+            .subscribe(SubscriptionStart::AtCutover)
+            .await?;
+    }
+    Ok(())
+}

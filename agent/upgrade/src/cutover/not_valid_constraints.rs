@@ -1,0 +1,36 @@
+//! Handles `NOT VALID` check constraints in a major upgrade. Old rows may violate them, so they are dropped on the new
+//! cluster (the subscriber) before logical replication makes its initial copy, and added again afterward.
+
+use crate::error::UpgradeError;
+use crate::primary::{query_pairs, query_without_timeout};
+use agent_postgres::Session;
+
+/// Selects the statements that drop and add each such constraint.
+const CONSTRAINTS: &str = "SET LOCAL search_path = pg_catalog; \
+    SELECT format('ALTER %s DROP CONSTRAINT %I', object, conname), \
+      format('ALTER %s ADD CONSTRAINT %I %s; COMMENT ON CONSTRAINT %2$I ON %4$s IS %5$L', object, conname, \
+        pg_get_constraintdef(oid), regexp_replace(object, '^TABLE ', ''), obj_description(oid, 'pg_constraint')) \
+    FROM pg_constraint, coalesce('TABLE ' || nullif(conrelid, 0)::regclass, 'DOMAIN ' || contypid::regtype) object \
+    WHERE contype = 'c' AND NOT convalidated AND coninhcount = 0 ORDER BY 1";
+
+pub(crate) async fn remove(subscriber: &Session) -> Result<(), UpgradeError> {
+    for drop_sql in query_pairs(subscriber, CONSTRAINTS).await?.keys() {
+        query_without_timeout(subscriber, drop_sql).await?;
+    }
+    Ok(())
+}
+
+/// Adds each such constraint of the publisher that the subscriber lacks.
+pub(crate) async fn restore(publisher: &Session, subscriber: &Session) -> Result<(), UpgradeError> {
+    let present = query_pairs(subscriber, CONSTRAINTS).await?;
+    for (drop_sql, add_sql) in query_pairs(publisher, CONSTRAINTS).await? {
+        if !present.contains_key(&drop_sql) {
+            query_without_timeout(
+                subscriber,
+                &format!("SET LOCAL session_replication_role = replica; {add_sql}"),
+            )
+            .await?;
+        }
+    }
+    Ok(())
+}

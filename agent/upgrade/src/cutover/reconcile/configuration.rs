@@ -1,0 +1,165 @@
+//! Compares the settings and authentication files of the old and the new server on one node, before a major upgrade
+//! switches clients from one (the source) to the other (the target).
+
+use super::Difference;
+use crate::error::UpgradeError;
+use crate::primary::{query_pairs, query_without_timeout};
+use agent_core::cluster::ARCHIVE_PARAMETERS;
+use agent_postgres::{PREVIEW_MARK, Session};
+use std::collections::BTreeMap;
+
+/// Parameters that are not compared. The agents set them according to a server's location and role, or raise them for
+/// logical replication.
+const MANAGED_PARAMETERS: [&str; 30] = [
+    "allow_alter_system",
+    "cluster_name",
+    "config_file",
+    "data_directory",
+    "external_pid_file",
+    "hot_standby_feedback",
+    "max_active_replication_origins",
+    "max_locks_per_transaction",
+    "max_logical_replication_workers",
+    "max_replication_slots",
+    "max_slot_wal_keep_size",
+    "max_wal_senders",
+    "max_worker_processes",
+    "pgctl.clients",
+    "pgctl.standby_cluster",
+    "port",
+    "primary_conninfo",
+    "primary_slot_name",
+    "recovery_min_apply_delay",
+    "reserved_connections",
+    "restart_after_crash",
+    "restore_command",
+    "sync_replication_slots",
+    "synchronized_standby_slots",
+    "synchronous_standby_names",
+    "wal_level",
+    "wal_log_hints",
+    "wal_receiver_timeout",
+    "wal_recycle",
+    "wal_retrieve_retry_interval",
+];
+
+/// Selects the last configured value of each parameter. Paths next to the data directory and the archive helper's
+/// socket differ by design, so they are normalized. The settings that stop jobs on a server without clients are ignored.
+const CONFIGURED_VALUES_SQL: &str = "SELECT DISTINCT ON (lower(name)) lower(name), \
+    CASE WHEN name = 'archive_command' AND setting LIKE '%pgctl-wal%' THEN 'pgctl-wal' \
+    WHEN starts_with(setting, own || '/') THEN substr(setting, length(own) + 2) \
+    WHEN starts_with(setting, own || '.') THEN '$PGDATA' || substr(setting, length(own) + 1) ELSE setting END \
+    FROM pg_file_settings, current_setting('data_directory') own \
+    WHERE name IS NOT NULL AND sourcefile NOT LIKE '%/pgctl.clients.conf' ORDER BY lower(name), seqno DESC";
+const PENDING_RESTART_SQL: &str = "SELECT lower(name), pending_restart FROM pg_settings";
+
+/// Returns a query for the entries of the file that `setting` names, without comments, extra whitespace, and the lines
+/// that end with `PREVIEW_MARK`.
+fn entries_query(setting: &str) -> String {
+    format!(
+        "SELECT regexp_replace(trim(line), '\\s+', ' ', 'g') FROM regexp_split_to_table(\
+         encode(pg_read_binary_file(current_setting('{setting}')), 'escape'), '\\n') line WHERE line !~ '^\\s*(#|$)' \
+         AND line NOT LIKE '%{PREVIEW_MARK}'"
+    )
+}
+
+pub(super) async fn compare(from: &Session, to: &Session) -> Result<Vec<Difference>, UpgradeError> {
+    let (source, target) = tokio::try_join!(
+        query_pairs(from, CONFIGURED_VALUES_SQL),
+        query_pairs(to, CONFIGURED_VALUES_SQL)
+    )?;
+    let mut differences = compare_settings(&source, &target, &query_pairs(to, PENDING_RESTART_SQL).await?);
+    for (setting, file) in [("hba_file", "pg_hba.conf"), ("ident_file", "pg_ident.conf")] {
+        let sql = entries_query(setting);
+        if query_without_timeout(from, &sql).await? != query_without_timeout(to, &sql).await? {
+            let difference = Difference::new(format!("file:{file}"), "has different entries");
+            differences.push(difference);
+        }
+    }
+    // Also report an entry of `pg_hba.conf` that the target's version cannot parse.
+    let rejected = "SELECT error FROM pg_hba_file_rules WHERE error IS NOT NULL AND type IS NULL LIMIT 1";
+    for error in query_without_timeout(to, rejected)
+        .await?
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
+        let detail = format!("is rejected by the other version: {error}");
+        differences.push(Difference::new("file:pg_hba.conf", detail));
+    }
+    Ok(differences)
+}
+
+/// Compares the configured values. `pending_restart` has each parameter that the target knows, with `t` if a change of
+/// it waits for a restart.
+fn compare_settings(
+    source: &BTreeMap<String, String>,
+    target: &BTreeMap<String, String>,
+    pending_restart: &BTreeMap<String, String>,
+) -> Vec<Difference> {
+    let mut differences = Vec::new();
+    for (name, source_value) in source
+        .iter()
+        .filter(|(name, _)| !MANAGED_PARAMETERS.contains(&name.as_str()))
+    {
+        let detail = match (target.get(name), pending_restart.get(name).map(String::as_str)) {
+            // The target's version lacks this parameter, which `losses::by_new_version` reports.
+            // A name with a dot is a custom one, which any version accepts.
+            (_, None) if !name.contains('.') => {
+                continue;
+            }
+            (Some(target_value), Some("t")) if target_value == source_value => {
+                "needs a restart of the other cluster".to_owned()
+            }
+            (Some(target_value), _) if target_value == source_value => continue,
+            // The archive settings may differ, but the target must have its own if the source uses them.
+            (None, _)
+                if ARCHIVE_PARAMETERS.contains(&name.as_str())
+                    && (source_value.is_empty() || source_value == "off") =>
+            {
+                continue;
+            }
+            (None, _) if ARCHIVE_PARAMETERS.contains(&name.as_str()) => {
+                "is not copied, because each cluster needs its own archive".to_owned()
+            }
+            (Some(_), _) if ARCHIVE_PARAMETERS.contains(&name.as_str()) => continue,
+            (None, _) => "is not set on the other cluster".to_owned(),
+            (Some(target_value), _) => format!(
+                "is \"{}\" on the other cluster",
+                redact::setting(name, target_value)
+            ),
+        };
+        differences.push(Difference::new(format!("setting:{name}"), detail));
+    }
+    differences
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_setting_must_be_in_effect_unless_the_other_version_lacks_it() {
+        let map = |text: &str| -> BTreeMap<String, String> {
+            let pairs = text.split(' ').filter_map(|pair| pair.split_once('='));
+            pairs
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .collect()
+        };
+        // The arguments are the source's values, the target's values, and the target's `pending_restart` flags.
+        let differences = compare_settings(
+            &map(
+                "work_mem=7MB timezone=UTC port=1 shared_buffers=1GB removed=1 app.mode=a archive_mode=on archive_command=old",
+            ),
+            &map("work_mem=4MB timezone=UTC port=2 shared_buffers=1GB io_method=sync archive_command=new"),
+            &map(
+                "work_mem=f timezone=f port=f shared_buffers=t io_method=f archive_mode=f archive_command=f",
+            ),
+        );
+        let names: Vec<_> = differences.iter().map(|it| it.name.as_str()).collect();
+        assert_eq!(
+            names.join(" "),
+            "setting:app.mode setting:archive_mode setting:shared_buffers setting:work_mem"
+        );
+    }
+}

@@ -1,0 +1,203 @@
+//! Compares one replicated database between the two clusters of a major upgrade, and copies what logical replication
+//! does not. This precedes a cutover or rollback, which switches clients from the source (`from`) to the target (`to`).
+
+use super::inventory::Inventory;
+use super::{Difference, Direction, large_objects, query_differences};
+use crate::cutover::database_pair::CATCH_UP_TIMEOUT;
+use crate::cutover::extension_rows::{ExtensionRows, undeclared_tables};
+use crate::error::UpgradeError;
+use crate::primary::{query_value, query_without_timeout};
+use crate::replication::marker::{MarkerKind, wait_for_marker};
+use crate::replication::{ReplicationLink, UPGRADE_OBJECT_NAME, unpublished_tables};
+use agent_postgres::{Session, sql_literal};
+
+/// Selects the database's objects that are compared between the clusters.
+pub(super) const OBJECTS: &str = include_str!("objects.sql");
+
+/// Selects the name and detail of each object whose changes a cutover would lose or duplicate.
+pub(super) const NOT_REPLICATED: &str = "SET LOCAL search_path = pg_catalog; \
+    SELECT 'unlogged-table:' || oid::regclass, 'has rows, which are not replicated' FROM pg_class \
+    WHERE relkind = 'r' AND relpersistence = 'u' AND pg_relation_size(oid) > 0 \
+    UNION ALL SELECT 'enabled-subscription:' || subname, 'would keep writing to the cluster that loses the clients; disable it' \
+    FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
+    WHERE d.datname = current_database() AND subname <> 'pgctl_upgrade' AND subenabled";
+/// Like `NOT_REPLICATED`, for the objects that are checked only before a cutover.
+const ONLY_ON_THE_OLD_CLUSTER: &str = "SET LOCAL search_path = pg_catalog; \
+    SELECT 'subscription:' || subname, 'is not copied' FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
+    WHERE d.datname = current_database() AND subname <> 'pgctl_upgrade' \
+    UNION ALL SELECT format('replica-trigger:%I on %s', tgname, tgrelid::regclass), \
+    'has fired again for replicated rows; check the tables that it writes with `pgctl upgrade compare`' \
+    FROM pg_trigger WHERE tgenabled IN ('A', 'R') AND NOT tgisinternal";
+
+/// The populated materialized views, each after those that it reads directly or through views.
+const MATERIALIZED_VIEWS: &str = "SET LOCAL search_path = pg_catalog; \
+    WITH RECURSIVE reads (view, source, depth) AS ( \
+      SELECT oid, oid, 0 FROM pg_class WHERE relkind = 'm' AND relispopulated \
+      UNION SELECT view, d.refobjid, depth + 1 FROM reads JOIN pg_rewrite r ON r.ev_class = source AND r.ev_type = '1' \
+      JOIN pg_depend d ON d.classid = 'pg_rewrite'::regclass AND d.objid = r.oid AND d.refclassid = 'pg_class'::regclass \
+      WHERE d.refobjid <> source AND depth < 100) \
+    SELECT view::regclass FROM reads GROUP BY view ORDER BY max(depth)";
+
+/// Copies owners, privileges and comments, and returns the objects that still differ.
+pub(crate) async fn reconcile_objects(from: &Session, to: &Session) -> Result<Vec<Difference>, UpgradeError> {
+    // Keep the application's event triggers from firing on the target. They have already run on the source.
+    query_without_timeout(to, "SET session_replication_role = replica").await?;
+    Inventory::read(from, OBJECTS).await?.apply_to(to, OBJECTS).await
+}
+
+/// Returns the objects that neither replication nor the cutover can copy.
+pub(crate) async fn unreplicated_objects(
+    from: &Session,
+    direction: Direction,
+) -> Result<Vec<Difference>, UpgradeError> {
+    let mut objects = query_differences(from, NOT_REPLICATED).await?;
+    if direction == Direction::Cutover {
+        objects.extend(query_differences(from, ONLY_ON_THE_OLD_CLUSTER).await?);
+    }
+    Ok(objects)
+}
+
+/// Reconciles one database. Returns the differences that remain, the `large_objects::version` that was copied, and the
+/// extension tables that were copied.
+pub(super) async fn check(
+    link: &ReplicationLink<'_>,
+    direction: Direction,
+) -> Result<(Vec<Difference>, String, ExtensionRows), UpgradeError> {
+    let name = &link.database.name;
+    let (from, to) = tokio::try_join!(link.from.open(name), link.to.open(name))?;
+    let has_extension_tables = "SELECT 1 FROM pg_catalog.pg_extension WHERE extconfig IS NOT NULL";
+    if !query_without_timeout(&from, has_extension_tables)
+        .await?
+        .is_empty()
+    {
+        // An extension's rows can refer to replicated ones.
+        wait_for_marker(&from, &to, link.database, MarkerKind::Cutover, CATCH_UP_TIMEOUT).await?;
+    }
+    // These rows come first, because the extension's triggers must fire and materialized views can read them.
+    let mut extension_rows = ExtensionRows::prepare(&from, &to, direction).await?;
+    let mut differences = std::mem::take(&mut extension_rows.losses);
+    differences.extend(undeclared_tables(&from, &to).await?);
+    differences.extend(reconcile_objects(&from, &to).await?);
+    extension_rows.record_on(&to).await?;
+    let large_objects_version = large_objects::version(&from).await?;
+    differences.extend(large_objects::synchronize(&from, &to).await?);
+    if direction == Direction::Cutover {
+        differences.extend(copy_ledger(&from, &to).await?);
+    }
+    differences.extend(unreplicated_objects(&from, direction).await?);
+    for table in unpublished_tables(&from, &to).await? {
+        let detail = "was created despite the schema freeze, so its rows are not replicated";
+        differences.push(Difference::new(format!("unpublished-table:{table}"), detail));
+    }
+    differences.extend(refresh_materialized_views(link, &from, &to).await?);
+    if let Err(why) = try_reverse_subscription(link, &from, &to).await {
+        differences.push(Difference::new(
+            "reverse-replication:subscription",
+            why.to_string(),
+        ));
+    }
+    Ok((
+        differences.into_iter().map(|it| it.in_database(name)).collect(),
+        large_objects_version,
+        extension_rows,
+    ))
+}
+
+/// Refreshes the target's materialized views that are populated on the source. Returns a difference for each failure.
+async fn refresh_materialized_views(
+    link: &ReplicationLink<'_>,
+    from: &Session,
+    to: &Session,
+) -> Result<Vec<Difference>, UpgradeError> {
+    let views: Vec<String> = query_without_timeout(from, MATERIALIZED_VIEWS)
+        .await?
+        .into_iter()
+        .flatten()
+        .flatten()
+        .collect();
+    if !views.is_empty() {
+        // Catch up first, so that no refreshed view is older than it is on the source.
+        wait_for_marker(from, to, link.database, MarkerKind::Cutover, CATCH_UP_TIMEOUT).await?;
+    }
+    let mut differences = Vec::new();
+    for view in views {
+        if let Err(why) = link
+            .to
+            .run_long(to, &format!("REFRESH MATERIALIZED VIEW {view}"))
+            .await
+        {
+            // SQLSTATE 08001 is a failed connection of dblink or a foreign server.
+            let detail = match &why {
+                UpgradeError::Sql(error) if error.code.as_deref() == Some("08001") => format!(
+                    "reads through a connection, which a cluster without clients may reject; accept it, and refresh it afterward: {why}"
+                ),
+                _ => format!("could not be refreshed: {why}"),
+            };
+            differences.push(Difference::new(format!("materialized-view:{view}"), detail));
+        }
+    }
+    Ok(differences)
+}
+
+/// Copies the ledger, the tables in which pgctl records the schema changes that it has run. It cannot change during an
+/// upgrade. If the ledger consists of views, it is copied with the schema instead.
+async fn copy_ledger(from: &Session, to: &Session) -> Result<Vec<Difference>, UpgradeError> {
+    let tables = "SELECT 'pgctl.' || relname FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('pgctl') \
+                  AND relkind = 'r' AND relname IN ('rollout_steps', 'versions')";
+    let mut differences = Vec::new();
+    for table in query_without_timeout(from, tables)
+        .await?
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
+        let rows = query_value(
+            from,
+            &format!("SELECT coalesce(json_agg(t), '[]') FROM {table} t"),
+        )
+        .await?;
+        let write = format!(
+            "DELETE FROM {table}; INSERT INTO {table} SELECT * FROM json_populate_recordset(NULL::{table}, {})",
+            sql_literal(&rows)
+        );
+        if let Err(why) = query_without_timeout(to, &write).await {
+            differences.push(Difference::new(
+                format!("ledger:{table}"),
+                format!("could not be copied: {why}"),
+            ));
+        }
+    }
+    Ok(differences)
+}
+
+/// Why the trial subscription failed. The text continues a sentence that begins with the name of a [`Difference`].
+#[derive(Debug, thiserror::Error)]
+enum TrialError {
+    #[error(transparent)]
+    Query(#[from] UpgradeError),
+    #[error("needs publication \"{UPGRADE_OBJECT_NAME}\" on the other cluster")]
+    NoPublication,
+    #[error("could not be created: {0}")]
+    Rejected(#[source] UpgradeError),
+}
+
+/// Tests replication in the reverse direction with a subscription that is rolled back. Proves that the current
+/// publisher can log in to the other cluster, and has every table that the other cluster publishes.
+async fn try_reverse_subscription(
+    link: &ReplicationLink<'_>,
+    from: &Session,
+    to: &Session,
+) -> Result<(), TrialError> {
+    let published =
+        format!("SELECT 1 FROM pg_catalog.pg_publication WHERE pubname = '{UPGRADE_OBJECT_NAME}'");
+    if query_without_timeout(to, &published).await?.is_empty() {
+        return Err(TrialError::NoPublication);
+    }
+    let sql = format!(
+        "BEGIN; CREATE SUBSCRIPTION {UPGRADE_OBJECT_NAME}_trial CONNECTION {} PUBLICATION {UPGRADE_OBJECT_NAME} \
+         WITH (enabled = false, create_slot = false, slot_name = NONE, copy_data = false); ROLLBACK",
+        sql_literal(&link.to.subscription_conninfo(&link.database.name))
+    );
+    let tried = query_without_timeout(from, &sql).await;
+    tried.map(drop).map_err(TrialError::Rejected)
+}

@@ -1,0 +1,312 @@
+//! Reconciles the old and the new cluster of a major upgrade before clients are switched, in a cutover or a rollback.
+//! This check is called the upgrade gate, and it runs twice:
+//!
+//! * `pass` runs while clients are still active. It copies what logical replication leaves out, such as large objects
+//!   and the *globals* (cluster-wide objects such as roles).
+//! * `pass_while_paused` runs while clients are paused, and copies only what has changed since.
+//!
+//! Each difference that remains blocks the operation unless the operator accepts it by name.
+
+mod configuration;
+mod database;
+mod inventory;
+mod large_objects;
+mod templates;
+
+pub(crate) use database::{reconcile_objects, unreplicated_objects};
+pub(crate) use templates::{MAX_TEMPLATE_BYTES, check_templates};
+
+use super::extension_rows::ExtensionRows;
+use super::extension_updates::{self, UpdateMode};
+use super::losses;
+use crate::cutover::database_pair::DatabasePair;
+use crate::endpoint::Endpoint;
+use crate::error::UpgradeError;
+use crate::executor::UpgradeExecutor;
+use crate::find_bin_dir;
+use crate::primary::{Primary, query_pairs};
+use crate::replication::ReplicationLink;
+use crate::replication::database::Database;
+use crate::replication::schema::{ClientPrograms, SchemaCopy};
+use agent_core::cluster::{UPGRADE_OPTIONS_LEVEL, Upgrade};
+use agent_postgres::Session;
+use futures::future::try_join_all;
+use inventory::Inventory;
+use std::time::{Duration, Instant};
+
+/// How long the agents get to apply a recent change of the configuration.
+const CONFIGURATION_TIMEOUT: Duration = Duration::from_secs(8);
+/// How many differences one message names.
+const MAX_DIFFERENCES_SHOWN: usize = 8;
+
+/// Selects the parameters that limit a server's subscriptions and are too low for `$DATABASES` more subscriptions.
+/// Each must cover those and the existing subscriptions other than the upgrade's own. `max_worker_processes` must be
+/// one higher, for the logical replication launcher.
+pub(crate) const SUBSCRIBER_LIMITS: &str = "SELECT name, format('is %s, but reverse replication needs %s', setting, needed) \
+    FROM pg_catalog.pg_settings, LATERAL (SELECT $DATABASES + (name = 'max_worker_processes')::int + \
+      (SELECT count(*) FROM pg_catalog.pg_subscription WHERE subname <> 'pgctl_upgrade') AS needed) n \
+    WHERE CASE WHEN name IN ('max_logical_replication_workers', 'max_worker_processes', 'max_replication_slots', \
+      'max_active_replication_origins') THEN setting::int < needed END";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Direction {
+    Cutover,
+    Rollback,
+}
+
+/// Something that is not the same on both clusters, and could not be copied.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Difference {
+    /// `KIND:OBJECT`, as `--accept` takes it.
+    pub name: String,
+    /// Continues a sentence that begins with the name.
+    detail: String,
+}
+
+impl Difference {
+    pub fn new(name: impl Into<String>, detail: impl Into<String>) -> Difference {
+        Difference {
+            name: name.into(),
+            detail: detail.into(),
+        }
+    }
+
+    /// Changes the name to `KIND:DATABASE:OBJECT`.
+    pub fn in_database(self, database: &str) -> Difference {
+        Difference {
+            name: self.name.replacen(':', &format!(":{database}:"), 1),
+            ..self
+        }
+    }
+}
+
+impl std::fmt::Display for Difference {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let detail = self.detail.replace('\n', ", ");
+        write!(f, "\"{}\" {}", self.name, limits::truncate(&detail, 240))
+    }
+}
+
+/// Runs a query that selects the name and detail of each difference.
+pub(super) async fn query_differences(session: &Session, sql: &str) -> Result<Vec<Difference>, UpgradeError> {
+    let rows = query_pairs(session, sql).await?.into_iter();
+    Ok(rows.map(|(name, detail)| Difference::new(name, detail)).collect())
+}
+
+/// Returns the server's reason for rejecting a statement. A lost connection, a deadlock, a lack of resources, a lock
+/// timeout or a cancellation stays an error, because it is no reason to accept a loss.
+pub(super) fn rejection(error: UpgradeError) -> Result<String, UpgradeError> {
+    let is_transient = |code: &str| ["40", "53", "55P03", "57"].iter().any(|it| code.starts_with(it));
+    match error {
+        UpgradeError::Sql(error) if !error.code.as_deref().is_none_or(is_transient) => Ok(error.message),
+        error => Err(error),
+    }
+}
+
+/// Fails with the differences that the operator has not accepted.
+pub(crate) fn require_accepted(upgrade: &Upgrade, differences: &[Difference]) -> Result<(), UpgradeError> {
+    let blocking: Vec<_> = differences
+        .iter()
+        .filter(|it| !upgrade.accepts(&it.name))
+        .collect();
+    if blocking.is_empty() {
+        return Ok(());
+    }
+    Err(UpgradeError::UnacceptedDifferences {
+        list: describe(&blocking),
+    })
+}
+
+/// Lists the first few differences in one line, for a message.
+pub(crate) fn describe(differences: &[&Difference]) -> String {
+    let shown = differences.iter().take(MAX_DIFFERENCES_SHOWN);
+    let mut parts: Vec<String> = shown.map(ToString::to_string).collect();
+    if differences.len() > MAX_DIFFERENCES_SHOWN {
+        parts.push(format!("and {} more", differences.len() - MAX_DIFFERENCES_SHOWN));
+    }
+    parts.join("; ")
+}
+
+/// The reconciliation for one cutover or rollback, which moves clients from `from` to `to`.
+pub(crate) struct UpgradeGate<'a> {
+    pub executor: &'a UpgradeExecutor<'a>,
+    /// The primary of the cluster that serves clients.
+    pub from: &'a Primary,
+    pub to: &'a Primary,
+    pub databases: &'a [Database],
+    pub direction: Direction,
+}
+
+/// A snapshot of the objects that clients can still change between the gate and the pause.
+pub(crate) struct GateSnapshot {
+    /// The source's roles and other cluster-wide objects, by name.
+    globals: Inventory,
+    /// The session that read `globals`. Its catalog caches are warm, and reading through it does not delay the wait for
+    /// replication, which uses other sessions.
+    session: Session,
+    /// The version of each database's large objects, in the order of the databases.
+    large_objects: Vec<String>,
+    /// The extension tables of each database, in the same order.
+    pub extension_rows: Vec<ExtensionRows>,
+    /// Notes for the operator about what differs but did not block the operation.
+    pub remarks: Vec<String>,
+}
+
+impl UpgradeGate<'_> {
+    /// Reconciles the clusters, and fails on any difference that was not accepted. `all_differences` starts with those
+    /// that the caller already knows.
+    pub async fn pass(&self, mut all_differences: Vec<Difference>) -> Result<GateSnapshot, UpgradeError> {
+        let (from, to) = tokio::try_join!(self.from.open("postgres"), self.to.open("postgres"))?;
+        // Apply the roles before the databases, whose objects need them. They are applied again below, because a role
+        // can be dropped only after its objects.
+        self.apply_globals(self.read_globals(&from).await?, &to).await?;
+        // Check the template databases with the new version's client programs. `upgrade.to` is that major version.
+        let bin_dir =
+            find_bin_dir(self.executor.upgrade.bin_dir.as_deref(), self.executor.upgrade.to).await?;
+        let programs = ClientPrograms {
+            server: self.executor.server,
+            bin_dir: &bin_dir,
+            purpose: SchemaCopy::Subscriber,
+        };
+        let (source, target) = (Endpoint::Primary(self.from), Endpoint::Primary(self.to));
+        all_differences.extend(check_templates(source, target, self.direction, &programs).await?);
+        // Reconcile the databases, four at a time.
+        let (mut large_objects, mut extension_rows) = (Vec::new(), Vec::new());
+        for batch in self.databases.chunks(4) {
+            let check = |database| async move {
+                let (from, to) = (self.from, self.to);
+                database::check(&ReplicationLink { from, to, database }, self.direction).await
+            };
+            for (differences, version, rows) in try_join_all(batch.iter().map(check)).await? {
+                all_differences.extend(differences);
+                large_objects.push(version);
+                extension_rows.push(rows);
+            }
+        }
+        // The source becomes a subscriber once replication is reversed, so check that its limits allow that.
+        let limits = SUBSCRIBER_LIMITS.replace("$DATABASES", &self.databases.len().to_string());
+        let too_low = query_pairs(&from, &limits).await?.into_iter();
+        all_differences.extend(
+            too_low.map(|(name, detail)| Difference::new(format!("reverse-replication:{name}"), detail)),
+        );
+        if self.direction == Direction::Cutover {
+            all_differences.extend(losses::by_new_version(&from, &to).await?);
+            if self.executor.upgrade.copies_files {
+                // The real update must wait for `finish`, because a rollback needs the old versions.
+                all_differences.extend(extension_updates::update(target, UpdateMode::Trial).await?);
+            }
+        }
+        all_differences.extend(self.compare_configuration(&from).await?);
+        let globals = self.read_globals(&from).await?;
+        all_differences.extend(self.apply_globals(globals.clone(), &to).await?);
+        // Fail on what the operator has not accepted, and report the rest as remarks.
+        self.require_accepted(&all_differences)?;
+        let mut remarks = Vec::new();
+        if !all_differences.is_empty() {
+            remarks.push(format!(
+                "differences: {}",
+                describe(&all_differences.iter().collect::<Vec<_>>())
+            ));
+        }
+        Ok(GateSnapshot {
+            globals,
+            session: from,
+            large_objects,
+            extension_rows,
+            remarks,
+        })
+    }
+
+    /// While clients are paused: copies the roles, settings and large objects that have changed since
+    /// [`UpgradeGate::pass`].
+    pub async fn pass_while_paused(
+        &self,
+        snapshot: &GateSnapshot,
+        pairs: &[DatabasePair],
+    ) -> Result<(), UpgradeError> {
+        let mut differences = Vec::new();
+        // Globals are cluster-wide, so a session to any database can apply them.
+        if let Some(pair) = pairs.first() {
+            let globals = self.read_globals(&snapshot.session).await?;
+            if globals != snapshot.globals {
+                differences = self.apply_globals(globals, &pair.to).await?;
+            }
+        }
+        // In each database, find the rows that were written meanwhile and cannot be copied. Copy the large objects if
+        // their version has changed.
+        let copies = pairs
+            .iter()
+            .zip(&snapshot.large_objects)
+            .map(|(pair, copied_version)| async move {
+                let mut remaining = query_differences(&pair.from, database::NOT_REPLICATED).await?;
+                remaining.extend(pair.extension_rows.late_losses(&pair.from, &pair.to).await?);
+                if large_objects::version(&pair.from).await? != *copied_version {
+                    remaining.extend(large_objects::synchronize(&pair.from, &pair.to).await?);
+                }
+                Ok::<_, UpgradeError>(
+                    remaining
+                        .into_iter()
+                        .map(|it| it.in_database(&pair.database.name))
+                        .collect::<Vec<_>>(),
+                )
+            });
+        differences.extend(try_join_all(copies).await?.into_iter().flatten());
+        self.require_accepted(&differences)
+    }
+
+    /// Fails on differences that the operator has not accepted. While some agents are too old for `--accept`,
+    /// differences are only reported.
+    fn require_accepted(&self, differences: &[Difference]) -> Result<(), UpgradeError> {
+        match self.executor.state.level >= UPGRADE_OPTIONS_LEVEL {
+            true => require_accepted(self.executor.upgrade, differences),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns the query that lists the globals, for the major version of the cluster that clients are moving to.
+    fn globals_query(&self) -> String {
+        let target_major = match self.direction {
+            Direction::Cutover => self.executor.upgrade.to,
+            // The local server is the old one. Its `server_version_num` is, for example, 160004 for version 16.4.
+            Direction::Rollback => self.executor.server.version_num() / 10_000,
+        };
+        include_str!("globals.sql").replace("$TARGET", &target_major.to_string())
+    }
+
+    async fn read_globals(&self, session: &Session) -> Result<Inventory, UpgradeError> {
+        Inventory::read(session, &self.globals_query()).await
+    }
+
+    /// Makes the globals of `to` match `wanted`, and returns the differences that remain.
+    async fn apply_globals(
+        &self,
+        mut wanted: Inventory,
+        to: &Session,
+    ) -> Result<Vec<Difference>, UpgradeError> {
+        if self.direction == Direction::Rollback && self.executor.upgrade.options.is_empty() {
+            // Empty `options` mean that pgctl 0.2.0 started the upgrade. Its cutover loses the settings of roles and
+            // databases (the items named `default:...`), so the old cluster has the only copy. Keep them there even
+            // if `wanted` lacks them.
+            wanted.tolerate(&self.read_globals(to).await?, "default:");
+        }
+        wanted.apply_to(to, &self.globals_query()).await
+    }
+
+    /// Compares the two clusters' configuration. It uses both servers on the same node if possible, because nodes can
+    /// be configured differently.
+    async fn compare_configuration(&self, from: &Session) -> Result<Vec<Difference>, UpgradeError> {
+        let to = match self.to.on_node_of(self.from).open("postgres").await {
+            Ok(session) => session,
+            Err(_) => self.to.open("postgres").await?,
+        };
+        // Retry while a difference blocks, because the agents may still be applying a recent change.
+        let begun = Instant::now();
+        loop {
+            let compared = configuration::compare(from, &to).await?;
+            if self.require_accepted(&compared).is_ok() || begun.elapsed() > CONFIGURATION_TIMEOUT {
+                return Ok(compared);
+            }
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! Copies template databases as a whole at the cutover of a major upgrade. Replicating one would keep a session in it,
+//! and `CREATE DATABASE` fails while its template has a session.
+
+use super::database::OBJECTS;
+use super::inventory::Inventory;
+use super::{Difference, Direction};
+use crate::endpoint::Endpoint;
+use crate::error::UpgradeError;
+use crate::primary::{query_pairs, query_without_timeout};
+use crate::replication::schema::ClientPrograms;
+use agent_postgres::quote_name;
+
+/// The size limit of a template database, because its dump is held in memory.
+pub(crate) const MAX_TEMPLATE_BYTES: u64 = 128 << 20;
+const TEMPLATES: &str = "SELECT datname, pg_catalog.pg_database_size(oid) FROM pg_catalog.pg_database \
+                         WHERE datistemplate AND datallowconn AND datname <> 'template0'";
+
+/// At a cutover, copies each template database that has tables or sequences, or differs on the target. At a
+/// rollback, only compares them. Returns the differences that remain.
+pub(crate) async fn check_templates(
+    from: Endpoint<'_>,
+    to: Endpoint<'_>,
+    direction: Direction,
+    programs: &ClientPrograms<'_>,
+) -> Result<Vec<Difference>, UpgradeError> {
+    let mut remaining = Vec::new();
+    for (name, bytes) in query_pairs(&from.open("postgres").await?, TEMPLATES).await? {
+        let source = from.open(&name).await?;
+        let source_inventory = Inventory::read(&source, OBJECTS).await?;
+        // OIDs from 16384 upward belong to user objects.
+        let any_table_sql =
+            "SELECT 1 FROM pg_catalog.pg_class WHERE oid >= 16384 AND relkind IN ('r', 'S') LIMIT 1";
+        let has_data = !query_without_timeout(&source, any_table_sql).await?.is_empty();
+        drop(source);
+        // `None` means that the database could not be opened on the target, for example because it is missing.
+        let differences = match to.open(&name).await {
+            Ok(target) => Some(source_inventory.differences(&Inventory::read(&target, OBJECTS).await?)),
+            Err(_) => None,
+        };
+        // An arm either is done with this template, or yields the reason why it still differs.
+        let detail = match differences {
+            Some(differences) if differences.is_empty() && !has_data => continue,
+            // An older server cannot load a newer version's dump. A missing database is reported with the others.
+            differences if direction == Direction::Rollback => {
+                remaining.extend(differences.into_iter().flatten().map(|it| it.in_database(&name)));
+                continue;
+            }
+            _ if bytes.parse().is_ok_and(|bytes: u64| bytes <= MAX_TEMPLATE_BYTES) => {
+                match copy_template(from, to, programs, &name).await {
+                    Ok(()) => continue,
+                    Err(detail) => format!("could not be copied: {detail}"),
+                }
+            }
+            _ => "is too large to copy; set IS_TEMPLATE to false to replicate it".to_owned(),
+        };
+        remaining.push(Difference::new(format!("template:{name}"), detail));
+    }
+    Ok(remaining)
+}
+
+/// Replaces the database `name` on the target with a dump from the source.
+async fn copy_template(
+    from: Endpoint<'_>,
+    to: Endpoint<'_>,
+    programs: &ClientPrograms<'_>,
+    name: &str,
+) -> Result<(), UpgradeError> {
+    let dump = programs.dump_database(from, name).await?;
+    let target = to.open("postgres").await?;
+    let quoted = quote_name(name);
+    // PostgreSQL refuses to drop a database that is marked as a template.
+    if query_pairs(&target, TEMPLATES).await?.contains_key(name) {
+        query_without_timeout(&target, &format!("ALTER DATABASE {quoted} IS_TEMPLATE false")).await?;
+    }
+    query_without_timeout(&target, &format!("DROP DATABASE IF EXISTS {quoted}")).await?;
+    programs.load(to, dump).await
+}

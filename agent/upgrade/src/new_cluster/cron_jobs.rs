@@ -1,0 +1,214 @@
+//! Keeps `pg_cron` jobs running exactly once while clients and ports move in a major upgrade.
+//!
+//! Each job stores the port of the server on which it was scheduled, and connects to it. That port may now belong to
+//! the other cluster, or to no server. [`JobPorts`] corrects it.
+
+use crate::cutover::database_pair::DatabasePair;
+use crate::error::UpgradeError;
+use crate::executor::UpgradeExecutor;
+use crate::new_cluster::node_file::NodeFile;
+use agent_core::cluster::ClusterState;
+use agent_ports::{Consensus, SchemaServer, SqlRole, SqlSession, durable};
+use agent_postgres::{Instance, sql_literal};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The file, in the new agent's state directory, with the ports of the old and the new server. It exists until no job
+/// can have the wrong one anymore.
+const PORTS_FILE: &str = "upgrade_ports.json";
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often to check whether `pg_cron` has been loaded since.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+/// Returns a row in the database whose jobs `pg_cron` runs.
+pub(crate) const HAS_JOBS_SQL: &str = "SELECT 1 FROM pg_extension WHERE extname = 'pg_cron'";
+/// A condition on `cron.job` for the jobs that connect over a Unix socket.
+const USES_SOCKET: &str = "nodename !~ '^[^/@]'";
+
+/// The ports that jobs must have on one server. A job that uses the Unix socket always needs the server's own.
+struct JobPorts {
+    /// The ports of the old and the new server. A job with any other port is meant for an unrelated server.
+    known: [u16; 2],
+    /// Whether the old port leads to the cluster that serves clients. Jobs then keep it for TCP, so that they are also
+    /// correct on the other cluster, and after the new servers have moved to that port.
+    is_forwarded: bool,
+}
+
+impl JobPorts {
+    /// Corrects the jobs that connect to a node of this cluster. Returns whether all were correct already.
+    async fn apply(&self, session: &dyn SqlSession, state: &ClusterState) -> Result<bool, UpgradeError> {
+        if session.rows(HAS_JOBS_SQL).await?.is_empty() {
+            return Ok(true);
+        }
+        let ([old, new], is_forwarded) = (self.known, self.is_forwarded);
+        let hosts = state.data_members().filter_map(|(_, member)| member.server());
+        let hosts: String = hosts
+            .map(|(host, _)| format!(", {}", sql_literal(host)))
+            .collect();
+        let port = format!(
+            "CASE WHEN {is_forwarded} AND NOT {USES_SOCKET} THEN {old} ELSE current_setting('port')::int END"
+        );
+        let is_wrong = format!(
+            "nodeport IN ({old}, {new}) AND nodeport <> {port} AND ({USES_SOCKET} \
+             OR nodename IN (current_setting('cron.host', true), 'localhost', '127.0.0.1', '::1'{hosts}))"
+        );
+        let find = format!("SELECT pg_is_in_recovery() FROM cron.job WHERE {is_wrong} LIMIT 1");
+        let is_standby = first_value(session, &find).await?;
+        if is_standby.as_deref() == Some("f") {
+            session
+                .rows(&format!("UPDATE cron.job SET nodeport = {port} WHERE {is_wrong}"))
+                .await?;
+        }
+        Ok(is_standby.is_none())
+    }
+}
+
+async fn first_value(session: &dyn SqlSession, sql: &str) -> Result<Option<String>, UpgradeError> {
+    Ok(session.rows(sql).await?.into_iter().flatten().flatten().next())
+}
+
+/// Returns how long a switch of clients must wait at `second` of a minute, if it can take `duration`.
+fn delay_at(second: Duration, duration: Duration) -> Duration {
+    const MINUTE: Duration = Duration::from_secs(60);
+    // A launcher notices a new minute within one second. The rest allows for a difference between the nodes' clocks.
+    const MARGIN: Duration = Duration::from_secs(2);
+    match second + duration + MARGIN >= MINUTE {
+        true => (MINUTE + MARGIN).saturating_sub(second),
+        false => MARGIN.saturating_sub(second),
+    }
+}
+
+/// The sessions to the database that has the jobs, for one cutover or rollback.
+pub(crate) struct CronJobs<'a>(Option<&'a DatabasePair>);
+
+impl<'a> CronJobs<'a> {
+    /// Finds the jobs, and waits until a switch that takes `duration` cannot overlap the start of a minute. The jobs of
+    /// that minute could otherwise run on both clusters, or on neither.
+    pub async fn wait_for_gap(pairs: &'a [DatabasePair], duration: Duration) -> Result<Self, UpgradeError> {
+        let sql = format!(
+            "SELECT floor(extract(milliseconds FROM clock_timestamp())) WHERE EXISTS ({HAS_JOBS_SQL})"
+        );
+        for pair in pairs {
+            if let Some(millis) = first_value(&pair.from, &sql).await? {
+                let millis = millis
+                    .parse()
+                    .map_err(|_| UpgradeError::UnexpectedRows("read the server's clock"))?;
+                tokio::time::sleep(delay_at(Duration::from_millis(millis), duration)).await;
+                return Ok(CronJobs(Some(pair)));
+            }
+        }
+        Ok(CronJobs(None))
+    }
+
+    /// Corrects the ports of the jobs that the target has just received, before it runs them.
+    pub async fn correct_ports(&self, executor: &UpgradeExecutor<'_>) -> Result<(), UpgradeError> {
+        let Some(pair) = self.0 else { return Ok(()) };
+        // This cutover may have decided on forwarding after its step began.
+        let state = executor.upgrades.consensus.state();
+        let upgrade = state.upgrade.as_ref().ok_or(UpgradeError::Ended)?;
+        let (_, new) = executor
+            .upgrades
+            .file
+            .socket(upgrade)
+            .ok_or(UpgradeError::NoServer)?;
+        let ports = JobPorts {
+            known: [new - upgrade.port_offset, new],
+            is_forwarded: upgrade.forwards_ports,
+        };
+        ports.apply(&pair.to, &state).await.map(drop)
+    }
+}
+
+/// On the new cluster: corrects the ports of jobs until every server has its final port. Returns at once otherwise.
+pub async fn maintain_job_ports(file: NodeFile, server: Instance, consensus: Arc<dyn Consensus>) {
+    loop {
+        let delay = match check_job_ports(&file, &server, &consensus.state()).await {
+            Ok(None) => return,
+            Ok(Some(delay)) => delay,
+            Err(why) => {
+                tracing::warn!(why = why.to_string(), "could not check the ports of pg_cron jobs");
+                CHECK_INTERVAL
+            }
+        };
+        tokio::time::sleep(delay).await;
+    }
+}
+
+/// Returns the delay until the next check, or `None` if no more are needed.
+async fn check_job_ports(
+    file: &NodeFile,
+    server: &Instance,
+    state: &ClusterState,
+) -> Result<Option<Duration>, UpgradeError> {
+    let node_file = file.clone();
+    let Some(known) = tokio::task::spawn_blocking(move || known_ports(&node_file)).await?? else {
+        return Ok(None);
+    };
+    if state.clients.refused.is_some() || server.postmaster().borrow().is_none() {
+        return Ok(Some(CHECK_INTERVAL));
+    }
+    let is_beside = file.predecessor.is_some();
+    let ports = JobPorts {
+        known,
+        is_forwarded: is_beside && state.predecessor.as_ref().is_some_and(|it| it.forwards_ports),
+    };
+    let open = async |database: &str| {
+        server
+            .open(database, SqlRole::Agent, &["statement_timeout=5000"])
+            .await
+    };
+    let sql = "SELECT setting FROM pg_settings JOIN pg_database ON datname = setting WHERE name = 'cron.database_name'";
+    let (are_correct, delay) = match first_value(open("postgres").await?.as_ref(), sql).await? {
+        Some(database) => (
+            ports.apply(open(&database).await?.as_ref(), state).await?,
+            CHECK_INTERVAL,
+        ),
+        None => (true, IDLE_INTERVAL),
+    };
+    // Without `--replace`, the servers keep their ports.
+    let mut servers = state.data_members().filter_map(|(_, member)| member.server());
+    let keeps_port = file
+        .config
+        .postgres
+        .as_ref()
+        .is_some_and(|it| it.listen.port() == known[1]);
+    if is_beside || !are_correct || (!keeps_port && servers.any(|(_, port)| port == known[1])) {
+        return Ok(Some(delay));
+    }
+    tokio::fs::remove_file(file.config.node.state_dir.join(PORTS_FILE)).await?;
+    Ok(None)
+}
+
+/// Returns the ports of the old and the new server. An agent that runs next to the old one records them.
+fn known_ports(file: &NodeFile) -> Result<Option<[u16; 2]>, UpgradeError> {
+    let config = &file.config;
+    let path = config.node.state_dir.join(PORTS_FILE);
+    if path.try_exists()? {
+        return Ok(Some(serde_json::from_slice(&limits::read(&path)?)?));
+    }
+    let (Some(_), Some(postgres), Some(offset)) = (
+        &file.predecessor,
+        &config.postgres,
+        config.cluster.forward_port_offsets.first(),
+    ) else {
+        return Ok(None);
+    };
+    let ports = [
+        postgres.listen.port().saturating_sub(*offset),
+        postgres.listen.port(),
+    ];
+    durable::replace(&path, &serde_json::to_vec(&ports)?)?;
+    Ok(Some(ports))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_switch_avoids_the_start_of_a_minute() {
+        for (second, delay) in [(0, 2), (2, 0), (52, 0), (53, 9), (59, 3)] {
+            let found = delay_at(Duration::from_secs(second), Duration::from_secs(5));
+            assert_eq!(found.as_secs(), delay, "at second {second}");
+        }
+    }
+}

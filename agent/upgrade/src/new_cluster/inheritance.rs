@@ -1,0 +1,120 @@
+//! Sends the old cluster's replicated state, such as its settings, to the new cluster during a major upgrade, and
+//! copies the new cluster's changes back for a rollback.
+//!
+//! The message is a `Predecessor`, which describes the old cluster. An `Inheritance` is the part of the state that the
+//! new cluster takes over.
+
+use crate::Upgrades;
+use crate::error::{AgentError, UpgradeError};
+use crate::executor::UpgradeExecutor;
+use crate::new_cluster::node_file::with_port_offset;
+use crate::primary::{Primary, connect};
+use agent_core::cluster::{Inheritance, Predecessor, UPGRADE_OPTIONS_LEVEL, UpgradePhase, UpgradeUpdate};
+use proto::upgrade::InheritRequest;
+use proto::upgrade::clients_client::ClientsClient;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+const INHERIT_TIMEOUT: Duration = Duration::from_secs(8);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+impl Upgrades {
+    /// Sends state changes to the new agent on this node. Every agent does this, so that they arrive in every phase,
+    /// even without a primary.
+    pub async fn forward_state(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
+        let mut states = self.consensus.watch();
+        let mut last_sent = None;
+        loop {
+            let state = states.borrow_and_update().clone();
+            let upgrade = state
+                .upgrade
+                .as_ref()
+                .filter(|it| it.phase != UpgradePhase::Aborting);
+            let mut send_failed = false;
+            if let Some((upgrade, predecessor)) = upgrade.zip(state.as_predecessor()) {
+                // Compare without the sequence number, so that only a change of the contents is sent.
+                let content = Predecessor {
+                    sequence: 0,
+                    ..predecessor.clone()
+                };
+                let content = Some((upgrade.id.clone(), content));
+                // The new cluster's agent on this node has this agent's address, with the port shifted by the upgrade's
+                // offset.
+                let new_agent =
+                    with_port_offset(&self.file.config.peer.advertise.to_string(), upgrade.port_offset);
+                if let (true, Ok(new_agent)) = (last_sent != content, new_agent) {
+                    let result = tokio::select! {
+                        result = self.send_state(&new_agent, &predecessor) => result,
+                        _ = stop.wait_for(|stop| *stop) => return,
+                    };
+                    send_failed = result.is_err();
+                    // After a failure, forget what was sent, so that the next iteration sends again.
+                    last_sent = content.filter(|_| !send_failed);
+                }
+            }
+            tokio::select! {
+                changed = states.changed() => if changed.is_err() { return },
+                () = tokio::time::sleep(RETRY_INTERVAL), if send_failed => {}
+                _ = stop.wait_for(|stop| *stop) => return,
+            }
+        }
+    }
+
+    /// Sends `state` to the new cluster's agent at the address `agent`. Returns two versions of the new cluster's
+    /// state: as it was inherited, and as it is now. They differ if operators have changed the new cluster directly.
+    async fn send_state(
+        &self,
+        agent: &str,
+        state: &Predecessor,
+    ) -> Result<(Inheritance, Inheritance), UpgradeError> {
+        let request = InheritRequest {
+            predecessor: serde_json::to_string(state)?,
+        };
+        let mut client = ClientsClient::new(connect(self, agent).await?);
+        let failed = |detail: &str| AgentError::InheritanceFailed {
+            agent: agent.to_owned(),
+            detail: detail.to_owned(),
+        };
+        let reply = tokio::time::timeout(INHERIT_TIMEOUT, client.inherit(request)).await;
+        let reply = reply.map_err(|_| failed("timed out"))?;
+        let reply = reply.map_err(|status| failed(status.message()))?.into_inner();
+        let parse = |json: &str| serde_json::from_str(json).map_err(|_| failed("invalid reply"));
+        Ok((parse(&reply.inherited)?, parse(&reply.current)?))
+    }
+}
+
+impl UpgradeExecutor<'_> {
+    /// Sends this cluster's newest state to the new cluster's `agent`, and waits until the new cluster has committed
+    /// it. Returns the result of `send_state`, or `None` if nothing is sent because there is no upgrade or some agents
+    /// are too old.
+    pub(crate) async fn confirm_inheritance(
+        &self,
+        agent: &str,
+    ) -> Result<Option<(Inheritance, Inheritance)>, UpgradeError> {
+        match self.upgrades.consensus.state().as_predecessor() {
+            Some(state) => self.upgrades.send_state(agent, &state).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Adopts the changes that operators have made directly on the new cluster.
+    pub(crate) async fn adopt_changes(&self, new: &Primary) -> Result<(), UpgradeError> {
+        match self.confirm_inheritance(&new.agent).await? {
+            Some((inherited, current)) if inherited != current => {
+                self.update(UpgradeUpdate::Adopt(Box::new(inherited), Box::new(current)))
+                    .await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Records `update` in this cluster's replicated state of the upgrade. Does nothing while the cluster's feature
+    /// level shows that some agents are too old to apply it.
+    pub(crate) async fn update(&self, update: UpgradeUpdate) -> Result<(), UpgradeError> {
+        if self.state.level < UPGRADE_OPTIONS_LEVEL {
+            return Ok(());
+        }
+        Ok(self.upgrades.update(&self.upgrade.id, update).await?)
+    }
+}

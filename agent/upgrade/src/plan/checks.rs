@@ -1,0 +1,310 @@
+//! The read-only checks of `pgctl upgrade plan`, which find blockers of a major upgrade while the server keeps serving.
+//!
+//! `Check` is the definition of a check that consists of one query, and `Found` is the result of any check. Check IDs,
+//! such as `room` (disk space), are part of the public API.
+
+use crate::cutover::reconcile::MAX_TEMPLATE_BYTES;
+use crate::error::UpgradeError;
+use crate::find_bin_dir;
+use crate::plan::capacity::{self, ClusterScale, Parameters};
+use crate::plan::check_queries::{CHECKS, Check, CheckScope, applies};
+use crate::plan::disk_space;
+use crate::plan::findings::{Severity, check_result};
+use crate::plan::replica_identities;
+use crate::plan::side_by_side;
+use agent_core::cluster::{ClusterState, TransferMode, UPGRADE_LEVEL};
+use agent_core::view::ClusterView;
+use agent_ports::{SchemaServer, SqlRole, SqlSession};
+use agent_postgres::Instance;
+use proto::upgrade::{Check as Found, PlanReply, SuggestedStatement};
+use std::path::Path;
+
+/// Keeps the reply within gRPC's size limit. The next plan suggests the rest.
+const MAX_SUGGESTIONS: usize = 5_000;
+
+/// Runs the checks against the local server, and computes the new cluster's parameters.
+///
+/// `to_major` is the new version. `transfer` is the mode of `pg_upgrade`, or `None` for logical replication. With
+/// `copies_files`, the initial copy is a base backup instead of a copy of the rows. `view` has the latest report of
+/// each node's agent.
+pub(crate) async fn plan(
+    server: &Instance,
+    state: &ClusterState,
+    to_major: u32,
+    bin_dir: Option<&str>,
+    transfer: Option<TransferMode>,
+    copies_files: bool,
+    view: &ClusterView,
+) -> Result<PlanReply, UpgradeError> {
+    let cluster_session = open(server, "postgres").await?;
+    let mut results = vec![
+        check_new_version(server, to_major, bin_dir).await,
+        check_agents(state),
+        check_in_progress(state),
+        side_by_side::check_watchdog(state, view),
+    ];
+    // List the databases with their total size, and check their extensions.
+    let databases = "SELECT datname, pg_database_size(oid) FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY oid";
+    let databases = cluster_session.rows(databases).await?;
+    let mut bytes = 0;
+    let mut database_names: Vec<String> = Vec::new();
+    for row in databases {
+        if let [Some(name), Some(size)] = row.as_slice() {
+            bytes += size.parse::<u64>().unwrap_or_default();
+            database_names.push(name.clone());
+        }
+    }
+    if let Ok(new_bin_dir) = find_bin_dir(bin_dir, to_major).await {
+        results.push(check_extensions(server, &new_bin_dir, to_major, &database_names).await?);
+    }
+    // Check the disk space for the part of the data that is not in a tablespace.
+    let tablespaces = "SELECT coalesce(sum(pg_tablespace_size(oid)), 0) FROM pg_tablespace WHERE pg_tablespace_location(oid) <> ''";
+    let tablespaces = query_column(cluster_session.as_ref(), tablespaces).await?;
+    let tablespaces: u64 = tablespaces
+        .first()
+        .and_then(|bytes| bytes.parse().ok())
+        .ok_or(UpgradeError::UnexpectedRows("read the size of the tablespaces"))?;
+    let data_dir_bytes = bytes.saturating_sub(tablespaces);
+    results.push(check_result(
+        "room",
+        "every data node has disk space for both clusters",
+        Severity::Warn,
+        disk_space::check_space(state, view, data_dir_bytes, transfer),
+        "Free disk space, or mount another volume for the new data directory. Copying pauses before a disk is full.",
+    ));
+    // Run the single-query checks: first those of the cluster, then those of each database.
+    let is_applicable = |check: &&Check| applies(check.id, transfer.is_none(), state.level);
+    let mut checks: Vec<(&Check, Vec<String>)> = CHECKS
+        .iter()
+        .filter(is_applicable)
+        .map(|it| (it, Vec::new()))
+        .collect();
+    let sql_for = |check: &Check| {
+        let sql = check.sql.replace("$TO", &to_major.to_string());
+        sql.replace("$MAX_TEMPLATE_BYTES", &MAX_TEMPLATE_BYTES.to_string())
+    };
+    for (check, findings) in checks
+        .iter_mut()
+        .filter(|(it, _)| it.scope == CheckScope::Cluster)
+    {
+        *findings = query_column(cluster_session.as_ref(), &sql_for(check)).await?;
+    }
+    let mut scale = ClusterScale {
+        databases: database_names.len() as u64,
+        bytes,
+        ..ClusterScale::default()
+    };
+    for name in &database_names {
+        let session = open(server, name).await?;
+        for (check, findings) in checks
+            .iter_mut()
+            .filter(|(it, _)| it.scope == CheckScope::Database)
+        {
+            let found = query_column(session.as_ref(), &sql_for(check)).await?;
+            findings.extend(found.into_iter().map(|line| format!("{name}: {line}")));
+        }
+        // Track the largest number of user tables and relations (OIDs from 16384 upward) in any database.
+        for (max_count, relkind_condition) in [
+            (&mut scale.tables, "IN ('r', 'p')"),
+            (&mut scale.relations, "IS NOT NULL"),
+        ] {
+            let sql =
+                format!("SELECT count(*) FROM pg_class WHERE oid >= 16384 AND relkind {relkind_condition}");
+            let count = query_column(session.as_ref(), &sql)
+                .await?
+                .first()
+                .and_then(|it| it.parse().ok());
+            *max_count = count
+                .ok_or(UpgradeError::UnexpectedRows("count the tables"))
+                .map(|count: u64| count.max(*max_count))?;
+        }
+    }
+    // Turn the findings of each query into a result.
+    for (check, findings) in checks {
+        let severity = match copies_files && check.id == "subscriptions" {
+            // A file copy would include the subscriptions, which would then run in both clusters.
+            true => Severity::Block,
+            false => check.verdict,
+        };
+        results.push(check_result(
+            check.id,
+            check.title,
+            severity,
+            findings,
+            check.hint,
+        ));
+    }
+    results.extend(side_by_side::checks(server, state, to_major, transfer.is_none()).await?);
+    let mut reply = PlanReply {
+        bytes,
+        ..PlanReply::default()
+    };
+    // With logical replication, also check the capacity for it, and compute the new cluster's parameters and `initdb`
+    // options.
+    if transfer.is_none() {
+        results.push(check_schema_versions(server, &database_names).await?);
+        reply.suggested_statements = suggest_identities(server, &database_names, to_major).await?;
+        let parameters = Parameters::read(cluster_session.as_ref()).await?;
+        results.extend(capacity::checks(cluster_session.as_ref(), &parameters, scale, copies_files).await?);
+        reply.parameters = parameters.for_new_servers(scale, to_major)?.into_iter().collect();
+        reply.initdb_options = server.pg_upgrade().matching_initdb_options(to_major).await?;
+        // Drop the old cluster's checksum option, because copying rows is an opportunity to enable data checksums.
+        reply
+            .initdb_options
+            .retain(|option| !option.ends_with("data-checksums"));
+    }
+    reply.checks = results;
+    Ok(reply)
+}
+
+/// Opens a session in `database`, with a statement timeout of 30 seconds.
+async fn open(server: &Instance, database: &str) -> Result<Box<dyn SqlSession>, UpgradeError> {
+    let settings = ["statement_timeout=30000"];
+    Ok(server.open(database, SqlRole::Agent, &settings).await?)
+}
+
+async fn query_column(session: &dyn SqlSession, sql: &str) -> Result<Vec<String>, UpgradeError> {
+    let rows = session.rows(sql).await?;
+    Ok(rows
+        .into_iter()
+        .filter_map(|row| row.into_iter().next()?)
+        .collect())
+}
+
+async fn check_new_version(server: &Instance, to: u32, bin_dir: Option<&str>) -> Found {
+    // `server_version_num` is, for example, 160004 for version 16.4.
+    let current_major = server.version_num() / 10_000;
+    let mut findings = Vec::new();
+    if to <= current_major {
+        findings.push(format!(
+            "the cluster runs version {current_major}, and version {to} is not newer"
+        ));
+    } else if !agent_postgres::SUPPORTED_MAJORS.contains(&to) {
+        findings.push(format!("this agent does not support PostgreSQL {to}"));
+    } else if let Err(why) = find_bin_dir(bin_dir, to).await {
+        findings.push(why.to_string());
+    }
+    let hint = "Install the new version's server packages on every node, or specify the directory of the binaries with --bin-dir.";
+    check_result(
+        "new-version",
+        "the new PostgreSQL binaries are installed",
+        Severity::Block,
+        findings,
+        hint,
+    )
+}
+
+/// Checks that the new version has the extensions that are in use.
+async fn check_extensions(
+    server: &Instance,
+    new_bin_dir: &Path,
+    to: u32,
+    databases: &[String],
+) -> Result<Found, UpgradeError> {
+    let (id, title) = ("extensions", "the new version has the extensions that are in use");
+    let available = match server.pg_upgrade().installed_extensions(new_bin_dir).await {
+        Ok(available) => available,
+        Err(error) => {
+            let hint = "Check manually that the extension packages are installed for the new version.";
+            return Ok(check_result(
+                id,
+                title,
+                Severity::Warn,
+                vec![error.to_string()],
+                hint,
+            ));
+        }
+    };
+    let mut findings = Vec::new();
+    for database in databases {
+        let session = open(server, database).await?;
+        let used = query_column(
+            session.as_ref(),
+            "SELECT extname FROM pg_extension ORDER BY extname",
+        )
+        .await?;
+        let missing = used.into_iter().filter(|name| !available.contains(name));
+        findings.extend(missing.map(|name| format!("{database}: {name}")));
+    }
+    let hint = format!(
+        "Install the extension packages for version {to} on every node, or remove unused extensions with DROP EXTENSION."
+    );
+    Ok(check_result(id, title, Severity::Block, findings, &hint))
+}
+
+/// Checks that no version of `pgctl ddl expand` is open. Its triggers would also fire for replicated rows.
+async fn check_schema_versions(server: &Instance, databases: &[String]) -> Result<Found, UpgradeError> {
+    let mut findings = Vec::new();
+    for database in databases {
+        let session = open(server, database).await?;
+        let ledger = query_column(session.as_ref(), "SELECT to_regclass('pgctl.versions')").await?;
+        if !ledger.is_empty() {
+            let sql = "SELECT format('version %s is %s', version, state) FROM pgctl.versions WHERE state <> 'contracted'";
+            let versions = query_column(session.as_ref(), sql).await?;
+            findings.extend(versions.iter().map(|version| format!("{database}: {version}")));
+        }
+    }
+    Ok(check_result(
+        "schema-versions",
+        "no version of `pgctl ddl expand` is open",
+        Severity::Block,
+        findings,
+        "Complete it with `pgctl ddl contract`, or revert it with `pgctl ddl contract --back`.",
+    ))
+}
+
+async fn suggest_identities(
+    server: &Instance,
+    databases: &[String],
+    to: u32,
+) -> Result<Vec<SuggestedStatement>, UpgradeError> {
+    let query = replica_identities::SUGGESTIONS.replace("$TO", &to.to_string());
+    let mut statements = Vec::new();
+    for database in databases {
+        for sql in query_column(open(server, database).await?.as_ref(), &query).await? {
+            let database = database.clone();
+            statements.push(SuggestedStatement { database, sql });
+        }
+    }
+    statements.truncate(MAX_SUGGESTIONS);
+    Ok(statements)
+}
+
+/// Only warns, because `start` has its own error for this.
+fn check_in_progress(state: &ClusterState) -> Found {
+    let upgrade = state.upgrade.iter();
+    check_result(
+        "in-progress",
+        "no upgrade is in progress",
+        Severity::Warn,
+        upgrade
+            .map(|it| format!("the upgrade to {} is {}", it.to, it.phase.name()))
+            .collect(),
+        "See `pgctl upgrade status`. Another upgrade can neither start nor be rehearsed meanwhile.",
+    )
+}
+
+/// Checks that the feature level, the protocol version that all agents understand, supports major upgrades.
+fn check_agents(state: &ClusterState) -> Found {
+    let finding =
+        (state.level < UPGRADE_LEVEL).then(|| format!("the cluster is at feature level {}", state.level));
+    let hint = "Update the agents that `pgctl status` lists as outdated.";
+    check_result(
+        "agents",
+        "every agent supports major upgrades",
+        Severity::Block,
+        finding.into_iter().collect(),
+        hint,
+    )
+}
+
+pub(crate) fn check_unused_paths(paths: &crate::new_cluster::node_file::UpgradePaths) -> Found {
+    let hint = "Move these files away, on every node. An aborted upgrade would delete them.";
+    check_result(
+        "data-directory",
+        "the new data directory is unused",
+        Severity::Block,
+        paths.foreign_files(),
+        hint,
+    )
+}

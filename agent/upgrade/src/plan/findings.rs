@@ -1,0 +1,48 @@
+//! Turns the findings of a check into its entry in the output of `pgctl upgrade plan`. The entry's released field names
+//! are `found` for the findings and `next` for the hint.
+
+use proto::upgrade::Check;
+
+/// The maximum number of findings reported for one check.
+const MAX_FINDINGS: usize = 20;
+
+/// The consequence of a check's findings.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Severity {
+    /// Findings are reported, but the upgrade can start.
+    Warn,
+    /// Findings prevent the upgrade.
+    Block,
+}
+
+/// Builds the result of a check, which passes if `found` is empty.
+pub(crate) fn check_result(
+    id: &str,
+    title: &str,
+    verdict: Severity,
+    mut found: Vec<String>,
+    hint: &str,
+) -> Check {
+    let verdict = match verdict {
+        _ if found.is_empty() => "pass",
+        Severity::Warn => "warn",
+        Severity::Block => "block",
+    };
+    if found.len() > MAX_FINDINGS {
+        let more = found.len() - MAX_FINDINGS;
+        found.truncate(MAX_FINDINGS);
+        found.push(format!("and {more} more"));
+    }
+    Check {
+        id: id.to_owned(),
+        verdict: verdict.to_owned(),
+        title: title.to_owned(),
+        next: if found.is_empty() {
+            String::new()
+        } else {
+            hint.to_owned()
+        },
+        found,
+        ..Default::default()
+    }
+}

@@ -1,0 +1,256 @@
+//! Rehearses a major upgrade on a temporary server of the new version, with the routines of the real upgrade. The server
+//! gets the configuration, the schema and the rows of extension tables. The old server is only read.
+
+use crate::cutover::extension_rows::{ExtensionRows, undeclared_tables};
+use crate::cutover::extension_updates::{self, UpdateMode};
+use crate::cutover::losses::{self, RESTRICTED_REFRESH_VERSION, RefreshTrial};
+use crate::cutover::reconcile::{
+    Difference, Direction, check_templates, reconcile_objects, unreplicated_objects,
+};
+use crate::endpoint::Endpoint;
+use crate::error::UpgradeError;
+use crate::plan::findings::{Severity, check_result};
+use crate::replication::schema::{self, ClientPrograms, SchemaCopy};
+use crate::{Upgrades, find_bin_dir};
+use agent_core::cluster::TransferMode;
+use agent_postgres::{Instance, PgError, RehearsalMode, Successor};
+use proto::upgrade::Check;
+use std::collections::BTreeMap;
+
+/// Serializes rehearsals, because they share one directory.
+static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
+/// How the data reaches the new cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Method {
+    CopyRows,
+    CopyFiles,
+    /// `pg_upgrade` converts the stopped primary.
+    Offline,
+}
+
+pub(crate) struct Rehearsal {
+    pub server: Instance,
+    pub successor: Successor,
+    pub method: Method,
+    /// The minimum values of the parameters that the upgrade raises.
+    pub minimums: BTreeMap<String, u64>,
+    /// Whether to run `pg_upgrade --check` too.
+    pub checks_compatibility: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct Prediction {
+    /// Why the upgrade would fail, or the rehearsal has. If there are any, `differences` may be incomplete.
+    pub failures: Vec<String>,
+    /// The differences that the cutover would refuse.
+    pub differences: Vec<Difference>,
+}
+
+impl From<UpgradeError> for Prediction {
+    fn from(error: UpgradeError) -> Prediction {
+        Prediction {
+            failures: vec![describe_failure(&error)],
+            differences: Vec::new(),
+        }
+    }
+}
+
+/// Omits the warnings that precede a program's error, and references to the temporary directory's log.
+fn describe_failure(error: &UpgradeError) -> String {
+    match error {
+        UpgradeError::ProgramFailed { stderr, .. } => {
+            let message = stderr.lines().find_map(|line| line.split_once("ERROR:  "));
+            message.map_or_else(|| error.to_string(), |(_, message)| message.to_owned())
+        }
+        UpgradeError::Postgres(PgError::StartFailed { output, .. }) => {
+            format!("could not start the new version: {output}")
+        }
+        UpgradeError::Postgres(PgError::Program { program, output, .. }) => format!("{program}: {output}"),
+        _ => error.to_string(),
+    }
+}
+
+impl Rehearsal {
+    pub async fn run(self) -> Prediction {
+        // Use a separate task, so that the temporary server is removed even if the caller is canceled.
+        let task = tokio::spawn(async move {
+            let _rehearsal_guard = ONE_AT_A_TIME.lock().await;
+            let prediction = Box::pin(self.rehearse()).await;
+            self.server.pg_upgrade().end_rehearsal(&self.successor).await?;
+            prediction
+        });
+        let prediction = task.await.unwrap_or_else(|error| Err(error.into()));
+        prediction.unwrap_or_else(Prediction::from)
+    }
+
+    fn programs(&self) -> ClientPrograms<'_> {
+        ClientPrograms {
+            server: &self.server,
+            bin_dir: &self.successor.bin_dir,
+            purpose: match self.method {
+                Method::CopyRows => SchemaCopy::Rehearsal,
+                Method::CopyFiles | Method::Offline => SchemaCopy::BinaryRehearsal,
+            },
+        }
+    }
+
+    async fn rehearse(&self) -> Result<Prediction, UpgradeError> {
+        let (node, successor) = (self.server.pg_upgrade(), &self.successor);
+        node.init_rehearsal(successor).await?;
+        if self.checks_compatibility {
+            node.check_rehearsal(successor).await?;
+        }
+        node.configure_rehearsal(successor, &self.minimums).await?;
+        let mode = match self.method {
+            Method::CopyRows => RehearsalMode::Normal,
+            Method::CopyFiles | Method::Offline => RehearsalMode::BinaryUpgrade,
+        };
+        let (old, new) = (node.own_server(), node.start_rehearsal(successor, mode).await?);
+        let (old, new) = (Endpoint::Local(&old), Endpoint::Local(&new));
+        let databases = self.databases(old).await?;
+        let mut prediction = Prediction::default();
+        self.programs().copy_globals(old, new).await?;
+        for database in &databases {
+            if let Err(error) = self.programs().load_schema(old, new, database, "").await {
+                prediction
+                    .failures
+                    .push(format!("{database}: {}", describe_failure(&error)));
+            }
+        }
+        if !prediction.failures.is_empty() {
+            return Ok(prediction);
+        }
+        if mode == RehearsalMode::BinaryUpgrade {
+            node.start_rehearsal(successor, RehearsalMode::Normal).await?;
+        }
+        for database in &databases {
+            for difference in self.compare_database(old, new, database).await? {
+                let difference = difference.in_database(database);
+                // This statement of the schema did not load, and the schema freeze would prevent a `REVOKE` later.
+                match difference.name.starts_with("privilege:") {
+                    true => prediction.failures.push(difference.to_string()),
+                    false => prediction.differences.push(difference),
+                }
+            }
+        }
+        prediction
+            .differences
+            .extend(self.compare_cluster(old, new).await?);
+        Ok(prediction)
+    }
+
+    /// Lists the databases whose schema the method loads.
+    async fn databases(&self, old: Endpoint<'_>) -> Result<Vec<String>, UpgradeError> {
+        if self.method != Method::CopyRows {
+            return old.all_databases().await;
+        }
+        let replicated = schema::databases(&old.open("postgres").await?).await?;
+        Ok(replicated.into_iter().map(|database| database.name).collect())
+    }
+
+    async fn compare_database(
+        &self,
+        old: Endpoint<'_>,
+        new: Endpoint<'_>,
+        database: &str,
+    ) -> Result<Vec<Difference>, UpgradeError> {
+        let (from, to) = (old.open(database).await?, new.open(database).await?);
+        let unknown = losses::unlogged_on_standby(&from).await?;
+        let mut differences = ExtensionRows::prepare(&from, &to, Direction::Cutover)
+            .await?
+            .losses;
+        if self.method == Method::Offline {
+            // The files have every row. They were copied here only because an extension's update can depend on them.
+            return Ok(unknown);
+        }
+        differences.extend(unknown);
+        if self.method == Method::CopyRows {
+            differences.extend(undeclared_tables(&from, &to).await?);
+            differences.extend(reconcile_objects(&from, &to).await?);
+        }
+        differences.extend(unreplicated_objects(&from, Direction::Cutover).await?);
+        Ok(differences)
+    }
+
+    async fn compare_cluster(
+        &self,
+        old: Endpoint<'_>,
+        new: Endpoint<'_>,
+    ) -> Result<Vec<Difference>, UpgradeError> {
+        let mut differences = match self.method {
+            Method::CopyRows => check_templates(old, new, Direction::Cutover, &self.programs()).await?,
+            Method::CopyFiles => Vec::new(),
+            Method::Offline => losses::by_pg_upgrade(old).await?,
+        };
+        differences.extend(extension_updates::update(new, UpdateMode::Commit).await?);
+        if self.successor.major >= RESTRICTED_REFRESH_VERSION {
+            differences.extend(losses::unrefreshable_views(new, RefreshTrial::Plan).await?);
+        }
+        let (from, to) = (old.open("postgres").await?, new.open("postgres").await?);
+        differences.extend(losses::by_new_version(&from, &to).await?);
+        Ok(differences)
+    }
+}
+
+impl Prediction {
+    fn into_checks(self) -> [Check; 2] {
+        let redacted = |lines: &[String]| lines.iter().map(|line| redact::status_message(line)).collect();
+        let mut differences: Vec<String> = self.differences.iter().map(ToString::to_string).collect();
+        if differences.is_empty() && !self.failures.is_empty() {
+            differences.push("unknown until the rehearsal passes".to_owned());
+        }
+        [
+            check_result(
+                "rehearsal",
+                "the new version accepts the configuration and the schema",
+                Severity::Block,
+                redacted(&self.failures),
+                "Change these settings or objects on the old cluster. Loading a database stops at its first error.",
+            ),
+            check_result(
+                "differences",
+                "the rehearsal loses nothing",
+                Severity::Warn,
+                redacted(&differences),
+                "Remove these differences before you start, or accept each with `pgctl upgrade cutover --accept NAME`.",
+            ),
+        ]
+    }
+}
+
+impl Upgrades {
+    /// Rehearses an upgrade to major version `to` for a plan. `transfer` and `copies_files` select the method.
+    pub(crate) async fn rehearse(
+        &self,
+        to: u32,
+        bin_dir: Option<String>,
+        minimums: BTreeMap<String, u64>,
+        transfer: Option<TransferMode>,
+        copies_files: bool,
+    ) -> [Check; 2] {
+        let method = match (transfer, copies_files) {
+            (Some(_), _) => Method::Offline,
+            (None, true) => Method::CopyFiles,
+            (None, false) => Method::CopyRows,
+        };
+        let prediction = async {
+            let paths = self.file.paths(to);
+            let rehearsal = Rehearsal {
+                server: self.server.clone().ok_or(UpgradeError::NoServer)?,
+                successor: Successor {
+                    major: to,
+                    bin_dir: find_bin_dir(bin_dir.as_deref(), to).await?,
+                    data_dir: paths.data_dir.ok_or(UpgradeError::NoServer)?,
+                    state_dir: paths.state_dir,
+                    transfer: transfer.unwrap_or(TransferMode::Link),
+                },
+                method,
+                minimums,
+                checks_compatibility: method != Method::CopyRows,
+            };
+            Ok::<_, UpgradeError>(rehearsal.run().await)
+        };
+        prediction.await.unwrap_or_else(Prediction::from).into_checks()
+    }
+}

@@ -1,0 +1,308 @@
+//! Implements `pgctl upgrade compare`: compares tables between the two clusters of a major upgrade while clients write
+//! to them. Throughout, `from` is the publisher, which serves the clients, and `to` is its subscriber.
+//!
+//! A scan assigns each row to one of 256 buckets by its key, and computes a row count and a sum of hashes per bucket.
+//! The two clusters' scans can differ merely because of concurrent writes. In that case:
+//!
+//! * A short lock gives both servers equivalent snapshots, and a scan of those is conclusive.
+//! * If the lock is not available, the scans are repeated until each bucket has been seen equal at least once.
+//!
+//! `wait_for_marker` waits until the subscriber has every commit so far.
+
+use crate::Upgrades;
+use crate::error::UpgradeError;
+use crate::primary::{Primary, query_without_timeout};
+use crate::replication::database::Database;
+use crate::replication::marker::{MarkerKind, wait_for_marker};
+use crate::replication::schema;
+use agent_core::cluster::UpgradePhase;
+use agent_postgres::Session;
+use proto::upgrade::{CompareReply, ComparedTable};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// The comparison ends after this many rounds in a row in which no further bucket was seen equal.
+const MAX_IDLE_ROUNDS: usize = 10;
+/// The most tables in one reply, and the time after which it is sent.
+const MAX_BATCH_TABLES: u32 = 1000;
+const BATCH_TIME: Duration = Duration::from_secs(3);
+/// How long a comparison waits for a cluster that is changing its primary.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause between two rounds, which lets replication catch up.
+const ROUND_INTERVAL: Duration = Duration::from_millis(300);
+/// How long the subscriber may take to catch up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest that writers wait for the lock, and then for replication.
+const LOCK_TIMEOUT: Duration = Duration::from_millis(200);
+/// Values are compared as text, so both versions must format them identically.
+const OUTPUT_SETTINGS: &str = "SET datestyle = 'ISO, YMD'; SET intervalstyle = 'postgres'; SET timezone = 'UTC'; \
+    SET extra_float_digits = 3; SET bytea_output = 'hex'; SET search_path = pg_catalog";
+/// An SQL expression for the whole row of table `t`. A bare `t` would mean the column of that name, if the table has
+/// one.
+const ROW_TEXT: &str = "ROW(t.*)::text";
+
+/// The result of comparing one table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct TableComparison {
+    /// The number of rows on the cluster that serves clients.
+    rows: u64,
+    /// How many of the 256 buckets were never seen equal.
+    differing: usize,
+}
+
+/// The row count and sum of hashes of each bucket.
+type Buckets = BTreeMap<String, (String, String)>;
+
+/// Compares the table that comes after `after_table` of `after_database` and, with `batch`, further ones of its
+/// database. Empty names start with the first table. Returns `None` after the last table.
+pub(crate) async fn compare_next(
+    upgrades: &Upgrades,
+    after_database: &str,
+    after_table: &str,
+    batch: bool,
+) -> Result<Option<CompareReply>, UpgradeError> {
+    let began = Instant::now();
+    loop {
+        match try_compare_next(upgrades, after_database, after_table, batch).await {
+            Err(UpgradeError::NoOldPrimary | UpgradeError::NoNewPrimary)
+                if began.elapsed() < FAILOVER_TIMEOUT => {}
+            result => return result,
+        }
+        tokio::time::sleep(ROUND_INTERVAL).await;
+    }
+}
+
+async fn try_compare_next(
+    upgrades: &Upgrades,
+    after_database: &str,
+    after_table: &str,
+    batch: bool,
+) -> Result<Option<CompareReply>, UpgradeError> {
+    let state = upgrades.consensus.state();
+    let upgrade = state.upgrade.as_ref().ok_or(UpgradeError::NotInProgress)?;
+    if matches!(upgrade.phase, UpgradePhase::Building | UpgradePhase::Copying) {
+        return Err(UpgradeError::CopyIncomplete);
+    }
+    let old = Primary::of_old_cluster(&state, upgrade)?;
+    let new = Primary::of_new_cluster(upgrades, &state, upgrade).await?;
+    // The old cluster serves the clients as long as the new one refuses them.
+    let (from, to) = match upgrade.new_cluster_admission().refused {
+        Some(_) => (&old, &new),
+        None => (&new, &old),
+    };
+    // Resume in `after_database`, and move on to the next database if it has no more tables.
+    let databases = schema::databases(&old.open("postgres").await?).await?;
+    let first = databases
+        .iter()
+        .position(|database| database.name == after_database);
+    for database in databases.iter().skip(first.unwrap_or_default()) {
+        let after = if database.name == after_database {
+            after_table
+        } else {
+            ""
+        };
+        let tables = tables_after(from, database, after, if batch { MAX_BATCH_TABLES } else { 1 }).await?;
+        let mut compared = compare_batch(from, to, database, tables).await?.into_iter();
+        // The reply has the first table in its own fields, and the others in `more`.
+        if let Some(first) = compared.next() {
+            return Ok(Some(CompareReply {
+                database: database.name.clone(),
+                table: first.table,
+                rows: first.rows,
+                differing: first.differing,
+                more: compared.collect(),
+            }));
+        }
+    }
+    Ok(None)
+}
+
+/// Compares the first of `tables`, and further ones while there is time.
+async fn compare_batch(
+    publisher: &Primary,
+    subscriber: &Primary,
+    database: &Database,
+    tables: Vec<String>,
+) -> Result<Vec<ComparedTable>, UpgradeError> {
+    let mut results = Vec::new();
+    if tables.is_empty() {
+        return Ok(results);
+    }
+    let (from, to) = tokio::try_join!(publisher.open(&database.name), subscriber.open(&database.name))?;
+    tokio::try_join!(
+        query_without_timeout(&from, OUTPUT_SETTINGS),
+        query_without_timeout(&to, OUTPUT_SETTINGS)
+    )?;
+    wait_for_marker(&from, &to, database, MarkerKind::Comparison, CATCH_UP_TIMEOUT).await?;
+    let begun = Instant::now();
+    for name in tables {
+        let compared = compare_table((publisher, &from), (subscriber, &to), database, &name).await?;
+        results.push(ComparedTable {
+            table: name,
+            rows: compared.rows,
+            differing: u32::try_from(compared.differing).unwrap_or(u32::MAX),
+        });
+        if begun.elapsed() > BATCH_TIME {
+            break;
+        }
+    }
+    Ok(results)
+}
+
+/// Returns up to `limit` replicated tables that follow the table `after` in OID order, as quoted SQL names. An empty
+/// `after` starts with the first table. The upgrade's own marker table is left out.
+async fn tables_after(
+    from: &Primary,
+    database: &Database,
+    after: &str,
+    limit: u32,
+) -> Result<Vec<String>, UpgradeError> {
+    let after = match after {
+        "" => "0".to_owned(),
+        name => format!("{}::regclass", agent_postgres::sql_literal(name)),
+    };
+    let sql = format!(
+        "SET search_path = pg_catalog; SELECT prrelid::regclass FROM pg_publication_rel WHERE prrelid > {after} \
+         AND prpubid = (SELECT oid FROM pg_publication WHERE pubname = 'pgctl_upgrade') \
+         AND prrelid <> 'pgctl_upgrade.mark'::regclass ORDER BY prrelid LIMIT {limit}"
+    );
+    let rows = query_without_timeout(&from.open(&database.name).await?, &sql).await?;
+    Ok(rows.into_iter().flatten().flatten().collect())
+}
+
+/// Starts a transaction on both servers in which `table` has the same rows, if replication is correct.
+///
+/// A third session blocks writes to the table on the publisher. Once the subscriber has caught up, both servers take
+/// their snapshots, and the lock is released.
+async fn take_matching_snapshots(
+    publisher: &Primary,
+    (from, to): (&Session, &Session),
+    database: &Database,
+    table: &str,
+) -> Result<(), UpgradeError> {
+    let locker = publisher.open(&database.name).await?;
+    // The server releases the lock even if this agent stalls.
+    let limit_ms = LOCK_TIMEOUT.as_millis();
+    let lock = format!(
+        "SET lock_timeout = {limit_ms}; SET idle_in_transaction_session_timeout = {}; BEGIN; LOCK ONLY {table} IN SHARE MODE",
+        2 * limit_ms
+    );
+    query_without_timeout(&locker, &lock).await?;
+    wait_for_marker(from, to, database, MarkerKind::Comparison, LOCK_TIMEOUT).await?;
+    let snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1";
+    tokio::try_join!(
+        query_without_timeout(from, snapshot),
+        query_without_timeout(to, snapshot)
+    )?;
+    // Success proves that the lock was held until now.
+    query_without_timeout(&locker, "COMMIT").await.map(drop)
+}
+
+/// Scans `table` on both clusters in rounds, until every bucket has been seen equal, a scan is conclusive, or the
+/// rounds make no more progress. Each cluster is given as its primary and an open session to it.
+async fn compare_table(
+    (publisher, from): (&Primary, &Session),
+    (subscriber, to): (&Primary, &Session),
+    database: &Database,
+    table: &str,
+) -> Result<TableComparison, UpgradeError> {
+    let sql = checksum_query(from, table).await?;
+    // The buckets that have not been seen equal yet. `None` means that the next scan considers all buckets.
+    let mut unmatched: Option<Vec<String>> = None;
+    let mut rows = 0;
+    let mut idle_rounds = 0;
+    while idle_rounds < MAX_IDLE_ROUNDS {
+        // From the second round on, first let the subscriber catch up.
+        if unmatched.is_some() {
+            tokio::time::sleep(ROUND_INTERVAL).await;
+            wait_for_marker(from, to, database, MarkerKind::Comparison, CATCH_UP_TIMEOUT).await?;
+        }
+        // From the second round on, try to get matching snapshots. One scan of those is conclusive.
+        let has_matching_snapshots = unmatched.is_some()
+            && take_matching_snapshots(publisher, (from, to), database, table)
+                .await
+                .is_ok();
+        if has_matching_snapshots {
+            // The conclusive scan replaces the results of earlier rounds, so it considers all buckets again.
+            unmatched = None;
+        } else if unmatched.is_some() {
+            // The failed attempt may have left transactions open.
+            tokio::try_join!(
+                query_without_timeout(from, "ROLLBACK"),
+                query_without_timeout(to, "ROLLBACK")
+            )?;
+        }
+        // Scan both clusters, and then release the snapshots, if any.
+        let (publisher_buckets, subscriber_buckets) =
+            tokio::try_join!(buckets(publisher, from, &sql), buckets(subscriber, to, &sql))?;
+        if has_matching_snapshots {
+            tokio::try_join!(
+                query_without_timeout(from, "ROLLBACK"),
+                query_without_timeout(to, "ROLLBACK")
+            )?;
+        }
+        rows = publisher_buckets
+            .values()
+            .filter_map(|(count, _)| count.parse::<u64>().ok())
+            .sum();
+        // Keep the buckets that still differ.
+        let differs = |bucket: &&String| publisher_buckets.get(*bucket) != subscriber_buckets.get(*bucket);
+        let still_unmatched: Vec<String> = match &unmatched {
+            Some(unmatched) => unmatched.iter().filter(differs).cloned().collect(),
+            None => {
+                let mut all: Vec<&String> = publisher_buckets
+                    .keys()
+                    .chain(subscriber_buckets.keys())
+                    .collect();
+                all.sort();
+                all.dedup();
+                all.into_iter().filter(differs).cloned().collect::<Vec<_>>()
+            }
+        };
+        // Stop once all buckets match, or after a conclusive scan. A round is idle unless it has matched another
+        // bucket.
+        let done = still_unmatched.is_empty() || has_matching_snapshots;
+        let progressed = unmatched
+            .as_ref()
+            .is_some_and(|unmatched| still_unmatched.len() < unmatched.len());
+        idle_rounds = if progressed { 0 } else { idle_rounds + 1 };
+        unmatched = Some(still_unmatched);
+        if done {
+            break;
+        }
+    }
+    Ok(TableComparison {
+        rows,
+        differing: unmatched.map_or(0, |unmatched| unmatched.len()),
+    })
+}
+
+/// Builds the query that computes the buckets. It uses the primary key if there is one, so that an updated row stays in
+/// its bucket.
+async fn checksum_query(session: &Session, table: &str) -> Result<String, UpgradeError> {
+    let literal = agent_postgres::sql_literal(table);
+    let key = format!(
+        "SELECT string_agg(format('t.%I::text', a.attname), ', ' ORDER BY a.attnum) FROM pg_index i \
+         JOIN pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = ANY (i.indkey) \
+         WHERE i.indrelid = {literal}::regclass AND i.indisprimary"
+    );
+    let rows = query_without_timeout(session, &key).await?;
+    let key = rows.into_iter().next().and_then(|row| row.into_iter().next()?);
+    let key = key.map_or_else(|| ROW_TEXT.to_owned(), |key| format!("concat_ws('/', {key})"));
+    // The first two hex digits of the key's hash select the bucket. The first 60 bits of each row's hash are summed.
+    Ok(format!(
+        "SELECT substr(md5({key}), 1, 2), count(*), sum(('x' || substr(md5({ROW_TEXT}), 1, 15))::bit(60)::bigint::numeric) \
+         FROM ONLY {table} t GROUP BY 1"
+    ))
+}
+
+/// Runs `sql`, the result of `checksum_query`, on one cluster.
+async fn buckets(server: &Primary, session: &Session, sql: &str) -> Result<Buckets, UpgradeError> {
+    let rows = server.run_long(session, sql).await?;
+    let parse_row = |row: Vec<Option<String>>| {
+        let [bucket, count, sum] = <[Option<String>; 3]>::try_from(row).ok()?;
+        Some((bucket?, (count?, sum?)))
+    };
+    let buckets: Option<Buckets> = rows.into_iter().map(parse_row).collect();
+    buckets.ok_or(UpgradeError::UnexpectedRows("compute the checksum of a table"))
+}

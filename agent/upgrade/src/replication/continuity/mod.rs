@@ -1,0 +1,234 @@
+//! Keeps the subscribing cluster of a major upgrade from missing changes across its own crashes and failovers.
+//!
+//! A subscriber confirms changes that it can still lose. So it reads a disposable *stream slot*, while the *anchor* slot
+//! retains everything that is not known to be durable. The proof is in "Anchor slot" in `docs/safety.md`.
+
+mod baseline;
+mod decide;
+#[cfg(test)]
+mod model;
+pub(super) mod password_file;
+
+pub(crate) use baseline::{lost_commits_since, record_baseline, record_reverse_start, reverse_start};
+
+use super::database::Database;
+use super::{
+    ReplicationLink, SQL_TIMEOUT, UPGRADE_OBJECT_NAME, drop_slots_where, execute_sql, query_text, slot_name,
+    subscription_column,
+};
+use crate::error::{Gap, UpgradeError};
+use agent_postgres::{Session, UPGRADE_STREAM_SLOT_PREFIX, sql_literal};
+use decide::{Action, Subscription, decide};
+use std::time::{Duration, Instant};
+
+/// The feature level from which every agent can continue an anchored subscription.
+pub(crate) const ANCHOR_LEVEL: u64 = 4;
+const ACTION: &str = "maintain the continuity of replication";
+
+/// Returns the condition on `pg_replication_slots` that selects a database's stream slots.
+pub(super) fn stream_slots(database: &Database) -> String {
+    format!(
+        "starts_with(slot_name, '{UPGRADE_STREAM_SLOT_PREFIX}{}_')",
+        database.oid
+    )
+}
+
+pub(super) fn unused_stream_slot_name(database: &Database) -> String {
+    format!(
+        "{UPGRADE_STREAM_SLOT_PREFIX}{}_{:016x}",
+        database.oid,
+        rand::random::<u64>()
+    )
+}
+
+/// Returns the options for how a subscription commits. PostgreSQL 18 defaults to parallel apply workers, which the
+/// proof of the WAL marker excludes.
+pub(super) async fn commit_options(subscriber: &Session) -> Result<&'static str, UpgradeError> {
+    let sql = "SELECT 1 WHERE current_setting('server_version_num')::int >= 180000";
+    Ok(match query_text(subscriber, ACTION, sql).await? {
+        Some(_) => "synchronous_commit = off, streaming = off",
+        None => "synchronous_commit = off",
+    })
+}
+
+async fn alter_subscription(subscriber: &Session, change: &str) -> Result<(), UpgradeError> {
+    let sql = format!(
+        "SET LOCAL session_replication_role = replica; ALTER SUBSCRIPTION {UPGRADE_OBJECT_NAME} {change}"
+    );
+    execute_sql(subscriber, ACTION, &sql).await
+}
+
+/// Returns the name of the subscription's stream slot, or `None` unless the subscription is anchored.
+async fn assigned_stream_slot(subscriber: &Session) -> Result<Option<String>, UpgradeError> {
+    let column = format!(
+        "CASE WHEN starts_with(subslotname, '{UPGRADE_STREAM_SLOT_PREFIX}') AND subconninfo ~ ' passfile=' \
+         THEN subslotname END"
+    );
+    subscription_column(subscriber, &column).await
+}
+
+/// Returns the confirmed position of `slot`, or `None` if it is missing or invalidated.
+async fn confirmed_lsn(publisher: &Session, slot: &str) -> Result<Option<String>, UpgradeError> {
+    let sql = format!(
+        "SELECT confirmed_flush_lsn FROM pg_replication_slots \
+         WHERE slot_name = '{slot}' AND wal_status IS DISTINCT FROM 'lost'"
+    );
+    query_text(publisher, ACTION, &sql).await
+}
+
+impl ReplicationLink<'_> {
+    /// Advances the anchor, or resumes replication from it. Returns a gap if the subscriber can no longer be shown to
+    /// receive every change. The publisher retains all WAL since the last call.
+    pub async fn maintain(&self) -> Result<Option<Gap>, UpgradeError> {
+        let name = &self.database.name;
+        let from = self.from.open(name).await?;
+        if confirmed_lsn(&from, &slot_name(self.database)).await?.is_none() {
+            return Ok(Some(Gap::SlotLost(name.clone())));
+        }
+        let to = self.to.open(name).await?;
+        match self.next_action(&from, &to).await? {
+            Action::ReportGap => return Ok(Some(Gap::SubscriberFailedOver(name.clone()))),
+            Action::Continue => record_baseline(&to).await?,
+            Action::RestartFromAnchor => self.restart_from_anchor(&from, &to).await?,
+            Action::AdvanceAnchor => self.advance_anchor(&from, &to).await?,
+        }
+        // pgctl 0.3.0 makes subscriptions synchronous, which cannot keep up with every load.
+        if subscription_column(&to, "subsynccommit")
+            .await?
+            .is_some_and(|mode| mode != "off")
+        {
+            alter_subscription(&to, &format!("SET ({})", commit_options(&to).await?)).await?;
+        }
+        Ok(None)
+    }
+
+    /// Fails if the subscriber may have a gap. Otherwise, a marker that the session `to` sees follows every earlier
+    /// commit.
+    pub async fn require_no_gap(&self, from: &Session, to: &Session) -> Result<(), UpgradeError> {
+        match self.next_action(from, to).await? {
+            Action::ReportGap => Err(Gap::SubscriberFailedOver(self.database.name.clone()).into()),
+            Action::Continue | Action::RestartFromAnchor | Action::AdvanceAnchor => Ok(()),
+        }
+    }
+
+    /// Makes the subscription, if there is one, stream from the addresses of `self.from`.
+    pub async fn route(&self) -> Result<(), UpgradeError> {
+        let to = self.to.open(&self.database.name).await?;
+        let Some(current) = subscription_column(&to, "subconninfo").await? else {
+            return Ok(());
+        };
+        if let Some(gap) = self.maintain().await? {
+            return Err(gap.into());
+        }
+        let wanted = match assigned_stream_slot(&to).await? {
+            Some(_) => self.anchored_conninfo(&to).await?,
+            None => self.from.subscription_conninfo(&self.database.name),
+        };
+        if current != wanted {
+            alter_subscription(&to, &format!("CONNECTION {}", sql_literal(&wanted))).await?;
+        }
+        Ok(())
+    }
+
+    async fn next_action(&self, from: &Session, to: &Session) -> Result<Action, UpgradeError> {
+        let synchronized = "NOT EXISTS (SELECT FROM pg_subscription_rel WHERE srsubid = pg_subscription.oid AND srsubstate <> 'r')";
+        let subscription = match assigned_stream_slot(to).await? {
+            Some(slot) => Subscription::Anchored {
+                has_password: password_file::exists(to).await?,
+                has_stream_slot: confirmed_lsn(from, &slot).await?.is_some(),
+            },
+            None => match subscription_column(to, synchronized).await? {
+                Some(synchronized) => Subscription::Direct {
+                    can_anchor: synchronized == "t" && self.from.supports_anchors,
+                },
+                None => Subscription::Absent,
+            },
+        };
+        Ok(decide(baseline::kept(self.to, to).await?, subscription))
+    }
+
+    async fn advance_anchor(&self, from: &Session, to: &Session) -> Result<(), UpgradeError> {
+        let slot = assigned_stream_slot(to).await?.ok_or(UpgradeError::NoValue)?;
+        let confirmed = confirmed_lsn(from, &slot).await?;
+        let confirmed = confirmed.ok_or(UpgradeError::SlotMissingOrAhead { slot })?;
+        record_baseline(to).await?;
+        // The anchor is active while the server continues an advance that has timed out here.
+        let sql = format!(
+            "SELECT pg_replication_slot_advance(slot_name, '{confirmed}') FROM pg_replication_slots \
+             WHERE slot_name = '{}' AND confirmed_flush_lsn <= '{confirmed}' AND NOT active",
+            slot_name(self.database)
+        );
+        execute_sql(from, "advance the anchor slot", &sql).await
+    }
+
+    /// If this is interrupted, the subscription may stay disabled until the next `subscribe`.
+    async fn restart_from_anchor(&self, from: &Session, to: &Session) -> Result<(), UpgradeError> {
+        let slot = self.replace_stream_slot(from).await?;
+        let was_enabled = subscription_column(to, "subenabled").await?.as_deref() == Some("t");
+        self.stop_worker(to).await?;
+        execute_sql(to, ACTION, &self.assign_slot_sql(to, &slot).await?).await?;
+        password_file::write(to, self.from).await?;
+        if was_enabled {
+            alter_subscription(to, "ENABLE").await?;
+        }
+        tracing::info!(
+            database = self.database.name,
+            slot,
+            "replication starts from the anchor slot"
+        );
+        Ok(())
+    }
+
+    /// Replaces the database's stream slots with a copy of the anchor, and returns its name.
+    async fn replace_stream_slot(&self, from: &Session) -> Result<String, UpgradeError> {
+        let action = "copy the anchor slot";
+        let (anchor, slot) = (slot_name(self.database), unused_stream_slot_name(self.database));
+        drop_slots_where(from, self.database, &stream_slots(self.database)).await?;
+        let copy = format!("SELECT pg_copy_logical_replication_slot('{anchor}', '{slot}')");
+        execute_sql(from, action, &copy).await?;
+        // A copy does not inherit `failover`. The column exists from version 17 on.
+        let failover = format!(
+            "SELECT to_jsonb(s) ->> 'failover' FROM pg_replication_slots s WHERE slot_name = '{anchor}'"
+        );
+        if query_text(from, action, &failover).await?.as_deref() == Some("true") {
+            let sender = self.from.open_replication(&self.database.name).await?;
+            execute_sql(
+                &sender,
+                action,
+                &format!("ALTER_REPLICATION_SLOT {slot} (FAILOVER true)"),
+            )
+            .await?;
+        }
+        Ok(slot)
+    }
+
+    async fn stop_worker(&self, to: &Session) -> Result<(), UpgradeError> {
+        alter_subscription(to, "DISABLE").await?;
+        let terminate = "(SELECT count(pg_terminate_backend(pid)) FROM pg_stat_subscription WHERE subid = pg_subscription.oid)";
+        let begun = Instant::now();
+        while subscription_column(to, terminate).await?.as_deref() != Some("0") {
+            if begun.elapsed() > SQL_TIMEOUT {
+                return Err(UpgradeError::SlotActive {
+                    slot: slot_name(self.database),
+                });
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the statements that anchor a stopped subscription. They must run in one transaction.
+    pub(super) async fn assign_slot_sql(&self, to: &Session, slot: &str) -> Result<String, UpgradeError> {
+        Ok(format!(
+            "SET LOCAL session_replication_role = replica; ALTER SUBSCRIPTION {UPGRADE_OBJECT_NAME} CONNECTION {}; \
+             ALTER SUBSCRIPTION {UPGRADE_OBJECT_NAME} SET (slot_name = '{slot}', {})",
+            sql_literal(&self.anchored_conninfo(to).await?),
+            commit_options(to).await?
+        ))
+    }
+
+    async fn anchored_conninfo(&self, to: &Session) -> Result<String, UpgradeError> {
+        let path = password_file::path(to).await?;
+        Ok(self.from.conninfo_with(&self.database.name, ("passfile", &path)))
+    }
+}

@@ -1,0 +1,45 @@
+//! The file from which an anchored subscription reads its password. PostgreSQL deletes it at the start of any recovery,
+//! so that no apply worker connects before the agent has replaced the stream slot.
+
+use crate::error::UpgradeError;
+use crate::primary::{Primary, query_value};
+use crate::replication::{execute_sql, query_text};
+use agent_postgres::{Session, sql_literal};
+
+const ACTION: &str = "access the subscription's password file";
+
+/// Returns the path for the session's database, relative to the data directory.
+pub(super) async fn path(subscriber: &Session) -> Result<String, UpgradeError> {
+    let sql =
+        "SELECT 'pg_snapshots/pgctl_upgrade_' || oid FROM pg_database WHERE datname = current_database()";
+    query_text(subscriber, ACTION, sql)
+        .await?
+        .ok_or(UpgradeError::NoValue)
+}
+
+pub(super) async fn exists(subscriber: &Session) -> Result<bool, UpgradeError> {
+    let sql = format!(
+        "SELECT 1 FROM pg_stat_file('{}', true) WHERE size > 0",
+        path(subscriber).await?
+    );
+    Ok(query_text(subscriber, ACTION, &sql).await?.is_some())
+}
+
+/// libpq requires mode 0600, which only a program can set. The backend itself writes the password, because a program
+/// could outlive a crash of the server.
+pub(super) async fn write(subscriber: &Session, publisher: &Primary) -> Result<(), UpgradeError> {
+    let path = path(subscriber).await?;
+    let data_dir = query_value(subscriber, "SHOW data_directory").await?;
+    let sql = format!(
+        "COPY (SELECT WHERE false) TO PROGRAM 'umask 077 && : > {path}'; COPY (SELECT {}) TO {}",
+        sql_literal(&publisher.password_file_entry()),
+        sql_literal(&format!("{data_dir}/{path}"))
+    );
+    execute_sql(subscriber, ACTION, &sql).await
+}
+
+pub(crate) async fn remove(subscriber: &Session) -> Result<(), UpgradeError> {
+    let path = path(subscriber).await?;
+    let sql = format!("COPY (SELECT WHERE false) TO PROGRAM 'command -p rm -f {path}'");
+    execute_sql(subscriber, ACTION, &sql).await
+}

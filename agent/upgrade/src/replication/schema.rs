@@ -1,0 +1,438 @@
+//! Copies roles, databases and schemas to the new cluster of a major upgrade with the new version's `pg_dump`,
+//! `pg_dumpall` and `psql`. Also creates the upgrade's own objects in each database.
+//!
+//! `prepare` creates those objects on the old cluster, and thereby blocks schema changes. `ClientPrograms::copy_schema`
+//! then dumps the schema, edits the dump's text with `dump_text`, and loads it into the new cluster.
+//! `old` and `new` always refer to the two clusters.
+
+mod dump_text;
+
+use crate::endpoint::Endpoint;
+use crate::error::UpgradeError;
+use crate::plan::check_queries::CHECKS;
+use crate::replication::database::Database;
+use crate::replication::query_text;
+use crate::replication::wal_marker;
+use dump_text::{
+    defines_agent_role, omit_fixed_extension_schemas, split_at_connect, tolerate_missing_functions,
+    without_upgrade_objects,
+};
+
+use agent_postgres::{Instance, Session, sql_literal, while_program_works};
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::io::AsyncWriteExt;
+
+const SQL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a dump or a load may go without progress.
+const PROGRAM_STALL_TIMEOUT: Duration = Duration::from_secs(1_800);
+/// The SQLSTATEs for an object, database or schema that already exists.
+const DUPLICATE_SQLSTATES: [&str; 3] = ["42710", "42P04", "42P06"];
+/// The schema of the upgrade's own objects, in each database of both clusters.
+pub(crate) const UPGRADE_SCHEMA: &str = "pgctl_upgrade";
+
+/// Excludes the heartbeat tables that each cluster's agents maintain themselves. The rest of the `pgctl` schema records
+/// schema changes (rollouts), and is copied.
+const EXCLUDE_HEARTBEAT: &str = "--exclude-table=pgctl.(epoch|epoch_unix_us|pulse|pulse_unix_us)";
+
+/// Lists the databases that are replicated.
+pub(crate) async fn databases(old: &Session) -> Result<Vec<Database>, UpgradeError> {
+    let sql = "SELECT datname, oid FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY oid";
+    let rows = old.rows("list the databases", sql, SQL_TIMEOUT).await?;
+    let parse_row = |row: Vec<Option<String>>| {
+        let [name, oid] = <[Option<String>; 2]>::try_from(row).ok()?;
+        Some(Database {
+            name: name?,
+            oid: oid?,
+        })
+    };
+    Ok(rows.into_iter().filter_map(parse_row).collect())
+}
+
+/// Creates the upgrade's objects in a database of the old cluster: a marker table or sequence, which is written to
+/// measure the subscriber's progress, and event triggers that reject schema changes, which logical replication does not
+/// copy. Does nothing if they exist.
+///
+/// `system_id` is the new cluster's system identifier, which is stored in the view `other_side`. `feature_level` is the
+/// protocol version that all agents understand.
+pub(crate) async fn prepare(
+    session: &Session,
+    system_id: &str,
+    new_major: u32,
+    feature_level: u64,
+) -> Result<(), UpgradeError> {
+    let exists = format!(
+        "SELECT 1 FROM pg_namespace WHERE nspname = {}",
+        sql_literal(UPGRADE_SCHEMA)
+    );
+    let action = "prepare a database for the upgrade";
+    let found = session.text(action, &exists, SQL_TIMEOUT).await?;
+    if found.is_some() {
+        return Ok(());
+    }
+    require_replica_identities(session, new_major).await?;
+    // The event triggers prevent new publications from here on.
+    let all_tables_publication =
+        query_text(session, action, "SELECT 1 FROM pg_publication WHERE puballtables").await?;
+    // A `FOR ALL TABLES` publication would include a marker table, so use a sequence if all agents support that.
+    let marker = match all_tables_publication {
+        Some(_) if feature_level >= wal_marker::MIN_FEATURE_LEVEL => MARKER_SEQUENCE.to_owned(),
+        _ => format!("{MARKER_TABLE} INSERT INTO {UPGRADE_SCHEMA}.mark VALUES (1, 0), (2, 0);"),
+    };
+    let sql = format!(
+        "BEGIN; CREATE SCHEMA {UPGRADE_SCHEMA}; {marker} \
+         CREATE VIEW {UPGRADE_SCHEMA}.other_side AS SELECT {}::text AS system_id; {FREEZE_SCHEMA_SQL} COMMIT",
+        sql_literal(system_id)
+    );
+    Ok(session.execute(action, &sql, SQL_TIMEOUT).await?)
+}
+
+/// Reverts [`prepare`].
+pub(super) async fn unfreeze(session: &Session) -> Result<(), UpgradeError> {
+    let sql = format!(
+        "DROP EVENT TRIGGER pgctl_upgrade_change; DROP EVENT TRIGGER pgctl_upgrade_drop; DROP SCHEMA {UPGRADE_SCHEMA} CASCADE"
+    );
+    Ok(session.execute("allow schema changes", &sql, SQL_TIMEOUT).await?)
+}
+
+/// Fails if publishing a table would make its updates fail. Tables and databases can be newer than the plan.
+pub(crate) async fn require_replica_identities(
+    session: &Session,
+    new_major: u32,
+) -> Result<(), UpgradeError> {
+    let checks = CHECKS.iter();
+    for check in checks.filter(|check| ["replica-identity", "generated-identity"].contains(&check.id)) {
+        let sql = format!(
+            "SELECT format('%s in database %I', found, current_database()) FROM ({}) checked (found) LIMIT 1",
+            check.sql.replace("$TO", &new_major.to_string())
+        );
+        if let Some(table) = query_text(session, "check the replica identities", &sql).await? {
+            return Err(UpgradeError::NoReplicaIdentity {
+                table,
+                hint: check.hint,
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Creates the marker that is written to measure the subscriber's progress. It has one row for each kind of waiter, a
+/// cutover or a comparison. A waiter changes `turn` in its row, and waits for that change to reach the subscriber.
+const MARKER_TABLE: &str = "CREATE TABLE pgctl_upgrade.mark (id int PRIMARY KEY, turn bigint NOT NULL);";
+/// Replaces the table where a `FOR ALL TABLES` publication would include it.
+const MARKER_SEQUENCE: &str = "CREATE SEQUENCE pgctl_upgrade.mark;";
+
+/// Creates the event triggers that reject schema changes. The agents' sessions are exempt, because they maintain their
+/// roles and tables at each promotion. The schema changes that operators run through pgctl (rollouts) are not.
+const FREEZE_SCHEMA_SQL: &str = r"
+CREATE FUNCTION pgctl_upgrade.freeze() RETURNS event_trigger LANGUAGE plpgsql AS $$
+DECLARE
+    what text;
+BEGIN
+    IF current_setting('application_name') IN ('pgctl-agent', 'pgctl-upgrade') THEN
+        RETURN;
+    END IF;
+    IF tg_event = 'sql_drop' THEN
+        SELECT object_identity INTO what FROM pg_event_trigger_dropped_objects()
+        WHERE NOT is_temporary AND original
+          AND (object_type <> 'subscription' OR object_identity = 'pgctl_upgrade') LIMIT 1;
+    ELSE
+        SELECT coalesce(object_identity, command_tag) INTO what FROM pg_event_trigger_ddl_commands()
+        WHERE schema_name IS DISTINCT FROM 'pg_temp'
+          AND (object_type IS DISTINCT FROM 'subscription' OR object_identity = 'pgctl_upgrade')
+          AND command_tag NOT IN ('REINDEX', 'REFRESH MATERIALIZED VIEW', 'COMMENT') LIMIT 1;
+    END IF;
+    IF what IS NOT NULL THEN
+        RAISE EXCEPTION 'the schema cannot be changed while PostgreSQL is being upgraded: % %', tg_tag, what
+            USING ERRCODE = 'object_not_in_prerequisite_state',
+                  HINT = 'Wait for the end of the upgrade: pgctl upgrade status.';
+    END IF;
+END $$;
+CREATE EVENT TRIGGER pgctl_upgrade_change ON ddl_command_end EXECUTE FUNCTION pgctl_upgrade.freeze();
+CREATE EVENT TRIGGER pgctl_upgrade_drop ON sql_drop EXECUTE FUNCTION pgctl_upgrade.freeze();
+ALTER EVENT TRIGGER pgctl_upgrade_change ENABLE ALWAYS;
+ALTER EVENT TRIGGER pgctl_upgrade_drop ENABLE ALWAYS;
+";
+
+/// The purpose of a schema copy.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SchemaCopy {
+    /// The new cluster will subscribe to the rows.
+    Subscriber,
+    /// A rehearsal of `Subscriber`.
+    Rehearsal,
+    /// A rehearsal of `pg_upgrade`, which keeps extensions at their old versions. The target must run in binary
+    /// upgrade mode.
+    BinaryRehearsal,
+}
+
+impl SchemaCopy {
+    /// Returns the options for both `pg_dump` and `pg_dumpall`. A rehearsal must not write to the real tablespaces.
+    fn dump_options(self) -> &'static [&'static str] {
+        match self {
+            SchemaCopy::Subscriber => &[],
+            SchemaCopy::Rehearsal => &["--no-tablespaces", "--lock-wait-timeout=30000"],
+            SchemaCopy::BinaryRehearsal => &[
+                "--no-tablespaces",
+                "--lock-wait-timeout=30000",
+                "--binary-upgrade",
+                "--quote-all-identifiers",
+            ],
+        }
+    }
+}
+
+/// The new version's client programs, run as the server's OS user.
+pub(crate) struct ClientPrograms<'a> {
+    pub server: &'a Instance,
+    pub bin_dir: &'a Path,
+    pub purpose: SchemaCopy,
+}
+
+impl ClientPrograms<'_> {
+    /// Copies roles, their settings and memberships, and tablespaces. Idempotent.
+    pub async fn copy_globals(&self, old: Endpoint<'_>, new: Endpoint<'_>) -> Result<(), UpgradeError> {
+        let dump = self
+            .dump("pg_dumpall", &["--globals-only"], old, "postgres")
+            .await?;
+        let script: String = dump
+            .lines()
+            // A temporary server has no agent that would create these roles.
+            .filter(|line| self.purpose != SchemaCopy::Subscriber || !defines_agent_role(line))
+            .flat_map(|line| [line, "\n"])
+            .collect();
+        let output = self
+            .run(
+                "psql",
+                &["-X", "-q", "-v", "VERBOSITY=verbose"],
+                new,
+                "postgres",
+                Some(script),
+            )
+            .await?;
+        // `psql` continues after errors, and in verbose mode starts each with its SQLSTATE. Duplicates are harmless.
+        let unexpected_error = output.stderr.lines().find(|line| {
+            line.split_once("ERROR:  ")
+                .is_some_and(|(_, message)| !DUPLICATE_SQLSTATES.iter().any(|code| message.starts_with(code)))
+        });
+        match unexpected_error {
+            Some(line) => Err(UpgradeError::GlobalsRejected {
+                detail: line.to_owned(),
+            }),
+            None => Ok(()),
+        }
+    }
+
+    /// Copies a database with its settings and schema. The schema is loaded in one transaction, so it is complete if
+    /// the upgrade's schema exists.
+    pub async fn copy_schema(
+        &self,
+        old: Endpoint<'_>,
+        new: Endpoint<'_>,
+        database: &Database,
+    ) -> Result<(), UpgradeError> {
+        let action = "check for a schema on the new cluster";
+        // Stop if an earlier attempt has already copied this database.
+        if has_database(new, &database.name).await? {
+            let session = new.open(&database.name).await?;
+            let complete = format!(
+                "SELECT 1 FROM pg_namespace WHERE nspname = {}",
+                sql_literal(UPGRADE_SCHEMA)
+            );
+            let complete = session.text(action, &complete, SQL_TIMEOUT).await?;
+            if complete.is_some() {
+                return Ok(());
+            }
+        }
+        self.copy_globals(old, new).await?;
+        // Use the same kind of marker as the old cluster. `wal_marker::is_used` is true if that is the sequence.
+        let marker = match wal_marker::is_used(&old.open(&database.name).await?).await? {
+            true => MARKER_SEQUENCE,
+            false => MARKER_TABLE,
+        };
+        let own_objects = format!("CREATE SCHEMA {UPGRADE_SCHEMA}; {marker} {FREEZE_SCHEMA_SQL}");
+        self.load_schema(old, new, &database.name, &own_objects).await
+    }
+
+    /// Creates `database` if it is missing, and loads its schema, followed by `own_objects`. The roles must exist.
+    pub async fn load_schema(
+        &self,
+        old: Endpoint<'_>,
+        new: Endpoint<'_>,
+        database: &str,
+        own_objects: &str,
+    ) -> Result<(), UpgradeError> {
+        if self.purpose == SchemaCopy::BinaryRehearsal {
+            return self.load_binary_schema(old, new, database).await;
+        }
+        let exclude = format!("--exclude-schema={UPGRADE_SCHEMA}");
+        let arguments = [
+            "--schema-only",
+            "--create",
+            "--no-subscriptions",
+            EXCLUDE_HEARTBEAT,
+            &exclude,
+        ];
+        let dump = self.dump("pg_dump", &arguments, old, database).await?;
+        let (create_database_sql, schema) =
+            split_at_connect(&dump).ok_or(UpgradeError::DumpWithoutConnect)?;
+        if !has_database(new, database).await? {
+            self.load(new, create_database_sql.to_owned()).await?;
+        }
+        // Adapt the dump to the new version, and load it together with the upgrade's own objects.
+        let sql = "SELECT DISTINCT name FROM pg_available_extension_versions WHERE schema IS NOT NULL";
+        let admin_session = new.open("postgres").await?;
+        let rows = admin_session.rows("list extensions", sql, SQL_TIMEOUT).await?;
+        let fixed_schema_extensions: Vec<String> = rows
+            .into_iter()
+            .filter_map(|row| row.into_iter().next()?)
+            .collect();
+        let schema =
+            omit_fixed_extension_schemas(&without_upgrade_objects(&schema), &fixed_schema_extensions);
+        // The new cluster's agents may already have created the schema `pgctl`.
+        let schema = tolerate_missing_functions(&schema).replacen(
+            "\nCREATE SCHEMA pgctl;\n",
+            "\nCREATE SCHEMA IF NOT EXISTS pgctl;\n",
+            1,
+        );
+        let arguments = ["-X", "-q", "-v", "ON_ERROR_STOP=1", "--single-transaction"];
+        self.run(
+            "psql",
+            &arguments,
+            new,
+            database,
+            Some(format!("{schema}\n{own_objects}")),
+        )
+        .await?;
+        Ok(())
+    }
+
+    /// Loads a schema as `pg_upgrade` does: unedited, and in place of a database that `initdb` has created.
+    async fn load_binary_schema(
+        &self,
+        old: Endpoint<'_>,
+        new: Endpoint<'_>,
+        database: &str,
+    ) -> Result<(), UpgradeError> {
+        let mut arguments = vec!["--schema-only", "--create", "--no-subscriptions", "--no-blobs"];
+        if has_database(new, database).await? {
+            arguments.push("--clean");
+        }
+        let dump = self.dump("pg_dump", &arguments, old, database).await?;
+        let other_database = if database == "postgres" {
+            "template1"
+        } else {
+            "postgres"
+        };
+        let arguments = ["-X", "-q", "-v", "ON_ERROR_STOP=1"];
+        self.run("psql", &arguments, new, other_database, Some(dump))
+            .await
+            .map(drop)
+    }
+
+    async fn dump(
+        &self,
+        program: &'static str,
+        arguments: &[&str],
+        server: Endpoint<'_>,
+        database: &str,
+    ) -> Result<String, UpgradeError> {
+        let arguments = [arguments, self.purpose.dump_options()].concat();
+        Ok(self
+            .run(program, &arguments, server, database, None)
+            .await?
+            .stdout)
+    }
+
+    /// Returns a script that creates the database with its rows.
+    pub async fn dump_database(&self, server: Endpoint<'_>, name: &str) -> Result<String, UpgradeError> {
+        let arguments = ["--create", "--no-subscriptions"];
+        self.dump("pg_dump", &arguments, server, name).await
+    }
+
+    /// Runs a script from `dump_database` on `server`, and stops at the first error.
+    pub async fn load(&self, server: Endpoint<'_>, script: String) -> Result<(), UpgradeError> {
+        let arguments = ["-X", "-q", "-v", "ON_ERROR_STOP=1"];
+        self.run("psql", &arguments, server, "postgres", Some(script))
+            .await
+            .map(drop)
+    }
+
+    /// Runs a client program against `server`.
+    ///
+    /// A dump has the encoding of its database, which need not be UTF-8. To pass it through a `String` unchanged, each
+    /// character of `input` and of the standard output represents one byte.
+    async fn run(
+        &self,
+        program: &'static str,
+        arguments: &[&str],
+        server: Endpoint<'_>,
+        database: &str,
+        input: Option<String>,
+    ) -> Result<ProgramOutput, UpgradeError> {
+        let path = self.bin_dir.join(program);
+        let (conninfo, password) = server.program_conninfo(database, self.server.superuser());
+        let mut command = self.server.programs().program_command(&path);
+        command
+            .args(arguments)
+            .arg("--no-password")
+            .arg(format!("--dbname={conninfo}"))
+            .env("PGPASSWORD", password)
+            .env("LC_ALL", "C")
+            .stdin(if input.is_some() {
+                Stdio::piped()
+            } else {
+                Stdio::null()
+            })
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        let mut command = tokio::process::Command::from(command);
+        let started = command.kill_on_drop(true).spawn();
+        let mut child = started.map_err(|source| UpgradeError::ProgramNotStarted { path, source })?;
+        let (pid, stdin) = (child.id(), child.stdin.take());
+        let write = async {
+            if let (Some(mut stdin), Some(text)) = (stdin, input) {
+                // A program that exits early reports the reason on standard error.
+                let bytes: Vec<u8> = text.chars().map(|byte| byte as u8).collect();
+                let _ = stdin.write_all(&bytes).await;
+            }
+        };
+        // Write the input and collect the output concurrently. `while_program_works` returns `None` if the program
+        // makes no progress for `PROGRAM_STALL_TIMEOUT`.
+        let finished = async { tokio::join!(write, child.wait_with_output()).1 };
+        let output = while_program_works(pid, PROGRAM_STALL_TIMEOUT, Box::pin(finished))
+            .await
+            .ok_or(UpgradeError::ProgramStalled {
+                program,
+                after: PROGRAM_STALL_TIMEOUT,
+            })?
+            .map_err(|source| UpgradeError::ProgramIo { program, source })?;
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        if !output.status.success() {
+            return Err(UpgradeError::ProgramFailed {
+                program,
+                database: database.to_owned(),
+                status: output.status,
+                stderr: stderr.trim().to_owned(),
+            });
+        }
+        Ok(ProgramOutput {
+            stdout: output.stdout.into_iter().map(char::from).collect(),
+            stderr,
+        })
+    }
+}
+
+async fn has_database(server: Endpoint<'_>, name: &str) -> Result<bool, UpgradeError> {
+    let sql = format!("SELECT 1 FROM pg_database WHERE datname = {}", sql_literal(name));
+    let session = server.open("postgres").await?;
+    Ok(query_text(&session, "check for a database", &sql)
+        .await?
+        .is_some())
+}
+
+struct ProgramOutput {
+    stdout: String,
+    stderr: String,
+}
