@@ -11,6 +11,8 @@ PREFIX ?= /usr/local
 UNIT_DIR ?= /etc/systemd/system
 # Directory of the binaries. If the caller sets it, as an argument or in the environment, they are not rebuilt.
 BUILT ?= target/release
+# For `--version`. A source archive may have been unpacked inside an unrelated repository.
+SOURCE_COMMIT ?= $(shell git ls-files --error-unmatch Cargo.toml >/dev/null 2>&1 && git rev-parse --short=9 HEAD)
 
 .PHONY: help
 help: ## List the targets
@@ -22,13 +24,14 @@ deps: ## Install test and demo dependencies (Debian; needs root or sudo)
 
 .PHONY: build
 build: ## Build optimized pgctl, pgctl-agent and pgctl-wal binaries
-	cargo build --release --locked --package agent --package ctl --package wal-helper --bins
+	SOURCE_COMMIT='$(SOURCE_COMMIT)' cargo build --release --locked --package agent --package ctl --package wal-helper --bins
 
 .PHONY: demo
 demo: ## Show a failover and a switchover under load; KEEP=1 leaves the cluster running
 	@scripts/install-deps demo
 	@# Use the unoptimized test profile: it halves the build time, and `make test` reuses the result.
-	@servers=$$(scripts/test-servers) && cargo build --workspace --bins --locked && \
+	@# With --workspace, the dependencies get the same features as in the tests.
+	@servers=$$(scripts/test-servers) && cargo build --workspace --locked --bin demo --bin pgctl --bin pgctl-agent --bin pgctl-wal && \
 	  PGCTL_TEST_PG_BINDIRS=$$servers target/debug/demo $(if $(filter 1 yes true,$(KEEP)),--keep)
 
 .PHONY: lint

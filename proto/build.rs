@@ -2,10 +2,8 @@
 
 mod build_enums;
 mod build_requests;
-mod build_version;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    build_version::emit();
     let files = [
         "proto/peer.proto",
         "proto/control.proto",

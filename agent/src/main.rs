@@ -22,7 +22,7 @@ const DEFAULT_CONFIG: &str = "/etc/pgctl/node.toml";
 #[derive(Parser)]
 #[command(
     name = "pgctl-agent",
-    version = proto::VERSION,
+    version = proto::version::text(),
     after_help = "\
 Examples:
   pgctl-agent --config /etc/pgctl/node.toml --check-config
@@ -59,6 +59,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    proto::version::set_commit(option_env!("SOURCE_COMMIT"));
     let mut arguments = Arguments::parse();
     // A node can be configured through environment variables alone. `/dev/null` then serves as an empty file.
     let default_file_is_missing =

@@ -186,7 +186,7 @@ pub fn help_template(listed: Listed) -> String {
 ///
 /// To start or stop a single server manually, use PostgreSQL's `pg_ctl` instead.
 #[derive(Debug, Parser)]
-#[command(name = "pgctl", version = proto::VERSION, after_help = format!("{EXAMPLES}\n\n{EXIT_CODES}"))]
+#[command(name = "pgctl", version = proto::version::text(), after_help = format!("{EXAMPLES}\n\n{EXIT_CODES}"))]
 #[command(help_template = help_template(Listed::Common))]
 pub struct Cli {
     /// Comma-separated agent addresses, tried in order; the port is optional

@@ -3,15 +3,12 @@
 mod codec;
 mod enums;
 pub mod reachability;
+pub mod version;
 
 pub use enums::{FillEnums, Named};
 
 /// The encoded `FileDescriptorSet` of the services that users call.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
-
-/// The text of `--version`: `0.3.0 (1a2b3c4d5)` in a release build whose commit is known, otherwise `0.3.0`.
-/// For display only. Agents exchange and store the plain package version.
-pub const VERSION: &str = env!("BUILD_VERSION");
 
 /// The systemd status text of an agent that has not joined a cluster yet. `pgctl init` and `pgctl join` read it, also
 /// from agents of earlier releases, so it must not change.

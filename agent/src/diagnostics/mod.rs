@@ -71,7 +71,7 @@ impl Diagnostics for DiagnosticsService {
     ) -> Result<Response<NodeDiagnostics>, Status> {
         let mut reply = NodeDiagnostics {
             node: self.config.node.name.clone(),
-            versions: format!("pgctl-agent {}\n{}\n", proto::VERSION, operating_system()),
+            versions: format!("pgctl-agent {}\n{}\n", proto::version::text(), operating_system()),
             configuration: agent_config::dump_for_report(&self.config),
             agent_log: agent_log::recent(PART_TIMEOUT).await,
             ..NodeDiagnostics::default()

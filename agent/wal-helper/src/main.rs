@@ -68,7 +68,9 @@ fn main() -> ExitCode {
     let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let code = match words.as_slice() {
         ["--version" | "-V"] => {
-            writeln!(io::stdout(), "pgctl-wal {}", env!("BUILD_VERSION")).map_or(FAILED, |()| 0)
+            let commit = option_env!("SOURCE_COMMIT").filter(|commit| !commit.is_empty());
+            let commit = commit.map(|commit| format!(" ({commit})")).unwrap_or_default();
+            writeln!(io::stdout(), "pgctl-wal {}{commit}", env!("CARGO_PKG_VERSION")).map_or(FAILED, |()| 0)
         }
         [socket, "push", path] => push(Path::new(socket), path),
         [socket, "get", name, path] => get(

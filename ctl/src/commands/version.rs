@@ -30,7 +30,7 @@ pub async fn run(
     args: &Args,
 ) -> Result<(), Failure> {
     let mut versions = Versions {
-        pgctl: proto::VERSION,
+        pgctl: proto::version::text(),
         agents: BTreeMap::new(),
     };
     let mut agent_error = None;

@@ -42,7 +42,7 @@ impl Bundle {
         let readme = format!(
             "Support bundle, written by pgctl {} at {created}.\n\n\
              Begin with status.txt. Each directory in nodes/ has that node's own view of the cluster.\n\n{}",
-            proto::VERSION,
+            proto::version::text(),
             missing.collect::<String>()
         );
         let files = self.files.iter().map(|(path, text)| (path.as_str(), text));

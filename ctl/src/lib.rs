@@ -1,0 +1,92 @@
+//! The `pgctl` command-line client.
+//!
+//! Standard output carries only data: a table, or JSON with `-o json`. Prompts, progress and errors go to standard
+//! error. [`failure`] defines the exit codes.
+
+mod arg_error;
+mod checks;
+mod cli;
+mod commands;
+mod context;
+mod credentials;
+mod escape;
+mod failure;
+mod foreign_syntax;
+mod globals;
+mod keyboard;
+mod local_node;
+mod new_file;
+mod output;
+mod ownership;
+mod pg_tools;
+mod private_output;
+mod progress;
+mod quantity;
+mod recovery_wait;
+#[cfg(test)]
+mod reference;
+mod repositories;
+mod request_error;
+mod saved_firewall;
+mod screen;
+mod server;
+mod session;
+mod table_restore;
+mod wall_time;
+
+use clap::{CommandFactory, Parser};
+use failure::Failure;
+use std::process::ExitCode;
+
+/// Runs the command in the arguments of this process.
+#[must_use]
+pub fn main() -> ExitCode {
+    let arguments: Vec<String> = std::env::args_os()
+        .map(|word| word.to_string_lossy().into_owned())
+        .collect();
+    match commands::completions::answer_shell() {
+        Ok(false) => {}
+        Ok(true) => return ExitCode::SUCCESS,
+        Err(error) => error.exit(),
+    }
+    if let Some(hint) = foreign_syntax::pg_ctl_hint(&arguments) {
+        return Failure::Usage { message: hint }.report();
+    }
+    if matches!(arguments.as_slice(), [_, help, all] if ["help", "--help"].contains(&help.as_str()) && all == "--all")
+    {
+        let help = cli::Cli::command()
+            .help_template(cli::help_template(cli::Listed::All))
+            .print_help();
+        return help.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
+    let cli = match cli::Cli::try_parse() {
+        Ok(cli) => cli,
+        Err(error) => match foreign_syntax::patronictl_hint(&arguments, &error) {
+            Some(hint) => {
+                let error = error.to_string();
+                let first_line = error
+                    .lines()
+                    .next()
+                    .unwrap_or_default()
+                    .trim_start_matches("error: ");
+                return Failure::usage(format!("{first_line}\n  {hint}")).report();
+            }
+            None => error.exit(),
+        },
+    };
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => return Failure::local(format!("could not start the async runtime: {error}")).report(),
+    };
+    let json = cli.output == output::Format::Json;
+    match runtime.block_on(commands::run(cli)) {
+        Ok(code) => code,
+        Err(failure) => {
+            let code = failure.report();
+            if let (true, Failure::Refused { id, .. }) = (json, &failure) {
+                eprintln!("  id: {}", output::escape_control(id));
+            }
+            code
+        }
+    }
+}
