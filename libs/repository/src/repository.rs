@@ -26,11 +26,12 @@ use crate::store::{CreateOutcome, ListedObject, Store};
 use bytes::Bytes;
 use futures::StreamExt;
 use marker::{check_conditional_writes, initialize};
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, PoisonError};
 
 /// The repository format version.
 pub(crate) const FORMAT: u32 = 1;
@@ -494,12 +495,7 @@ impl Repository {
 
     /// Returns the decrypted data key `name`, which the object `object_key` is encrypted with.
     pub(crate) async fn data_key(&self, object_key: &str, name: &str) -> Result<Secret, Error> {
-        let cached = self
-            .data_keys
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(name)
-            .cloned();
+        let cached = self.data_keys.lock().get(name).cloned();
         if let Some(key) = cached {
             return Ok(key);
         }
@@ -530,10 +526,7 @@ impl Repository {
                 configured: wrapping_key.id(),
             })
         })?;
-        self.data_keys
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(name.to_owned(), secret.clone());
+        self.data_keys.lock().insert(name.to_owned(), secret.clone());
         Ok(secret)
     }
 

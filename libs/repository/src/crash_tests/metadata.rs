@@ -17,7 +17,7 @@ use crate::wal::discarded_wal::{DiscardedWal, discarded_wal_records, record_disc
 use bytes::Bytes;
 use object_store::path::Path as Key;
 use object_store::{ObjectStoreExt, PutPayload};
-use std::sync::Mutex;
+use parking_lot::Mutex;
 
 const CONTENT: &[u8] = b"a database";
 /// The stride for `crash_at_each_call` that skips no store call.
@@ -163,14 +163,13 @@ async fn acknowledged_pins_survive_and_leftovers_are_removable() {
     let operation = async |repositories: &[Repository]| {
         for repository in repositories {
             pin(repository, &incarnation(), &new_pin).await?;
-            *acknowledged.lock().expect("the lock should not be poisoned") += 1;
+            *acknowledged.lock() += 1;
         }
         Ok(())
     };
     let check = async |case: &str, fixture: &Fixture| {
         let repositories = fixture.open().await;
-        let acknowledged =
-            std::mem::take(&mut *acknowledged.lock().expect("the lock should not be poisoned"));
+        let acknowledged = std::mem::take(&mut *acknowledged.lock());
         for (index, repository) in repositories.iter().enumerate() {
             let present = pins(repository, &incarnation())
                 .await

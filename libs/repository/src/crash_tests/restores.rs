@@ -4,7 +4,7 @@
 
 use super::*;
 use crate::restore::restore_delta;
-use std::sync::Mutex;
+use parking_lot::Mutex;
 
 #[tokio::test]
 async fn crashed_restore_is_unstartable_and_can_be_repeated() {
@@ -20,12 +20,12 @@ async fn crashed_restore_is_unstartable_and_can_be_repeated() {
             // Each run gets a new temporary directory, which `operation` and `check` share.
             let dir: Mutex<TempDir> = Mutex::new(fast_temp_dir());
             let into = || {
-                let dir = dir.lock().expect("the lock should not be poisoned");
+                let dir = dir.lock();
                 dir.path().join("data")
             };
             // The restore that is crashed. `&[]` means no tablespace mappings, and `|_| {}` ignores the progress.
             let operation = async |repositories: &[Repository]| {
-                *dir.lock().expect("the lock should not be poisoned") = fast_temp_dir();
+                *dir.lock() = fast_temp_dir();
                 let into = into();
                 fs::create_dir_all(into.join("global")).expect("create the destination");
                 let source = &repositories[repository_index];

@@ -6,7 +6,7 @@
 
 use super::*;
 use crate::wal::PutOutcome;
-use std::sync::Mutex;
+use parking_lot::Mutex;
 
 /// Returns one WAL file of each kind, with its source. The second to last conflicts with an archived segment, and the
 /// last is past the point where the cluster left its timeline.
@@ -49,10 +49,7 @@ async fn archive_all(
         for (number, (file, source)) in files.iter().enumerate() {
             match repository.put_wal(file, source).await {
                 Ok(PutOutcome::Written(_) | PutOutcome::AlreadyStored | PutOutcome::Repaired(_)) => {
-                    acknowledged
-                        .lock()
-                        .expect("the lock should not be poisoned")
-                        .push((index, number));
+                    acknowledged.lock().push((index, number));
                 }
                 Ok(PutOutcome::Superseded(damage)) => {
                     panic!("an intact segment was reported as damaged: {damage}")
@@ -75,7 +72,7 @@ async fn acknowledged_wal_survives_and_the_rest_can_be_archived() {
         .await
         .expect("archive all files");
     assert_eq!(
-        all.lock().expect("the lock should not be poisoned").len(),
+        all.lock().len(),
         10,
         "all files but the conflicting one must be acknowledged"
     );
@@ -85,11 +82,7 @@ async fn acknowledged_wal_survives_and_the_rest_can_be_archived() {
         async |repositories: &[Repository]| archive_all(repositories, &files, &acknowledged).await;
     let check = async |case: &str, fixture: &Fixture| {
         let repositories = fixture.open().await;
-        let acknowledged_before_crash: Vec<(usize, usize)> = acknowledged
-            .lock()
-            .expect("the lock should not be poisoned")
-            .drain(..)
-            .collect();
+        let acknowledged_before_crash: Vec<(usize, usize)> = acknowledged.lock().drain(..).collect();
         for (index, number) in acknowledged_before_crash {
             let (file, source) = &files[number];
             let is_archived = repositories[index].has_wal(file, source).await;
@@ -104,11 +97,7 @@ async fn acknowledged_wal_survives_and_the_rest_can_be_archived() {
         archive_all(&repositories, &files, &again)
             .await
             .expect("archive all files");
-        assert_eq!(
-            again.lock().expect("the lock should not be poisoned").len(),
-            10,
-            "{case}"
-        );
+        assert_eq!(again.lock().len(), 10, "{case}");
         assert_eq!(fixture.normalized_keys().await, expected, "{case}");
         for repository in &repositories {
             assert_intact(case, repository, b"").await;

@@ -6,9 +6,10 @@ use super::envelope::{Encoding, HEADER_MAX, Header, Kind, seal_payload};
 use crate::error::EncodeError;
 use bytes::Bytes;
 use lz4_flex::frame::FrameEncoder;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// The memory of unused buffers that is kept.
 const SPARE_BYTES: usize = 32 << 20;
@@ -32,7 +33,7 @@ impl AsRef<[u8]> for Lent {
 
 impl Drop for Lent {
     fn drop(&mut self) {
-        let mut spares = self.spares.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut spares = self.spares.0.lock();
         if spares
             .iter()
             .chain([&self.buffer])
@@ -61,7 +62,7 @@ pub(crate) struct PartEncoder {
 
 impl PartEncoder {
     pub(crate) fn new(encoding: Encoding, spares: &SpareBuffers) -> PartEncoder {
-        let spare = spares.0.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let spare = spares.0.lock().pop();
         let mut buffer = spare.unwrap_or_default();
         buffer.resize(HEADER_MAX, 0);
         let output = match encoding.codec {
@@ -163,6 +164,6 @@ mod tests {
                 }
             }
         }
-        assert_eq!(spares.0.lock().expect("not poisoned").len(), 1);
+        assert_eq!(spares.0.lock().len(), 1);
     }
 }

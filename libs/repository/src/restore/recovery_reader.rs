@@ -14,13 +14,14 @@ use crate::store::WRITE_MAX;
 use crate::wal::read_ahead::{ReadAhead, prefetched, read_ahead_depth};
 use crate::wal::wal_name::WalName;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag};
+use parking_lot::Mutex;
 use std::borrow::Cow;
 use std::fs::{File, Permissions};
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// Serves the WAL of one recovery.
 pub struct RecoveryReader {
@@ -78,7 +79,7 @@ impl RecoveryReader {
     ) -> Result<Option<Arc<RecoveryFile>>, Error> {
         let fetch = |name| Arc::clone(&self.recovery).fetch(repository.clone(), name);
         let started = {
-            let mut read_ahead = self.read_ahead.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut read_ahead = self.read_ahead.lock();
             let started = read_ahead.take(name);
             if let WalName::Segment(segment) = name {
                 read_ahead.advance(&self.plan().next_segments(segment, self.depth), |name| {

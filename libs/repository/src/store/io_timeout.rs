@@ -4,11 +4,12 @@
 //! few concurrent calls are allowed, and while one is overdue, new calls fail immediately. This leaves threads for the
 //! other repositories, and spares callers a long wait for a known failure.
 
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
 
@@ -135,7 +136,7 @@ pub(crate) async fn probe_directory<T: Send + 'static>(
 }
 
 fn overdue() -> MutexGuard<'static, BTreeSet<PathBuf>> {
-    OVERDUE.lock().unwrap_or_else(PoisonError::into_inner)
+    OVERDUE.lock()
 }
 
 #[cfg(test)]

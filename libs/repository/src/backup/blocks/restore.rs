@@ -23,13 +23,14 @@ use crate::restore::tablespaces;
 use crate::restore::{Destination, RestoreStats};
 use futures::{StreamExt, TryStreamExt};
 use nix::fcntl::{OFlag, PosixFadviseAdvice, posix_fadvise};
+use parking_lot::RwLock;
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::ops::{Range, RangeInclusive};
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 /// The number of blocks that are decompressed, checked and written together, while they are in the CPU cache.
@@ -299,7 +300,7 @@ struct CancelOnDrop<'a>(&'a RestoreDisk);
 
 impl Drop for CancelOnDrop<'_> {
     fn drop(&mut self) {
-        *self.0.is_canceled.write().unwrap_or_else(PoisonError::into_inner) = true;
+        *self.0.is_canceled.write() = true;
     }
 }
 
@@ -316,7 +317,7 @@ impl RestoreDisk {
         let _thread = self.threads.acquire().await;
         let disk = Arc::clone(self);
         let result = tokio::task::spawn_blocking(move || {
-            let is_canceled = disk.is_canceled.read().unwrap_or_else(PoisonError::into_inner);
+            let is_canceled = disk.is_canceled.read();
             match *is_canceled {
                 true => Err(io::ErrorKind::Interrupted.into()),
                 // The work runs with the file permissions of the operating system account, not of this process.

@@ -29,14 +29,15 @@ use super::tar::{Entry, EntryKind, Visitor};
 use crate::error::{ArchiveError, EncodeError, Error, SourceError};
 use crate::restore::delta_restore::CONTROL_FILE;
 use listing::{Lister, Listing};
+use parking_lot::Mutex;
 use pg_formats::Lsn;
 use pg_formats::tar_header::BLOCK_BYTES;
 use planner::Planner;
 use source_file::{REREAD_DELAYS, SourceFile};
 use std::num::{NonZeroU64, NonZeroUsize};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use throttle::Throttle;
 use tokio::sync::mpsc;
@@ -113,7 +114,7 @@ impl CopyJob {
     /// Waits until `bytes` may be read. Fails if the backup was canceled.
     fn pace(&self, bytes: u64) -> Result<(), Error> {
         let due = self.throttle.as_ref().filter(|_| bytes > 0).map(|throttle| {
-            let mut throttle = throttle.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut throttle = throttle.lock();
             throttle.reserve(bytes, self.begun.elapsed())
         });
         while !self.is_canceled.load(Ordering::Relaxed) {

@@ -13,7 +13,7 @@ use pg_formats::relation_file;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use tokio::sync::mpsc;
 
 /// The size of one read. It is small enough to stay in a core's cache through all steps.
@@ -58,12 +58,7 @@ impl Worker {
     pub(super) fn run(mut self) -> Result<WorkerReport, Error> {
         let job = Arc::clone(&self.job);
         let mut window = vec![0; WINDOW_BYTES];
-        let next_batch = || {
-            job.planner
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .next_batch(&job)
-        };
+        let next_batch = || job.planner.lock().next_batch(&job);
         while let Some(batch) = next_batch()? {
             let mut spare_bytes = GROWTH_BYTES;
             for (position, work) in batch.steps {

@@ -49,12 +49,7 @@ impl Fixture {
         };
         fixture.archive(bytes).await;
         fixture.serve(4).await.unwrap();
-        let next = fixture
-            .reader
-            .read_ahead
-            .lock()
-            .unwrap()
-            .get(WalName::Segment(segment(5)));
+        let next = fixture.reader.read_ahead.lock().get(WalName::Segment(segment(5)));
         assert!(prefetched(next).await.is_some());
         fixture
     }
