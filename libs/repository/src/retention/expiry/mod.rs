@@ -119,16 +119,16 @@ pub async fn expire(
     running_backups: &[String],
     dry_run: bool,
 ) -> Result<ExpiryReport, Error> {
-    expire_until_done(
+    let run = ExpiryRun {
         repository,
         incarnation,
         policy,
         now_ms,
         running_backups,
         dry_run,
-        None,
-    )
-    .await
+        progress: None,
+    };
+    expire_until_done(run).await
 }
 
 /// Like [`expire`], but reports the number of deleted objects as it proceeds, and lists all WAL to compute the restore
@@ -142,42 +142,35 @@ pub async fn expire_with_progress(
     dry_run: bool,
     progress: &(dyn Fn(u64) + Sync),
 ) -> Result<ExpiryReport, Error> {
-    expire_until_done(
+    let run = ExpiryRun {
         repository,
         incarnation,
         policy,
         now_ms,
         running_backups,
         dry_run,
-        Some(progress),
-    )
-    .await
+        progress: Some(progress),
+    };
+    expire_until_done(run).await
+}
+
+/// The parameters of one retention run; see [`expire`].
+#[derive(Clone, Copy)]
+struct ExpiryRun<'a> {
+    repository: &'a Repository,
+    incarnation: &'a IncarnationKey,
+    policy: &'a RetentionPolicy,
+    now_ms: i64,
+    running_backups: &'a [String],
+    dry_run: bool,
+    progress: Option<&'a (dyn Fn(u64) + Sync)>,
 }
 
 /// Runs retention. If the store is full, deletes a ballast file (space reserved for this case) and tries again.
-async fn expire_until_done(
-    repository: &Repository,
-    incarnation: &IncarnationKey,
-    policy: &RetentionPolicy,
-    now_ms: i64,
-    running_backups: &[String],
-    dry_run: bool,
-    progress: Option<&(dyn Fn(u64) + Sync)>,
-) -> Result<ExpiryReport, Error> {
-    let run = || {
-        expire_once(
-            repository,
-            incarnation,
-            policy,
-            now_ms,
-            running_backups,
-            dry_run,
-            progress,
-        )
-    };
-    let outcome = retry_while_full(repository, run).await;
-    if !dry_run {
-        repository.refill_ballast().await;
+async fn expire_until_done(run: ExpiryRun<'_>) -> Result<ExpiryReport, Error> {
+    let outcome = retry_while_full(run.repository, || expire_once(run)).await;
+    if !run.dry_run {
+        run.repository.refill_ballast().await;
     }
     outcome
 }
@@ -195,15 +188,16 @@ async fn retry_while_full<T, F: Future<Output = Result<T, Error>>>(
     }
 }
 
-async fn expire_once(
-    repository: &Repository,
-    incarnation: &IncarnationKey,
-    policy: &RetentionPolicy,
-    now_ms: i64,
-    running_backups: &[String],
-    dry_run: bool,
-    progress: Option<&(dyn Fn(u64) + Sync)>,
-) -> Result<ExpiryReport, Error> {
+async fn expire_once(run: ExpiryRun<'_>) -> Result<ExpiryReport, Error> {
+    let ExpiryRun {
+        repository,
+        incarnation,
+        policy,
+        now_ms,
+        running_backups,
+        dry_run,
+        progress,
+    } = run;
     let (snapshot, decision) =
         RetentionSnapshot::evaluate(repository, incarnation, running_backups, policy, now_ms).await?;
     // Only `expire_with_progress` passes a callback, and only it reports the restorable time ranges, because they
