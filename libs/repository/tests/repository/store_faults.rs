@@ -1,8 +1,6 @@
 //! Tests WAL archiving against a store that fails, throttles, loses writes, sends wrong replies and corrupts.
 //! Acknowledged WAL must be stored, and wrong content must never be returned.
 
-#![cfg(feature = "s3")]
-
 use pg_formats::{SystemId, TimelineId};
 use repository::{
     Error, IncarnationKey, PutOutcome, Repository, RepositoryConfig, S3, Segment, WalFileContent, WalName,

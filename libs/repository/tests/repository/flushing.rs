@@ -84,7 +84,7 @@ fn segment_and_directory_are_flushed_before_success() {
     }
     let dir = tempfile::tempdir().expect("create a directory");
     std::fs::create_dir(dir.path().join("repository")).expect("create the repository directory");
-    let calls = traced_calls("process_that_archives", dir.path());
+    let calls = traced_calls("flushing::process_that_archives", dir.path());
     assert!(dir.path().join("answered").exists(), "{calls:#?}");
     let name = "000000010000000000000005";
     let find = |predicate: &dyn Fn(&str) -> bool| calls.iter().position(|call| predicate(call));
