@@ -43,11 +43,12 @@ lint: ## Run rustfmt, clippy, rustdoc, and the offline checks of cargo-deny
 
 .PHONY: test
 test: deps ## Run the quick tier: unit tests, and a real cluster for each guarantee
+	@/usr/bin/python3 -B -m unittest discover --quiet tests/runner
 	@scripts/run-tests quick
 
 .PHONY: test-full
-test-full: deps ## Run all other tests, or all tests of one AREA (see CONTRIBUTING.md)
-	@scripts/run-tests '$(or $(AREA),full)'
+test-full: deps ## Run or continue all other tests, one AREA, or one SLICE=1..10; FRESH=1 repeats what has passed
+	@scripts/run-tests '$(or $(AREA),full)' $(if $(SLICE),--slice '$(SLICE)') $(if $(filter 1 yes true,$(FRESH)),,--resume)
 
 .PHONY: test-ansible
 test-ansible: deps ## Lint the Ansible role, and test it under load on systemd machines (needs root); BUILT
@@ -68,7 +69,7 @@ brutal: deps ## Kill processes during archiving, backup, expiration and restore;
 .PHONY: simulate
 simulate: ## Run the fault simulator with more seeds than `make test-full`; SEEDS=100000 FIRST=0
 	PGCTL_SIM_SEEDS=$(or $(SEEDS),100000) PGCTL_SIM_FIRST=$(or $(FIRST),0) PGCTL_SIM_THREADS=$$(nproc) \
-	  cargo test --profile simulate --package agent-core --locked --test simulation -- --nocapture --exact no_seed_violates_anything
+	  cargo test --profile simulate --package agent-decide --locked --test simulation -- --nocapture --exact no_seed_violates_anything
 
 .PHONY: kills
 kills: ## Kill repository writers at random times, without PostgreSQL; ROUNDS=1000 SEED=1

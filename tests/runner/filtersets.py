@@ -1,33 +1,17 @@
-#!/usr/bin/env python3
-"""Fails if a term of a test filter matches no test.
+"""Evaluates nextest's filtersets on a listing of the tests, and finds the terms that match no test.
 
-    scripts/check-test-filters [LISTING]
-
-Tiers, areas, retry settings and prerequisites select tests by name. Without this check, a renamed test could drop out
-of CI or regain retries unnoticed. The script checks every term in .config/nextest.toml and scripts/run-tests, and each
-alternative of a regular expression separately. In `binary(a) & test(b)`, the test must be in that binary.
-
-LISTING is the output of `cargo nextest list --ignore-default-filter --message-format oneline`, or - for stdin. Without
-it, the script runs that command, which builds the tests.
+Tiers, areas, retry settings and prerequisites select tests by name. Without that check, a renamed test could drop out
+of a tier or regain retries unnoticed.
 """
 
 import fnmatch
 import re
-import shlex
-import subprocess
-import sys
-import tomllib
 from collections import namedtuple
-from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
-NEXTEST_CONFIG = ".config/nextest.toml"
-RUN_TESTS = "scripts/run-tests"
-LIST_COMMAND = "cargo nextest list --workspace --locked --ignore-default-filter --message-format oneline --color never"
 TOKEN = re.compile(r"\s*(?:(\w+)\((/(?:\\.|[^/\\])*/|[^()]*)\)|(not\b|[&|()]))")
 
 # The first three fields are named after the predicates that match them.
-Test = namedtuple("Test", "package binary test line")
+Test = namedtuple("Test", "package binary test binary_id")
 Term = namedtuple("Term", "predicate argument")
 Operation = namedtuple("Operation", "operator operands")
 
@@ -37,6 +21,7 @@ class InvalidInput(Exception):
 
 
 def parse_listing(text):
+    """Parses the output of `cargo nextest list --message-format oneline`."""
     tests = []
     for line in filter(str.strip, text.splitlines()):
         binary_id, _, name = line.partition(" ")
@@ -44,7 +29,7 @@ def parse_listing(text):
             raise InvalidInput(f"invalid line in the test listing: {line!r}")
         # A binary ID is PACKAGE for a library, PACKAGE::NAME for an integration test, or PACKAGE::KIND/NAME.
         package, _, target = binary_id.partition("::")
-        tests.append(Test(package, target.rpartition("/")[2] or package.replace("-", "_"), name, line))
+        tests.append(Test(package, target.rpartition("/")[2] or package.replace("-", "_"), name, binary_id))
     if not tests:
         raise InvalidInput("the test listing is empty")
     return tests
@@ -115,7 +100,7 @@ def alternatives(pattern):
     return finished + current
 
 
-def select(term, tests):
+def select_term(term, tests):
     """Returns the tests that a term matches, using nextest's default matcher for each predicate."""
     predicate, argument = term
     if predicate not in ("package", "binary", "test"):
@@ -142,72 +127,33 @@ def check_terms(node, tests, scope=""):
             # Module names repeat across binaries, so restrict the search. An unmatched restriction is reported alone.
             for operand in node.operands:
                 if isinstance(operand, Term) and operand.predicate in ("binary", "package"):
-                    if selected := select(operand, tests):
+                    if selected := select_term(operand, tests):
                         tests, scope = selected, f" in {operand.predicate}({operand.argument})"
         for operand in node.operands:
             yield from check_terms(operand, tests, scope)
-    elif node.predicate != "default":
+    else:
         arguments = [node.argument]
         if node.argument.startswith("/"):
             arguments = [f"/{pattern}/" for pattern in alternatives(node.argument[1:-1])]
         for argument in arguments:
-            yield f"{node.predicate}({argument}){scope}", bool(select(Term(node.predicate, argument), tests))
+            yield f"{node.predicate}({argument}){scope}", bool(select_term(Term(node.predicate, argument), tests))
 
 
-def config_filtersets():
-    for name, profile in tomllib.loads((ROOT / NEXTEST_CONFIG).read_text())["profile"].items():
-        for table in [profile, *profile.get("overrides", [])]:
-            for key in ("filter", "default-filter"):
-                if key in table:
-                    yield f"{NEXTEST_CONFIG}, profile {name}", table[key]
+def unmatched_terms(filterset, tests):
+    """Checks each alternative of a regular expression separately. In `binary(a) & test(b)`, b must be in a."""
+    return [term for term, matched in check_terms(parse_filterset(filterset), tests) if not matched]
 
 
-def area_filtersets(script):
-    """Runs the `cluster` function and the `case` statement of scripts/run-tests once for each area."""
-    block = re.search(r"^cluster\(\) \{$.*?^esac$", script, re.MULTILINE | re.DOTALL)
-    areas = re.findall(r"^  ([\w-]+)\)", block[0], re.MULTILINE) if block else []
-    if not areas:
-        raise InvalidInput(f"could not find the areas in {RUN_TESTS}")
-    for area in areas:
-        command = ["bash", "-euc", f'selection={area}\n{block[0]}\necho "$filter"']
-        yield f"{RUN_TESTS}, area {area}", subprocess.check_output(command, text=True)
+def select(filterset, tests):
+    """Returns the tests that a filterset matches, in their order."""
 
+    def evaluate(node):
+        if isinstance(node, Term):
+            return set(select_term(node, tests))
+        first, *rest = map(evaluate, node.operands)
+        if node.operator == "not":
+            return set(tests) - first
+        return first.union(*rest) if node.operator == "|" else first.intersection(*rest)
 
-def check_all(tests):
-    """Yields the location of each term, the term, and whether it matches a test."""
-    script = (ROOT / RUN_TESTS).read_text()
-    for location, filterset in [*config_filtersets(), *area_filtersets(script)]:
-        for term, matched in check_terms(parse_filterset(filterset), tests):
-            yield location, term, matched
-    calls = re.findall(r"^\s*provide (.*)", script.replace("\\\n", ""), re.MULTILINE)
-    if not calls:
-        raise InvalidInput(f"could not find the calls of `provide` in {RUN_TESTS}")
-    for variable, pattern, *_ in map(shlex.split, calls):
-        for alternative in alternatives(pattern):
-            matched = any(re.search(alternative, test.line) for test in tests)
-            yield f"{RUN_TESTS}, provide {variable}", f"'{alternative}'", matched
-
-
-def main(arguments):
-    if len(arguments) > 1 or any(argument.startswith("--") for argument in arguments):
-        print("usage: scripts/check-test-filters [LISTING]", file=sys.stderr)
-        return 64
-    if not arguments:
-        listing = subprocess.check_output(LIST_COMMAND.split(), cwd=ROOT, text=True)
-    else:
-        listing = sys.stdin.read() if arguments == ["-"] else Path(arguments[0]).read_text()
-    results = list(check_all(parse_listing(listing)))
-    unmatched = [(location, term) for location, term, matched in results if not matched]
-    for location, term in unmatched:
-        print(f"check-test-filters: {location}: no test matches {term}", file=sys.stderr)
-    if unmatched:
-        return 1
-    print(f"check-test-filters: all {len(results)} terms match a test")
-    return 0
-
-
-if __name__ == "__main__":
-    try:
-        sys.exit(main(sys.argv[1:]))
-    except (InvalidInput, OSError, re.error, subprocess.CalledProcessError) as error:
-        sys.exit(f"check-test-filters: {error}")
+    selected = evaluate(parse_filterset(filterset))
+    return [test for test in tests if test in selected]

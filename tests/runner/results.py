@@ -1,0 +1,74 @@
+"""Records each test's result as soon as it is known, so that an interrupted run can continue."""
+
+import hashlib
+import json
+import os
+import re
+import subprocess
+from collections import namedtuple
+from pathlib import Path
+
+# `outcome` is "passed", "failed", "flaky" (passed only on its retry) or "incomplete" (skipped a check).
+Result = namedtuple("Result", "binary_id test outcome seconds")
+STATUS_LINE = re.compile(r" *(?:TRY (\d+) )?([A-Z][-A-Z+ 0-9/]*?) \[ *([\d.]+)s\] (?:\([^)]*\) )?(\S+) (\S+)")
+
+
+def parse_status_line(line):
+    """Returns the result in a status line of nextest, or None for any other line."""
+    match = STATUS_LINE.fullmatch(line.rstrip())
+    if not match or match[2].startswith(("DELAY", "RETRY", "SLOW")):
+        return None
+    attempt, status, seconds, binary_id, test = match.groups()
+    passed = status in ("PASS", "LEAK")
+    flaky = status.startswith("FLAKY") or (passed and attempt not in (None, "1"))
+    return Result(binary_id, test, "flaky" if flaky else "passed" if passed else "failed", float(seconds))
+
+
+def source_files(root):
+    """Lists the tracked files and those that Git does not ignore. Outside a clone, lists all but `target`."""
+    if (root / ".git").exists():
+        command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+        return sorted(set(filter(None, map(os.fsdecode, subprocess.check_output(command, cwd=root).split(b"\0")))))
+    trees = [[entry, *entry.rglob("*")] for entry in root.iterdir() if entry.name != "target"]
+    return sorted(str(path.relative_to(root)) for tree in trees for path in tree)
+
+
+def fingerprint(root, environment, compiler):
+    """Identifies what a result is valid for: the source, the compiler, and the variables that change the tests."""
+    relevant = ("PGCTL_", "PROPTEST_", "CARGO_PROFILE_", "RUSTFLAGS", "SABOTAGE_")
+    variables = sorted(item for item in environment.items() if item[0].startswith(relevant))
+    digest = hashlib.sha256(repr((compiler, variables)).encode())
+    for name in source_files(root):
+        path = root / name
+        if path.is_file():
+            content = hashlib.sha256(path.read_bytes()).digest()
+            digest.update(repr((name, os.access(path, os.X_OK), content)).encode())
+    return digest.hexdigest()[:16]
+
+
+class Record:
+    """A file with one JSON object for each result. The last result of a test counts."""
+
+    def __init__(self, path: Path):
+        self.path = path
+        self.latest = {}
+        path.parent.mkdir(parents=True, exist_ok=True)
+        for line in path.read_text(errors="replace").splitlines() if path.exists() else []:
+            try:
+                result = Result(**json.loads(line))
+            except (ValueError, TypeError):
+                continue  # An interruption can leave an incomplete line.
+            self.latest[result[:2]] = result
+
+    def add(self, result):
+        if self.latest.get(result[:2]) != result:
+            self.latest[result[:2]] = result
+            with self.path.open("a") as file:
+                file.write("\n" + json.dumps(result._asdict()))
+
+    def result(self, test):
+        return self.latest.get((test.binary_id, test.test))
+
+    def outcome(self, test):
+        result = self.result(test)
+        return result.outcome if result else "not run"

@@ -1,0 +1,131 @@
+"""Tests the choice of tests, and the record from which a run continues."""
+
+import hashlib
+import subprocess
+import tempfile
+import unittest
+from pathlib import Path
+from unittest import mock
+
+import suite
+from filtersets import InvalidInput, parse_listing, select, unmatched_terms
+from results import Record, Result, fingerprint, parse_status_line
+
+ROOT = Path(__file__).resolve().parents[2]
+TESTS = [
+    *parse_listing(
+        """
+agent-core cluster::apply::tests::a
+agent-decide::simulation no_seed_violates_anything
+jepsen::short_run a_short_run_holds
+lab::systemd coverage::a
+lab::systemd scenario::setup
+lab::cluster archive::a
+lab::cluster agent_upgrade::rolling_upgrade_from_0b0d566
+lab::cluster agent_upgrade::mixed_raft::a
+"""
+        + "".join(f"lab::cluster witness::test_{number}\n" for number in range(700))
+    ),
+    suite.DOCTESTS,
+]
+NO_OVERRIDES = {"profile": {"default": {"overrides": []}}}
+
+
+def names(tests):
+    return [test.test for test in tests]
+
+
+class Slices(unittest.TestCase):
+    def test_the_quick_tier_and_the_slices_contain_every_test_once(self):
+        quick = select(suite.QUICK, TESTS)
+        self.assertEqual(names(quick), ["cluster::apply::tests::a", "coverage::a", "archive::a"])
+        self.assertCountEqual(quick + sum(suite.slices(TESTS), []), TESTS)
+
+    def test_a_test_outside_the_slices_is_reported(self):
+        def is_reported():
+            return any("exactly once" in problem for problem in suite.problems(TESTS, NO_OVERRIDES))
+
+        self.assertFalse(is_reported())
+        with mock.patch("suite.slices", return_value=suite.slices(TESTS)[:-1]):
+            self.assertTrue(is_reported())
+
+    def test_slices_without_a_build_of_their_own_are_even(self):
+        sizes = [len(part) for part in suite.slices(TESTS)[len(suite.OWN_SLICES) :]]
+        self.assertLess(max(sizes), 1.5 * min(sizes))
+
+    def test_commits_reach_every_slice(self):
+        commits = (hashlib.sha1(bytes([number])).hexdigest() for number in range(100))
+        self.assertEqual(set(map(suite.slice_of_commit, commits)), set(range(1, suite.SLICE_COUNT + 1)))
+
+    def test_the_hosted_workflow_runs_every_slice(self):
+        workflow = (ROOT / ".github/workflows/ci.yml").read_text()
+        self.assertIn(f"slice: {list(range(1, suite.SLICE_COUNT + 1))}", workflow)
+
+    def test_every_release_has_tests(self):
+        self.assertIn(f"commits=({' '.join(suite.RELEASES)})", (ROOT / "scripts/released").read_text())
+
+
+class Filtersets(unittest.TestCase):
+    def test_operators(self):
+        for filterset, expected in [
+            ("binary(systemd) & not test(/^coverage::/)", ["scenario::setup"]),
+            ("package(jepsen) | binary(cluster) & test(=archive::a)", ["a_short_run_holds", "archive::a"]),
+            ("(package(jepsen) | binary(cluster)) & test(=archive::a)", ["archive::a"]),
+        ]:
+            self.assertEqual(names(select(filterset, TESTS)), expected)
+
+    def test_each_alternative_must_match_in_its_binary(self):
+        self.assertEqual(
+            unmatched_terms(suite.cluster("archive coverage"), TESTS), ["test(/^coverage::/) in binary(cluster)"]
+        )
+
+    def test_unsupported_syntax_is_rejected(self):
+        for filterset in ["test(a) - test(b)", "rdeps(agent)", "(test(a)"]:
+            self.assertRaises(InvalidInput, select, filterset, TESTS)
+
+
+class Results(unittest.TestCase):
+    def setUp(self):
+        self.dir = Path(self.enterContext(tempfile.TemporaryDirectory()))
+
+    def test_only_a_first_attempt_counts_as_passed(self):
+        for status, outcome in [
+            ("        PASS", "passed"),
+            ("        LEAK", "passed"),
+            ("  TRY 2 PASS", "flaky"),
+            ("   FLAKY 2/2", "flaky"),
+            ("  TRY 1 FAIL", "failed"),
+            ("     TIMEOUT", "failed"),
+            ("     SIGTERM", "failed"),
+        ]:
+            result = parse_status_line(f"{status} [  12.500s] ( 3/20) lab::cluster a::b\n")
+            self.assertEqual(result, Result("lab::cluster", "a::b", outcome, 12.5), status)
+        self.assertIsNone(parse_status_line("        SLOW [>120.000s] lab::cluster a::b"))
+
+    def test_the_last_complete_result_survives_an_interruption(self):
+        first, second, third = TESTS[:3]
+        record = Record(self.dir / "results")
+        for test, outcome in [(first, "passed"), (second, "passed"), (first, "failed")]:
+            record.add(Result(test.binary_id, test.test, outcome, 1.0))
+        with record.path.open("a") as file:
+            file.write('\n{"binary_id": "a')
+        self.assertEqual(list(map(Record(record.path).outcome, TESTS[:3])), ["failed", "passed", "not run"])
+        Record(record.path).add(Result(third.binary_id, third.test, "passed", 1.0))
+        self.assertEqual(Record(record.path).outcome(third), "passed")
+
+    def test_any_change_of_the_source_or_the_variables_starts_a_new_record(self):
+        for is_clone in (False, True):
+            root = self.dir / str(is_clone)
+            (root / "target").mkdir(parents=True)
+            (root / ".gitignore").write_text("target/")
+            if is_clone:
+                subprocess.run(["git", "init", "--quiet", root], check=True)
+            seen = [fingerprint(root, {}, "1")]
+            (root / "target/built").write_text("a")
+            self.assertEqual(fingerprint(root, {"TERM": "dumb"}, "1"), seen[0])
+            source = root / "a.rs"
+            for change in [source.touch, lambda: source.write_text("a"), lambda: source.chmod(0o755)]:
+                change()
+                seen.append(fingerprint(root, {}, "1"))
+            seen += [fingerprint(root, {}, "2"), fingerprint(root, {"PGCTL_SIM_FIRST": "7"}, "1")]
+            self.assertEqual(len(set(seen)), len(seen))
