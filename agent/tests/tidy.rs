@@ -109,14 +109,6 @@ fn modules_of_the_agent_are_layered() {
             "agent_consensus agent_api agent_postgres crate::driver crate::app",
         ),
         (
-            "config",
-            "agent_consensus agent_api agent_postgres crate::driver crate::lease crate::app",
-        ),
-        (
-            "upgrade",
-            "agent_consensus agent_api agent_fencing agent_archive agent_rollout crate::driver crate::lease crate::app",
-        ),
-        (
             "driver",
             "agent_api agent_rollout crate::app agent_config agent_upgrade",
         ),
@@ -139,10 +131,10 @@ fn modules_of_the_agent_are_layered() {
     }
 }
 
-/// Returns the IDs of all reasons in the core's source.
+/// Returns the IDs of all reasons in the source of the pure crates.
 fn reason_ids() -> Vec<String> {
     let mut ids = Vec::new();
-    for (_, text) in sources("libs/core/src") {
+    for (_, text) in ["libs/core/src", "agent/decide/src", "agent/health/src"].into_iter().flat_map(sources) {
         for marker in ["Reason::passed(", "Reason::blocked(", "const ID: &str ="] {
             for (at, _) in text.match_indices(marker) {
                 let rest = text[at + marker.len()..].trim_start();

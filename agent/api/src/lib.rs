@@ -1,7 +1,7 @@
 //! The agent's external API: gRPC for `pgctl`, and HTTP for load balancers, probes and monitoring.
 //!
 //! This crate reaches the rest of the agent only through the traits of `agent_ports` and the pure logic of
-//! `agent_core`. It never waits for a server and makes no decisions.
+//! `agent_health`. It never waits for a server and makes no decisions.
 
 mod access;
 mod arguments;

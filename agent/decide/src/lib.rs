@@ -1,6 +1,7 @@
 //! The two pure decision functions: [`node::decide`] for one server, and [`cluster::decide`] for the cluster.
 //!
 //! Each maps a snapshot of its inputs to a `Decision` and performs no I/O. The agent executes the decision's actions.
+#![forbid(unsafe_code)]
 
 pub mod cluster;
 pub mod node;

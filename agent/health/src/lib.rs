@@ -6,6 +6,7 @@
 //!
 //! Paths, parameters and status codes follow Patroni's REST API, so that existing HAProxy configurations keep working.
 //! `docs/monitoring.md` lists them and notes where pgctl is stricter.
+#![forbid(unsafe_code)]
 
 mod assessment;
 mod assessment_metrics;

@@ -1,4 +1,4 @@
-//! Executes the actions on the local PostgreSQL server that the pure decision function `decide::node` returns.
+//! Executes the actions on the local PostgreSQL server that the pure decision function `node::decide` returns.
 //!
 //! `dispatch` runs short actions directly, and only starts long ones, so that the node loop keeps running. Work that
 //! creates or replaces the data directory, such as a copy or a rewind, is started as a *job*. Other long work, such as

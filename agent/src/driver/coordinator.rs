@@ -29,11 +29,12 @@ use agent_ports::wall_time::stamp as wall;
 use agent_ports::{Consensus, ProposeError};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use parking_lot::{Mutex, MutexGuard};
 use pg_formats::{Lsn, Position, TimelineId};
 use proto::supervision::{BoundRequest, ReleaseRequest, release_reply};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use units::HumanDuration;
@@ -52,7 +53,7 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Without a primary for this long, the blocking check is logged as a warning.
 const LONG_OUTAGE: Duration = Duration::from_secs(5);
 
-/// Runs `decide::cluster` and executes its actions.
+/// Runs `cluster::decide` and executes its actions.
 pub struct Coordinator {
     pub(super) node: Arc<Node>,
     peers: Peers,
@@ -98,7 +99,7 @@ impl Coordinator {
     }
 
     pub(super) fn lock_inner(&self) -> MutexGuard<'_, CoordinatorState> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     fn consensus(&self) -> &dyn Consensus {

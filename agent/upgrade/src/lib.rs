@@ -13,6 +13,7 @@
 //! * `pg_upgrade`: the offline method, during which clients wait.
 //! * `primary`: finds either cluster's primary and opens sessions.
 //! * `endpoint`: such a primary, or a server on this node.
+//! * `poolers`: the connection poolers, which a cutover pauses.
 //! * `promotion`: the history of either cluster.
 //! * `error`: the errors, and whether a retry can resolve them.
 //! * `service`: the gRPC services for `pgctl` and between the two clusters.

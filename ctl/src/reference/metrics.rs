@@ -3,7 +3,7 @@
 //!
 //! The search covers both ways to export a metric:
 //!
-//! * `scan_gauges` finds the calls of `MetricsPage`, which is private to the core's `health` module.
+//! * `scan_gauges` finds the calls of `MetricsPage`, which is private to `agent_health`.
 //! * `scan_exposition_text` finds literal `# TYPE` and `# HELP` lines anywhere in the agent.
 
 use super::{check_page, root, sources, wrap};

@@ -1,18 +1,16 @@
-//! The pure core of pgctl: the replicated state and the decisions derived from it.
+//! The protocol of pgctl: the replicated state, the observations of the nodes, and the lease.
 //!
 //! A node may be primary only while it holds a *lease*, a time-limited permission that a majority of the voting nodes
 //! keeps renewing. Each lease belongs to an *epoch*, a numbered period with at most one primary.
 //!
 //! This crate reads no clock, does no I/O and never blocks. Time is passed as an argument, and every function returns
 //! the same result for the same arguments on every node, so the whole crate can run in the simulator
-//! (`tests/simulation`). The one exception is a [`schedule`] with a time zone: validating user input and computing due
+//! of `agent_decide`. The one exception is a [`schedule`] with a time zone: validating user input and computing due
 //! times read the host's time zone database. `apply` does neither.
 //!
 //! Modules, from the lowest layer up:
 //!
-//! * [`pg`]: PostgreSQL types such as LSN, timeline and control file
 //! * [`ids`], [`time`]: node IDs, epochs, instants and the two lease clocks
-//! * [`units`]: parsing and display of sizes and durations
 //! * [`schedule`]: due times of recurring jobs
 //! * [`timing`]: lease timing profiles and the timing constraint
 //! * [`cluster`]: the replicated state, its commands and `apply`
@@ -21,13 +19,11 @@
 //! * [`readiness`]: the evidence that a node could take over
 //! * [`outage_risks`]: conditions of a working node that end in an outage
 //! * [`shared_config`]: the keys of `node.toml` that must be equal between nodes
-//! * [`decide`]: the next action for the cluster and for each node's server
 //! * [`rollout`]: the next step of a schema change
-//! * [`health`]: responses of the HTTP endpoints
-//! * [`redact`]: the password type, and redaction of text that can embed secrets
 //! * [`reason`]: the check results that explain a decision
 #![forbid(unsafe_code)]
 
+pub mod backup_node;
 pub mod cluster;
 pub mod health_checks;
 pub mod ids;

@@ -1,4 +1,5 @@
-//! Types for PostgreSQL concepts.
+//! PostgreSQL's types and file formats, such as LSNs, timeline histories, the control file and pages. Does no I/O.
+#![forbid(unsafe_code)]
 
 mod conf_line;
 mod control_file;

@@ -3,6 +3,7 @@
 //! A password that pgctl manages is a [`Secret`]. Text that a user wrote can embed secrets, and has one function here
 //! for each kind: [`setting`], [`sql`], [`arguments`], [`json`], [`record`], and [`text`] for anything else. If the end
 //! of a secret is unclear, they hide the rest of the text.
+#![forbid(unsafe_code)]
 
 mod scan;
 mod schema;

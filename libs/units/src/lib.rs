@@ -2,6 +2,7 @@
 //!
 //! Raft's `apply` must give the same result on every node, so it must not call these parsers: older agents accept fewer
 //! spellings. Convert user input to its stored form before proposing it.
+#![forbid(unsafe_code)]
 
 use jiff::SignedDuration;
 use jiff::civil::DateTime;
