@@ -66,9 +66,9 @@ const ALWAYS_WRITTEN: [&str; 4] = [
 ];
 
 /// The fields and variants of the latest release, whose feature level is `FROZEN_LEVEL`.
-const FROZEN: &str = include_str!("released/48344fd7.txt");
+const FROZEN: &str = include_str!("released/c126b319.txt");
 /// The feature level of the latest release.
-const FROZEN_LEVEL: u64 = 3;
+const FROZEN_LEVEL: u64 = 4;
 
 /// A field or variant of a serialized type.
 #[derive(Clone)]
@@ -144,11 +144,11 @@ fn pinned_names_replace_rust_names() {
     }
 }
 
-/// Collects `Type.field`, `Type::Variant` and `Type::Variant.field` for all serialized types in `dir`. Relies on
+/// Collects `Type.field`, `Type::Variant` and `Type::Variant.field` for all serialized types in `dirs`. Relies on
 /// rustfmt's layout.
-fn shapes_of(dir: &Path) -> Shapes {
+fn shapes_of(dirs: &[PathBuf]) -> Shapes {
     let mut shapes = Shapes::new();
-    for path in sources(dir) {
+    for path in dirs.iter().flat_map(|dir| sources(dir)) {
         let text = fs::read_to_string(&path).expect("readable");
         // `current_type` is the serialized type being read: its released name, and whether it is an enum.
         // `variant` is the latest enum variant, and `attributes` collects the attributes of the next declaration.
@@ -237,9 +237,7 @@ fn sources(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in entries {
         let path = entry.expect("an entry").path();
-        if path.ends_with("decide") {
-            // Decisions are never sent to another agent.
-        } else if path.is_dir() {
+        if path.is_dir() {
             found.extend(sources(&path));
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             found.push(path);
@@ -249,8 +247,10 @@ fn sources(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
+/// Collects the serialized types of the core, and of the crates whose types it contains.
 fn current_shapes() -> Shapes {
-    shapes_of(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"))
+    let core = Path::new(env!("CARGO_MANIFEST_DIR"));
+    shapes_of(&["src", "../pg-formats/src", "../redact/src"].map(|dir| core.join(dir)))
 }
 
 #[test]
@@ -300,7 +300,12 @@ fn new_fields_are_hidden_from_older_agents() {
 #[test]
 fn no_released_field_or_variant_is_removed() {
     let current = current_shapes();
-    let released = include_str!("released/869b924.txt").lines().chain(FROZEN.lines());
+    let released = [
+        include_str!("released/869b924.txt"),
+        include_str!("released/48344fd7.txt"),
+        FROZEN,
+    ];
+    let released = released.into_iter().flat_map(str::lines);
     let removed: Vec<&str> = released.filter(|name| !current.contains_key(*name)).collect();
     assert!(removed.is_empty(), "released agents write {removed:?}");
 }

@@ -51,12 +51,22 @@ fn without_messages(mut value: Value) -> Value {
     value
 }
 
-/// Agents of two versions apply the same log at level 3, so any difference would make their states diverge.
 #[test]
 fn commands_at_feature_level_3_have_the_released_effect() {
+    check_effects("48344fd7");
+}
+
+#[test]
+fn commands_at_feature_level_4_have_the_released_effect() {
+    check_effects("c126b319");
+}
+
+/// Agents of two versions apply the same log at the feature level of `commit`, so any difference would make their states
+/// diverge.
+fn check_effects(commit: &str) {
     // Each case stores only differences: `before` from the previous case's `before`, and `after` from its own.
     let mut before = serde_json::json!({});
-    for (line, case) in (1..).zip(corpus("48344fd7")) {
+    for (line, case) in (1..).zip(corpus(commit)) {
         patch(&mut before, &case["before"]);
         let mut after = before.clone();
         patch(&mut after, &case["after"]);
@@ -84,6 +94,7 @@ fn commands_at_feature_level_3_have_the_released_effect() {
 fn each_corpus_has_every_released_command() {
     check_commands("869b924", include_str!("released/869b924.txt"));
     check_commands("48344fd7", include_str!("released/48344fd7.txt"));
+    check_commands("c126b319", include_str!("released/c126b319.txt"));
 }
 
 /// Asserts that the corpus of `commit` covers exactly the `Command` variants listed in `names`. In JSON, the key `do`
