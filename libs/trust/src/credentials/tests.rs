@@ -91,6 +91,21 @@ async fn agents_and_admins_with_same_secret_authenticate() {
 async fn credentials_of_released_commits_are_accepted() {
     check_released("869b924").await;
     check_released("48344fd7").await;
+    check_released("c126b319").await;
+}
+
+#[tokio::test]
+async fn join_token_of_c126b319_is_accepted() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/c126b319");
+    let token = fs::read_to_string(dir.join("join.token")).expect("the file should be readable");
+    let credential = crate::join_token::decode(&token).expect("the token should be complete");
+    let files = Files::new();
+    let client = user_credentials(&files.write("joiner.access", &credential));
+    let caller = handshake(&client, &agent(&dir.join("cluster.key")))
+        .await
+        .expect("the handshake should succeed");
+    assert_eq!(caller.role, Role::Joiner);
+    assert!(caller.name.as_deref().is_some_and(crate::join_token::is_name));
 }
 
 /// Asserts that the secret and credential files that `commit` wrote still give the same CA and authenticate each role.
