@@ -1,8 +1,9 @@
-//! Restores the block-level backups that release 0.3.0 wrote. `released/README.md` describes them.
+//! Restores the block-level backups that releases wrote. `released/README.md` describes them.
 
 use pg_formats::SystemId;
 use repository::{
-    IncarnationKey, Repository, RepositoryConfig, backups, owner, restore_delta, restore_into, verify,
+    IncarnationKey, Repository, RepositoryConfig, backups, latest_record, owner, restore_delta, restore_into,
+    verify,
 };
 use std::collections::BTreeMap;
 use std::fs;
@@ -32,7 +33,37 @@ fn hash_files(root: &Path, directory: &Path, hashes: &mut Hashes) {
 
 #[tokio::test]
 async fn block_level_backups_of_48344fd7_restore_exactly() {
-    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/48344fd7-blocks");
+    check_backups("tests/released/48344fd7-blocks").await;
+}
+
+#[tokio::test]
+async fn file_copies_of_c126b319_restore_exactly() {
+    check_backups("tests/released/c126b319-files").await;
+}
+
+#[tokio::test]
+async fn cluster_records_of_c126b319_keep_their_content() {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/c126b319-files");
+    let expected = fs::read(fixture.join("record.json")).expect("read record.json");
+    for (name, key_file) in [("plain", None), ("encrypted", Some(fixture.join("key")))] {
+        let mut expected: serde_json::Value = serde_json::from_slice(&expected).expect("parse record.json");
+        if key_file.is_none() {
+            expected["secret"].take();
+        }
+        let config = RepositoryConfig {
+            key_file,
+            ..RepositoryConfig::directory(name, fixture.join(name))
+        };
+        let repository = Repository::open(&config).await.expect("open the repository");
+        let latest = latest_record(&repository, &IncarnationKey::new("demo", SystemId(77))).await;
+        let record = serde_json::to_value(latest.expect("read the record").record);
+        assert_eq!(record.expect("serialize the record"), expected, "{name}");
+    }
+}
+
+/// Verifies both repositories of `fixture`, and compares each restore with `expected.json`.
+async fn check_backups(fixture: &str) {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join(fixture);
     let expected = fs::read(fixture.join("expected.json")).expect("read expected.json");
     let expected: BTreeMap<String, Hashes> = serde_json::from_slice(&expected).expect("parse expected.json");
     let incarnation = IncarnationKey::new("demo", SystemId(77));
