@@ -43,10 +43,7 @@ pub(super) fn build(reader: &mut Reader) -> Option<(NodeConfig, Vec<String>)> {
     let is_unlisted = own_member.is_none() && node.is_some() && cluster.is_some();
     let peer = peer(reader, own_member.as_ref(), is_unlisted);
     let http = http(reader, peer.as_ref());
-    let files = [
-        ("http.certificate", path(reader, "http.certificate", false)),
-        ("http.key", path(reader, "http.key", false)),
-    ];
+    let files = ["http.certificate", "http.key"].map(|key| (key, path(reader, key, false)));
     let http_tls = all_or_none(reader, files);
     let security = security(reader);
     let fencing = super::fencing::fencing(reader);
@@ -259,14 +256,8 @@ fn security(reader: &mut Reader) -> Security {
             false
         }
     };
-    let files = [
-        ("security.ca", path(reader, "security.ca", false)),
-        (
-            "security.certificate",
-            path(reader, "security.certificate", false),
-        ),
-        ("security.key", path(reader, "security.key", false)),
-    ];
+    let keys = ["security.ca", "security.certificate", "security.key"];
+    let files = keys.map(|key| (key, path(reader, key, false)));
     if secret_file.is_some() && files.iter().any(|(_, file)| file.is_some()) {
         reader.add_problem("security.ca", "cannot be combined with security.secret_file");
     }

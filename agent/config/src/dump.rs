@@ -1,11 +1,14 @@
 //! Formats the effective configuration for `--dump-config` and for support bundles.
 
-use super::model::{LogFormat, NodeConfig};
-use super::{archive, fencing, integrations};
+use super::integrations::{hooks_to_toml, poolers_to_toml};
+use super::model::{LogFormat, NodeConfig, Postgres};
+use super::{archive, fencing};
 use agent_core::cluster::{SETTING_KEYS, SourceSite};
 use std::collections::BTreeMap;
-use std::fmt::Write;
-use std::path::{Path, PathBuf};
+use std::fmt::{Display, Write};
+use std::num::NonZeroUsize;
+use std::path::Path;
+use toml::{Value, toml};
 
 /// Returns the effective configuration as TOML, with a `# from ...` comment after each value.
 pub(super) fn dump(config: &NodeConfig, origins: &BTreeMap<String, String>) -> String {
@@ -34,7 +37,7 @@ pub fn dump_for_report(config: &NodeConfig) -> String {
 }
 
 /// Redacts and formats `values`. `comment` returns the text that follows the value of a key.
-fn to_toml(values: Vec<(String, toml::Value)>, comment: impl Fn(&str) -> String) -> String {
+fn to_toml(values: Vec<(String, Value)>, comment: impl Fn(&str) -> String) -> String {
     let mut text = String::new();
     let mut section = String::new();
     for (key, mut value) in values {
@@ -69,207 +72,161 @@ fn source_conninfo(site: &SourceSite) -> String {
     )
 }
 
+/// A key and its value, if it has one.
+type Entry = (&'static str, Option<Value>);
+
+fn value(value: impl Into<Value>) -> Option<Value> {
+    Some(value.into())
+}
+
+fn text(text: impl Display) -> Option<Value> {
+    value(text.to_string())
+}
+
+fn path(path: impl AsRef<Path>) -> Option<Value> {
+    text(path.as_ref().display())
+}
+
+fn integer(number: impl TryInto<i64>) -> Option<Value> {
+    value(number.try_into().unwrap_or(i64::MAX))
+}
+
+fn list<T>(items: impl IntoIterator<Item = T>, format: impl Fn(T) -> Option<Value>) -> Option<Value> {
+    Some(Value::Array(items.into_iter().filter_map(format).collect()))
+}
+
 /// Returns every key that has a value, as `section.key`, in the order in which the `keys` module lists them.
-pub(super) fn effective(config: &NodeConfig) -> Vec<(String, toml::Value)> {
-    let text = |text: &str| toml::Value::String(text.to_owned());
-    let path = |path: &Path| toml::Value::String(path.display().to_string());
-    let table = |table: &BTreeMap<String, String>| {
-        toml::Value::Table(
-            table
-                .iter()
-                .map(|(key, value)| (key.clone(), text(value)))
-                .collect(),
-        )
-    };
-    let members = config.cluster.members.iter().map(|member| {
-        let mut entry = toml::Table::new();
-        entry.insert("name".to_owned(), text(&member.name));
-        entry.insert("peer".to_owned(), text(&member.peer.to_string()));
-        entry.insert("witness".to_owned(), toml::Value::Boolean(member.witness));
-        toml::Value::Table(entry)
-    });
-    let mut values = vec![
-        ("node.name", text(&config.node.name)),
-        ("node.state_dir", path(&config.node.state_dir)),
-        ("node.tags", table(&config.node.tags)),
-        ("node.nofailover", toml::Value::Boolean(config.node.nofailover)),
-        ("node.overrides", config.node.overrides.clone().into()),
-        ("cluster.name", text(&config.cluster.name)),
-        ("cluster.members", toml::Value::Array(members.collect())),
-        (
-            "cluster.refuses_clients",
-            toml::Value::Boolean(config.cluster.refuses_clients),
-        ),
-        (
-            "cluster.awaits_data",
-            toml::Value::Boolean(config.cluster.awaits_data),
-        ),
-        ("cluster.join_only", config.cluster.join_only.into()),
-        (
-            "cluster.forward_port_offsets",
-            config
-                .cluster
-                .forward_port_offsets
-                .iter()
-                .map(|offset| i64::from(*offset))
-                .collect::<Vec<_>>()
-                .into(),
-        ),
-        (
-            "cluster.follows",
-            text(
-                &config
-                    .cluster
-                    .follows
-                    .as_ref()
-                    .map(source_conninfo)
-                    .unwrap_or_default(),
-            ),
-        ),
-        (
-            "cluster.follows_slot",
-            text(
-                config
-                    .cluster
-                    .follows
-                    .as_ref()
-                    .and_then(|site| site.slot.as_deref())
-                    .unwrap_or_default(),
-            ),
-        ),
-        ("peer.listen", text(&config.peer.listen.to_string())),
-        ("peer.advertise", text(&config.peer.advertise.to_string())),
-        ("http.listen", text(&config.http.listen.to_string())),
-        ("http.advertise", text(&config.http.advertise.to_string())),
-        ("http.patroni_compatible", config.patroni_compatible.into()),
-    ];
-    if let Some([certificate, key]) = &config.http_tls {
-        values.extend([("http.certificate", path(certificate)), ("http.key", path(key))]);
-    }
-    values.extend(
-        config
-            .security
-            .secret_file
-            .as_deref()
-            .map(|file| ("security.secret_file", path(file))),
-    );
-    if let Some(pki) = &config.security.pki {
-        values.extend([
-            ("security.ca", path(&pki.ca)),
-            ("security.certificate", path(&pki.certificate)),
-            ("security.key", path(&pki.key)),
-        ]);
-    }
-    let plaintext = match config.security.plaintext {
-        true => "accepted",
-        false => "refused",
-    };
-    values.push(("security.plaintext", text(plaintext)));
-    if let Some(postgres) = &config.postgres {
-        values.push(("postgres.data_dir", path(&postgres.data_dir)));
-        values.extend(
-            postgres
-                .bin_dir
-                .as_deref()
-                .map(|dir| ("postgres.bin_dir", path(dir))),
-        );
-        values.push(("postgres.listen", text(&postgres.listen.to_string())));
-        values.push(("postgres.advertise", text(&postgres.advertise.to_string())));
-        values.push(("postgres.socket_dir", path(&postgres.socket_dir)));
-        values.push((
-            "postgres.adopt_running",
-            toml::Value::Boolean(postgres.adopt_running),
-        ));
-        values.push((
-            "postgres.names",
-            toml::Value::Array(postgres.names.iter().map(|name| text(name)).collect()),
-        ));
-        values.extend(
-            postgres
-                .os_user
-                .as_deref()
-                .map(|user| ("postgres.os_user", text(user))),
-        );
-        values.push(("postgres.superuser", text(&postgres.superuser)));
-        values.push((
-            "postgres.hba",
-            toml::Value::Array(postgres.hba.iter().map(|line| text(line)).collect()),
-        ));
-        values.push(("postgres.parameters", table(&postgres.parameters)));
-        values.push(("postgres.initdb_options", postgres.initdb_options.clone().into()));
-        values.push((
-            "postgres.log_max_bytes",
-            postgres.log_max_bytes.cast_signed().into(),
-        ));
-        if let Some(file) = &postgres.environment_file {
-            values.push(("postgres.environment_file", path(file)));
-        }
-        values.extend(
-            postgres
-                .wal_dir
-                .as_deref()
-                .map(|dir| ("postgres.wal_dir", path(dir))),
-        );
-        let path_string = |path: &PathBuf| path.display().to_string();
-        let mappings = postgres.tablespace_map.iter();
-        let mappings = mappings
-            .map(|(from, to)| (path_string(from), path_string(to)))
-            .collect();
-        values.push(("postgres.tablespace_map", table(&mappings)));
-    }
-    values.push(("fencing.kernel_lease", text(config.fencing.kernel_lease.name())));
-    values.push(("fencing.watchdog", text(config.fencing.watchdog.name())));
-    values.push(("fencing.watchdog_device", path(&config.fencing.watchdog_device)));
-    let timeout = i64::try_from(config.fencing.watchdog_timeout_s).unwrap_or(i64::MAX);
-    values.push(("fencing.watchdog_timeout_s", toml::Value::Integer(timeout)));
-    values.push((
-        "fencing.suspend_s",
-        toml::Value::Integer(config.fencing.suspend.as_secs().cast_signed()),
-    ));
-    values.push(("fencing.devices", fencing::to_toml(&config.fencing.devices)));
-    values.push(("archive.repositories", archive::to_toml(&config.repositories)));
-    values.push(("archive.omit_secrets", config.omits_secrets.into()));
-    let workers = config
-        .backup_workers
-        .and_then(|workers| i64::try_from(workers.get()).ok());
-    values.extend(workers.map(|workers| ("archive.workers", workers.into())));
-    values.extend(
-        config
-            .rollout_role
-            .as_deref()
-            .map(|role| ("rollout.role", text(role))),
-    );
-    values.push(("hooks.run", integrations::hooks_to_toml(&config.hooks)));
-    if let Some(addresses) = &config.addresses {
-        let all = addresses.all.iter().map(|address| text(&address.to_string()));
-        values.push(("address.primary", toml::Value::Array(all.collect())));
-        values.push(("address.interface", text(&addresses.interface)));
-    }
-    values.push((
-        "poolers.pgbouncer",
-        integrations::poolers_to_toml(&config.poolers),
-    ));
-    values.push(("log.level", text(&config.log.level)));
-    let format = match config.log.format {
-        LogFormat::Text => "text",
-        LogFormat::Json => "json",
-    };
-    values.push(("log.format", text(format)));
+pub(super) fn effective(config: &NodeConfig) -> Vec<(String, Value)> {
+    let mut entries = node_and_cluster(config);
+    entries.extend(listeners(config));
+    entries.extend(config.postgres.iter().flat_map(postgres));
+    entries.extend(other_sections(config));
     let settings = SETTING_KEYS
         .iter()
         .filter(|setting| setting.name != "timing")
         .map(|setting| {
-            let value = setting.value(&config.bootstrap);
-            (
-                format!("bootstrap.{}", setting.name),
-                value.parse().map_or_else(|_| text(&value), toml::Value::Integer),
-            )
+            let text = setting.value(&config.bootstrap);
+            let value = text.parse().map_or_else(|_| text.into(), Value::Integer);
+            (format!("bootstrap.{}", setting.name), value)
         });
-    values
+    entries
         .into_iter()
-        .map(|(key, value)| (key.to_owned(), value))
+        .filter_map(|(key, value)| Some((key.to_owned(), value?)))
         .chain(settings)
         .collect()
+}
+
+fn node_and_cluster(config: &NodeConfig) -> Vec<Entry> {
+    let (node, cluster) = (&config.node, &config.cluster);
+    let members = list(&cluster.members, |member| {
+        value(toml! {
+            name = (member.name.as_str())
+            peer = (member.peer.to_string())
+            witness = (member.witness)
+        })
+    });
+    let offsets = list(cluster.forward_port_offsets.iter().copied(), integer);
+    let source = cluster.follows.as_ref();
+    let conninfo = source.map(source_conninfo);
+    let slot = source.and_then(|site| site.slot.as_deref());
+    vec![
+        ("node.name", text(&node.name)),
+        ("node.state_dir", path(&node.state_dir)),
+        ("node.tags", value(node.tags.clone())),
+        ("node.nofailover", value(node.nofailover)),
+        ("node.overrides", list(&node.overrides, text)),
+        ("cluster.name", text(&cluster.name)),
+        ("cluster.members", members),
+        ("cluster.refuses_clients", value(cluster.refuses_clients)),
+        ("cluster.awaits_data", value(cluster.awaits_data)),
+        ("cluster.join_only", value(cluster.join_only)),
+        ("cluster.forward_port_offsets", offsets),
+        ("cluster.follows", text(conninfo.unwrap_or_default())),
+        ("cluster.follows_slot", text(slot.unwrap_or_default())),
+    ]
+}
+
+fn listeners(config: &NodeConfig) -> Vec<Entry> {
+    let security = &config.security;
+    let (tls, pki) = (config.http_tls.as_ref(), security.pki.as_ref());
+    let plaintext = if security.plaintext { "accepted" } else { "refused" };
+    vec![
+        ("peer.listen", text(config.peer.listen)),
+        ("peer.advertise", text(&config.peer.advertise)),
+        ("http.listen", text(config.http.listen)),
+        ("http.advertise", text(&config.http.advertise)),
+        ("http.patroni_compatible", value(config.patroni_compatible)),
+        ("http.certificate", tls.and_then(|[file, _]| path(file))),
+        ("http.key", tls.and_then(|[_, file]| path(file))),
+        (
+            "security.secret_file",
+            security.secret_file.as_ref().and_then(path),
+        ),
+        ("security.ca", pki.and_then(|pki| path(&pki.ca))),
+        ("security.certificate", pki.and_then(|pki| path(&pki.certificate))),
+        ("security.key", pki.and_then(|pki| path(&pki.key))),
+        ("security.plaintext", text(plaintext)),
+    ]
+}
+
+fn postgres(postgres: &Postgres) -> Vec<Entry> {
+    let tablespace_map: BTreeMap<String, String> = postgres
+        .tablespace_map
+        .iter()
+        .map(|(from, to)| (from.display().to_string(), to.display().to_string()))
+        .collect();
+    let environment_file = postgres.environment_file.as_ref();
+    vec![
+        ("postgres.data_dir", path(&postgres.data_dir)),
+        ("postgres.bin_dir", postgres.bin_dir.as_ref().and_then(path)),
+        ("postgres.listen", text(postgres.listen)),
+        ("postgres.advertise", text(&postgres.advertise)),
+        ("postgres.socket_dir", path(&postgres.socket_dir)),
+        ("postgres.adopt_running", value(postgres.adopt_running)),
+        ("postgres.names", list(&postgres.names, text)),
+        ("postgres.os_user", postgres.os_user.as_ref().and_then(text)),
+        ("postgres.superuser", text(&postgres.superuser)),
+        ("postgres.hba", list(&postgres.hba, text)),
+        ("postgres.parameters", value(postgres.parameters.clone())),
+        ("postgres.initdb_options", list(&postgres.initdb_options, text)),
+        (
+            "postgres.log_max_bytes",
+            value(postgres.log_max_bytes.cast_signed()),
+        ),
+        ("postgres.environment_file", environment_file.and_then(path)),
+        ("postgres.wal_dir", postgres.wal_dir.as_ref().and_then(path)),
+        ("postgres.tablespace_map", value(tablespace_map)),
+    ]
+}
+
+fn other_sections(config: &NodeConfig) -> Vec<Entry> {
+    let (fencing, addresses) = (&config.fencing, config.addresses.as_ref());
+    let workers = config.backup_workers.map(NonZeroUsize::get);
+    let format = match config.log.format {
+        LogFormat::Text => "text",
+        LogFormat::Json => "json",
+    };
+    vec![
+        ("fencing.kernel_lease", text(fencing.kernel_lease.name())),
+        ("fencing.watchdog", text(fencing.watchdog.name())),
+        ("fencing.watchdog_device", path(&fencing.watchdog_device)),
+        ("fencing.watchdog_timeout_s", integer(fencing.watchdog_timeout_s)),
+        ("fencing.suspend_s", integer(fencing.suspend.as_secs())),
+        ("fencing.devices", Some(fencing::to_toml(&fencing.devices))),
+        (
+            "archive.repositories",
+            Some(archive::to_toml(&config.repositories)),
+        ),
+        ("archive.omit_secrets", value(config.omits_secrets)),
+        ("archive.workers", workers.and_then(integer)),
+        ("rollout.role", config.rollout_role.as_ref().and_then(text)),
+        ("hooks.run", Some(hooks_to_toml(&config.hooks))),
+        ("address.primary", addresses.and_then(|it| list(&it.all, text))),
+        ("address.interface", addresses.and_then(|it| text(&it.interface))),
+        ("poolers.pgbouncer", Some(poolers_to_toml(&config.poolers))),
+        ("log.level", text(&config.log.level)),
+        ("log.format", text(format)),
+    ]
 }
 
 #[cfg(test)]

@@ -169,12 +169,13 @@ impl Reader {
 
     /// Records that the value of `key` is invalid, quoting the valid values from the key table.
     pub(super) fn reject_value(&mut self, key: &str) {
-        let allowed = self
-            .known
-            .iter()
-            .find(|known| known.name == key)
-            .map(|known| known.allowed.clone());
-        self.add_problem(key, format!("must be {}", allowed.unwrap_or_default()));
+        self.add_problem(key, format!("must be {}", self.allowed(key)));
+    }
+
+    /// The description of the valid values of `key`.
+    fn allowed(&self, key: &str) -> &str {
+        let known = self.known.iter().find(|known| known.name == key);
+        known.map_or("", |known| &known.allowed)
     }
 
     /// Reads a string. Numbers and Booleans are accepted only from the environment, where every value is a string.
@@ -191,15 +192,8 @@ impl Reader {
     /// Reads a string, and records a problem if it is missing.
     pub(super) fn required(&mut self, key: &str) -> Option<String> {
         if !self.is_set(key) {
-            let allowed = self
-                .known
-                .iter()
-                .find(|known| known.name == key)
-                .map(|known| known.allowed.clone());
-            self.add_problem(
-                key,
-                format!("required key is missing; specify {}", allowed.unwrap_or_default()),
-            );
+            let text = format!("required key is missing; specify {}", self.allowed(key));
+            self.add_problem(key, text);
             return None;
         }
         self.text(key)

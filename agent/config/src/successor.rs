@@ -3,7 +3,7 @@
 //! When `pgctl upgrade start --replace` finishes, it names those directories in a file in the old state directory. They
 //! override `node.toml`, which the agent cannot write and which configuration management may restore.
 
-use super::{ConfigError, Loaded};
+use super::{ConfigError, Loaded, keys};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
@@ -76,8 +76,7 @@ pub(super) fn parse(
             .filter_map(|(key, path)| Some((key, path?)))
             .collect();
         for (key, path) in &overrides {
-            let variable = format!("PGCTL_{}", key.to_uppercase().replace('.', "__"));
-            environment.insert(variable, path.display().to_string());
+            environment.insert(keys::variable_name(key), path.display().to_string());
         }
         loaded = super::parse(file, text, environment.clone())?;
         let origins = overrides
