@@ -68,6 +68,19 @@ fn adapter_crates_depend_only_on_the_ports() {
     }
 }
 
+/// Changing a decision must rebuild nothing but the agent's loops.
+#[test]
+fn only_the_agent_depends_on_the_decisions() {
+    let read = |dir: &str| fs::read_to_string(root().join(dir).join("Cargo.toml")).expect("a manifest");
+    let workspace: toml::Table = read("").parse().expect("valid TOML");
+    let members = workspace["workspace"]["members"].as_array().expect("a list");
+    let members = members.iter().filter_map(toml::Value::as_str);
+    let dependents: Vec<&str> = members
+        .filter(|dir| read(dir).contains("agent-decide.workspace"))
+        .collect();
+    assert_eq!(dependents, ["agent"]);
+}
+
 #[test]
 fn nothing_under_agent_is_linked_into_pgctl() {
     let read = |dir: &Path| -> toml::Table {
@@ -115,11 +128,6 @@ fn modules_of_the_agent_are_layered() {
     ];
     for (module, others) in forbidden {
         for (path, text) in sources(&format!("agent/src/{module}")) {
-            // Port forwarding shares the nf_tables code of the kernel lease, but fences nothing.
-            let text = text
-                .replace("agent_fencing::kernel_lease::{Redirect, Redirects};", "")
-                .replace("agent_fencing::kernel_lease::Redirect;", "")
-                .replace("agent_fencing::kernel_lease::Redirects;", "");
             for other in others.split(' ') {
                 assert!(
                     !text.contains(&format!("{other}::")),
@@ -134,7 +142,10 @@ fn modules_of_the_agent_are_layered() {
 /// Returns the IDs of all reasons in the source of the pure crates.
 fn reason_ids() -> Vec<String> {
     let mut ids = Vec::new();
-    for (_, text) in ["libs/core/src", "agent/decide/src", "agent/health/src"].into_iter().flat_map(sources) {
+    for (_, text) in ["libs/core/src", "agent/decide/src", "agent/health/src"]
+        .into_iter()
+        .flat_map(sources)
+    {
         for marker in ["Reason::passed(", "Reason::blocked(", "const ID: &str ="] {
             for (at, _) in text.match_indices(marker) {
                 let rest = text[at + marker.len()..].trim_start();

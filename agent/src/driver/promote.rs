@@ -11,7 +11,7 @@ use super::error::{PerformError, TaskError};
 use super::node::{ManagedServer, Node, server_conf, server_of};
 use super::restore;
 use super::state::BackgroundTask;
-use agent_config::HookEvent;
+use crate::integrations::HookEvent;
 use agent_core::cluster::{Cause, ClusterState, Command};
 use agent_core::ids::Epoch;
 use agent_core::time::WallTime;

@@ -3,7 +3,7 @@
 use super::error::PerformError;
 use super::node::{AppliedConf, ManagedServer, Node, startup_conf};
 use super::restore;
-use agent_config::HookEvent;
+use crate::integrations::HookEvent;
 use agent_core::ids::RequestId;
 use agent_decide::node::Conf;
 use agent_postgres::PgError;

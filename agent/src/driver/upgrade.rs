@@ -4,7 +4,7 @@
 //! of the old server's configuration into the new one.
 
 use super::node::{Node, server_conf};
-use agent_config::HookEvent;
+use crate::integrations::HookEvent;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;

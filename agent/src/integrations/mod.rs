@@ -6,6 +6,7 @@ mod hooks;
 mod pgbouncer;
 mod vip;
 
+pub use agent_config::HookEvent;
 pub use hooks::{HookFiles, Hooks};
 pub use pgbouncer::{PauseError, PoolerEvent, PoolerProbe, Poolers};
 pub use vip::VirtualIp;

@@ -8,7 +8,7 @@ use super::proposals::record_event;
 use crate::driver::error::PerformError;
 use crate::driver::node::{AppliedConf, ManagedServer, Node};
 use crate::driver::start::start_locked;
-use agent_config::HookEvent;
+use crate::integrations::HookEvent;
 use agent_core::ids::{Epoch, RequestId};
 use agent_core::view::Server;
 use agent_decide::node::Conf;
