@@ -1,6 +1,7 @@
 //! PostgreSQL's types and file formats, such as LSNs, timeline histories, the control file and pages. Does no I/O.
 #![forbid(unsafe_code)]
 
+pub mod backup_exclusions;
 mod conf_line;
 mod control_file;
 pub mod layout;

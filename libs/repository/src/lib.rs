@@ -44,6 +44,8 @@ mod repository;
 mod restore;
 mod retention;
 mod store;
+#[cfg(test)]
+mod test_backup;
 mod timestamp;
 mod verify;
 mod wal;

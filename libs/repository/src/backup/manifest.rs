@@ -16,6 +16,15 @@ pub struct WalRange {
     pub stop: Lsn,
 }
 
+impl WalRange {
+    /// Returns the range from the start on the oldest timeline to the stop on the newest, with the newest timeline.
+    pub(super) fn spanning(ranges: &[WalRange]) -> Option<WalRange> {
+        let start = ranges.iter().min_by_key(|range| range.timeline)?.start;
+        let newest = ranges.iter().max_by_key(|range| range.timeline)?;
+        Some(WalRange { start, ..*newest })
+    }
+}
+
 /// PostgreSQL's `backup_manifest`, without its trailing checksum.
 #[derive(Deserialize)]
 pub(super) struct Manifest {
@@ -117,4 +126,23 @@ pub(super) fn serialize_manifest(manifest: &Manifest) -> serde_json::Result<Stri
         .collect();
     text.push_str(&format!("\"Manifest-Checksum\": \"{hash}\"}}\n"));
     Ok(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wal_range_spans_all_timelines() {
+        let range = |timeline, start, stop| WalRange {
+            timeline: TimelineId(timeline),
+            start: Lsn(start),
+            stop: Lsn(stop),
+        };
+        assert_eq!(
+            WalRange::spanning(&[range(1, 30, 40), range(2, 40, 50)]),
+            Some(range(2, 30, 50))
+        );
+        assert_eq!(WalRange::spanning(&[]), None);
+    }
 }

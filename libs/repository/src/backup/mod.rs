@@ -1,8 +1,8 @@
 //! Writes a base backup. Its content is split into objects, called parts, which are uploaded to all repositories
 //! concurrently, in bounded memory. Each part has a block index, which lists the hashes of its file blocks.
 //!
-//! `BackupWriter::copy_files` lets workers read the data directory, each into its own parts. `BackupWriter::write` adds
-//! tar entries from memory, such as the label and the manifest. `BackupWriter::finish` writes the metadata last, which
+//! `BackupWriter::copy_files` lets workers read the data directory, each into its own parts. Then
+//! `BackupWriter::finish_copy` adds the control file, the label and the manifest. It writes the metadata last, which
 //! marks the backup as finished.
 //!
 //! The parts of a full backup form a tar archive. An incremental or resumed backup is packed: it stores only the blocks
@@ -23,23 +23,19 @@ pub(super) mod tar;
 pub(super) mod unreliable;
 pub(super) mod uploads;
 
-use crate::error::{ArchiveError, EncodeError, Error, Refusal};
-use crate::format::envelope::{CONTENT_MAX, Kind, hash};
+use crate::error::{EncodeError, Error, Refusal};
+use crate::format::envelope::{Kind, hash};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::restore::tablespaces;
-use crate::store::WRITE_MAX;
+use crate::restore::tablespaces::TablespaceCollector;
 use backup_metadata::{BackupMetadata, BlockIndexInfo, combined_hash};
-use blocks::{BlockMap, InterruptedBackup, MANIFEST, PartContext, Splitter};
-use futures::future::OptionFuture;
+use blocks::{BlockMap, InterruptedBackup, PartContext};
 use manifest::WalRange;
-use pg_formats::{Lsn, SystemId, TimelineId};
+use pg_formats::SystemId;
 use progress::{Progress, ProgressMeter};
-use serde::Deserialize;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tar::{Entry, EntryKind, TarParser, Visitor};
 use uploads::{UploadTargets, Uploads, retry_during_outage};
 
 /// The metadata of a backup that is known before its first byte is received.
@@ -82,12 +78,11 @@ pub struct BackupWriter {
     /// The uploads in progress, and the list of the parts that are already stored.
     uploads: Uploads,
     context: Arc<PartContext>,
-    /// Parses the input of `write`, and passes its entries to `visitors`.
-    tar_parser: TarParser,
-    visitors: ArchiveVisitors,
-    /// Describes the block indexes for the metadata. `finish` fills in `files_hash` and `source_bytes`. `None` if the
-    /// parent's block indexes are not known, because this backup's indexes would then be incomplete.
-    blocks: Option<BlockIndexInfo>,
+    /// The encoded file list.
+    file_list: Vec<u8>,
+    tablespaces: TablespaceCollector,
+    /// Describes the block indexes for the metadata. `finish` fills in `files_hash` and `source_bytes`.
+    blocks: BlockIndexInfo,
     /// The size that the entries so far have in a tar archive.
     bytes: u64,
     damaged_pages: bool,
@@ -105,16 +100,21 @@ impl BackupWriter {
     /// Begins a backup that stores only the blocks that `reuse` does not have.
     ///
     /// # Errors
-    /// Fails if a data key cannot be written, or a block index cannot be read.
+    /// Fails if a data key cannot be written, a block index cannot be read, or `reuse` lacks the chain of the
+    /// parent.
     pub async fn begin_with_reuse(
         repositories: &[Repository],
         identity: BackupIdentity,
         reuse: BlockReuse,
     ) -> Result<BackupWriter, Error> {
-        // The backup gets block indexes only if `chain` ends with its parent (or both are absent), and every backup in
-        // the chain has them.
         let is_indexed = reuse.chain.last().map(|parent| &parent.id) == identity.parent.as_ref()
             && reuse.chain.iter().all(|entry| entry.blocks.is_some());
+        if !is_indexed {
+            return Err(Error::refused(
+                format!("backup \"{}\"", identity.id),
+                Refusal::UnindexedParent,
+            ));
+        }
         // With a parent or an interrupted attempt, only changed blocks are stored.
         let stored_blocks = match (repositories.first(), reuse.chain.last()) {
             (Some(repository), parent) if parent.is_some() || reuse.interrupted.is_some() => {
@@ -165,19 +165,16 @@ impl BackupWriter {
         Ok(BackupWriter {
             stores,
             identity,
-            blocks: is_indexed.then(|| BlockIndexInfo {
+            blocks: BlockIndexInfo {
                 files_hash: String::new(),
                 packed: context.is_packed(),
                 source_bytes: 0,
                 resumed_parts: parts.len(),
                 checksums: reuse.checksums,
-            }),
-            uploads: Uploads::new(parts, stored_bytes),
-            tar_parser: TarParser::default(),
-            visitors: ArchiveVisitors {
-                splitter: Splitter::new(Arc::clone(&context)),
-                manifest: ManifestCollector::default(),
             },
+            uploads: Uploads::new(parts, stored_bytes),
+            file_list: Vec::new(),
+            tablespaces: TablespaceCollector::default(),
             context,
             bytes: 0,
             damaged_pages: false,
@@ -200,59 +197,22 @@ impl BackupWriter {
         Arc::clone(&self.uploads.meter)
     }
 
-    /// Appends entries in tar format. The last one must be the manifest. Waits while too many uploads are in progress.
-    ///
-    /// # Errors
-    /// Fails if a part cannot be written or the input is not a valid tar archive.
-    pub async fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        self.bytes += bytes.len() as u64;
-        for piece in bytes.chunks(WRITE_MAX) {
-            let result = self.tar_parser.feed(piece, &mut self.visitors);
-            result.map_err(|why| self.stores.refused(why))?;
-            self.upload_finished_parts().await?;
-        }
-        Ok(())
-    }
-
-    /// Starts to upload the parts that the splitter has finished.
-    async fn upload_finished_parts(&mut self) -> Result<(), Error> {
-        while let Some(part) = self.visitors.splitter.finished.pop_front() {
-            let part = part.map_err(|why| self.stores.refused(why))?;
-            self.uploads.send(&self.stores, part).await?;
-        }
-        Ok(())
-    }
-
-    /// Waits until the whole archive is durable, then writes the backup metadata. The backup is complete only once its
-    /// WAL is archived too; see [`BackupMetadata::missing_wal`].
-    ///
-    /// # Errors
-    /// Fails if a part or the metadata cannot be written, or the archive is truncated. The parts already written
-    /// remain, without metadata.
-    pub async fn finish(mut self, ended_ms: i64) -> Result<BackupMetadata, Error> {
-        self.tar_parser.finish().map_err(|why| self.stores.refused(why))?;
-        self.visitors.splitter.finish_part();
-        self.upload_finished_parts().await?;
+    /// Waits until all parts are durable, then writes the manifest, the file list and the backup metadata.
+    async fn finish(
+        mut self,
+        manifest: Vec<u8>,
+        range: WalRange,
+        ended_ms: i64,
+    ) -> Result<BackupMetadata, Error> {
         self.uploads.wait_for_all(&self.stores).await?;
-        let range = self.visitors.manifest.range();
-        let (range, manifest_hash) = range.map_err(|why| self.stores.refused(why))?;
         let (incarnation, id) = (&self.identity.incarnation, &self.identity.id);
-        // Store the manifest and, for a backup with block indexes, the file list. `put` takes the object's key, its
-        // name and its content, and returns the content's hash.
-        let manifest = std::mem::take(&mut self.visitors.manifest.manifest);
-        let file_list = std::mem::take(&mut self.visitors.splitter.list);
-        let list_name = format!("{id}/files");
-        let file_list_upload = OptionFuture::from(
-            self.blocks
-                .as_ref()
-                .map(|_| self.stores.put(incarnation.files(id), &list_name, file_list)),
-        );
-        let (manifest, files_hash) = tokio::join!(
+        let (file_list, list_name) = (std::mem::take(&mut self.file_list), format!("{id}/files"));
+        // `put` takes the object's key, its name and its content, and returns the content's hash.
+        let (manifest_hash, files_hash) = tokio::join!(
             self.stores.put(incarnation.manifest(id), id, manifest),
-            file_list_upload
+            self.stores.put(incarnation.files(id), &list_name, file_list)
         );
-        manifest?;
-        let blocks = self.blocks.clone().zip(files_hash.transpose()?);
+        let (manifest_hash, files_hash) = (manifest_hash?, files_hash?);
         let Progress {
             bytes, stored_bytes, ..
         } = self.uploads.meter.read();
@@ -278,12 +238,12 @@ impl BackupWriter {
             stored_bytes,
             manifest_hash,
             parent: self.identity.parent.clone(),
-            tablespaces: self.visitors.manifest.tablespaces.all(),
+            tablespaces: self.tablespaces.all(),
             damaged_pages: self.damaged_pages,
-            blocks: blocks.map(|(blocks, files_hash)| BlockIndexInfo {
+            blocks: Some(BlockIndexInfo {
                 files_hash,
                 source_bytes: self.bytes,
-                ..blocks
+                ..self.blocks.clone()
             }),
         };
         // The metadata is written last, because its presence marks the backup as finished.
@@ -333,129 +293,5 @@ impl BackupWriter {
             }
         }
         Ok(None)
-    }
-}
-
-/// Passes tar entries to both the splitter and the manifest collector.
-struct ArchiveVisitors {
-    splitter: Splitter,
-    manifest: ManifestCollector,
-}
-
-impl Visitor for ArchiveVisitors {
-    fn begin(&mut self, entry: &Entry) -> Result<(), ArchiveError> {
-        self.manifest.begin(entry)?;
-        self.splitter.begin(entry)
-    }
-
-    fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), ArchiveError> {
-        self.manifest.content(entry, piece)?;
-        self.splitter.content(entry, piece)
-    }
-
-    fn end(&mut self, entry: &Entry) -> Result<(), ArchiveError> {
-        self.splitter.end(entry)
-    }
-
-    fn framing(&mut self, bytes: &[u8]) {
-        self.splitter.framing(bytes);
-    }
-}
-
-/// Collects the backup manifest and the list of tablespaces from the archive.
-#[derive(Debug, Default)]
-struct ManifestCollector {
-    manifest: Vec<u8>,
-    tablespaces: tablespaces::TablespaceCollector,
-}
-
-impl Visitor for ManifestCollector {
-    fn begin(&mut self, entry: &Entry) -> Result<(), ArchiveError> {
-        match &entry.kind {
-            EntryKind::Link(to) => self.tablespaces.record_link(&entry.path, to),
-            EntryKind::File | EntryKind::Directory => {
-                self.tablespaces.record_file(&entry.path, entry.bytes);
-                Ok(())
-            }
-        }
-    }
-
-    fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), ArchiveError> {
-        if entry.path == MANIFEST {
-            if self.manifest.len() + piece.len() > CONTENT_MAX {
-                // The manifest is stored as one object. PostgreSQL writes about 170 bytes per file.
-                return Err(ArchiveError::ManifestTooLarge {
-                    limit: CONTENT_MAX as u64,
-                });
-            }
-            self.manifest.extend_from_slice(piece);
-        }
-        Ok(())
-    }
-
-    fn end(&mut self, _: &Entry) -> Result<(), ArchiveError> {
-        Ok(())
-    }
-}
-
-impl ManifestCollector {
-    /// Returns the WAL range that the backup needs according to the manifest, and the manifest's hash.
-    fn range(&self) -> Result<(WalRange, String), ArchiveError> {
-        #[derive(Deserialize)]
-        struct Manifest {
-            #[serde(rename = "WAL-Ranges")]
-            ranges: Vec<Range>,
-        }
-        #[derive(Deserialize)]
-        struct Range {
-            #[serde(rename = "Timeline")]
-            timeline: u32,
-            #[serde(rename = "Start-LSN")]
-            start: Lsn,
-            #[serde(rename = "End-LSN")]
-            end: Lsn,
-        }
-        if self.manifest.is_empty() {
-            return Err(ArchiveError::NoManifest);
-        }
-        let manifest: Manifest =
-            serde_json::from_slice(&self.manifest).map_err(ArchiveError::InvalidManifest)?;
-        let newest = manifest.ranges.iter().max_by_key(|range| range.timeline);
-        let oldest = manifest.ranges.iter().min_by_key(|range| range.timeline);
-        let (Some(newest), Some(oldest)) = (newest, oldest) else {
-            return Err(ArchiveError::NoWalRange);
-        };
-        let range = WalRange {
-            timeline: TimelineId(newest.timeline),
-            start: oldest.start,
-            stop: newest.end,
-        };
-        Ok((range, hash(&self.manifest)))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn reads_wal_range_from_manifest() {
-        let text = br#"{ "PostgreSQL-Backup-Manifest-Version": 1, "Files": [],
-            "WAL-Ranges": [
-              { "Timeline": 2, "Start-LSN": "0/4000000", "End-LSN": "0/5000100" },
-              { "Timeline": 1, "Start-LSN": "0/3000028", "End-LSN": "0/4000000" } ],
-            "Manifest-Checksum": "x"}"#;
-        let collector = ManifestCollector {
-            manifest: text.to_vec(),
-            ..ManifestCollector::default()
-        };
-        let (range, _) = collector.range().expect("the manifest should parse");
-        let expected = WalRange {
-            timeline: TimelineId(2),
-            start: Lsn(0x300_0028),
-            stop: Lsn(0x500_0100),
-        };
-        assert_eq!(range, expected);
-        assert!(ManifestCollector::default().range().is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! A streaming parser for the ustar archives that PostgreSQL sends for a base backup.
+//! A streaming parser for the ustar archives in which base backups and dumps are stored.
 
 use crate::error::ArchiveError;
 use crate::store::WRITE_MAX;
@@ -27,8 +27,6 @@ pub(crate) trait Visitor {
     fn begin(&mut self, entry: &Entry) -> Result<(), ArchiveError>;
     fn content(&mut self, entry: &Entry, piece: &[u8]) -> Result<(), ArchiveError>;
     fn end(&mut self, entry: &Entry) -> Result<(), ArchiveError>;
-    /// Receives the bytes that are not content: headers and padding.
-    fn framing(&mut self, _: &[u8]) {}
 }
 
 /// Parses an archive incrementally, and passes its entries to a visitor.
@@ -60,12 +58,10 @@ impl TarParser {
             } else if self.padding > 0 {
                 let skipped = clamp_len(self.padding, bytes.len());
                 self.padding -= skipped as u64;
-                visitor.framing(&bytes[..skipped]);
                 bytes = &bytes[skipped..];
             } else {
                 let needed = (BLOCK_BYTES - self.header.len()).min(bytes.len());
                 self.header.extend_from_slice(&bytes[..needed]);
-                visitor.framing(&bytes[..needed]);
                 bytes = &bytes[needed..];
                 if let Ok(block) = self.header.as_slice().try_into() {
                     self.header.clear();

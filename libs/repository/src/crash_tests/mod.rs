@@ -13,20 +13,20 @@ mod restores;
 mod wal;
 
 use crate::backup::backup_metadata::{BackupMetadata, backups as list_backups};
-use crate::backup::tar;
-use crate::backup::{BackupIdentity, BackupWriter};
+use crate::backup::{BackupIdentity, BlockReuse};
 use crate::config::RepositoryConfig;
 use crate::error::Error;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::restore::restore_into;
 use crate::store::faulty_store::{FaultyStore, keys};
+use crate::test_backup::{control_file, copy_directory, write_file};
 use crate::verify::verify;
 use crate::wal::page_header::tests::{MIB, segment_file};
 use crate::wal::wal_name::{Segment, WalName};
 use crate::wal::{WalFileContent, WalSource};
 use object_store::memory::InMemory;
-use pg_formats::{Lsn, SystemId, TimelineId};
+use pg_formats::{SystemId, TimelineId};
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -183,38 +183,7 @@ async fn put(repository: &Repository, file: &WalFileContent, node: &str) -> Resu
     archiver.put_wal(file, &source(node)).await.map(drop)
 }
 
-/// Returns a tar archive of a data directory whose recovery needs segments 4 and 5. Its only data file is `base/1`.
-fn archive(base_file_content: &[u8]) -> Vec<u8> {
-    let checksum: String = crc32c::crc32c(base_file_content)
-        .to_le_bytes()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
-    let manifest = format!(
-        r#"{{"Files": [{{"Path": "base/1", "Size": {}, "Checksum-Algorithm": "CRC32C", "Checksum": "{checksum}"}}],
-            "WAL-Ranges": [{{"Timeline": 1, "Start-LSN": "{}", "End-LSN": "{}"}}]}}"#,
-        base_file_content.len(),
-        Lsn(4 * MIB + 40),
-        Lsn(5 * MIB + 40)
-    );
-    // The control file begins with the system identifier. The rest is filler.
-    let mut control = vec![3; 512];
-    control[..8].copy_from_slice(&SYSTEM.0.to_le_bytes());
-    [
-        // The tar type flag is `5` for a directory and `0` for a file. A real server sends the control file last, but
-        // the order must not matter.
-        tar::tests::entry("global", b'5', b""),
-        tar::tests::entry("global/pg_control", b'0', &control),
-        tar::tests::entry("base", b'5', b""),
-        tar::tests::entry("base/1", b'0', base_file_content),
-        tar::tests::entry("backup_manifest", b'0', manifest.as_bytes()),
-        // Two zeroed blocks end a tar archive.
-        vec![0; 1024],
-    ]
-    .concat()
-}
-
-/// Stores a full backup whose file `base/1` has the given content.
+/// Stores a full backup whose recovery needs segments 4 and 5. Its only data file is `base/1`.
 async fn back_up(
     repositories: &[Repository],
     id: &str,
@@ -232,9 +201,11 @@ async fn back_up(
         begun_ms: ended_ms - 1,
         parent: None,
     };
-    let mut writer = BackupWriter::begin(repositories, identity).await?;
-    writer.write(&archive(base_file_content)).await?;
-    writer.finish(ended_ms).await
+    let dir = fast_temp_dir();
+    write_file(dir.path(), "global/pg_control", &control_file(SYSTEM, ""));
+    write_file(dir.path(), "base/1", base_file_content);
+    let copied = copy_directory(repositories, identity, BlockReuse::default(), dir.path()).await?;
+    copied.finish(4 * MIB + 40..5 * MIB + 40, ended_ms).await
 }
 
 /// Creates a temporary directory, on tmpfs if available so that fsync is fast.

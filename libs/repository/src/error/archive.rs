@@ -34,14 +34,10 @@ pub enum ArchiveError {
     LinkInRestore { path: String, to: String },
     #[error("tar archive contains tablespace {0} twice")]
     DuplicateTablespace(u32),
-    #[error("tar archive has no backup_manifest: PostgreSQL 13 or later is required")]
-    NoManifest,
     #[error(
         "backup manifest exceeds {}: the server has too many files (tables, partitions, indexes)", Size(*.limit)
     )]
     ManifestTooLarge { limit: u64 },
-    #[error("could not parse backup_manifest: {0}")]
-    InvalidManifest(#[source] serde_json::Error),
     #[error("backup_manifest contains no WAL range")]
     NoWalRange,
     #[error("{path}: {source}")]
@@ -74,7 +70,7 @@ impl ArchiveError {
     pub(super) fn is_retryable(&self) -> bool {
         match self {
             // A server that stops during a backup leaves its archive incomplete.
-            Self::TruncatedFile | Self::NoEndMarker | Self::NoManifest => true,
+            Self::TruncatedFile | Self::NoEndMarker => true,
             Self::File(_) | Self::Io { .. } | Self::WriterExited => true,
             Self::Incremental { source, .. } => matches!(source, IncrementalError::Io(_)),
             Self::DataAfterEnd
@@ -89,7 +85,6 @@ impl ArchiveError {
             | Self::LinkInRestore { .. }
             | Self::DuplicateTablespace(_)
             | Self::ManifestTooLarge { .. }
-            | Self::InvalidManifest(_)
             | Self::NoWalRange
             | Self::WrongParent { .. }
             | Self::FileList(_) => false,

@@ -30,6 +30,8 @@ pub enum Refusal {
     DeletedAsAbandoned,
     #[error("parent backup \"{0}\" was deleted during this incremental backup; take a full backup")]
     ParentDeleted(String),
+    #[error("an incremental backup requires the block indexes of its parent; take a full backup")]
+    UnindexedParent,
     #[error("unexpected file in a directory-format dump")]
     UnexpectedDumpFile,
     #[error("file changed while being read")]
@@ -71,6 +73,7 @@ impl Refusal {
             | Self::DamagedWal(_)
             | Self::NoSuchBackup
             | Self::IncompleteChain
+            | Self::UnindexedParent
             | Self::UnexpectedDumpFile
             | Self::ConcurrentTakeover
             | Self::SameRepository => false,

@@ -1,18 +1,19 @@
 //! Tests backing up, restoring and verifying servers with tablespaces.
 //!
-//! The backups are handmade tar archives. In `entry`, the type flag `b'0'` is a file and `b'5'` is a directory. The
-//! full backup has the tablespaces with the OIDs 16384 and 16385. The incremental one drops 16385 and adds 16386. A
+//! The full backup has the tablespaces with the OIDs 16384 and 16385. The incremental one drops 16385 and adds 16386. A
 //! restore writes the data directory to `data` and each tablespace to `spaces/OID`, both in a temporary directory.
 
-use crate::backup::backup_metadata::BackupMetadata;
+use crate::backup::backup_metadata::{BackupMetadata, Part, Tablespace, combined_hash};
 use crate::backup::tar::tests::{entry, link};
-use crate::backup::{BackupIdentity, BackupWriter};
+use crate::backup::{BackupIdentity, BlockReuse};
 use crate::config::RepositoryConfig;
-use crate::error::{ArchiveError, DestinationError, Error, Refusal, TablespaceError};
+use crate::error::{DestinationError, Error, Refusal, TablespaceError};
+use crate::format::envelope::{Kind, hash};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::restore::tablespaces::{TablespaceMapping, TablespaceRemap, map_tablespaces, restored_sizes};
 use crate::restore::{restore_delta, restore_into};
+use crate::test_backup::{TABLESPACE_DIR as VERSION, control_file, copy_directory, write_file};
 use crate::verify::verify;
 use pg_formats::{Lsn, SystemId};
 use std::fs;
@@ -20,8 +21,6 @@ use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
 const MIB: u64 = 1 << 20;
-/// The name of the version-specific directory in each tablespace.
-const VERSION: &str = "PG_17_202406281";
 const PAGE: usize = 8192;
 
 struct Fixture {
@@ -51,27 +50,27 @@ impl Fixture {
         IncarnationKey::new("demo", SystemId(77))
     }
 
-    /// Stores a backup that starts at LSN `start` and consists of the tar entries `files`, a control file and a
-    /// manifest.
-    async fn store_backup(
+    /// Backs up a server that has `files`, each given by its tablespace's OID, its path there and its content.
+    async fn back_up(
         &self,
         id: &str,
         start: u64,
         parent: Option<&str>,
-        files: &[Vec<u8>],
+        files: &[(u32, &str, &[u8])],
     ) -> BackupMetadata {
-        let manifest = format!(
-            r#"{{"PostgreSQL-Backup-Manifest-Version": 2, "System-Identifier": 77, "Files": [],
-                "WAL-Ranges": [{{"Timeline": 1, "Start-LSN": "{}", "End-LSN": "{}"}}], "Manifest-Checksum": "x"}}"#,
-            Lsn(start),
-            Lsn(start + 1)
-        );
-        // Two blocks of zeros end a tar archive.
-        let end = [
-            entry("global/pg_control", b'0', &77_u64.to_le_bytes()),
-            entry("backup_manifest", b'0', manifest.as_bytes()),
-            vec![0; 1024],
-        ];
+        let data_dir = self.at(id);
+        write_file(&data_dir, "global/pg_control", &control_file(SystemId(77), ""));
+        fs::create_dir(data_dir.join("pg_tblspc")).expect("create the directory of the links");
+        for (oid, path, content) in files {
+            let (location, link) = (
+                self.at(&format!("{id}-{oid}")),
+                data_dir.join(format!("pg_tblspc/{oid}")),
+            );
+            write_file(&location.join(VERSION), path, content);
+            if !link.is_symlink() {
+                std::os::unix::fs::symlink(location, link).expect("link the tablespace");
+            }
+        }
         let identity = BackupIdentity {
             id: id.to_owned(),
             incarnation: Fixture::incarnation(),
@@ -84,38 +83,32 @@ impl Fixture {
             parent: parent.map(str::to_owned),
         };
         let repositories = std::slice::from_ref(&self.repository);
-        let mut writer = BackupWriter::begin(repositories, identity)
-            .await
-            .expect("begin the backup");
-        for file in files.iter().chain(&end) {
-            writer.write(file).await.expect("write the archive");
-        }
-        writer.finish(2).await.expect("finish the backup")
+        let copied = copy_directory(repositories, identity, BlockReuse::default(), &data_dir).await;
+        let finished = copied.expect("copy the files").finish(start..start + 1, 2);
+        finished.await.expect("finish the backup")
     }
 
     /// Takes a full backup with two tablespaces.
     async fn full(&self) -> BackupMetadata {
-        let files = [
-            link("pg_tblspc/16384", "/srv/fast"),
-            link("pg_tblspc/16385", "/srv/slow"),
-            entry(&format!("pg_tblspc/16384/{VERSION}"), b'5', b""),
-            entry(
-                &format!("pg_tblspc/16384/{VERSION}/5/1"),
-                b'0',
-                &vec![1; 2 * PAGE],
-            ),
-            entry(&format!("pg_tblspc/16384/{VERSION}/5/2"), b'0', b"dropped later"),
-            entry(&format!("pg_tblspc/16385/{VERSION}"), b'5', b""),
-            entry(&format!("pg_tblspc/16385/{VERSION}/5/3"), b'0', b"slow"),
-            entry("backup_label", b'0', b"START WAL LOCATION: x\n"),
-            entry("pg_tblspc", b'5', b""),
+        let files: [(u32, &str, &[u8]); 3] = [
+            (16_384, "5/1", &[1; 2 * PAGE]),
+            (16_384, "5/2", b"dropped later"),
+            (16_385, "5/3", b"slow"),
         ];
-        self.store_backup("full", 4 * MIB, None, &files).await
+        self.back_up("full", 4 * MIB, None, &files).await
     }
 
     /// Takes an incremental backup based on the one from `full`. One page has changed, one file and one tablespace are
     /// dropped, and one tablespace is new.
     async fn incremental(&self) -> BackupMetadata {
+        let changed = [vec![1; PAGE], vec![9; PAGE]].concat();
+        let files: [(u32, &str, &[u8]); 2] = [(16_384, "5/1", &changed), (16_386, "5/4", b"new")];
+        self.back_up("increment", 5 * MIB, Some("full"), &files).await
+    }
+
+    /// Stores the changes of `incremental` as earlier releases did: as a tar archive from
+    /// `pg_basebackup --incremental`, without block indexes. No released fixture has tablespaces.
+    async fn released_incremental(&self, full: &BackupMetadata) -> BackupMetadata {
         // The header of an `INCREMENTAL.` file: the magic number, one changed page, a length of two pages, and the page
         // number 1.
         let mut changed: Vec<u8> = [0xd3ae_1f0d_u32, 1, 2, 1]
@@ -138,9 +131,39 @@ impl Fixture {
             entry(&format!("pg_tblspc/16386/{VERSION}/5/4"), b'0', b"new"),
             entry("backup_label", b'0', label.as_bytes()),
             entry("pg_tblspc", b'5', b""),
+            entry("global/pg_control", b'0', &control_file(SystemId(77), "")),
+            entry("backup_manifest", b'0', br#"{"Files": [], "WAL-Ranges": []}"#),
+            // Two blocks of zeros end a tar archive.
+            vec![0; 1024],
         ];
-        self.store_backup("increment", 5 * MIB, Some("full"), &files)
-            .await
+        let archive = files.concat();
+        let parts = vec![Part {
+            bytes: archive.len() as u64,
+            hash: hash(&archive),
+            index: None,
+        }];
+        let key = Fixture::incarnation().part("increment", 0);
+        let created =
+            self.repository
+                .create(key, Kind::Part, "increment/000000", Default::default(), archive);
+        created.await.expect("store the archive");
+        let tablespace = |oid, location: &str, bytes| Tablespace {
+            oid,
+            location: location.into(),
+            bytes,
+        };
+        BackupMetadata {
+            id: "increment".to_owned(),
+            parent: Some(full.id.clone()),
+            hash: combined_hash(&parts),
+            parts,
+            tablespaces: vec![
+                tablespace(16_384, "/srv/fast", 2 * PAGE as u64),
+                tablespace(16_386, "/srv/new", 3),
+            ],
+            blocks: None,
+            ..full.clone()
+        }
     }
 
     /// Maps each tablespace to `spaces/OID`.
@@ -231,19 +254,30 @@ async fn restores_tablespaces_to_mapped_locations() {
 #[tokio::test]
 async fn incremental_backup_determines_restored_tablespaces() {
     let fixture = Fixture::new().await;
+    fixture.full().await;
+    assert_restores_changes(&fixture, fixture.incremental().await).await;
+}
+
+#[tokio::test]
+async fn released_incremental_backup_determines_restored_tablespaces() {
+    let fixture = Fixture::new().await;
     let full = fixture.full().await;
-    let backup = fixture.incremental().await;
+    let backup = fixture.released_incremental(&full).await;
+    // The first tablespace's estimated size is that in the full backup, although the increment is smaller.
+    assert_eq!(
+        restored_sizes(&[&full, &backup]).1[0].bytes,
+        full.tablespaces[0].bytes
+    );
+    assert_restores_changes(&fixture, backup).await;
+}
+
+async fn assert_restores_changes(fixture: &Fixture, backup: BackupMetadata) {
     let oids: Vec<u32> = backup
         .tablespaces
         .iter()
         .map(|tablespace| tablespace.oid)
         .collect();
     assert_eq!(oids, [16_384, 16_386]);
-    // The first tablespace's estimated size is that in the full backup, although the increment is smaller.
-    assert_eq!(
-        restored_sizes(&[&full, &backup]).1[0].bytes,
-        full.tablespaces[0].bytes
-    );
     // The restore must not remove a directory that an agent has set aside.
     let aside = fixture.at("spaces/16384/PG_17_202406281.before-restore-x");
     fs::create_dir_all(&aside).expect("create the set-aside directory");
@@ -356,38 +390,4 @@ async fn detects_damage_in_a_tablespace() {
         !fixture.at("data/global/pg_control").exists(),
         "a failed restore must not leave a control file"
     );
-}
-
-#[tokio::test]
-async fn rejects_links_other_than_tablespaces() {
-    let fixture = Fixture::new().await;
-    for (path, is_unsafe) in [("pg_wal", false), ("base/5", false), ("pg_tblspc/../x", true)] {
-        let identity = BackupIdentity {
-            id: "bad".to_owned(),
-            incarnation: Fixture::incarnation(),
-            system_id: SystemId(77),
-            node: "n1".to_owned(),
-            from_standby: true,
-            server_version: 170_000,
-            segment_bytes: MIB,
-            begun_ms: 1,
-            parent: None,
-        };
-        let mut writer = BackupWriter::begin(std::slice::from_ref(&fixture.repository), identity)
-            .await
-            .expect("begin the backup");
-        let written = writer.write(&link(path, "/etc")).await;
-        let Err(Error::Refused {
-            why: Refusal::Archive(error),
-            ..
-        }) = written
-        else {
-            panic!("{path}: {written:?}");
-        };
-        match error {
-            ArchiveError::UnsafePath(found) if is_unsafe => assert_eq!(found, path),
-            ArchiveError::LinkInBackup { path: found, .. } if !is_unsafe => assert_eq!(found, path),
-            other => panic!("{path}: {other:?}"),
-        }
-    }
 }

@@ -9,8 +9,7 @@
 
 use super::*;
 use crate::adoption::adopt;
-use crate::backup::tar;
-use crate::backup::{BackupIdentity, BackupWriter};
+use crate::backup::{BackupIdentity, BlockReuse};
 use crate::config::RepositoryConfig;
 use crate::dump::{Dump, DumpWriter};
 use crate::format::keys::is_key_of;
@@ -18,15 +17,17 @@ use crate::format::rekey::rekey;
 use crate::inspect::inspect;
 use crate::retention::expiry::expire;
 use crate::retention::{RetentionPeriod, RetentionPolicy};
+use crate::test_backup::{CopiedBackup, control_file, copy_directory, write_file};
 use crate::wal::wal_name::{Segment, WalName};
 use crate::wal::{WalFileContent, WalSource};
 use crate::{Secret, wal::page_header};
-use pg_formats::{Lsn, SystemId, TimelineId};
+use pg_formats::{SystemId, TimelineId};
 use std::fs;
 use std::path::PathBuf;
 use tempfile::TempDir;
 
 const MIB: u64 = 1 << 20;
+const WAL: std::ops::Range<u64> = 4 * MIB + 40..5 * MIB + 40;
 const NEAR: usize = 0;
 const FAR: usize = 1;
 /// A current time, in milliseconds, that is long after every backup.
@@ -99,32 +100,24 @@ impl Fixture {
                     .expect("archive the segment");
             }
         }
-        fixture.back_up("b1", b"15\n").await;
+        fixture.back_up("b1").await;
         fixture
     }
 
-    /// Takes a backup whose `PG_VERSION` file contains `version`. The manifest always has the checksum for version 15.
-    async fn back_up(&self, id: &str, version: &[u8]) {
-        let sum: String = crc32c::crc32c(b"15\n")
-            .to_le_bytes()
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
-        let manifest = format!(
-            r#"{{"Files": [{{"Path": "PG_VERSION", "Size": 3, "Checksum-Algorithm": "CRC32C", "Checksum": "{sum}"}}],
-                "WAL-Ranges": [{{"Timeline": 1, "Start-LSN": "{}", "End-LSN": "{}"}}]}}"#,
-            Lsn(4 * MIB + 40),
-            Lsn(5 * MIB + 40)
-        );
-        // This file is larger than one part, so the backup has two.
+    async fn back_up(&self, id: &str) {
+        self.copy(id)
+            .await
+            .finish(WAL, 2)
+            .await
+            .expect("finish the backup");
+    }
+
+    async fn copy(&self, id: &str) -> CopiedBackup {
+        let dir = tempfile::tempdir().expect("create the data directory");
+        write_file(dir.path(), "global/pg_control", &control_file(SystemId(77), ""));
+        // This file fills two parts. A third has the control file, the label and the manifest.
         let large: Vec<u8> = (0..18_u32 << 20).map(|at| (at >> 9) as u8).collect();
-        let archive = [
-            tar::tests::entry("PG_VERSION", b'0', version),
-            tar::tests::entry("large", b'0', &large),
-            tar::tests::entry("backup_manifest", b'0', manifest.as_bytes()),
-            vec![0; 1024],
-        ]
-        .concat();
+        write_file(dir.path(), "large", &large);
         let identity = BackupIdentity {
             id: id.to_owned(),
             incarnation: incarnation(),
@@ -136,11 +129,8 @@ impl Fixture {
             begun_ms: 1,
             parent: None,
         };
-        let mut writer = BackupWriter::begin(&self.repositories, identity)
-            .await
-            .expect("begin the backup");
-        writer.write(&archive).await.expect("write the archive");
-        writer.finish(2).await.expect("finish the backup");
+        let copied = copy_directory(&self.repositories, identity, BlockReuse::default(), dir.path());
+        copied.await.expect("copy the files")
     }
 
     fn path(&self, repository: usize, key: &str) -> PathBuf {
@@ -194,8 +184,8 @@ async fn intact_repository_has_no_findings() {
         let one = verify(&opened, &incarnation(), None, Some("b1"), |_, _| {})
             .await
             .expect("verify the backup");
-        // Two parts with their indexes, the metadata, the manifest, the file list, and segments 4 and 5.
-        assert_eq!((one.objects, defects(&one)), (9, vec![]));
+        // Three parts with their indexes, the metadata, the manifest, the file list, and segments 4 and 5.
+        assert_eq!((one.objects, defects(&one)), (11, vec![]));
         assert!(
             verify(&opened, &incarnation(), None, Some("b2"), |_, _| {})
                 .await
@@ -307,7 +297,9 @@ async fn detects_misnamed_segment_gap_and_invalid_archive() {
         .expect("copy the segment to another name");
     fs::remove_file(fixture.path(0, &segment_key(7))).expect("delete the segment");
     // This backup's files did not match its manifest even when it was written.
-    fixture.back_up("b2", b"16\n").await;
+    let mut copied = fixture.copy("b2").await;
+    copied.files.falsify_manifest_checksum();
+    copied.finish(WAL, 2).await.expect("finish the backup");
     let mut report = fixture.verify(0).await;
     let mut expected = [
         (incarnation().backup("b2"), DefectKind::Unsound),
@@ -463,8 +455,8 @@ async fn inspects_adopts_and_rekeys_repository() {
 async fn expiry_deletes_only_keys_of_expired_backups() {
     let fixture = Fixture::new().await;
     // This ID looks like the name of a data key of `b1`.
-    fixture.back_up("b1-0123456789abcdef", b"15\n").await;
-    fixture.back_up("b2", b"15\n").await;
+    fixture.back_up("b1-0123456789abcdef").await;
+    fixture.back_up("b2").await;
     let opened = fixture.open(1).await;
     let policy = RetentionPolicy {
         last: Some(1),
@@ -562,7 +554,7 @@ async fn finishes_backup_with_metadata_in_one_repository() {
 #[tokio::test]
 async fn damaged_metadata_hides_no_backup_and_blocks_expiry() {
     let fixture = Fixture::new().await;
-    fixture.back_up("b2", b"15\n").await;
+    fixture.back_up("b2").await;
     for repository in [0, 1] {
         let path = fixture.path(repository, &incarnation().backup("b1"));
         let mut object = fs::read(&path).expect("read the metadata");

@@ -1,16 +1,16 @@
 //! Runs backups, dumps and retention on a full disk, and on a store that throttles, loses writes, sends wrong replies,
 //! truncates and corrupts. Every acknowledged backup must restore, and failed ones must not block later ones.
 //!
-//! The test data derives from IDs: `archive` builds a backup's tar archive, and `base` is the content of its data file.
+//! The test data derives from IDs: `base` is the content of a backup's data file.
 //! `incarnation` is the test cluster's area in the repository. The last two arguments of `expire` say that no backup is
 //! running and that the run is not a dry run.
 
 use crate::fast_temp_dir;
-use crate::test_data::{MIB, SYSTEM, archive, base, incarnation, is_startable, segment, source};
+use crate::test_data::{MIB, backup_wal, base, copy_backup, incarnation, is_startable, segment, source};
 use crate::workload::now_ms;
 use repository::{
-    BackupIdentity, BackupMetadata, BackupWriter, Dump, DumpWriter, Error, Repository, RepositoryConfig,
-    RetentionPeriod, RetentionPolicy, backups, dumps, expire, inventory, read_dump, restore_into, verify,
+    BackupMetadata, Dump, DumpWriter, Error, Repository, RepositoryConfig, RetentionPeriod, RetentionPolicy,
+    backups, dumps, expire, inventory, read_dump, restore_into, verify,
 };
 use std::fs;
 use std::io::Write;
@@ -21,20 +21,9 @@ const DAY: i64 = 86_400_000;
 
 /// Takes a backup that needs WAL segment `first_segment` and the next one.
 async fn back_up(repositories: &[Repository], id: &str, first_segment: u64) -> Result<BackupMetadata, Error> {
-    let identity = BackupIdentity {
-        id: id.to_owned(),
-        incarnation: incarnation(),
-        system_id: SYSTEM,
-        node: "n1".to_owned(),
-        from_standby: true,
-        server_version: 150_000,
-        segment_bytes: MIB,
-        begun_ms: now_ms(),
-        parent: None,
-    };
-    let mut writer = BackupWriter::begin(repositories, identity).await?;
-    writer.write(&archive(id, first_segment)).await?;
-    writer.finish(now_ms()).await
+    let data_dir = fast_temp_dir();
+    let copied = copy_backup(repositories, id, data_dir.path()).await?;
+    copied.finish(backup_wal(first_segment), now_ms()).await
 }
 
 async fn dump(repositories: &[Repository], id: &str) -> Result<Dump, Error> {

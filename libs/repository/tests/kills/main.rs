@@ -8,9 +8,16 @@
 
 mod faulty_store;
 mod invariants;
+#[path = "../../src/test_backup.rs"]
+mod test_backup;
 mod test_data;
 mod workload;
 
+// `test_backup` imports these from the crate root.
+use repository::{
+    BackupIdentity, BackupMetadata, BackupWriter, BlockReuse, CopiedFiles, CopyOptions, Error, Repository,
+    WalRange, backups, chain,
+};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;

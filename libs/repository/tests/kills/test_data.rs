@@ -1,16 +1,21 @@
 //! The data that the kill test's workers write, and their journal. All content derives from its name, so a checker can
 //! compute what it must be.
 
-use pg_formats::{Lsn, SystemId, TimelineId};
-use repository::{IncarnationKey, RepositoryConfig, Segment, WalFileContent, WalName, WalSource};
+use crate::test_backup::{CopiedBackup, control_file, copy_directory, write_file};
+use crate::workload::now_ms;
+use pg_formats::{SystemId, TimelineId};
+use repository::{
+    BackupIdentity, BlockReuse, Error, IncarnationKey, Repository, RepositoryConfig, Segment, WalFileContent,
+    WalName, WalSource,
+};
 use std::fs::{self, File};
 use std::io::Write;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 pub const SYSTEM: SystemId = SystemId(77);
 pub const MIB: u64 = 1 << 20;
-const TAR_BLOCK: usize = 512;
 
 /// The directory shared by a series of workers.
 #[derive(Clone)]
@@ -28,6 +33,11 @@ impl Workspace {
             key_file: Some(self.0.join(format!("key-{key}"))),
             ..RepositoryConfig::directory("far", self.0.join("far"))
         }
+    }
+
+    /// Returns the data directory that the workers back up.
+    pub fn data_dir(&self) -> PathBuf {
+        self.0.join("data")
     }
 
     /// Returns one of the directories into which the workers restore.
@@ -124,55 +134,39 @@ pub fn base(id: &str) -> Vec<u8> {
     content
 }
 
-/// Returns the control file of a backup: the system identifier, followed by the backup's ID.
-pub fn control(id: &str) -> Vec<u8> {
+/// Returns the control file of a backup in the released fixtures: the system identifier, followed by the backup's ID.
+fn released_control_file(id: &str) -> Vec<u8> {
     let mut control = SYSTEM.0.to_le_bytes().to_vec();
     control.extend_from_slice(id.as_bytes());
-    control.resize(TAR_BLOCK, 0);
+    control.resize(512, 0);
     control
 }
 
-/// Returns a tar archive of a data directory that needs segment `first` and the next one.
-pub fn archive(id: &str, first: u64) -> Vec<u8> {
-    let base = base(id);
-    let sum: String = crc32c::crc32c(&base)
-        .to_le_bytes()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
-    let manifest = format!(
-        r#"{{"Files": [{{"Path": "base/1", "Size": {}, "Checksum-Algorithm": "CRC32C", "Checksum": "{sum}"}}],
-            "WAL-Ranges": [{{"Timeline": 1, "Start-LSN": "{}", "End-LSN": "{}"}}]}}"#,
-        base.len(),
-        Lsn(first * MIB + 40),
-        Lsn((first + 1) * MIB + 40)
-    );
-    let entries = [
-        // A real server sends the control file last, but the order must not matter.
-        entry("global", b'5', b""),
-        entry("global/pg_control", b'0', &control(id)),
-        entry("base", b'5', b""),
-        entry("base/1", b'0', &base),
-        entry("backup_manifest", b'0', manifest.as_bytes()),
-        vec![0; 2 * TAR_BLOCK],
-    ];
-    entries.concat()
+/// Writes the files of backup `id` to `data_dir`, and copies them to the repositories.
+pub async fn copy_backup(
+    repositories: &[Repository],
+    id: &str,
+    data_dir: &Path,
+) -> Result<CopiedBackup, Error> {
+    write_file(data_dir, "global/pg_control", &control_file(SYSTEM, id));
+    write_file(data_dir, "base/1", &base(id));
+    let identity = BackupIdentity {
+        id: id.to_owned(),
+        incarnation: incarnation(),
+        system_id: SYSTEM,
+        node: "n1".to_owned(),
+        from_standby: true,
+        server_version: 150_000,
+        segment_bytes: MIB,
+        begun_ms: now_ms(),
+        parent: None,
+    };
+    copy_directory(repositories, identity, BlockReuse::default(), data_dir).await
 }
 
-/// Encodes a tar entry. `kind` is `b'0'` for a file or `b'5'` for a directory. The header has the mode at byte 100, the
-/// size at 124, and the checksum at 148.
-fn entry(path: &str, kind: u8, content: &[u8]) -> Vec<u8> {
-    let mut header = vec![0; TAR_BLOCK];
-    header[..path.len()].copy_from_slice(path.as_bytes());
-    header[100..108].copy_from_slice(b"0000600\0");
-    header[124..136].copy_from_slice(format!("{:011o}\0", content.len()).as_bytes());
-    header[156] = kind;
-    header[148..156].fill(b' ');
-    let sum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
-    header[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
-    let mut encoded = [&header, content].concat();
-    encoded.resize(encoded.len().next_multiple_of(TAR_BLOCK), 0);
-    encoded
+/// Returns the WAL positions of a backup that needs segment `first` and the next one.
+pub fn backup_wal(first: u64) -> Range<u64> {
+    first * MIB + 40..(first + 1) * MIB + 40
 }
 
 /// Returns whether a server could start on a restored directory. If so, asserts that the restore is complete.
@@ -181,7 +175,7 @@ pub fn is_startable(into: &Path, id: &str) -> bool {
         return false;
     };
     assert!(
-        found == control(id),
+        found == control_file(SYSTEM, id) || found == released_control_file(id),
         "{}: the control file belongs to another backup",
         into.display()
     );

@@ -10,11 +10,10 @@
 //! * `rekeying N`, then `rekeyed N`, for a rotation to encryption key number N.
 //! * `pinning ID`, then `pinned ID`. A pin exempts a backup from retention.
 
-use crate::test_data::{MIB, SYSTEM, Workspace, archive, entries_for, incarnation, segment, source};
+use crate::test_data::{Workspace, backup_wal, copy_backup, entries_for, incarnation, segment, source};
 use repository::{
-    BackupIdentity, BackupWriter, Dump, DumpWriter, Error, Pin, Repository, RetentionPeriod, RetentionPolicy,
-    Secret, backups, expire, expire_dumps, finish_backup, pin, pins, rekey, restore_delta, restore_into,
-    unpin,
+    Dump, DumpWriter, Error, Pin, Repository, RetentionPeriod, RetentionPolicy, Secret, backups, expire,
+    expire_dumps, finish_backup, pin, pins, rekey, restore_delta, restore_into, unpin,
 };
 use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -206,28 +205,12 @@ impl Worker {
             .expect("the journal should list the segment that was just archived");
         let id = self.new_name("bk");
         self.workspace.record(&format!("backup {id}"));
-        let identity = BackupIdentity {
-            id: id.clone(),
-            incarnation: incarnation(),
-            system_id: SYSTEM,
-            node: "n1".to_owned(),
-            from_standby: true,
-            server_version: 150_000,
-            segment_bytes: MIB,
-            begun_ms: now_ms(),
-            parent: None,
-        };
-        let mut writer = BackupWriter::begin(&self.repositories(), identity).await?;
-        let archive = archive(&id, first);
-        // Write in small chunks, as a server sends them.
-        for piece in archive.chunks(60_000) {
-            writer.write(piece).await?;
-        }
+        let copied = copy_backup(&self.repositories(), &id, &self.workspace.data_dir()).await?;
         // The backup needs the next segment to be complete.
         self.archive_next_segment().await?;
         // Backups that end in the same millisecond would have no order.
         tokio::time::sleep(std::time::Duration::from_millis(2)).await;
-        writer.finish(now_ms()).await?;
+        copied.finish(backup_wal(first), now_ms()).await?;
         self.workspace.record(&format!("made {id}"));
         Ok(())
     }

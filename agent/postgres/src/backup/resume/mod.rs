@@ -21,9 +21,11 @@ use crate::{DataCopy, Instance, PgError};
 use agent_core::view::Upstream;
 use futures::{StreamExt, stream};
 use local::{LocalCopy, OldData};
+use pg_formats::backup_exclusions::{is_emptied, is_omitted};
 use pg_formats::page::{PAGE_SIZE, first_page, is_intact};
 use pg_formats::{Lsn, TimelineId};
 use source::{Checkpoint, Chunk, Entry, Source};
+use std::collections::HashSet;
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -43,30 +45,10 @@ const MIN_REUSE_BYTES: u64 = 64 << 20;
 /// has ended.
 const WAL_POLL: Duration = Duration::from_millis(500);
 
-/// Directories that a base backup includes without their contents.
-const EMPTIED_DIRS: [&str; 8] = [
-    "pg_dynshmem",
-    "pg_notify",
-    "pg_replslot",
-    "pg_serial",
-    "pg_snapshots",
-    "pg_stat_tmp",
-    "pg_subtrans",
-    "pg_wal",
-];
-/// Prefixes of the names that a base backup omits. The control file is copied last.
-const OMITTED_PREFIXES: [&str; 10] = [
-    ".s.PGSQL.",
-    "backup_label",
-    "backup_manifest",
-    "current_logfiles.tmp",
-    "pg_control",
-    "pg_internal.init",
-    "pgsql_tmp",
-    "postgresql.auto.conf.tmp",
-    "postmaster.",
-    "tablespace_map",
-];
+/// The control file, which is copied last.
+const CONTROL_FILE: &str = "global/pg_control";
+/// The prefix of a Unix-domain socket and its lock file. A listing through SQL does not show that a file is a socket.
+const SOCKET_PREFIX: &str = ".s.PGSQL.";
 
 /// Resuming an interrupted copy.
 impl DataCopy<'_> {
@@ -184,14 +166,15 @@ struct Transfer {
 impl Transfer {
     /// The entries of a directory that belong in a base backup.
     async fn list(&self, directory: &str) -> Result<Vec<Entry>, PgError> {
-        if EMPTIED_DIRS.contains(&directory) {
+        if is_emptied(directory) {
             return Ok(Vec::new());
         }
         let mut entries = self.source.list(directory).await?;
+        let names: HashSet<String> = entries.iter().map(|entry| entry.name().to_owned()).collect();
         entries.retain(|entry| {
-            !OMITTED_PREFIXES
-                .iter()
-                .any(|prefix| entry.name().starts_with(prefix))
+            entry.path != CONTROL_FILE
+                && !entry.name().starts_with(SOCKET_PREFIX)
+                && !is_omitted(&entry.path, |name| names.contains(name))
         });
         Ok(entries)
     }

@@ -12,7 +12,6 @@ mod map;
 mod part_builder;
 mod restore;
 mod resume;
-mod splitter;
 #[cfg(test)]
 mod tests;
 
@@ -23,7 +22,6 @@ pub(crate) use part_builder::{BlockSource, PART_BYTES, PartBuilder, PartContext}
 pub use restore::Seed;
 pub(crate) use restore::restore;
 pub use resume::{InterruptedBackup, find_interrupted};
-pub(crate) use splitter::Splitter;
 
 /// Size of a block. Only the last block of a file can be shorter.
 pub(crate) const BLOCK: u64 = 8192;

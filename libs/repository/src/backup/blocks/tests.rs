@@ -5,15 +5,14 @@
 //! pages), each with an index of its blocks. An incremental backup stores only the blocks that differ from its parent.
 
 use super::{Seed, find_interrupted};
-use crate::backup::backup_metadata::{BackupMetadata, backups, chain};
-use crate::backup::control_file::tests::control_file;
-use crate::backup::tar::tests::entry;
-use crate::backup::{BackupIdentity, BackupWriter, BlockReuse};
+use crate::backup::backup_metadata::{BackupMetadata, backups};
+use crate::backup::{BackupIdentity, BlockReuse};
 use crate::config::RepositoryConfig;
 use crate::format::codec::Codec;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::restore::{Destination, RestoreStats, restore};
+use crate::test_backup::{CopiedBackup, LABEL, control_file, copy_directory, write_file};
 use crate::verify::verify;
 use pg_formats::SystemId;
 use std::collections::BTreeMap;
@@ -25,6 +24,7 @@ const SYSTEM: SystemId = SystemId(77);
 const TABLE: &str = "base/1/100";
 /// The start LSN of every backup.
 const START: u64 = 0x40_0028;
+const WAL: std::ops::Range<u64> = START..0x40_0100;
 
 /// A model of a data directory: file contents by path.
 type Data = BTreeMap<String, Vec<u8>>;
@@ -53,28 +53,16 @@ fn pages(seeds: std::ops::Range<u64>) -> Vec<u8> {
 
 /// Returns a data directory whose file `TABLE` has `count` pages.
 fn data(count: u64) -> Data {
-    let mut control = vec![0; 512];
-    control[..8].copy_from_slice(&SYSTEM.0.to_le_bytes());
     Data::from([
-        ("backup_label".to_owned(), b"START\n".to_vec()),
+        ("backup_label".to_owned(), LABEL.into()),
         (TABLE.to_owned(), pages(0..count)),
         ("base/1/empty".to_owned(), Vec::new()),
-        ("global/pg_control".to_owned(), control),
+        ("global/pg_control".to_owned(), control_file(SYSTEM, "")),
     ])
 }
 
 fn set_page(data: &mut Data, number: usize, page: &[u8]) {
     data.get_mut(TABLE).expect("the table file should exist")[number * PAGE..][..PAGE].copy_from_slice(page);
-}
-
-/// Returns the tar archive that a server would send for `data`.
-fn archive(data: &Data) -> Vec<u8> {
-    let manifest =
-        br#"{"Files": [], "WAL-Ranges": [{"Timeline": 1, "Start-LSN": "0/400028", "End-LSN": "0/400100"}]}"#;
-    // Type `0` is a regular file, and 1024 zero bytes end a tar archive.
-    let files = data.iter().map(|(path, content)| entry(path, b'0', content));
-    let end = [entry("backup_manifest", b'0', manifest), vec![0; 1024]];
-    files.chain(end).collect::<Vec<_>>().concat()
 }
 
 fn read_tree(root: &Path, directory: &Path, into: &mut Data) {
@@ -127,12 +115,19 @@ impl Fixture {
         self.directory.path().join(name)
     }
 
-    /// Begins backup `id` on `node`, with the chain of `parent` filled into `reuse`. Data checksums are off by default.
-    async fn writer(&self, id: &str, node: &str, parent: Option<&str>, reuse: BlockReuse) -> BackupWriter {
-        let all = backups(&self.repository, &self.incarnation)
-            .await
-            .expect("list the backups");
-        let chain = parent.and_then(|parent| chain(&all, parent)).unwrap_or_default();
+    /// Writes `data` to a new directory, and copies that as backup `id` on `node`. Data checksums are off by default.
+    async fn copy(
+        &self,
+        id: &str,
+        node: &str,
+        parent: Option<&str>,
+        mut reuse: BlockReuse,
+        data: &Data,
+    ) -> CopiedBackup {
+        let source = tempfile::tempdir().expect("create the data directory");
+        for (path, content) in data {
+            write_file(source.path(), path, content);
+        }
         let identity = BackupIdentity {
             id: id.to_owned(),
             incarnation: self.incarnation.clone(),
@@ -144,14 +139,14 @@ impl Fixture {
             begun_ms: 1,
             parent: parent.map(str::to_owned),
         };
-        let reuse = BlockReuse {
-            chain: chain.into_iter().cloned().collect(),
-            checksums: reuse.checksums.or(Some(false)),
-            temp_dir: self.path(""),
-            ..reuse
-        };
-        let writer = BackupWriter::begin_with_reuse(std::slice::from_ref(&self.repository), identity, reuse);
-        writer.await.expect("begin the backup")
+        reuse.checksums.get_or_insert(false);
+        let copied = copy_directory(
+            std::slice::from_ref(&self.repository),
+            identity,
+            reuse,
+            source.path(),
+        );
+        copied.await.expect("copy the files")
     }
 
     async fn back_up(
@@ -162,12 +157,8 @@ impl Fixture {
         reuse: BlockReuse,
         data: &Data,
     ) -> BackupMetadata {
-        let mut writer = self.writer(id, node, parent, reuse).await;
-        // The pieces end in the middle of headers and blocks.
-        for piece in archive(data).chunks(70_001) {
-            writer.write(piece).await.expect("write the archive");
-        }
-        writer.finish(2).await.expect("finish the backup")
+        let copied = self.copy(id, node, parent, reuse, data).await;
+        copied.finish(WAL, 2).await.expect("finish the backup")
     }
 
     /// Backs up `data` from node n1. The backup is incremental if it has a `parent`.
@@ -228,7 +219,8 @@ async fn one_percent_of_changed_pages_stores_less_than_three_percent() {
     let fixture = Fixture::new(Codec::Zstd, false).await;
     let mut data = data(2500);
     let full = fixture.back_up_with_defaults("full", None, &data).await;
-    assert_eq!((full.parts.len(), full.bytes), (2, archive(&data).len() as u64));
+    // The last part has the control file, the label and the manifest.
+    assert_eq!((full.parts.len(), full.bytes), (3, full.source_bytes()));
     for number in (7..2500).step_by(100) {
         set_page(&mut data, number, &page(9000 + number as u64, START + 8));
     }
@@ -379,11 +371,17 @@ async fn a_released_server_increment_restores_with_a_warning_and_revives_no_trun
         .get_mut(TABLE)
         .expect("the table file should exist")
         .extend([vec![0; 2 * PAGE], page(99, 800)].concat());
-    fixture.assert_restores_to(&next, &expected).await;
+    // The fixture's control file has only the system identifier.
+    let mut released = expected.clone();
+    released
+        .get_mut("global/pg_control")
+        .expect("the control file should exist")[8..]
+        .fill(0);
+    fixture.assert_restores_to(&next, &released).await;
     let last = fixture
         .back_up_with_defaults("last", Some("next"), &expected)
         .await;
-    assert_eq!(last.bytes, 6, "only the label differs");
+    assert_eq!(last.bytes, 6 + 512, "only the label and the control file differ");
     fixture.assert_restores_to(&last, &expected).await;
 }
 
@@ -470,19 +468,15 @@ async fn an_interrupted_restore_continues() {
 async fn an_interrupted_backup_continues_with_current_content() {
     let fixture = Fixture::new(Codec::None, true).await;
     let mut data = data(6500);
-    let mut writer = fixture.writer("first", "n1", None, BlockReuse::default()).await;
+    let CopiedBackup { mut writer, .. } = fixture
+        .copy("first", "n1", None, BlockReuse::default(), &data)
+        .await;
     writer
-        .write(&archive(&data)[..6400 * PAGE])
+        .uploads
+        .wait_for_all(&writer.stores)
         .await
-        .expect("write the archive");
-    while !(0..3).all(|number| {
-        fixture
-            .object(&fixture.incarnation.index("first", number))
-            .exists()
-    }) {
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-    }
-    // Abandon the backup after three parts, lose the index of part 1, and change the data before resuming.
+        .expect("upload the parts");
+    // Abandon the backup after four parts, lose the index of part 1, and change the data before resuming.
     drop(writer);
     fs::remove_file(fixture.object(&fixture.incarnation.index("first", 1))).expect("remove the index");
     set_page(&mut data, 3, &page(7777, 8));
@@ -516,7 +510,7 @@ async fn an_interrupted_backup_continues_with_current_content() {
         ..BlockReuse::default()
     };
     let resumed = fixture.back_up("first", "n2", None, reuse, &data).await;
-    let added: u64 = resumed.parts[3..].iter().map(|part| part.bytes).sum();
+    let added: u64 = resumed.parts[4..].iter().map(|part| part.bytes).sum();
     assert!(
         !resumed.parts[1].exists() && added < 2052 * PAGE as u64,
         "{added}"
@@ -564,11 +558,7 @@ async fn lost_index_is_reported_but_full_backup_restores() {
 #[tokio::test]
 async fn verification_reports_a_torn_control_file() {
     let fixture = Fixture::new(Codec::Zstd, true).await;
-    let mut valid = data(20);
-    valid.insert("global/pg_control".to_owned(), control_file(1800, 292));
-    let mut torn = valid.clone();
-    torn.get_mut("global/pg_control")
-        .expect("the control file should exist")[40] ^= 1;
+    let valid = data(20);
     for (id, parent) in [("full", None), ("next", Some("full"))] {
         let backup = fixture.back_up_with_defaults(id, parent, &valid).await;
         fixture.assert_restores_to(&backup, &valid).await;
@@ -576,10 +566,13 @@ async fn verification_reports_a_torn_control_file() {
     assert_eq!(fixture.damaged_backup_keys().await, [""; 0]);
 
     // Earlier releases stored the control file without checking it.
-    fixture.back_up_with_defaults("old-full", None, &torn).await;
-    fixture
-        .back_up_with_defaults("old-next", Some("full"), &torn)
-        .await;
+    for (id, parent) in [("old-full", None), ("old-next", Some("full"))] {
+        let mut copied = fixture
+            .copy(id, "n1", parent, BlockReuse::default(), &valid)
+            .await;
+        copied.files.tear_control_file();
+        copied.finish(WAL, 2).await.expect("finish the backup");
+    }
     assert_eq!(
         fixture.damaged_backup_keys().await,
         ["old-full", "old-next"].map(|id| fixture.incarnation.backup(id))

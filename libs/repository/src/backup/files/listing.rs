@@ -1,12 +1,12 @@
 //! Lists the directories, tablespace links and files of a running server. Entries may vanish meanwhile; WAL replay
 //! removes them too.
 
-use super::exclusions::{is_emptied, is_omitted, is_required};
 use crate::backup::tar::{Entry, EntryKind};
 use crate::backup::uploads::UploadTargets;
 use crate::error::{Error, SourceError};
 use crate::restore::delta_restore::CONTROL_FILE;
 use crate::restore::tablespaces::{PG_TBLSPC, split_path};
+use pg_formats::backup_exclusions::{is_emptied, is_omitted};
 use pg_formats::tar_header::NAME_MAX;
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
@@ -16,6 +16,17 @@ use std::path::Path;
 
 /// The first `server_version_num` with the directory `pg_wal/summaries`.
 const SUMMARIES_SINCE: u32 = 170_000;
+/// The directories without which a restored server fails or loses data.
+const REQUIRED_DIRECTORIES: [&str; 8] = [
+    "base",
+    "global",
+    "pg_commit_ts",
+    "pg_logical",
+    "pg_multixact",
+    "pg_tblspc",
+    "pg_twophase",
+    "pg_xact",
+];
 
 /// The contents of a backup, without the control file.
 #[derive(Debug, Default)]
@@ -32,6 +43,12 @@ pub(super) struct Lister<'a> {
     pub tablespace_dir: &'a str,
     pub server_version: u32,
     pub targets: &'a UploadTargets,
+}
+
+/// Returns whether a backup without `path` could be unusable.
+fn is_required(path: &str) -> bool {
+    let top = path.split_once('/').map_or(path, |(top, _)| top);
+    REQUIRED_DIRECTORIES.contains(&top) || path == "PG_VERSION"
 }
 
 /// Converts "not found" to `None`.

@@ -7,7 +7,6 @@
 //! The control file is read after all other files, because a backup of a standby is consistent at the minimum recovery
 //! point in that file. It is stored at the end, with the label and the manifest.
 
-mod exclusions;
 mod listing;
 mod planner;
 mod source_file;
@@ -21,12 +20,13 @@ mod worker;
 use super::BackupWriter;
 use super::backup_metadata::BackupMetadata;
 use super::blocks::file_list::{Item, ItemKind, SourceState};
-use super::blocks::{MANIFEST, PartContext};
+use super::blocks::{BLOCK, BlockSource, MANIFEST, PartBuilder, PartContext};
 use super::control_file::ControlCheck;
 use super::manifest::{Manifest, ManifestFile, WalRange, serialize_manifest};
 use super::progress::ProgressMeter;
-use super::tar::{Entry, EntryKind, Visitor};
+use super::tar::{Entry, EntryKind};
 use crate::error::{ArchiveError, EncodeError, Error, SourceError};
+use crate::format::envelope::CONTENT_MAX;
 use crate::restore::delta_restore::CONTROL_FILE;
 use listing::{Lister, Listing};
 use parking_lot::Mutex;
@@ -278,22 +278,28 @@ impl BackupWriter {
                     }
                 }
             };
-            self.bytes += tar_entry::archived_size(entry.bytes);
-            self.visitors.manifest.begin(&entry)?;
-            Item {
-                path: entry.path,
-                kind,
-            }
-            .append_to(&mut self.visitors.splitter.list)?;
+            self.record_entry(entry, kind)?;
         }
         Ok(manifest_files)
     }
 
-    /// Stores the control file, the `label` that `pg_backup_stop` has returned and the manifest, and then calls
-    /// [`BackupWriter::finish`]. `wal` is the WAL that the backup needs, in timeline order.
+    /// Adds one entry to the file list, and to the sizes of the backup and its tablespaces.
+    fn record_entry(&mut self, entry: Entry, kind: ItemKind) -> Result<(), ArchiveError> {
+        self.bytes += tar_entry::archived_size(entry.bytes);
+        match &entry.kind {
+            EntryKind::Link(target) => self.tablespaces.record_link(&entry.path, target)?,
+            EntryKind::File | EntryKind::Directory => self.tablespaces.record_file(&entry.path, entry.bytes),
+        }
+        let path = entry.path;
+        Item { path, kind }.append_to(&mut self.file_list)
+    }
+
+    /// Stores the control file, the `label` that `pg_backup_stop` has returned, the manifest and the backup metadata.
+    /// `wal` is the WAL that the backup needs, in timeline order. The backup is complete only once that WAL is archived
+    /// too; see [`BackupMetadata::missing_wal`].
     ///
     /// # Errors
-    /// Fails like [`BackupWriter::finish`].
+    /// Fails if a part or the metadata cannot be written. The parts already written remain, without metadata.
     pub async fn finish_copy(
         mut self,
         copied: CopiedFiles,
@@ -301,7 +307,9 @@ impl BackupWriter {
         wal: &[WalRange],
         ended_ms: i64,
     ) -> Result<BackupMetadata, Error> {
+        let range = WalRange::spanning(wal).ok_or_else(|| self.stores.refused(ArchiveError::NoWalRange))?;
         let (mut files, modified) = (copied.manifest_files, ended_ms / 1000);
+        let mut part = PartBuilder::new(Arc::clone(&self.context));
         for (path, content) in [
             (CONTROL_FILE, &copied.control_file[..]),
             ("backup_label", label.as_bytes()),
@@ -312,7 +320,7 @@ impl BackupWriter {
                 modified,
                 crc32c::crc32c(content),
             ));
-            self.write_file(path, content, modified).await?;
+            self.add_file(&mut part, path, content, modified).await?;
         }
         let manifest = serialize_manifest(&Manifest::new(
             self.identity.server_version,
@@ -320,26 +328,89 @@ impl BackupWriter {
             files,
             wal,
         ));
-        let manifest = manifest.map_err(|error| self.stores.refused(EncodeError::Json(error)))?;
-        self.write_file(MANIFEST, manifest.as_bytes(), modified).await?;
-        drop(manifest);
-        // Two empty blocks end a tar archive.
-        self.write(&[0; 2 * BLOCK_BYTES]).await?;
-        self.finish(ended_ms).await
+        let manifest = manifest
+            .map_err(|error| self.stores.refused(EncodeError::Json(error)))?
+            .into_bytes();
+        if manifest.len() > CONTENT_MAX {
+            // The manifest is also stored as one object.
+            let limit = CONTENT_MAX as u64;
+            return Err(self.stores.refused(ArchiveError::ManifestTooLarge { limit }));
+        }
+        // The manifest is neither indexed nor listed. Two empty blocks end a tar archive.
+        let entry = generated_entry(MANIFEST, &manifest);
+        let header = tar_entry::header(&entry, modified).map_err(|why| self.stores.refused(why))?;
+        for bytes in [
+            &header[..],
+            &manifest,
+            tar_entry::padding(entry.bytes),
+            &[0; 2 * BLOCK_BYTES],
+        ] {
+            self.add_framing(&mut part, bytes).await?;
+            self.bytes += bytes.len() as u64;
+        }
+        if !part.is_empty() {
+            self.send_part(&mut part).await?;
+        }
+        self.finish(manifest, range, ended_ms).await
     }
 
-    async fn write_file(&mut self, path: &str, content: &[u8], modified: i64) -> Result<(), Error> {
-        let (path, bytes) = (path.to_owned(), content.len() as u64);
-        let entry = Entry {
-            path,
-            kind: EntryKind::File,
-            mode: 0o600,
-            bytes,
-        };
+    /// Stores, indexes and lists a file from memory.
+    async fn add_file(
+        &mut self,
+        part: &mut PartBuilder,
+        path: &str,
+        content: &[u8],
+        modified: i64,
+    ) -> Result<(), Error> {
+        let entry = generated_entry(path, content);
         let header = tar_entry::header(&entry, modified).map_err(|why| self.stores.refused(why))?;
-        for piece in [&header[..], content, tar_entry::padding(bytes)] {
-            self.write(piece).await?;
+        self.add_framing(part, &header).await?;
+        let (file, mut combined) = (BlockSource::new(path, entry.bytes), false);
+        for (number, block) in content.chunks(BLOCK as usize).enumerate() {
+            if part.room() < block.len() {
+                self.send_part(part).await?;
+            }
+            let added = part.add_blocks(file, number as u64 * BLOCK, block);
+            combined |= added.map_err(|why| self.stores.refused(why))?;
+        }
+        self.add_framing(part, tar_entry::padding(entry.bytes)).await?;
+        let kind = ItemKind::File {
+            bytes: entry.bytes,
+            mode: entry.mode,
+            combined,
+            source: None,
+        };
+        self.record_entry(entry, kind)
+            .map_err(|why| self.stores.refused(why))
+    }
+
+    /// Adds bytes that only a tar archive has, and continues in a new part whenever one is full.
+    async fn add_framing(&mut self, part: &mut PartBuilder, mut bytes: &[u8]) -> Result<(), Error> {
+        while !bytes.is_empty() && !self.context.is_packed() {
+            if part.room() == 0 {
+                self.send_part(part).await?;
+            }
+            let (chunk, rest) = bytes.split_at(bytes.len().min(part.room()));
+            part.add_framing(chunk);
+            bytes = rest;
         }
         Ok(())
+    }
+
+    async fn send_part(&mut self, part: &mut PartBuilder) -> Result<(), Error> {
+        let encoded = part
+            .finish(self.context.take_number())
+            .map_err(|why| self.stores.refused(why))?;
+        self.uploads.send(&self.stores, encoded).await
+    }
+}
+
+/// Describes a file that is stored from memory.
+fn generated_entry(path: &str, content: &[u8]) -> Entry {
+    Entry {
+        path: path.to_owned(),
+        kind: EntryKind::File,
+        mode: 0o600,
+        bytes: content.len() as u64,
     }
 }

@@ -55,6 +55,17 @@ fn read_tree(root: &Path) -> Tree {
     tree
 }
 
+/// Faults with which earlier releases could store a backup.
+impl CopiedFiles {
+    pub(crate) fn tear_control_file(&mut self) {
+        self.control_file[40] ^= 1;
+    }
+
+    pub(crate) fn falsify_manifest_checksum(&mut self) {
+        self.manifest_files[0].checksum = Some("00000000".to_owned());
+    }
+}
+
 struct Fixture {
     directory: tempfile::TempDir,
     repository: Repository,
@@ -459,6 +470,34 @@ async fn follows_only_tablespace_links_and_refuses_what_it_cannot_store() {
         fixture.refusal().await,
         SourceError::InPlaceTablespace("pg_tblspc/10".to_owned())
     );
+}
+
+#[tokio::test]
+async fn an_incremental_backup_requires_the_block_indexes_of_its_parent() {
+    let fixture = Fixture::new().await;
+    let (mut full, _) = fixture.back_up("full", None).await;
+    let identity = fixture.writer("next", Some("full")).await.identity;
+    full.blocks = None;
+    for chain in [vec![], vec![full]] {
+        let reuse = BlockReuse {
+            chain,
+            ..BlockReuse::default()
+        };
+        let repositories = std::slice::from_ref(&fixture.repository);
+        let error = BackupWriter::begin_with_reuse(repositories, identity.clone(), reuse)
+            .await
+            .err();
+        assert!(
+            matches!(
+                error,
+                Some(Error::Refused {
+                    why: Refusal::UnindexedParent,
+                    ..
+                })
+            ),
+            "{error:?}"
+        );
+    }
 }
 
 #[tokio::test]

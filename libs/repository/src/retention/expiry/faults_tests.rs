@@ -11,16 +11,17 @@ mod single_backup;
 
 use super::*;
 use crate::backup::backup_metadata::{BackupMetadata, backups};
-use crate::backup::{BackupIdentity, BackupWriter, tar};
+use crate::backup::{BackupIdentity, BlockReuse};
 use crate::format::envelope::Kind;
 use crate::retention::RetentionPeriod;
 use crate::retention::pins::{Pin, pin, unpin};
 use crate::store::faulty_store::{FaultyStore, keys};
+use crate::test_backup::{CopiedBackup, control_file, copy_directory, write_file};
 use crate::wal::inventory::inventory;
 use crate::wal::wal_name::Segment;
 use object_store::ObjectStore;
 use object_store::memory::InMemory;
-use pg_formats::{Lsn, SystemId, TimelineId};
+use pg_formats::{SystemId, TimelineId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,21 +47,6 @@ pub(super) fn days_from_now(days: i64) -> i64 {
     i64::try_from(now.as_millis()).expect("the time should fit into an i64") + days * DAY
 }
 
-/// Returns a tar archive of a data directory that needs WAL from `start` to `stop`.
-fn archive(start: u64, stop: u64) -> Vec<u8> {
-    let manifest = format!(
-        r#"{{"Files": [], "WAL-Ranges": [{{"Timeline": 1, "Start-LSN": "{}", "End-LSN": "{}"}}]}}"#,
-        Lsn(start),
-        Lsn(stop)
-    );
-    [
-        tar::tests::entry("global/pg_control", b'0', &[7; 8192]),
-        tar::tests::entry("backup_manifest", b'0', manifest.as_bytes()),
-        vec![0; 1024],
-    ]
-    .concat()
-}
-
 /// Takes a backup whose WAL is within segment number `segment`. A later segment gives a later backup time.
 pub(super) async fn back_up(
     repository: &Repository,
@@ -68,6 +54,25 @@ pub(super) async fn back_up(
     segment: u64,
     parent: Option<&str>,
 ) -> Result<BackupMetadata, Error> {
+    finish(copy(repository, id, segment, parent).await?, segment).await
+}
+
+fn begun_ms(segment: u64) -> i64 {
+    days_from_now(0) + i64::try_from(segment).expect("the number should fit into an i64") * 1000
+}
+
+async fn finish(copied: CopiedBackup, segment: u64) -> Result<BackupMetadata, Error> {
+    let wal = segment * MIB + 40..segment * MIB + 400;
+    copied.finish(wal, begun_ms(segment) + 500).await
+}
+
+/// Does the part of `back_up` that precedes `finish`.
+async fn copy(
+    repository: &Repository,
+    id: &str,
+    segment: u64,
+    parent: Option<&str>,
+) -> Result<CopiedBackup, Error> {
     let identity = BackupIdentity {
         id: id.to_owned(),
         incarnation: incarnation(),
@@ -76,16 +81,19 @@ pub(super) async fn back_up(
         from_standby: true,
         server_version: 180_000,
         segment_bytes: MIB,
-        begun_ms: days_from_now(0)
-            + i64::try_from(segment).expect("the number should fit into an i64") * 1000,
+        begun_ms: begun_ms(segment),
         parent: parent.map(str::to_owned),
     };
-    let ended_ms = identity.begun_ms + 500;
-    let mut writer = BackupWriter::begin(std::slice::from_ref(repository), identity).await?;
-    writer
-        .write(&archive(segment * MIB + 40, segment * MIB + 400))
-        .await?;
-    writer.finish(ended_ms).await
+    let dir = tempfile::tempdir().expect("create the data directory");
+    write_file(dir.path(), "global/pg_control", &control_file(SystemId(1), ""));
+    write_file(dir.path(), "base/1", id.as_bytes());
+    copy_directory(
+        std::slice::from_ref(repository),
+        identity,
+        BlockReuse::default(),
+        dir.path(),
+    )
+    .await
 }
 
 /// Returns a store with the full backups `f1`, `f2` and `f3`, the incremental backup `i1` based on `f1`, WAL segments 1
@@ -412,30 +420,10 @@ async fn crashed_expiry_keeps_backups_restorable_and_resumes() {
 async fn backup_deleted_as_abandoned_cannot_finish() {
     let inner = populated_store().await;
     let repository = open(&inner).await;
-    let identity = BackupIdentity {
-        id: "slow".to_owned(),
-        incarnation: incarnation(),
-        system_id: SystemId(1),
-        node: "n1".to_owned(),
-        from_standby: true,
-        server_version: 180_000,
-        segment_bytes: MIB,
-        begun_ms: days_from_now(0),
-        parent: None,
-    };
-    let mut writer = BackupWriter::begin(std::slice::from_ref(&repository), identity)
-        .await
-        .expect("begin the backup");
-    // A file of 17 MiB is larger than one part, so the upload begins before the backup finishes.
-    let long = [
-        tar::tests::entry("base/1", b'0', &vec![1; 17 << 20]),
-        archive(15 * MIB + 40, 15 * MIB + 400),
-    ]
-    .concat();
-    writer.write(&long).await.expect("write the archive");
-    // Wait until the first part is uploaded.
-    while !keys(&inner).await.iter().any(|key| key.contains("slow/parts")) {
-        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+    let copied = copy(&repository, "slow", 15, None).await.expect("copy the files");
+    // Wait until the first part and its index are uploaded.
+    while !keys(&inner).await.contains(&incarnation().index("slow", 0)) {
+        tokio::time::sleep(Duration::from_millis(5)).await;
     }
     run(&repository, days_from_now(3))
         .await
@@ -447,7 +435,7 @@ async fn backup_deleted_as_abandoned_cannot_finish() {
         !keys(&inner).await.iter().any(|key| key.contains("slow")),
         "the abandoned backup must be deleted"
     );
-    let late = writer.finish(days_from_now(5)).await;
+    let late = finish(copied, 15).await;
     assert!(late.is_err(), "{late:?}");
     let remaining = backups(&repository, &incarnation())
         .await

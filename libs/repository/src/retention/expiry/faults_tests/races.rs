@@ -110,11 +110,14 @@ async fn finished_incremental_keeps_parent_despite_concurrent_sweep() {
         let writer = Repository::from_store(FaultyStore::shuffled(&inner, 2 * seed + 55_555))
             .await
             .expect("open the repository");
+        let copied = copy(&writer, "late", 10, Some("f2"))
+            .await
+            .expect("copy the files");
         let writing = async {
             for _ in 0..seed * 6 {
                 tokio::task::yield_now().await;
             }
-            back_up(&writer, "late", 10, Some("f2")).await
+            finish(copied, 10).await
         };
         let sweeping = async {
             // In some runs, wait for the writer. It compresses on other threads, so on a busy machine it would

@@ -1,6 +1,8 @@
-//! Decides which files of a data directory a base backup omits. The result is that of `pg_basebackup`.
+//! Decides which files of a data directory a base backup omits. The result is that of `pg_basebackup`; see
+//! `excludeDirContents`, `excludeFiles` and `sendDir` in PostgreSQL's `basebackup.c`. Paths are relative to the data
+//! directory.
 
-use pg_formats::relation_file;
+use crate::relation_file;
 
 /// Directories whose contents the server recreates at startup, or that belong to the source server alone.
 const EMPTIED_DIRECTORIES: [&str; 8] = [
@@ -12,17 +14,6 @@ const EMPTIED_DIRECTORIES: [&str; 8] = [
     "pg_stat_tmp",
     "pg_subtrans",
     "pg_wal",
-];
-/// The other directories without which a restored server fails or loses data.
-const REQUIRED_DIRECTORIES: [&str; 8] = [
-    "base",
-    "global",
-    "pg_commit_ts",
-    "pg_logical",
-    "pg_multixact",
-    "pg_tblspc",
-    "pg_twophase",
-    "pg_xact",
 ];
 const OMITTED_NAMES: [&str; 8] = [
     ".DS_Store",
@@ -37,18 +28,14 @@ const OMITTED_NAMES: [&str; 8] = [
 const OMITTED_PREFIXES: [&str; 2] = ["pg_internal.init", "pgsql_tmp"];
 
 /// Returns whether the directory at `path` is backed up without its contents. It may be a symbolic link.
-pub(super) fn is_emptied(path: &str) -> bool {
+#[must_use]
+pub fn is_emptied(path: &str) -> bool {
     EMPTIED_DIRECTORIES.contains(&path)
 }
 
-/// Returns whether a backup without `path` could be unusable.
-pub(super) fn is_required(path: &str) -> bool {
-    let top = path.split_once('/').map_or(path, |(top, _)| top);
-    REQUIRED_DIRECTORIES.contains(&top) || path == "PG_VERSION"
-}
-
 /// Returns whether `path` is omitted. `has_sibling` says whether its directory has an entry with a given name.
-pub(super) fn is_omitted(path: &str, has_sibling: impl Fn(&str) -> bool) -> bool {
+#[must_use]
+pub fn is_omitted(path: &str, has_sibling: impl Fn(&str) -> bool) -> bool {
     let (directory, name) = path.rsplit_once('/').unwrap_or(("", path));
     if OMITTED_NAMES.contains(&name) || OMITTED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
         return true;
