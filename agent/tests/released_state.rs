@@ -25,8 +25,21 @@ fn the_state_directory_of_48344fd7_is_taken_over() {
 }
 
 #[test]
+fn loads_state_directory_of_c126b319() {
+    assert_state_loads("tests/released/c126b319/state");
+}
+
+#[test]
 fn the_node_configuration_of_48344fd7_keeps_its_keys_and_values() {
-    let released = include_str!("released/48344fd7/node.toml");
+    assert_configuration_is_kept(include_str!("released/48344fd7/node.toml"));
+}
+
+#[test]
+fn the_node_configuration_of_c126b319_keeps_its_keys_and_values() {
+    assert_configuration_is_kept(include_str!("released/c126b319/node.toml"));
+}
+
+fn assert_configuration_is_kept(released: &str) {
     let loaded = agent_config::parse("node.toml", released, std::iter::empty()).expect("valid");
     let dump = loaded.dump();
     let is_kept = |line: &str| dump.lines().any(|it| it.split("  # from ").next() == Some(line));
