@@ -172,6 +172,11 @@ async fn rolling_upgrade_from_48344fd7() -> Result<()> {
     rolling_upgrade("48344fd7", 3).await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rolling_upgrade_from_c126b319() -> Result<()> {
+    rolling_upgrade("c126b319", 4).await
+}
+
 /// Upgrades one agent at a time under load, with a failover at each stage. `released_level` is the feature level of the
 /// release `commit`.
 async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
@@ -355,7 +360,8 @@ async fn generate_released_fixtures() -> Result<()> {
         // The output of PostgreSQL's programs contains paths, and no agent reads it.
         let name = file.file_name().display().to_string();
         let is_output = name.ends_with(".log") && !["raft.log", "audit.log"].contains(&name.as_str());
-        if file.file_type()?.is_file() && !is_output {
+        // The file "reserve" only occupies disk space.
+        if file.file_type()?.is_file() && !is_output && name != "reserve" {
             std::fs::copy(file.path(), output_dir.join("state").join(file.file_name()))?;
         }
     }

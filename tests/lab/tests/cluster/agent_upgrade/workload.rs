@@ -1,4 +1,4 @@
-//! Work that agents of 0.3.0 begin and the upgraded agents finish: a backup chain in an encrypted repository, and a
+//! Work that released agents begin and the upgraded agents finish: a backup chain in an encrypted repository, and a
 //! rollout (a schema change executed in resumable steps).
 
 use super::released_pgctl;
@@ -11,13 +11,14 @@ use serde_json::Value;
 use std::fs;
 use std::path::Path;
 
-/// Creates the objects for `BACKFILL`, which takes a quarter of an hour unless the table `brake` is emptied.
+/// Creates the objects for `BACKFILL`, which takes a quarter of an hour until `STOP_SLEEPING` runs. The
+/// function must not read a table, or releases from 0.4.0 on would run the update as one statement.
 const SETUP: &str = "
 CREATE TABLE orders (id int PRIMARY KEY, touched int NOT NULL DEFAULT 0);
 INSERT INTO orders SELECT generate_series(1, 45000);
-CREATE TABLE brake AS SELECT 0.02 AS seconds;
-CREATE FUNCTION slowly() RETURNS bool LANGUAGE sql AS 'SELECT count(pg_sleep(seconds)) >= 0 FROM public.brake';
+CREATE FUNCTION slowly() RETURNS bool LANGUAGE sql AS 'SELECT pg_sleep(0.02) IS NOT NULL';
 ANALYZE orders";
+const STOP_SLEEPING: &str = "CREATE OR REPLACE FUNCTION slowly() RETURNS bool LANGUAGE sql AS 'SELECT true'";
 const BACKFILL: &str = "UPDATE orders SET touched = touched + 1 WHERE slowly();";
 /// Counts the rows that the backfill updated exactly once, which must be all of them.
 const UPDATED_ONCE: &str = "SELECT count(*) FILTER (WHERE touched = 1) || ' of ' || count(*) FROM orders";
@@ -107,7 +108,7 @@ impl Workload {
         let procedure = json(cluster, &show).await?;
         ensure!(procedure["state"] == "running", "{procedure}");
         let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-        sql::query(cluster.node(&primary).pg_address()?, "DELETE FROM brake").await?;
+        sql::query(cluster.node(&primary).pg_address()?, STOP_SLEEPING).await?;
         wait_until("the rollout succeeds", 3 * RECOVERY_TIMEOUT, || async {
             let procedure = json(cluster, &show).await?;
             ensure!(procedure["state"] == "succeeded", "{procedure}");
