@@ -21,14 +21,15 @@ pub fn with_changes(
     let mut table: Table = text
         .parse()
         .map_err(|error: toml::de::Error| unreadable(std::io::Error::other(error.message().to_owned())))?;
-    // A variable such as `PGCTL_LOG__LEVEL` overrides `log.level`. Its value is read as TOML if possible, and otherwise
-    // as a string.
+    // A variable such as `PGCTL_LOG__LEVEL` overrides `log.level`. As in `Reader`, only lists and tables are TOML:
+    // a name such as `1` is a string.
     for (name, value) in environment {
         let Some(key) = name.strip_prefix("PGCTL_").filter(|key| key.contains("__")) else {
             continue;
         };
         let structured = format!("value = {value}").parse::<Table>().ok();
         let structured = structured.and_then(|mut table| table.remove("value"));
+        let structured = structured.filter(|value| value.is_array() || value.is_table());
         let key = key.to_ascii_lowercase().replace("__", ".");
         set(&mut table, &key, structured.unwrap_or(Value::String(value)));
     }
@@ -67,6 +68,8 @@ mod tests {
         .expect("writable");
         let environment = [
             ("PGCTL_LOG__LEVEL".to_owned(), "debug,x=y".to_owned()),
+            ("PGCTL_CLUSTER__NAME".to_owned(), "2026".to_owned()),
+            ("PGCTL_NODE__OVERRIDES".to_owned(), "[\"hooks.run\"]".to_owned()),
             ("HOME".to_owned(), "/".to_owned()),
         ];
         let changes = [
@@ -77,6 +80,8 @@ mod tests {
         let text = with_changes(file.path(), environment, changes).expect("the result is valid TOML");
         let table: Table = text.parse().expect("it is TOML");
         assert_eq!(table["node"]["name"].as_str(), Some("n2"));
+        assert_eq!(table["cluster"]["name"].as_str(), Some("2026"));
+        assert_eq!(table["node"]["overrides"][0].as_str(), Some("hooks.run"));
         assert_eq!(table["log"]["level"].as_str(), Some("debug,x=y"));
         assert_eq!(table["peer"]["listen"].as_str(), Some("127.0.0.1:7433"));
         assert_eq!(table["postgres"]["parameters"]["work_mem"].as_str(), Some("4MB"));
