@@ -5,11 +5,12 @@ use super::errors::refuse;
 use agent_core::cluster::{Command, CredentialRegistry};
 use agent_ports::Consensus;
 use agent_ports::connections::ClientIdentity;
+use parking_lot::Mutex;
 use proto::control as wire;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::watch;
 use tonic::{Code, Status};
@@ -147,14 +148,11 @@ impl RequestState {
 
     /// Replaces the known credentials and revocations.
     pub(super) fn set_accesses(&self, accesses: &CredentialRegistry) {
-        self.accesses
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone_from(accesses);
+        self.accesses.lock().clone_from(accesses);
     }
 
     pub(super) fn is_revoked(&self, caller: &Caller) -> bool {
-        let accesses = self.accesses.lock().unwrap_or_else(PoisonError::into_inner);
+        let accesses = self.accesses.lock();
         super::revocation::is_revoked(&accesses, caller)
     }
 
@@ -181,7 +179,7 @@ impl RequestState {
     /// program from flooding the Raft log.
     #[must_use]
     pub fn try_acquire_token(&self, identity: &ClientIdentity, now: Instant) -> bool {
-        let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buckets = self.buckets.lock();
         let refilled = |(buckets, at): (f64, Instant)| {
             let since = now.saturating_duration_since(at).as_secs_f64();
             (buckets + since * RATE_PER_SECOND).min(RATE_BURST)

@@ -13,10 +13,11 @@ use super::cluster_view::ArchiveView;
 use super::repository_ids::RepositoryIds;
 use agent_ports::wall_time::stamp;
 use futures::future::join_all;
+use parking_lot::Mutex;
 use repository::{Error, IncarnationKey, Owner, Repository, RepositoryConfig};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How long a failure to open a repository is cached. The archiver retries every second.
@@ -189,10 +190,10 @@ impl RepositorySet {
 
 impl RepositorySlot {
     fn error(&self, view: &ArchiveView) -> Option<String> {
-        if self.slow_since().is_some() {
+        if self.slow_since.lock().is_some() {
             return Some(self.still_opening().to_string());
         }
-        if let Some((_, why)) = self.last_error().as_ref() {
+        if let Some((_, why)) = self.last_error.lock().as_ref() {
             return Some(why.clone());
         }
         self.not_shared(view).map(|error| error.to_string())
@@ -234,18 +235,19 @@ impl RepositorySlot {
             });
         }
         let begun = Instant::now();
-        let timeout = timeout.saturating_sub(self.slow_since().map_or(Duration::ZERO, |at| at.elapsed()));
+        let timeout =
+            timeout.saturating_sub(self.slow_since.lock().map_or(Duration::ZERO, |at| at.elapsed()));
         let Ok(mut open) = tokio::time::timeout(timeout, Arc::clone(&self.open).lock_owned()).await else {
             return Err(self.mark_slow(begun));
         };
         // Reuse the open handle unless a write through it was rejected because of the encryption key or the owner.
         open.take_if(|opened| opened.plain.was_rejected());
         if let Some(opened) = open.as_ref().filter(|opened| opened.incarnation == *incarnation) {
-            *self.slow_since() = None;
+            *self.slow_since.lock() = None;
             self.recheck_in_background(opened);
             return Ok(opened.clone());
         }
-        if let Some((at, why)) = self.last_error().clone()
+        if let Some((at, why)) = self.last_error.lock().clone()
             && at.elapsed() < RETRY_DELAY
         {
             // The last attempt failed recently, so repeat its error. Strip the prefix that the new error adds again.
@@ -260,13 +262,13 @@ impl RepositorySlot {
         // Open in a separate task, so that the caller can time out. The lock prevents concurrent attempts.
         let opening = tokio::spawn(async move {
             let opened = try_open(&slot.config, &context, &incarnation).await;
-            *slot.last_error() = opened
+            *slot.last_error.lock() = opened
                 .as_ref()
                 .err()
                 .map(|error| (Instant::now(), error.to_string()));
             let lacks_key = matches!(opened, Err(Error::KeyRejected { .. } | Error::Key { .. }));
             slot.lacks_key.store(lacks_key, Ordering::Relaxed);
-            *slot.slow_since() = None;
+            *slot.slow_since.lock() = None;
             if let Err(error) = &opened {
                 tracing::error!(repository = slot.config.name, %error, "could not open repository; unarchived WAL remains in pg_wal");
             }
@@ -285,7 +287,7 @@ impl RepositorySlot {
     /// Periodically checks the repository in the background. While the agent runs, a bucket can be emptied and
     /// reinitialized, or its data key deleted.
     fn recheck_in_background(self: &Arc<Self>, opened: &OpenRepository) {
-        let mut last_check = self.last_check.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_check = self.last_check.lock();
         if last_check.elapsed() < RECHECK_INTERVAL {
             return;
         }
@@ -316,7 +318,7 @@ impl RepositorySlot {
     /// Records that a caller has waited in vain since `begun`. Returns the error for this caller.
     fn mark_slow(&self, begun: Instant) -> Error {
         // The opening task clears the time, so set it only if that task still holds the lock.
-        let mut since = self.slow_since();
+        let mut since = self.slow_since.lock();
         *since = self.open.try_lock().is_err().then(|| since.unwrap_or(begun));
         self.still_opening()
     }
@@ -327,14 +329,6 @@ impl RepositorySlot {
             why: "storage has not responded while opening the repository; check that it is reachable"
                 .to_owned(),
         }
-    }
-
-    fn slow_since(&self) -> std::sync::MutexGuard<'_, Option<Instant>> {
-        self.slow_since.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn last_error(&self) -> std::sync::MutexGuard<'_, Option<(Instant, String)>> {
-        self.last_error.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -460,7 +454,7 @@ mod tests {
         let starting = RepositorySet::new(&config, Arc::new(ArchiveView::default));
         assert!(starting.open_all(&incarnation).await.is_err());
         assert!(
-            starting.slots[0].last_error().is_none(),
+            starting.slots[0].last_error.lock().is_none(),
             "an unknown cluster ID was cached"
         );
         let open_id = async || {
@@ -468,11 +462,8 @@ mod tests {
             let long_ago = Instant::now()
                 .checked_sub(RECHECK_INTERVAL)
                 .expect("the uptime should exceed the recheck interval");
-            *repositories.slots[0]
-                .last_check
-                .lock()
-                .expect("the lock should not be poisoned") = long_ago;
-            *repositories.slots[0].last_error() = None;
+            *repositories.slots[0].last_check.lock() = long_ago;
+            *repositories.slots[0].last_error.lock() = None;
             repositories
                 .open_all(&incarnation)
                 .await

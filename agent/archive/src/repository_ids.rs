@@ -2,10 +2,10 @@
 //! of them.
 
 use agent_ports::durable;
+use parking_lot::Mutex;
 use repository::Error;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 const FILE: &str = "repositories.json";
 
@@ -45,7 +45,7 @@ impl RepositoryIds {
     /// # Errors
     /// Fails if the file cannot be read or written.
     pub(super) fn add(&self, name: &str, id: &str) -> Result<(), Error> {
-        let _guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.write_lock.lock();
         let mut known = self.all()?;
         known.insert(name.to_owned(), id.to_owned());
         let written = serde_json::to_vec_pretty(&known)

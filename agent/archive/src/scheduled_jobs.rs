@@ -21,7 +21,8 @@ use agent_ports::wall_time::stamp;
 use agent_ports::{Consensus, ProposeError};
 use agent_runner::{Claim, Executor, Meters, Next, Runner, Then};
 use futures::future::{BoxFuture, FutureExt};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use parking_lot::Mutex;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// The timeout of one attempt to commit a command.
@@ -103,7 +104,7 @@ impl JobExecutor {
         job: &JobRun,
         step: JobStep,
     ) -> Outcome {
-        let stored_result = self.last().clone().filter(|(id, _)| *id == job.id);
+        let stored_result = self.last.lock().clone().filter(|(id, _)| *id == job.id);
         // A stored success is reported even if the job is now to be abandoned.
         match (stored_result, step) {
             (Some((_, Ok(done))), _) => Ok(done),
@@ -113,18 +114,14 @@ impl JobExecutor {
             (None, JobStep::Run { .. }) => {
                 tracing::info!(duty = job.id, attempt = job.attempt, "starting scheduled job");
                 // This result remains if the runner interrupts the job and it is still assigned to this node.
-                *self.last() = Some((job.id.clone(), Err(Arc::new(JobError::Interrupted))));
+                *self.last.lock() = Some((job.id.clone(), Err(Arc::new(JobError::Interrupted))));
                 let outcome = start_job(archive, &self.consensus, &self.meters, state, job.clone())
                     .await
                     .map_err(Arc::new);
-                *self.last() = Some((job.id.clone(), outcome.clone()));
+                *self.last.lock() = Some((job.id.clone(), outcome.clone()));
                 outcome
             }
         }
-    }
-
-    fn last(&self) -> MutexGuard<'_, Option<(String, Outcome)>> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,10 +1,11 @@
 //! Connections to the other agents: one cached HTTP/2 connection per address.
 
 use agent_ports::connections::Connector;
+use parking_lot::Mutex;
 use proto::peer::peer_client::PeerClient;
 use proto::peer::{HelloReply, HelloRequest};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
@@ -106,7 +107,7 @@ impl PeerChannels {
     }
 
     fn client(&self, address: &str) -> Result<PeerClient<Channel>, CallError> {
-        let mut cached = self.lock();
+        let mut cached = self.cached.lock();
         let channel = match cached.get(address) {
             Some(cached) => cached.channel.clone(),
             None => {
@@ -135,23 +136,19 @@ impl PeerChannels {
     }
 
     fn record_reply(&self, address: &str) {
-        if let Some(cached) = self.lock().get_mut(address) {
+        if let Some(cached) = self.cached.lock().get_mut(address) {
             cached.last_reply = Instant::now();
         }
     }
 
     fn drop_if_silent(&self, address: &str) {
-        let mut cached = self.lock();
+        let mut cached = self.cached.lock();
         if cached
             .get(address)
             .is_some_and(|cached| cached.last_reply.elapsed() > MAX_SILENCE)
         {
             cached.remove(address);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, CachedChannel>> {
-        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

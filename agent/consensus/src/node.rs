@@ -11,9 +11,10 @@ use agent_core::ids::NodeId;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardToLeader, RaftError};
 use openraft::{Instant, RaftMetrics, ServerState};
+use parking_lot::MutexGuard;
 use proto::peer;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Mutex, watch};
 use units::HumanDuration;
@@ -35,7 +36,7 @@ pub(super) struct Node {
     pub awaits_data: bool,
     /// The source cluster, if this node bootstraps a standby cluster.
     pub follows: Option<SourceSite>,
-    pub instance: std::sync::Mutex<RaftInstance>,
+    pub instance: parking_lot::Mutex<RaftInstance>,
     /// The replicated state that this node has applied.
     pub view: StateView,
     /// The connections to the other agents.
@@ -116,7 +117,7 @@ impl Node {
     }
 
     pub fn instance(&self) -> MutexGuard<'_, RaftInstance> {
-        self.instance.lock().unwrap_or_else(PoisonError::into_inner)
+        self.instance.lock()
     }
 
     pub fn raft(&self) -> Raft {

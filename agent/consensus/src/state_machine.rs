@@ -9,9 +9,10 @@ use super::wire;
 use agent_core::cluster::ClusterState;
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
+use parking_lot::Mutex;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::{oneshot, watch};
 
 /// The replicated state of one node.
@@ -134,7 +135,7 @@ fn index(applied: Option<LogId>) -> u64 {
 impl Snapshots {
     async fn store(&self, snapshot: Snapshot) -> io::Result<()> {
         self.disk.store_snapshot(snapshot.clone()).await?;
-        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut newest = self.newest.lock();
         if newest
             .as_ref()
             .is_none_or(|current| current.meta.last_log_id <= snapshot.meta.last_log_id)
@@ -216,12 +217,7 @@ impl<C: PgctlRaftTypes> RaftStateMachine<C> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        Ok(self
-            .snapshots
-            .newest
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone())
+        Ok(self.snapshots.newest.lock().clone())
     }
 }
 

@@ -33,6 +33,9 @@ pub fn release_large_allocations() {
 
 /// Gives this thread real-time priority, so that it preempts ordinary threads. Intended for threads that do little work
 /// but have deadlines.
+///
+/// Every lock that such a thread takes must come from `std::sync`. A contended `parking_lot` lock may allocate, and uses
+/// a global table of waiters, in which the thread could wait for an unrelated thread of the lowest priority.
 pub fn set_realtime_priority() {
     if let Err(error) = set_scheduler(libc::SCHED_FIFO, 1) {
         tracing::info!(%error, "could not set real-time priority for a lease thread");

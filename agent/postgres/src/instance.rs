@@ -24,9 +24,10 @@ use crate::sql::observe::ObservationCache;
 use crate::sql::roles::Verifiers;
 use crate::sql::session::LoginState;
 use crate::wal::timelines::Timelines;
-use crate::{Credentials, InstanceConfig, PgError, TreeKiller, lock};
+use crate::{Credentials, InstanceConfig, PgError, TreeKiller};
+use parking_lot::Mutex;
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tokio::sync::watch;
 
 /// One PostgreSQL instance. Cheap to clone; all clones share their state.
@@ -138,7 +139,7 @@ impl Instance {
 
     /// Replaces the passwords. They take effect with the next operation that writes the files or the roles.
     pub fn set_credentials(&self, credentials: Credentials) {
-        *lock(&self.inner.credentials) = credentials;
+        *self.inner.credentials.lock() = credentials;
         // The server's configuration no longer counts as confirmed, so the next reconfiguration reloads it.
         self.inner.conf_state.set_confirmed(None);
     }
@@ -199,7 +200,7 @@ impl Instance {
     }
 
     pub(crate) fn credentials(&self) -> Credentials {
-        lock(&self.inner.credentials).clone()
+        self.inner.credentials.lock().clone()
     }
 
     pub(crate) fn target(&self) -> &Arc<KillTarget> {

@@ -67,10 +67,3 @@ use backup::Backups;
 use processes::ServerLogs;
 use replication::StreamInspector;
 use sql::ControlQueries;
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-/// Locks `mutex`, ignoring poisoning. A panic cannot leave these values inconsistent, because each is replaced in one
-/// step.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

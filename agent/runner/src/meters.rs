@@ -2,8 +2,9 @@
 //! so far. The agent's status reports derive a rate and a remaining time from these measurements.
 
 use agent_core::cluster::{ProcedureKind, WorkProgress, WorkUnit};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -17,7 +18,7 @@ pub struct Meters(Arc<Mutex<Measurements>>);
 impl Meters {
     /// Sets the progress. The measurement of the rate restarts if the count falls.
     pub fn update(&self, kind: ProcedureKind, unit: WorkUnit, done: u64, total: Option<u64>) {
-        let mut meters = self.lock();
+        let mut meters = self.0.lock();
         match meters.get_mut(&kind) {
             Some((_, progress)) if progress.unit == unit && progress.done <= done => {
                 progress.done = done;
@@ -39,7 +40,7 @@ impl Meters {
 
     /// Ends the measurement.
     pub fn clear(&self, kind: ProcedureKind) {
-        self.lock().remove(&kind);
+        self.0.lock().remove(&kind);
     }
 
     /// Returns all measurements with the elapsed time updated, so that a stall lowers the rate.
@@ -49,10 +50,6 @@ impl Meters {
             elapsed: since.elapsed(),
             ..*progress
         };
-        self.lock().values().map(current).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Measurements> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().values().map(current).collect()
     }
 }

@@ -4,10 +4,10 @@
 use agent_core::cluster::ClusterState;
 use agent_core::ids::NodeId;
 use agent_ports::connections::Connector;
+use parking_lot::Mutex;
 use proto::supervision::Envelope;
 use proto::supervision::supervision_client::SupervisionClient;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
 use units::HumanDuration;
@@ -51,7 +51,7 @@ impl Peers {
     /// Returns a lazily connecting client for the agent of `node`, or `None` if its address is unknown or invalid.
     pub(super) fn client(&self, state: &ClusterState, node: NodeId) -> Option<SupervisionClient<Channel>> {
         let peer = &state.members.get(&node)?.peer;
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.channels.lock();
         let cached = channels
             .get(&node)
             .filter(|(address, _)| address == peer)

@@ -1,6 +1,6 @@
 //! Lets repeated requests share one run of an operation, which continues if its callers stop waiting.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 /// The latest run of an operation. `K` identifies the request, and `T` is the result.
@@ -16,7 +16,7 @@ impl<K: PartialEq, T: Copy + Send + Sync + 'static> SingleFlight<K, T> {
     /// Joins the unfinished run for `key`, or starts `work`. Returns `None` only while the runtime shuts down.
     pub async fn run(&self, key: K, work: impl Future<Output = T> + Send + 'static) -> Option<T> {
         let mut result = {
-            let mut latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut latest = self.0.lock();
             // Forget the latest run if it is for another key, has finished, or its task is gone.
             latest.take_if(|run| {
                 run.key != key || run.result.borrow().is_some() || run.result.has_changed().is_err()

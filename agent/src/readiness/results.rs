@@ -9,8 +9,8 @@ use agent_core::shared::Shared;
 use agent_core::shared_config::ConfigDigests;
 use agent_core::time::MonoTime;
 use agent_postgres::ServerChecks;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// The age at which a group's results become unknown.
@@ -61,7 +61,7 @@ impl Results {
     /// Returns the results to report, and logs the checks that have begun or ceased to fail.
     #[must_use]
     pub fn current(&self) -> Readiness {
-        let (mut inner, now) = (self.lock(), self.clock.now());
+        let (mut inner, now) = (self.inner.lock(), self.clock.now());
         let latest = inner.combined(now);
         let current = inner.settling.update(now, latest);
         let logged = std::mem::replace(
@@ -84,10 +84,10 @@ impl Results {
     /// Makes `check` fail because of an `error` in actual use, until this is called with `None`.
     pub fn report_error(&self, check: Check, error: Option<String>) {
         let Some(error) = error else {
-            self.lock().errors.remove(&check);
+            self.inner.lock().errors.remove(&check);
             return;
         };
-        let is_first = self.lock().errors.insert(check, error.clone()).is_none();
+        let is_first = self.inner.lock().errors.insert(check, error.clone()).is_none();
         if is_first {
             tracing::warn!("{error}");
         }
@@ -95,29 +95,34 @@ impl Results {
 
     /// Makes every group repeat its checks in its next round, whatever it has cached.
     pub fn recheck(&self) {
-        self.lock().recheck_requests += 1;
+        self.inner.lock().recheck_requests += 1;
     }
 
     /// Returns the last known profile of the local server.
     #[must_use]
     pub fn profile(&self) -> Option<Shared<ServerProfile>> {
-        self.lock().profile.clone()
+        self.inner.lock().profile.clone()
     }
 
     /// Returns the digests of the shared keys of `node.toml`, once the local checks have run.
     #[must_use]
     pub fn config_digests(&self) -> Option<Shared<ConfigDigests>> {
-        self.lock().config_digests.clone()
+        self.inner.lock().config_digests.clone()
     }
 
     /// Returns the conditions of this node that will cause an outage.
     #[must_use]
     pub fn risks(&self) -> Vec<Reason> {
-        self.lock().risks.values().flatten().cloned().collect()
+        self.inner.lock().risks.values().flatten().cloned().collect()
     }
 
     pub(super) fn set_risks(&self, group: &'static str, risks: Vec<Reason>) {
-        let previous = self.lock().risks.insert(group, risks.clone()).unwrap_or_default();
+        let previous = self
+            .inner
+            .lock()
+            .risks
+            .insert(group, risks.clone())
+            .unwrap_or_default();
         for risk in risks
             .iter()
             .filter(|risk| previous.iter().all(|it| it.id != risk.id))
@@ -127,27 +132,27 @@ impl Results {
     }
 
     pub(super) fn set_config_digests(&self, digests: Option<Shared<ConfigDigests>>) {
-        self.lock().config_digests = digests;
+        self.inner.lock().config_digests = digests;
     }
 
     pub(super) fn alter_system(&self) -> Option<BTreeMap<String, String>> {
-        self.lock().alter_system.clone()
+        self.inner.lock().alter_system.clone()
     }
 
     pub(super) fn set_alter_system(&self, parameters: Option<BTreeMap<String, String>>) {
-        self.lock().alter_system = parameters;
+        self.inner.lock().alter_system = parameters;
     }
 
     pub(super) fn set_profile(&self, profile: ServerProfile) {
-        self.lock().profile = Some(profile.into());
+        self.inner.lock().profile = Some(profile.into());
     }
 
     pub(super) fn unreachable(&self) -> Vec<(NodeId, String)> {
-        self.lock().unreachable.clone()
+        self.inner.lock().unreachable.clone()
     }
 
     pub(super) fn set_unreachable(&self, unreachable: Vec<(NodeId, String)>) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if let Some(profile) = inner
             .profile
             .as_mut()
@@ -159,20 +164,17 @@ impl Results {
     }
 
     pub(super) fn recheck_requests(&self) -> u64 {
-        self.lock().recheck_requests
+        self.inner.lock().recheck_requests
     }
 
     /// Replaces the results of `group`, and returns whether they have changed.
     pub(super) fn publish(&self, group: &'static str, results: Readiness) -> bool {
         let previous = self
+            .inner
             .lock()
             .groups
             .insert(group, (self.clock.now(), results.clone()));
         previous.is_none_or(|(_, previous)| previous != results)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -3,11 +3,11 @@
 use crate::conninfo::{self, ConninfoError, Environment, Host, HostLocation, Options, keyword};
 use crate::tls::{Tls, TlsError, TlsOptions};
 use bytes::BytesMut;
+use parking_lot::Mutex;
 use postgres_protocol::message::frontend;
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::{fmt, fs, io};
 
 /// Hosts and libpq options. Only [`Target::resolve`] consults an environment or a home directory.
@@ -286,7 +286,7 @@ impl Target {
 fn log_once(warning: &str) {
     const REMEMBERED: usize = 64;
     static LOGGED: Mutex<Vec<String>> = Mutex::new(Vec::new());
-    let mut logged = LOGGED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut logged = LOGGED.lock();
     if !logged.iter().any(|known| known == warning) {
         logged.insert(0, warning.to_owned());
         logged.truncate(REMEMBERED);

@@ -8,6 +8,7 @@ use crate::caller::Caller;
 use crate::pem::{FileStamp, certificates, private_key, stamp};
 use crate::user_credential::UserCredential;
 use crate::{MalformedFile, Role, Secret, ServerCertificate, TrustError};
+use parking_lot::RwLock;
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
@@ -15,7 +16,7 @@ use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
@@ -113,7 +114,7 @@ impl Credentials {
             return Ok(false);
         }
         let loaded = LoadedCredentials::read(&self.source, &self.principal)?;
-        *self.loaded.write().unwrap_or_else(PoisonError::into_inner) = loaded;
+        *self.loaded.write() = loaded;
         Ok(true)
     }
 
@@ -198,7 +199,7 @@ impl Credentials {
     }
 
     fn loaded(&self) -> LoadedCredentials {
-        self.loaded.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.loaded.read().clone()
     }
 }
 

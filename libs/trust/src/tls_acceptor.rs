@@ -2,11 +2,12 @@
 
 use crate::TrustError;
 use crate::pem::{certificates, private_key, stamp};
+use parking_lot::RwLock;
 use rustls::ServerConfig;
 use rustls::crypto::ring::default_provider;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, server};
@@ -49,11 +50,11 @@ impl OptionalTlsAcceptor {
     /// As [`OptionalTlsAcceptor::open`].
     pub fn refresh(&self) -> Result<bool, TrustError> {
         let stamps: Vec<_> = self.files.iter().map(|file| stamp(file)).collect();
-        if stamps == self.loaded.read().unwrap_or_else(PoisonError::into_inner).0 {
+        if stamps == self.loaded.read().0 {
             return Ok(false);
         }
         let loaded = read(&self.files)?;
-        *self.loaded.write().unwrap_or_else(PoisonError::into_inner) = loaded;
+        *self.loaded.write() = loaded;
         Ok(true)
     }
 
@@ -62,7 +63,7 @@ impl OptionalTlsAcceptor {
     /// # Errors
     /// The connection broke or timed out.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<AcceptedStream> {
-        let config = Arc::clone(&self.loaded.read().unwrap_or_else(PoisonError::into_inner).1);
+        let config = Arc::clone(&self.loaded.read().1);
         let negotiated = async {
             let mut first = [0];
             stream.peek(&mut first).await?;

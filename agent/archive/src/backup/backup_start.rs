@@ -13,7 +13,6 @@ use repository::{
     BackupIdentity, BackupMetadata, BackupWriter, BlockReuse, Error, IncarnationKey, InterruptedBackup,
     Repository,
 };
-use std::sync::PoisonError;
 
 impl BackupJob {
     /// Returns a writer that must be used on `runtime`.
@@ -183,12 +182,7 @@ impl BackupJob {
 
     /// Records which interrupted backup this node is resuming, for other nodes to see.
     fn set_resumed_id(&self, id: Option<String>) {
-        *self
-            .archive
-            .backups
-            .resumed
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = id;
+        *self.archive.backups.resumed.lock() = id;
     }
 
     /// Moves this standby's last restartpoint to the present, which needs a checkpoint on the primary first.

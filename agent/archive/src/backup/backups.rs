@@ -15,10 +15,11 @@ use crate::backup::incremental::{self, BackupScope};
 use agent_core::cluster::Rejected;
 use agent_ports::wall_time::stamp;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use proto::archive::archive_client::ArchiveClient;
 use proto::archive::{BackupOutcome, BackupProgress, SwitchWalRequest};
 use repository::{BackupMetadata, IncarnationKey, Repository, finish_backup};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tonic::transport::Endpoint;
@@ -48,15 +49,11 @@ pub(crate) struct BackupTracker {
 impl BackupTracker {
     /// Returns the ID under which this node is writing a backup.
     pub(crate) fn running(&self) -> Option<String> {
-        let current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = self.current.lock();
         let (id, progress) = current.as_ref()?;
         // `has_changed` fails once the sender is dropped, which means that the job has ended or was canceled.
         let is_running = progress.borrow().outcome.is_none() && progress.has_changed().is_ok();
-        let resumed = self
-            .resumed
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let resumed = self.resumed.lock().clone();
         is_running.then(|| resumed.unwrap_or_else(|| id.clone()))
     }
 
@@ -67,7 +64,7 @@ impl BackupTracker {
         id: &str,
         begin: impl FnOnce() -> watch::Receiver<BackupProgress>,
     ) -> Result<watch::Receiver<BackupProgress>, Busy> {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock();
         if let Some((current_id, progress)) = current.as_ref() {
             if current_id == id {
                 return Ok(progress.clone());
@@ -79,7 +76,7 @@ impl BackupTracker {
                 });
             }
         }
-        *self.resumed.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.resumed.lock() = None;
         let progress = begin();
         *current = Some((id.to_owned(), progress.clone()));
         Ok(progress)

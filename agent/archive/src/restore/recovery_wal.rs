@@ -12,9 +12,10 @@ use crate::restore::error::RestoreError;
 use agent_core::cluster::{Command, RestoreCommand, RestorePhase};
 use agent_ports::wall_time::stamp;
 use agent_ports::{ActiveRecoveryPlan, Consensus};
+use parking_lot::Mutex;
 use repository::{Error, IncarnationKey, RecoveryFile, RecoveryReader, Segment, WalFileContent, WalName};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// The disk space, or else the memory, for segments that the server has not requested yet.
@@ -74,12 +75,6 @@ impl ReplayProgress {
     }
 }
 
-impl ActiveRecovery {
-    fn lock_progress(&self) -> MutexGuard<'_, ReplayProgress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl RecoveryWalSource {
     pub(crate) fn new(repository_set: Arc<RepositorySet>, data_dir: PathBuf) -> RecoveryWalSource {
         RecoveryWalSource {
@@ -104,12 +99,12 @@ impl RecoveryWalSource {
                 progress: Mutex::default(),
             })),
         };
-        *self.active.lock().unwrap_or_else(PoisonError::into_inner) = active;
+        *self.active.lock() = active;
         Ok(())
     }
 
     fn active(&self) -> Option<Arc<ActiveRecovery>> {
-        self.active.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.active.lock().clone()
     }
 
     pub(crate) fn is_active(&self) -> bool {
@@ -120,7 +115,7 @@ impl RecoveryWalSource {
     /// `round`.
     fn last_segment(&self, round: u32) -> Option<Segment> {
         let active = self.active().filter(|active| active.round == round)?;
-        active.lock_progress().last_segment()
+        active.progress.lock().last_segment()
     }
 
     /// Fetches a file for the restored server. Returns `None` if no restore is active.
@@ -130,9 +125,9 @@ impl RecoveryWalSource {
         if let WalName::Segment(segment) = name {
             // Track how far the server has replayed.
             match &fetched {
-                Ok(Some(_)) => active.lock_progress().record_served(segment),
+                Ok(Some(_)) => active.progress.lock().record_served(segment),
                 // The server has asked for a segment beyond the end of the planned WAL.
-                Ok(None) if active.reader.plan().ends_before(segment) => active.lock_progress().ended = true,
+                Ok(None) if active.reader.plan().ends_before(segment) => active.progress.lock().ended = true,
                 // An error or any other missing segment says nothing about the end.
                 _ => {}
             }

@@ -13,9 +13,10 @@ use agent_ports::Consensus;
 use agent_ports::checksummed::{self, Checksummed};
 use agent_ports::durable;
 use agent_ports::wall_time::{now_ms, stamp};
+use parking_lot::Mutex;
 use repository::{DiscardedWal, record_discarded_wal, still_missing};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 /// The state file that lists discarded segments until all repositories have recorded them.
@@ -72,7 +73,7 @@ impl DiscardList {
 
     /// Returns the listed segments, or the error from reading the list.
     fn names(&self) -> Result<Vec<String>, FileError> {
-        self.read(&mut self.lock_names())
+        self.read(&mut self.names.lock())
     }
 
     /// Returns the `cached` list, after loading it from the file if necessary.
@@ -97,13 +98,9 @@ impl DiscardList {
         self.change(|names| names.retain(|name| !recorded.contains(name)))
     }
 
-    fn lock_names(&self) -> MutexGuard<'_, Option<Vec<String>>> {
-        self.names.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Applies `change` to the list. The cache is updated only after the file has been replaced durably.
     fn change(&self, change: impl FnOnce(&mut Vec<String>)) -> std::io::Result<()> {
-        let mut cached = self.lock_names();
+        let mut cached = self.names.lock();
         let mut changed = self.read(&mut cached).map_err(std::io::Error::other)?;
         change(&mut changed);
         let text = checksummed::encode(&serde_json::to_string(&changed)?);

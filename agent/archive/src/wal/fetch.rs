@@ -20,13 +20,14 @@ use agent_ports::BackupSource;
 use agent_ports::wall_time::stamp;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use pg_formats::{Lsn, SystemId, TimelineHistory, TimelineId};
 use repository::{
     Error, Fetch, FetchOutcome, IncarnationKey, ReadAhead, Repository, Segment, WalFileContent, WalName,
     read_ahead_depth, repair_segment,
 };
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use units::HumanDuration;
 
@@ -119,15 +120,7 @@ impl Fetcher {
     }
 
     pub(crate) fn counters(&self) -> FetchCounters {
-        self.lock_counters().clone()
-    }
-
-    fn lock_counters(&self) -> MutexGuard<'_, FetchCounters> {
-        self.counters.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock_cache(&self) -> MutexGuard<'_, FetchCache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counters.lock().clone()
     }
 
     /// Returns the cluster view, or an error if this node follows no primary.
@@ -143,7 +136,7 @@ impl Fetcher {
     /// Answers a standby's request from memory. An error makes the standby try streaming.
     pub(crate) async fn fetch_for_standby(self: &Arc<Self>, name: WalName) -> Outcome {
         let view = self.follower_view()?;
-        self.lock_cache().enter_epoch(view.epoch);
+        self.cache.lock().enter_epoch(view.epoch);
         let outcome = match name {
             WalName::Segment(segment) => self.segment_for_standby(segment, &view).await,
             // Timeline 1 has no history file, and the standby must not follow a timeline beyond the cluster's.
@@ -212,7 +205,7 @@ impl Fetcher {
     async fn segment_for_standby(self: &Arc<Self>, segment: Segment, view: &ArchiveView) -> Outcome {
         let name = WalName::Segment(segment);
         let (action, repeat_count) = {
-            let mut cache = self.lock_cache();
+            let mut cache = self.cache.lock();
             let action = cache.policy.on_request(segment, view.epoch, Instant::now());
             (action, cache.count_repeats(segment))
         };
@@ -238,7 +231,7 @@ impl Fetcher {
                 let outcome = self.wait(pending, SERVE_TIMEOUT).await;
                 match &outcome {
                     Ok(Some(content)) => self.on_served(segment, content.len() as u64),
-                    Ok(None) => self.lock_cache().policy.on_archive_end(),
+                    Ok(None) => self.cache.lock().policy.on_archive_end(),
                     Err(_) => {}
                 }
                 outcome
@@ -249,9 +242,9 @@ impl Fetcher {
     /// Fetches a file for a rewind, which fails without it, and therefore waits.
     pub(crate) async fn fetch_for_rewind(self: &Arc<Self>, name: WalName) -> Outcome {
         let view = self.follower_view()?;
-        self.lock_cache().enter_epoch(view.epoch);
+        self.cache.lock().enter_epoch(view.epoch);
         let pending = {
-            let files = &mut self.lock_cache().files;
+            let files = &mut self.cache.lock().files;
             // Forget a recent miss or error, and search again.
             if let Some(Ok(None) | Err(_)) = files.get(name).and_then(|fetch| fetch.peek()) {
                 files.take(name);
@@ -263,7 +256,7 @@ impl Fetcher {
 
     /// Returns the content of a file that has been fetched.
     fn cached(&self, name: WalName) -> Option<Arc<Vec<u8>>> {
-        self.lock_cache().files.get(name)?.peek()?.ok()?
+        self.cache.lock().files.get(name)?.peek()?.ok()?
     }
 
     /// Waits for a fetch until it ends, `timeout` passes, or this node stops following a primary.
@@ -288,7 +281,7 @@ impl Fetcher {
         let wanted: Vec<Segment> = (number..=number + depth)
             .map(|number| Segment::numbered(segment.timeline, number, segment_bytes))
             .collect();
-        let mut cache = self.lock_cache();
+        let mut cache = self.cache.lock();
         cache.policy.on_served(segment, Instant::now());
         cache
             .files
@@ -298,7 +291,7 @@ impl Fetcher {
     /// Starts fetching a file in the background, or joins the running fetch. Returns `None` if a recent search for it
     /// failed.
     fn start_fetch(self: &Arc<Self>, name: WalName) -> Option<PendingFetch> {
-        let files = &mut self.lock_cache().files;
+        let files = &mut self.cache.lock().files;
         if let Some(Ok(None) | Err(_)) = files.get(name).and_then(|fetch| fetch.peek()) {
             return None;
         }
@@ -313,7 +306,7 @@ impl Fetcher {
 
     /// Updates the counters after a fetch. An error is logged only if it differs from the previous one.
     fn record_outcome(&self, name: WalName, outcome: &Outcome) {
-        let mut counters = self.lock_counters();
+        let mut counters = self.counters.lock();
         match outcome {
             Ok(Some(_)) => {
                 counters.last = Some((name.to_string(), stamp().0));
@@ -353,7 +346,7 @@ impl Fetcher {
             }
         }
         if let Some(content) = self.peers.fetch(&view, name, system_id).await {
-            self.lock_counters().from_peers += 1;
+            self.counters.lock().from_peers += 1;
             return Ok(Some(Arc::new(content)));
         }
         let (usable, last_error) = self.repository_set.usable(&incarnation).await;
@@ -364,7 +357,7 @@ impl Fetcher {
             .await;
         match (found, last_error) {
             (Some(content), _) => {
-                self.lock_counters().from_repositories += 1;
+                self.counters.lock().from_repositories += 1;
                 Ok(Some(Arc::new(content)))
             }
             (None, Some(error)) => Err(error.into()),

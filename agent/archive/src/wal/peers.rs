@@ -2,12 +2,12 @@
 
 use crate::cluster_view::ArchiveView;
 use agent_ports::connections::Connector;
+use parking_lot::Mutex;
 use pg_formats::SystemId;
 use proto::archive::archive_client::ArchiveClient;
 use proto::archive::{ArchiveStatus, FetchWalRequest, StatusRequest};
 use repository::{WalFileContent, WalName};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
@@ -136,7 +136,7 @@ impl Peers {
     }
 
     fn channel(&self, peer: &str) -> Result<Channel, PeerError> {
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(peer) {
             return Ok(channel.clone());
         }
@@ -148,7 +148,7 @@ impl Peers {
     }
 
     fn is_backing_off(&self, peer: &str) -> bool {
-        let failed_at = self.failed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let failed_at = self.failed_at.lock();
         failed_at
             .get(peer)
             .is_some_and(|since| since.elapsed() < FAILURE_BACKOFF)
@@ -156,7 +156,7 @@ impl Peers {
 
     fn record_failure(&self, peer: &str, why: &PeerError) {
         tracing::debug!(peer, %why, "could not fetch WAL from peer");
-        let mut failed_at = self.failed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failed_at = self.failed_at.lock();
         failed_at.insert(peer.to_owned(), Instant::now());
     }
 }

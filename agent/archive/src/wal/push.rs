@@ -17,6 +17,7 @@ use crate::wal::timeline_check::{Origin, TimelineStatus, classify_segment, origi
 use agent_ports::BackupSource;
 use agent_ports::wall_time::{now, stamp};
 use futures::future::{BoxFuture, FutureExt, Shared, join_all};
+use parking_lot::Mutex;
 use pg_formats::{Lsn, SystemId, TimelineHistory, TimelineId};
 use repository::{
     Error, IncarnationKey, PutOutcome, Repository, WalDamage, WalFault, WalFileContent, WalName, WalSource,
@@ -26,8 +27,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 use tokio::sync::watch;
 
@@ -111,35 +112,23 @@ impl Pusher {
 
     /// Removes and returns the queued cluster events, each as its kind and its text.
     pub(crate) fn take_events(&self) -> Vec<(&'static str, String)> {
-        std::mem::take(&mut self.lock_counters().events)
+        std::mem::take(&mut self.counters.lock().events)
     }
 
     /// Queues a cluster event.
     pub(crate) fn record(&self, kind: &'static str, text: String) {
-        self.lock_counters().events.push((kind, text));
+        self.counters.lock().events.push((kind, text));
     }
 
     /// Logs damage, records it as an event, and counts it for the alert.
     pub(crate) fn report_damage(&self, kind: &'static str, text: String) {
         tracing::error!("{text}");
-        self.lock_counters().damaged += 1;
+        self.counters.lock().damaged += 1;
         self.record(kind, text);
     }
 
     pub(crate) fn counters(&self) -> ArchiveCounters {
-        self.lock_counters().clone()
-    }
-
-    fn lock_counters(&self) -> MutexGuard<'_, ArchiveCounters> {
-        self.counters.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock_early_pushes(&self) -> MutexGuard<'_, BTreeMap<String, EarlyPush>> {
-        self.ahead.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock_spare_buffers(&self) -> MutexGuard<'_, Vec<Vec<u8>>> {
-        self.spare_buffers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counters.lock().clone()
     }
 
     /// Archives the file at `path`, as the server names it. Returns once it is durable in every repository.
@@ -164,7 +153,7 @@ impl Pusher {
         };
         // Look up the files that follow this one, and the number of segments that are waiting.
         let (next, waiting_segments) = {
-            let mut backlog = self.backlog.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut backlog = self.backlog.lock();
             backlog.after(&self.config.data_dir, name, MAX_PUSH_AHEAD)
         };
         self.push_ahead(&next);
@@ -186,21 +175,21 @@ impl Pusher {
             pending.await
         };
         // Nothing is being archived ahead, so free the spare buffers.
-        if self.lock_early_pushes().is_empty() {
-            self.lock_spare_buffers().clear();
+        if self.ahead.lock().is_empty() {
+            self.spare_buffers.lock().clear();
         }
         // Record the outcome. After a failure, discard the segment if the backlog is over its limit, and otherwise keep
         // the other repositories current and report the error.
         let now_ms = stamp().0;
         match outcome {
             Ok(stored) => {
-                self.lock_counters().record_archived(name, stored, now_ms);
+                self.counters.lock().record_archived(name, stored, now_ms);
                 self.archived.send_modify(|count| *count += 1);
                 Ok(())
             }
             Err(error) => {
                 if is_over_limit && self.try_discard(name, &error).await {
-                    self.lock_counters().record_discarded(&error, now_ms);
+                    self.counters.lock().record_discarded(&error, now_ms);
                     return Ok(());
                 }
                 if let Some(failing) = error.failing_repository() {
@@ -225,7 +214,7 @@ impl Pusher {
     /// Counts a failure. If the file itself is the cause, retries do not help, so the blockage is reported as an event,
     /// once for each file.
     fn note_failure(&self, file: &str, error: &PushError) {
-        let mut counters = self.lock_counters();
+        let mut counters = self.counters.lock();
         counters.record_failure(error, stamp().0);
         // `blocked_by` holds the file that was reported last.
         let is_newly_blocked =
@@ -285,15 +274,15 @@ impl Pusher {
             let mut excluded = BTreeSet::from([failing]);
             let waiting = ready_files(&pusher.config.data_dir);
             let names: BTreeSet<String> = waiting.iter().map(|it| it.name.to_string()).collect();
-            pusher.lock_partly_archived().retain(|name| names.contains(name));
+            pusher.partly_archived.lock().retain(|name| names.contains(name));
             for ready in waiting {
                 let name = ready.name.to_string();
-                if pusher.lock_partly_archived().contains(&name) {
+                if pusher.partly_archived.lock().contains(&name) {
                     continue;
                 }
                 match pusher.push_one(ready.name, &excluded).await {
                     Ok(_) => {
-                        pusher.lock_partly_archived().insert(name);
+                        pusher.partly_archived.lock().insert(name);
                     }
                     Err(error) => {
                         // Exclude any other repository that fails too, and stop when none is left.
@@ -309,17 +298,11 @@ impl Pusher {
         });
     }
 
-    fn lock_partly_archived(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.partly_archived
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the push that was started early for this file, if the file has not changed since. Otherwise starts a
     /// push.
     fn take_or_spawn_push(self: &Arc<Self>, name: WalName) -> PendingPush {
         let fingerprint = self.file_fingerprint(name);
-        let early_push = self.lock_early_pushes().remove(&name.to_string());
+        let early_push = self.ahead.lock().remove(&name.to_string());
         match early_push {
             // An earlier failure is not reused; the push is retried.
             Some(early)
@@ -346,7 +329,7 @@ impl Pusher {
 
     /// Starts archiving the files that the server will request next.
     fn push_ahead(self: &Arc<Self>, next: &[WalName]) {
-        let mut ahead = self.lock_early_pushes();
+        let mut ahead = self.ahead.lock();
         ahead.retain(|file_name, _| next.iter().any(|next| next.to_string() == *file_name));
         for &name in next {
             ahead.entry(name.to_string()).or_insert_with(|| EarlyPush {
@@ -378,7 +361,7 @@ impl Pusher {
     ) -> Result<PutOutcome, PushError> {
         let (system_id, _) = self.source.identity().ok_or(PushError::NoIdentity)?;
         let path = self.path(name);
-        let mut content = self.lock_spare_buffers().pop().unwrap_or_default();
+        let mut content = self.spare_buffers.lock().pop().unwrap_or_default();
         let (data_dir, view) = (self.config.data_dir.clone(), (self.view)());
         let reading = tokio::task::spawn_blocking(move || {
             content.clear();
@@ -401,7 +384,7 @@ impl Pusher {
         };
         // Keep the buffer for reuse: at most one for the requested file, and one for each early push.
         if let Some(buffer) = file.into_buffer() {
-            let mut spare_buffers = self.lock_spare_buffers();
+            let mut spare_buffers = self.spare_buffers.lock();
             if spare_buffers.len() <= MAX_PUSH_AHEAD {
                 spare_buffers.push(buffer);
             }

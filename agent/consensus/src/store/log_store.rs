@@ -2,15 +2,16 @@
 
 use super::content::{self, LogContent};
 use super::directory::Directory;
-use super::worker::{DiskHealth, DiskJobs, DiskWorker, Task, lock};
+use super::worker::{DiskHealth, DiskJobs, DiskWorker, Task};
 use super::{LOG_FILE, OpenError, SNAPSHOT_FILE, frame, snapshot_file};
 use crate::types::{Entry, LogId, PgctlRaftTypes, Snapshot, Vote};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use parking_lot::Mutex;
 use prost::Message;
 use std::fmt::Debug;
 use std::io;
 use std::ops::RangeBounds;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 /// The log of one node. Clones share it.
 #[derive(Clone)]
@@ -124,7 +125,7 @@ impl LogStore {
     /// Returns a copy of the current log.
     #[must_use]
     pub fn content(&self) -> LogContent {
-        lock(&self.content).clone()
+        self.content.lock().clone()
     }
 
     /// Waits until everything in [`LogStore::content`] is durable.
@@ -164,7 +165,9 @@ impl<C: PgctlRaftTypes> RaftLogReader<C> for LogStore {
         if is_empty(&bounds) {
             return Ok(Vec::new());
         }
-        Ok(lock(&self.content)
+        Ok(self
+            .content
+            .lock()
             .entries
             .range(bounds)
             .map(|(_, entry)| entry.clone())
@@ -172,7 +175,7 @@ impl<C: PgctlRaftTypes> RaftLogReader<C> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(lock(&self.content).vote)
+        Ok(self.content.lock().vote)
     }
 }
 
@@ -191,7 +194,7 @@ impl<C: PgctlRaftTypes> RaftLogStorage<C> for LogStore {
     type LogReader = LogStore;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<C>> {
-        let content = lock(&self.content);
+        let content = self.content.lock();
         Ok(LogState {
             last_purged_log_id: content.purged,
             last_log_id: content.last(),
@@ -204,12 +207,12 @@ impl<C: PgctlRaftTypes> RaftLogStorage<C> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         self.write(vec![content::vote_record(vote)]).await?;
-        lock(&self.content).vote = Some(*vote);
+        self.content.lock().vote = Some(*vote);
         Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        lock(&self.content).committed = committed;
+        self.content.lock().committed = committed;
         // The record is queued behind the entries that it covers. Raft's core does not wait for the write, because it
         // must keep responding while the disk stalls. The state machine waits instead.
         self.jobs.send(Task::Write {
@@ -220,7 +223,7 @@ impl<C: PgctlRaftTypes> RaftLogStorage<C> for LogStore {
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        Ok(lock(&self.content).committed)
+        Ok(self.content.lock().committed)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<C>) -> io::Result<()>
@@ -230,7 +233,7 @@ impl<C: PgctlRaftTypes> RaftLogStorage<C> for LogStore {
     {
         let mut records = Vec::new();
         {
-            let mut content = lock(&self.content);
+            let mut content = self.content.lock();
             for entry in entries {
                 records.push(content::entry_record(&entry));
                 content
@@ -246,12 +249,12 @@ impl<C: PgctlRaftTypes> RaftLogStorage<C> for LogStore {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
-        lock(&self.content).truncate_after(last);
+        self.content.lock().truncate_after(last);
         self.write(vec![content::truncate_record(last.as_ref())]).await
     }
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
-        lock(&self.content).purge(upto);
+        self.content.lock().purge(upto);
         self.jobs.perform(|done| Task::Compact { done }).await
     }
 }

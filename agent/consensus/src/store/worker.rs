@@ -9,11 +9,12 @@ use super::frame;
 use super::{LOG_FILE, SNAPSHOT_FILE, snapshot_file};
 use crate::types::{LogId, Snapshot};
 use agent_core::log_latency::LogWriteLatency;
+use parking_lot::Mutex;
 use prost::Message;
 use proto::peer;
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 use units::Size;
@@ -123,7 +124,8 @@ impl DiskHealth {
     /// Returns how long the current write has been running, or zero if there is none.
     #[must_use]
     pub fn pending(&self) -> Duration {
-        self.lock()
+        self.0
+            .lock()
             .busy_since
             .map(|since| since.elapsed())
             .unwrap_or_default()
@@ -132,38 +134,38 @@ impl DiskHealth {
     /// Returns the duration of the slowest write since the last call.
     #[must_use]
     pub fn take_slowest(&self) -> Duration {
-        std::mem::take(&mut self.lock().slowest)
+        std::mem::take(&mut self.0.lock().slowest)
     }
 
     /// Returns statistics of the recent writes, or `None` before the first.
     #[must_use]
     pub fn writes(&self) -> Option<LogWriteLatency> {
-        LogWriteLatency::from_samples(self.lock().recent.iter().copied())
+        LogWriteLatency::from_samples(self.0.lock().recent.iter().copied())
     }
 
     /// Returns the error that has stopped the store, if any.
     #[must_use]
     pub fn failure(&self) -> Option<String> {
-        self.lock().failure.clone()
+        self.0.lock().failure.clone()
     }
 
     /// Returns the error of the current write, if that has failed and is being repeated.
     #[must_use]
     pub fn write_error(&self) -> Option<String> {
-        self.lock().write_error.clone()
+        self.0.lock().write_error.clone()
     }
 
     /// Makes a failed write stop the store, so that a shutdown does not wait for the disk to recover.
     pub fn stop_retrying(&self) {
-        self.lock().is_closing = true;
+        self.0.lock().is_closing = true;
     }
 
     fn begin(&self) {
-        self.lock().busy_since = Some(Instant::now());
+        self.0.lock().busy_since = Some(Instant::now());
     }
 
     fn end(&self) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if let Some(since) = state.busy_since.take() {
             let took = since.elapsed();
             state.slowest = state.slowest.max(took);
@@ -172,10 +174,6 @@ impl DiskHealth {
             }
             state.recent.push_back(took);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, DiskState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -324,7 +322,7 @@ impl DiskWorker {
         let outcome = self.repeat_until_written(work);
         self.health.end();
         if let Err(error) = &outcome {
-            self.health.lock().failure = Some(error.to_string());
+            self.health.0.lock().failure = Some(error.to_string());
         }
         done(outcome);
     }
@@ -341,11 +339,18 @@ impl DiskWorker {
                 "could not write the Raft state in \"{}\": {error}; {hint}",
                 self.directory.display_path("")
             );
-            if self.health.lock().write_error.replace(message.clone()).is_none() {
+            if self
+                .health
+                .0
+                .lock()
+                .write_error
+                .replace(message.clone())
+                .is_none()
+            {
                 tracing::error!("{message}");
             }
             if error.kind() == io::ErrorKind::FileTooLarge
-                || self.health.lock().is_closing
+                || self.health.0.lock().is_closing
                 || self.jobs.is_closed()
             {
                 return Err(io::Error::new(error.kind(), message));
@@ -353,7 +358,7 @@ impl DiskWorker {
             std::thread::sleep(delay);
             delay = (delay * 2).min(MAX_RETRY_DELAY);
         }
-        if self.health.lock().write_error.take().is_some() {
+        if self.health.0.lock().write_error.take().is_some() {
             tracing::info!("the Raft state can be written again");
         }
         Ok(())
@@ -385,7 +390,7 @@ impl DiskWorker {
 
     /// Replaces the log file with one that holds the current log in a single frame.
     fn compact(&mut self) -> io::Result<()> {
-        let content = lock(&self.content).clone();
+        let content = self.content.lock().clone();
         let mut bytes = frame::header(content::MAGIC).to_vec();
         let batch = content.as_batch().encode_to_vec();
         if !batch.is_empty() {
@@ -413,11 +418,6 @@ fn too_long(bytes: usize) -> io::Error {
         io::ErrorKind::FileTooLarge,
         format!("Raft log record is too large ({})", Size(bytes as u64)),
     )
-}
-
-/// Locks the log. Poisoning is ignored, because the critical sections are plain assignments that cannot panic.
-pub(super) fn lock(content: &Mutex<LogContent>) -> MutexGuard<'_, LogContent> {
-    content.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Replaces the directory and the log file after closing. Every operation fails.

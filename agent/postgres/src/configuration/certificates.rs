@@ -7,10 +7,10 @@
 use crate::configuration::ManagedSetting;
 use crate::{CertificateFiles, Credentials, InstanceConfig, PgError, data_directory::durable_file};
 use agent_core::view::Upstream;
+use parking_lot::Mutex;
 use pg_client::tls::Tls;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use trust::ServerCertificate;
 
 const TLS_DIR_SUFFIX: &str = ".tls";
@@ -68,14 +68,13 @@ impl CertificateFiles<'_> {
             })?;
             Ok(LoadedCertificate { certificate, tls })
         });
-        *self.certificates.0.lock().unwrap_or_else(PoisonError::into_inner) = loaded.transpose()?;
+        *self.certificates.0.lock() = loaded.transpose()?;
         self.conf_state.set_confirmed(None);
         Ok(())
     }
 
     fn loaded_certificate(self) -> Option<LoadedCertificate> {
-        let loaded = self.certificates.0.lock();
-        loaded.unwrap_or_else(PoisonError::into_inner).clone()
+        self.certificates.0.lock().clone()
     }
 
     /// Writes the certificate files, or removes them if there is no certificate. Returns whether a file was written

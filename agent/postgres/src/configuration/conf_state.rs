@@ -1,8 +1,8 @@
 //! Remembers, in memory, the server configuration that the agent wrote last and the one that is known to be in effect.
 //! They differ between writing the files and confirming that the server has reloaded them.
 
-use crate::{ServerConf, lock};
-use std::sync::Mutex;
+use crate::ServerConf;
+use parking_lot::Mutex;
 
 /// The configuration that a running server was confirmed to have in effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,18 +21,18 @@ pub(crate) struct ConfState {
 
 impl ConfState {
     pub(crate) fn last_conf(&self) -> Option<ServerConf> {
-        lock(&self.last_conf).clone()
+        self.last_conf.lock().clone()
     }
 
     pub(crate) fn remember_conf(&self, conf: &ServerConf) {
-        *lock(&self.last_conf) = Some(conf.clone());
+        *self.last_conf.lock() = Some(conf.clone());
     }
 
     pub(crate) fn confirmed(&self) -> Option<ConfirmedConf> {
-        lock(&self.confirmed).clone()
+        self.confirmed.lock().clone()
     }
 
     pub(crate) fn set_confirmed(&self, confirmed: Option<ConfirmedConf>) {
-        *lock(&self.confirmed) = confirmed;
+        *self.confirmed.lock() = confirmed;
     }
 }

@@ -5,7 +5,7 @@
 //! result that is newer than its request.
 
 use crate::Observer;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 
 /// The query is repeated at this interval even if nothing has invalidated the cache.
@@ -39,25 +39,21 @@ impl Cached {
 }
 
 impl PendingRestart {
-    fn lock(&self) -> MutexGuard<'_, Cached> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Requests a new query. The result of a query that is already running does not satisfy the request.
     pub(crate) fn invalidate(&self) {
-        self.lock().invalidated = Some(Instant::now());
+        self.0.lock().invalidated = Some(Instant::now());
     }
 
     /// Whether to run the query now: it has never run, its result is too old, or it began before the last invalidation.
     pub(crate) fn is_due(&self) -> bool {
-        let cached = self.lock();
+        let cached = self.0.lock();
         let queried = cached.settings.as_ref().map(|finding| finding.begun);
         queried <= cached.invalidated || queried.is_none_or(|at| at.elapsed() >= MAX_AGE)
     }
 
     /// Stores the settings that a query found.
     pub(crate) fn store_settings(&self, postmaster: i32, begun: Instant, names: Vec<String>) {
-        self.lock().settings = Some(Finding {
+        self.0.lock().settings = Some(Finding {
             postmaster,
             begun,
             names,
@@ -66,7 +62,7 @@ impl PendingRestart {
 
     /// Stores the updated files that an inspection found.
     pub(crate) fn store_updates(&self, postmaster: i32, begun: Instant, names: Vec<String>) {
-        self.lock().updates = Some(Finding {
+        self.0.lock().updates = Some(Finding {
             postmaster,
             begun,
             names,
@@ -74,20 +70,20 @@ impl PendingRestart {
     }
 
     pub(crate) fn store_node_file_edits(&self, names: Vec<String>) {
-        self.lock().node_file_edits = names;
+        self.0.lock().node_file_edits = names;
     }
 
     /// Appends the edits of `node.toml` to `ineffective`, the descriptions of settings that have no effect.
     pub(crate) fn with_node_file_edits(&self, mut ineffective: Vec<String>) -> Vec<String> {
         let describe = |name| format!("{name}: node.toml was edited after the agent started");
-        ineffective.extend(self.lock().node_file_edits.iter().map(describe));
+        ineffective.extend(self.0.lock().node_file_edits.iter().map(describe));
         ineffective
     }
 
     /// Returns what is known to wait for a restart of `postmaster`, and the age of that list. The age is `None` if the
     /// list is incomplete.
     pub(crate) fn get(&self, postmaster: i32) -> (Vec<String>, Option<Duration>) {
-        let cached = self.lock();
+        let cached = self.0.lock();
         let findings: Vec<&Finding> = cached.findings_for(postmaster).collect();
         let age = match findings[..] {
             [settings, updates]

@@ -9,11 +9,11 @@ use crate::configuration::conf::{INCLUDE_FILE, setting_lines};
 use crate::configuration::config_errors::{ConfigProblem, parse_problems};
 use crate::{PgError, ServerConf, UserSettings, configuration::hba, data_directory::durable_file};
 use agent_ports::suggest::closest_match;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The maximum number of times that the configuration is checked. Several rounds are needed, because PostgreSQL reports
 /// unknown names only once the syntax is valid, and invalid values only once all names are valid.
@@ -39,12 +39,8 @@ struct Rejections {
 }
 
 impl RejectedSettings {
-    fn lock(&self) -> MutexGuard<'_, Rejections> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn has_parameter(&self, name: &str, value: &str) -> bool {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         inner
             .parameters
             .get(name)
@@ -53,18 +49,18 @@ impl RejectedSettings {
 
     /// Forgets the rejected parameters and entries, so that the next write includes them again.
     pub(crate) fn forget(&self) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.parameters.clear();
         inner.hba_entries.clear();
     }
 
     pub(crate) fn has_hba_entry(&self, line: &str) -> bool {
-        self.lock().hba_entries.contains_key(line)
+        self.inner.lock().hba_entries.contains_key(line)
     }
 
     /// Returns a message for each rejected setting.
     pub(crate) fn messages(&self) -> Vec<String> {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let parameters = inner
             .parameters
             .iter()
@@ -152,7 +148,12 @@ impl UserSettings<'_> {
                     "PostgreSQL rejected a setting in postgres.parameters"
                 );
                 let rejection = (value.clone(), why);
-                let previous_rejection = self.rejected.lock().parameters.insert(name.clone(), rejection);
+                let previous_rejection = self
+                    .rejected
+                    .inner
+                    .lock()
+                    .parameters
+                    .insert(name.clone(), rejection);
                 // Report progress only if this value had not been rejected already.
                 Ok(previous_rejection.is_none_or(|(previous_rejection, _)| previous_rejection != *value))
             }
@@ -199,7 +200,7 @@ impl UserSettings<'_> {
             why,
             "commented out a configuration line that PostgreSQL rejected"
         );
-        self.rejected.lock().lines.push(message);
+        self.rejected.inner.lock().lines.push(message);
         Ok(())
     }
 
@@ -230,7 +231,7 @@ impl UserSettings<'_> {
                     why,
                     "PostgreSQL rejected an entry in postgres.hba"
                 );
-                self.rejected.lock().hba_entries.insert(line, why);
+                self.rejected.inner.lock().hba_entries.insert(line, why);
                 Ok(())
             }
             _ => self.comment_out(&file, number, why),

@@ -7,10 +7,10 @@
 use crate::{ServerConf, UserSettings};
 use agent_core::cluster::ServerSettings;
 use agent_ports::durable;
+use parking_lot::Mutex;
 use pg_formats::relevant_lines;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The file with the last working settings, in the agent's state directory.
 const LAST_GOOD_FILE: &str = "server-settings.json";
@@ -92,18 +92,12 @@ struct AttemptState {
     withheld: Option<(OperatorSettings, String)>,
 }
 
-impl StartAttempts {
-    fn lock(&self) -> MutexGuard<'_, AttemptState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl UserSettings<'_> {
     /// Returns the operator's settings to apply: the wanted ones, or the last working ones if the server failed to
     /// start with those.
     pub(crate) fn operator_settings(self, conf: &ServerConf) -> OperatorSettings {
         let wanted = self.wanted_settings(conf);
-        let attempts = self.start_attempts.lock();
+        let attempts = self.start_attempts.0.lock();
         match (&attempts.withheld, &attempts.good) {
             (Some((withheld, _)), Some(Some(good))) if *withheld == wanted => good.clone(),
             _ => wanted,
@@ -149,14 +143,14 @@ impl UserSettings<'_> {
     /// Records that the cause of the last failed start was found and disabled, so that the other settings are not
     /// blamed.
     pub(crate) fn forget_failed_attempt(self) {
-        self.start_attempts.lock().tried = None;
+        self.start_attempts.0.lock().tried = None;
     }
 
     /// Makes the next start try the wanted settings, including those that failed or were rejected before. Their cause,
     /// such as a missing library, may be gone.
     pub fn retry_wanted_settings(self) {
         self.rejected.forget();
-        let mut attempts = self.start_attempts.lock();
+        let mut attempts = self.start_attempts.0.lock();
         (attempts.tried, attempts.withheld) = (None, None);
     }
 
@@ -165,7 +159,7 @@ impl UserSettings<'_> {
     pub(crate) fn choose_settings(self, conf: &ServerConf) {
         let wanted = self.wanted_settings(conf);
         let path = self.config.state_dir.join(LAST_GOOD_FILE);
-        let mut attempts = self.start_attempts.lock();
+        let mut attempts = self.start_attempts.0.lock();
         let state = &mut *attempts;
         let good = state.good.get_or_insert_with(|| {
             let text = std::fs::read(&path).ok()?;
@@ -206,15 +200,15 @@ impl UserSettings<'_> {
 
     /// Records that the latest server accepts connections, so its settings work.
     pub(crate) fn record_successful_start(self) {
-        let Some(tried) = self.start_attempts.lock().tried.take() else {
+        let Some(tried) = self.start_attempts.0.lock().tried.take() else {
             return;
         };
-        if self.start_attempts.lock().good.as_ref() == Some(&Some(tried.clone())) {
+        if self.start_attempts.0.lock().good.as_ref() == Some(&Some(tried.clone())) {
             return;
         }
         let path = self.config.state_dir.join(LAST_GOOD_FILE);
         let text = serde_json::to_vec(&tried).unwrap_or_default();
-        self.start_attempts.lock().good = Some(Some(tried));
+        self.start_attempts.0.lock().good = Some(Some(tried));
         // Write in the background. If this fails, the next agent merely has no settings to fall back on.
         std::thread::spawn(move || {
             if let Err(error) = durable::replace(&path, &text) {
@@ -255,9 +249,9 @@ impl UserSettings<'_> {
         read: impl FnOnce(&OperatorSettings, &OperatorSettings, &str) -> T,
     ) -> Option<T> {
         // Every observation gets here, so avoid the merge below in the usual case.
-        self.start_attempts.lock().withheld.as_ref()?;
+        self.start_attempts.0.lock().withheld.as_ref()?;
         let wanted = self.wanted_settings(&self.instance.conf_state().last_conf()?);
-        let attempts = self.start_attempts.lock();
+        let attempts = self.start_attempts.0.lock();
         let (withheld, why) = attempts
             .withheld
             .as_ref()

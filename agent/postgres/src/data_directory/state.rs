@@ -6,9 +6,10 @@
 use crate::data_directory::control_file::{self, ControlData};
 use crate::data_directory::data_dir;
 use crate::processes::proc_table::find_postmaster;
-use crate::{DataDirectory, PgError, lock};
+use crate::{DataDirectory, PgError};
+use parking_lot::Mutex;
 use pg_formats::ControlFile;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 #[derive(Default)]
 pub(crate) struct DataDirState {
@@ -41,24 +42,24 @@ impl DataDirectory<'_> {
     }
 
     pub(crate) fn last_error(self) -> Option<String> {
-        lock(&self.state.last_error).clone()
+        self.state.last_error.lock().clone()
     }
 
     /// Clears the error of the most recent operation, whose cause is gone.
     pub fn forget_error(self) {
-        *lock(&self.state.last_error) = None;
+        *self.state.last_error.lock() = None;
     }
 
     /// Stores the error of a data directory operation for later observations, or clears it on success. Returns
     /// `result`.
     pub(crate) fn record_result<T>(self, result: Result<T, PgError>) -> Result<T, PgError> {
-        *lock(&self.state.last_error) = result.as_ref().err().map(ToString::to_string);
+        *self.state.last_error.lock() = result.as_ref().err().map(ToString::to_string);
         result
     }
 
     /// Returns the name of the job that is using the data directory.
     pub(crate) fn job(self) -> Option<&'static str> {
-        *lock(&self.state.job)
+        *self.state.job.lock()
     }
 
     /// Claims the data directory for a job, until the claim is dropped. Fails if a server or another job is using it.
@@ -76,7 +77,7 @@ impl DataDirectory<'_> {
             });
         }
         self.instance.lifecycle().kill_leftover_processes()?;
-        let mut current = lock(&self.state.job);
+        let mut current = self.state.job.lock();
         if let Some(other) = *current {
             return Err(PgError::Busy {
                 action,
@@ -105,6 +106,6 @@ pub(crate) struct DataDirClaim {
 
 impl Drop for DataDirClaim {
     fn drop(&mut self) {
-        *lock(&self.state.job) = None;
+        *self.state.job.lock() = None;
     }
 }

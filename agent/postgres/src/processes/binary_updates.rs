@@ -4,11 +4,11 @@
 //! The inspection runs on a blocking thread, so that no observation waits for it. If it fails, it stores no result.
 
 use crate::processes::binaries::Binaries;
-use crate::{Instance, Observer, lock};
+use crate::{Instance, Observer};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::time::Instant;
 
 /// The inode, size and modification time of a file.
@@ -102,7 +102,7 @@ impl Observer<'_> {
     /// Makes each inspection call `list_edits`, which returns the parameters that were edited in `node.toml` after the
     /// agent read it.
     pub fn watch_node_file(self, list_edits: impl FnMut() -> Vec<String> + Send + 'static) {
-        lock(&self.memory.installed.0).node_file_edits = Some(Box::new(list_edits));
+        self.memory.installed.0.lock().node_file_edits = Some(Box::new(list_edits));
     }
 }
 
@@ -111,7 +111,7 @@ pub(crate) fn inspect_in_background(instance: &Instance, running: RunningCode) {
     let instance = instance.clone();
     tokio::task::spawn_blocking(move || {
         let memory = instance.memory();
-        let Ok(mut inspector) = memory.installed.0.try_lock() else {
+        let Some(mut inspector) = memory.installed.0.try_lock() else {
             return;
         };
         let begun = Instant::now();

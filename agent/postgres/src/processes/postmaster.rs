@@ -9,6 +9,7 @@ use crate::processes::proc_table::{DirId, Process, find_postmaster, is_postmaste
 use crate::{Lifecycle, PgError, ServerConf, ServerLogs, processes::pidfd};
 use nix::sys::signal::Signal;
 use nix::sys::wait::WaitStatus;
+use parking_lot::Mutex;
 use pg_formats::{PostmasterExit, relevant_lines};
 use std::ffi::CStr;
 use std::fs::OpenOptions;
@@ -17,8 +18,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
@@ -93,10 +94,7 @@ impl ServerProcess {
     }
 
     pub fn current(&self) -> Option<Arc<Postmaster>> {
-        self.current
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.current.lock().clone()
     }
 
     pub fn pid(&self) -> Option<i32> {
@@ -124,15 +122,12 @@ impl ServerProcess {
 
     /// Describes how the last server exited, if that was unexpected.
     pub fn last_unexpected_exit(&self) -> Option<String> {
-        self.last_unexpected_exit
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.last_unexpected_exit.lock().clone()
     }
 
     /// Returns how the last postmaster ended. One that is still running counts as stopped by the agent.
     pub(crate) fn last_exit(&self) -> PostmasterExit {
-        *crate::lock(&self.last_exit)
+        *self.last_exit.lock()
     }
 
     /// Returns how often a server exited unexpectedly soon after its start.
@@ -164,12 +159,9 @@ impl ServerProcess {
             stopping: AtomicBool::new(false),
             started,
         });
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&postmaster));
-        *self
-            .last_unexpected_exit
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = None;
-        *crate::lock(&self.last_exit) = PostmasterExit::StoppedByAgent;
+        *self.current.lock() = Some(Arc::clone(&postmaster));
+        *self.last_unexpected_exit.lock() = None;
+        *self.last_exit.lock() = PostmasterExit::StoppedByAgent;
         self.target.set_postmaster(Some(pid));
         self.sender.send_replace(Some(pid));
         let process = Arc::clone(self);
@@ -185,7 +177,7 @@ impl ServerProcess {
     fn on_exit(&self, postmaster: &Postmaster) {
         let status = pidfd::reap(&postmaster.fd);
         if !postmaster.is_stopping() && !self.target.was_killed(postmaster.pid) {
-            *crate::lock(&self.last_exit) = match status {
+            *self.last_exit.lock() = match status {
                 Some(WaitStatus::Exited(_, code)) => PostmasterExit::Exited(code),
                 Some(WaitStatus::Signaled(_, signal, _)) => PostmasterExit::Signaled(signal as i32),
                 _ => PostmasterExit::Unknown,
@@ -199,10 +191,7 @@ impl ServerProcess {
                 Some(WaitStatus::Signaled(_, signal, _)) => format!("the server was terminated by {signal}"),
                 _ => "the server exited unexpectedly".to_owned(),
             };
-            *self
-                .last_unexpected_exit
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner) = Some(description);
+            *self.last_unexpected_exit.lock() = Some(description);
             // The exit counts as a crash only if it came soon after this agent started the server, and the agent did
             // not kill it.
             let ran_long_enough = postmaster
@@ -217,7 +206,7 @@ impl ServerProcess {
             .groups()
             .iter()
             .for_each(crate::processes::cgroup::Cgroup::remove_if_empty);
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.current.lock() = None;
         self.sender.send_replace(None);
     }
 }

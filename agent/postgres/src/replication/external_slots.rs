@@ -5,9 +5,9 @@ use crate::replication::logical_slots::{is_copy, mark_as_copy};
 use crate::replication::slots::{SLOT_PREFIX, call_function};
 use crate::sql::session::Session;
 use crate::{PgError, SlotView, Slots};
+use parking_lot::Mutex;
 use pg_formats::Lsn;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError};
 
 /// The state of external slots that is kept between observations.
 #[derive(Debug, Default)]
@@ -34,8 +34,7 @@ pub(crate) fn is_builtin(name: &str) -> bool {
 impl Slots<'_> {
     /// Returns the external slots to report to this primary's standbys.
     pub(crate) fn external_slots(self) -> Option<BTreeMap<String, Lsn>> {
-        let on_primary = self.external.on_primary.lock();
-        on_primary.unwrap_or_else(PoisonError::into_inner).clone()
+        self.external.on_primary.lock().clone()
     }
 
     /// Records the external slots. `local_slots` lists this server's slots on a primary, and is `None` on a standby.
@@ -54,8 +53,7 @@ impl Slots<'_> {
             let external = local_slots.iter().filter(|slot| is_external(slot) && !slot.lost);
             external.filter_map(restart_lsn).collect()
         });
-        let on_primary = self.external.on_primary.lock();
-        *on_primary.unwrap_or_else(PoisonError::into_inner) = restart_lsns;
+        *self.external.on_primary.lock() = restart_lsns;
         Ok(())
     }
 
@@ -115,11 +113,7 @@ impl Slots<'_> {
         // The extra argument is `immediately_reserve`, which makes the slot retain WAL from now on.
         let created = call_function(session, "pg_create_physical_replication_slot", &[name], ", true").await;
         let created = created.and_then(|()| self.ensure_marked_as_copy(name));
-        let mut failed_copies = self
-            .external
-            .failed_copies
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut failed_copies = self.external.failed_copies.lock();
         match created {
             Ok(()) => drop(failed_copies.remove(name)),
             Err(error) if failed_copies.insert(name.to_owned()) => tracing::warn!(

@@ -19,8 +19,8 @@ use agent_core::streaming_diagnosis::{
     ReplayProgress, StreamingDiagnosis, UpstreamAnswer, UpstreamSlotState,
 };
 use agent_core::view::{Server, Upstream};
+use parking_lot::Mutex;
 use pg_formats::{Position, TimelineId};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How long a server may take to connect or start before the cause is diagnosed.
@@ -77,12 +77,6 @@ pub(crate) struct StandbyStatus {
     /// Descriptions of the parameters that are lower than on the primary.
     too_low: Vec<String>,
     server_version: u32,
-}
-
-impl StreamMonitor {
-    fn lock(&self) -> MutexGuard<'_, MonitorState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl MonitorState {
@@ -210,7 +204,7 @@ impl StreamInspector<'_> {
                 ..StreamingDiagnosis::default()
             });
         }
-        let mut state = self.monitor.lock();
+        let mut state = self.monitor.state.lock();
         // Without a status query, use the upstream that was last seen for this same server process.
         let upstream_config = match &standby_status {
             Some(standby_status) => standby_status.upstream_config.clone(),
@@ -296,7 +290,7 @@ impl StreamInspector<'_> {
         if let Some(cause) = cause(&findings) {
             tracing::info!(upstream = %upstream_config.upstream.host, found = cause, "the standby is not streaming");
         }
-        let mut state = self.monitor.lock();
+        let mut state = self.monitor.state.lock();
         state.is_diagnosing = false;
         if state.postmaster == postmaster && state.upstream_config.as_ref() == Some(&upstream_config) {
             state.findings = Some((Instant::now(), findings));
@@ -307,7 +301,7 @@ impl StreamInspector<'_> {
     /// its upstream from its configuration file.
     async fn inspect_startup_process(self, postmaster: i32) {
         {
-            let mut state = self.monitor.lock();
+            let mut state = self.monitor.state.lock();
             if state.postmaster == postmaster
                 && state
                     .titles_read_at
@@ -331,7 +325,7 @@ impl StreamInspector<'_> {
         let Some((upstream_config, receiver_is_streaming, segment)) = inspection.await.flatten() else {
             return;
         };
-        let mut state = self.monitor.lock();
+        let mut state = self.monitor.state.lock();
         state.reset_unless_same(postmaster, &upstream_config);
         state.titles_read_at = Some(Instant::now());
         state.receiver_is_streaming = receiver_is_streaming;

@@ -12,7 +12,6 @@ use crate::sql::status_query::StatusRow;
 use crate::{PgError, ServerConf, Standby, wal::wal_files};
 use nix::sys::signal::Signal;
 use pg_formats::{Lsn, Position};
-use std::sync::PoisonError;
 use std::time::Duration;
 
 /// Names the operation in error messages.
@@ -152,24 +151,14 @@ impl Standby<'_> {
     /// Records the WAL position that this node had when the cluster chose it as the next primary. `None` if another
     /// node was chosen.
     pub fn set_granted(self, granted: Option<Position>) {
-        *self
-            .instance
-            .memory()
-            .granted
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = granted;
+        *self.instance.memory().granted.lock() = granted;
     }
 
     /// Returns the position recorded by `set_granted` if `position` falls short of it only by an incomplete record, and
     /// otherwise `position`. A restarted standby no longer counts an incomplete last record, and that must not look
     /// like a loss of WAL.
     pub(crate) fn with_partial_record(self, position: Position) -> Position {
-        let granted = *self
-            .instance
-            .memory()
-            .granted
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let granted = *self.instance.memory().granted.lock();
         granted
             .filter(|end| end.timeline == position.timeline && self.is_partial_record(position.lsn, *end))
             .unwrap_or(position)

@@ -11,8 +11,9 @@ use crate::sql::socket_owner;
 use crate::{ControlQueries, Instance, PgError};
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio_postgres::Statement;
@@ -195,12 +196,6 @@ impl Default for ControlSessions {
 }
 
 impl ControlSessions {
-    fn main_silent_since(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.main_silent_since
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether the main session has completed its login to this postmaster.
     pub(crate) fn is_open_to(&self, postmaster: i32) -> bool {
         self.main.is_open_to(postmaster)
@@ -244,7 +239,8 @@ impl ControlQueries<'_> {
         // `FALLBACK_AFTER`. A lock timeout on the main session leaves the answer to the fallback.
         let sessions = self.instance.control();
         let silent_for = sessions
-            .main_silent_since()
+            .main_silent_since
+            .lock()
             .get_or_insert_with(Instant::now)
             .elapsed();
         let (instance, main_operation) = (self.instance.clone(), operation.clone());
@@ -252,7 +248,7 @@ impl ControlQueries<'_> {
             async move {
                 let answer = main_operation(connection).await?;
                 // Reset this here, so that it also happens if the fallback session was faster.
-                *instance.control().main_silent_since() = None;
+                *instance.control().main_silent_since.lock() = None;
                 Ok(answer)
             }
             .boxed()
@@ -270,7 +266,7 @@ impl ControlQueries<'_> {
         tokio::select! {
             biased;
             Some(answer) = main => {
-                *sessions.main_silent_since() = None;
+                *sessions.main_silent_since.lock() = None;
                 sessions.fallback.close();
                 answer
             }

@@ -26,11 +26,12 @@ use agent_core::ids::DataId;
 use agent_core::timeline_mark::TimelineMarks;
 use agent_core::view::{MissingSlots, PgObservation, Server, ServerPhase};
 use futures::FutureExt;
+use parking_lot::Mutex;
 use pg_formats::{Position, TimelineId};
 use phase::{PostmasterStatus, Unanswered};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How long the server may take to respond.
@@ -105,33 +106,30 @@ struct DiskObservation {
 
 impl ObservationCache {
     pub(crate) fn is_promoting(&self, postmaster: i32, timeline: TimelineId) -> bool {
-        *self.promoting.lock().unwrap_or_else(PoisonError::into_inner) == Some((postmaster, timeline))
+        *self.promoting.lock() == Some((postmaster, timeline))
     }
 
     pub(crate) fn set_promoting(&self, postmaster: i32, timeline: TimelineId) {
-        *self.promoting.lock().unwrap_or_else(PoisonError::into_inner) = Some((postmaster, timeline));
+        *self.promoting.lock() = Some((postmaster, timeline));
     }
 
     pub(crate) fn record_log_sizes(&self, logs: Vec<(PathBuf, u64)>) {
-        *self.logs.lock().unwrap_or_else(PoisonError::into_inner) = logs;
+        *self.logs.lock() = logs;
     }
 
     pub(crate) fn log_sizes_at_start(&self) -> Vec<(PathBuf, u64)> {
-        self.logs.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.logs.lock().clone()
     }
 
     pub(crate) fn set_limits(&self, limits: Option<StandbyLimits>) {
-        *self.limits.lock().unwrap_or_else(PoisonError::into_inner) = limits;
+        *self.limits.lock() = limits;
     }
 
     /// Stores the operator's `settings` that have no effect. `lowered` names the parameters that take effect when the
     /// primary is restarted in place.
     pub(crate) fn set_without_effect(&self, settings: Vec<String>, lowered: Vec<String>) {
-        *self
-            .ineffective_settings
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = settings;
-        *self.lowered.lock().unwrap_or_else(PoisonError::into_inner) = lowered;
+        *self.ineffective_settings.lock() = settings;
+        *self.lowered.lock() = lowered;
     }
 
     /// Makes the next observation query the settings that need a restart.
@@ -145,8 +143,8 @@ impl Observer<'_> {
     /// configuration was written. The operator's value may now apply, or need a restart.
     #[must_use]
     pub fn limits_have_changed(self) -> bool {
-        let control = self.memory.control.lock().unwrap_or_else(PoisonError::into_inner);
-        let written = self.memory.limits.lock().unwrap_or_else(PoisonError::into_inner);
+        let control = self.memory.control.lock();
+        let written = self.memory.limits.lock();
         written.is_some_and(|written| control.is_some_and(|control| control.limits != written))
     }
 
@@ -231,12 +229,7 @@ impl Observer<'_> {
             _ => MissingSlots::default(),
         };
         let lowered = match &server {
-            Server::Primary(_) => self
-                .memory
-                .lowered
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .clone(),
+            Server::Primary(_) => self.memory.lowered.lock().clone(),
             _ => Vec::new(),
         };
         let (pending_restart, pending_restart_age_ms) = self.pending_restart(&lowered);
@@ -263,13 +256,10 @@ impl Observer<'_> {
             last_error,
             pending_restart,
             pending_restart_age_ms,
-            ineffective_settings: self.memory.pending.with_node_file_edits(
-                self.memory
-                    .ineffective_settings
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .clone(),
-            ),
+            ineffective_settings: self
+                .memory
+                .pending
+                .with_node_file_edits(self.memory.ineffective_settings.lock().clone()),
             // The caller fills in the results of the health probes, and `wal_scan` below.
             probes: Default::default(),
             data: data_identity.id,
@@ -449,7 +439,7 @@ impl Observer<'_> {
     /// Returns the running server's login error, if it has never accepted the agent.
     fn login_error(self) -> Option<String> {
         let pid = self.instance.process().pid()?;
-        let denied = self.memory.denied.lock().unwrap_or_else(PoisonError::into_inner);
+        let denied = self.memory.denied.lock();
         denied.clone().filter(|_| !self.has_served(pid))
     }
 
@@ -510,12 +500,8 @@ impl Observer<'_> {
                 }
             })
             .await;
-        let mut last_control = self.memory.control.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut last_identity = self
-            .memory
-            .data_identity
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut last_control = self.memory.control.lock();
+        let mut last_identity = self.memory.data_identity.lock();
         match observed {
             Some(observed) => {
                 *last_control = observed.control;

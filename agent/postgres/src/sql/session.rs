@@ -4,11 +4,12 @@
 //! Throughout, `deadline` is the time allowed for the step, and `action` completes the error message "could not ...".
 
 use crate::{PgError, ServerCause, Sessions};
+use parking_lot::Mutex;
 use pg_client::{Target, text_rows};
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::AbortHandle;
@@ -435,11 +436,7 @@ impl Sessions<'_> {
 
     /// Returns the database that holds the agents' few objects.
     pub(crate) fn database(self) -> String {
-        let cached = self
-            .logins
-            .database
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let cached = self.logins.database.lock();
         cached.clone().unwrap_or_else(|| DEFAULT_DATABASE.to_owned())
     }
 
@@ -462,11 +459,7 @@ impl Sessions<'_> {
             database = found,
             "cannot connect to database \"postgres\"; using another database"
         );
-        *self
-            .logins
-            .database
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Some(found.clone());
+        *self.logins.database.lock() = Some(found.clone());
         Ok(found)
     }
 
@@ -495,7 +488,7 @@ impl Sessions<'_> {
             "no response from {to}; the server may be overloaded or hung, or a system catalog may be locked"
         );
         let permits = {
-            let mut logins = self.logins.pending.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut logins = self.logins.pending.lock();
             let permits = logins.entry(database.to_owned());
             Arc::clone(permits.or_insert_with(|| Arc::new(Semaphore::new(MAX_PENDING_LOGINS))))
         };

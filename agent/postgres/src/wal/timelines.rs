@@ -2,10 +2,10 @@
 //! this node had before its data diverged from the cluster's, for example through a manual promotion. That ID must not
 //! be used again.
 
-use crate::{PgError, WalFiles, lock};
+use crate::{PgError, WalFiles};
+use parking_lot::Mutex;
 use pg_formats::{TimelineHistory, TimelineId};
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 #[derive(Default)]
@@ -21,11 +21,11 @@ pub(crate) struct Timelines {
 impl WalFiles<'_> {
     /// Returns the history of a timeline. It is cached, because a history file never changes.
     pub(crate) fn history(self, timeline: TimelineId) -> Result<TimelineHistory, PgError> {
-        if let Some(cached) = lock(&self.timelines.histories).get(&timeline) {
+        if let Some(cached) = self.timelines.histories.lock().get(&timeline) {
             return Ok(cached.clone());
         }
         let history = crate::wal::wal_files::history(&self.config.data_dir, timeline)?;
-        lock(&self.timelines.histories).insert(timeline, history.clone());
+        self.timelines.histories.lock().insert(timeline, history.clone());
         Ok(history)
     }
 
@@ -42,15 +42,15 @@ impl WalFiles<'_> {
     }
 
     pub(crate) fn record_marked_from(self, timeline: TimelineId) {
-        *lock(&self.timelines.marked_from) = Some(timeline);
+        *self.timelines.marked_from.lock() = Some(timeline);
     }
 
     pub(crate) fn take_marked_from(self) -> Option<TimelineId> {
-        lock(&self.timelines.marked_from).take()
+        self.timelines.marked_from.lock().take()
     }
 
     /// Clears the cached histories after the data directory was replaced.
     pub(crate) fn forget_histories(self) {
-        lock(&self.timelines.histories).clear();
+        self.timelines.histories.lock().clear();
     }
 }

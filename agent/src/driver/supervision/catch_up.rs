@@ -11,8 +11,9 @@ use agent_core::ids::Epoch;
 use agent_core::view::Server;
 use agent_decide::node::Conf;
 use agent_postgres::ServerConf;
+use parking_lot::Mutex;
 use pg_formats::Position;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use units::Size;
 
@@ -28,12 +29,11 @@ pub(in crate::driver) struct Requested(Mutex<Option<(Epoch, CatchUp, Instant)>>)
 
 impl Requested {
     pub(super) fn set(&self, epoch: Epoch, request: Option<CatchUp>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) =
-            request.map(|request| (epoch, request, Instant::now()));
+        *self.0.lock() = request.map(|request| (epoch, request, Instant::now()));
     }
 
     fn get(&self, epoch: Epoch) -> Option<CatchUp> {
-        let (requested_for, request, at) = (*self.0.lock().unwrap_or_else(PoisonError::into_inner))?;
+        let (requested_for, request, at) = (*self.0.lock())?;
         (requested_for == epoch && at.elapsed() < REQUEST_LIFETIME).then_some(request)
     }
 }

@@ -2,8 +2,8 @@
 //! sends it.
 
 use agent_ports::grpc_error::refuse;
+use parking_lot::Mutex;
 use proto::upgrade::{PlanReply, PlanRequest};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 
@@ -19,12 +19,12 @@ impl PassedPlan {
         let passed = reject_blocked(reply)
             .is_ok()
             .then(|| (request, reply.clone(), Instant::now()));
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = passed;
+        *self.0.lock() = passed;
     }
 
     /// Returns the cached reply, if the same `request` has passed recently. A result is used once.
     pub(crate) fn take(&self, request: &PlanRequest) -> Option<PlanReply> {
-        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let last = self.0.lock().take();
         let (passed, reply, at) = last?;
         (passed == *request && at.elapsed() < VALID_FOR).then_some(reply)
     }

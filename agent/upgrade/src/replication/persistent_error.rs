@@ -1,7 +1,7 @@
 //! Recognizes a logical replication error that PostgreSQL would retry forever, so that a major upgrade can pause. Each
 //! failed copy of a table leaves dead rows.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 
 /// How long an error may recur before the upgrade pauses.
@@ -21,7 +21,7 @@ impl PersistentError {
     /// Whether `message` has just recurred, a minute or more after it first appeared. `failures` is the server's count
     /// of failed workers: an old message can stay in the log after its cause is gone.
     pub(crate) fn recurs(&self, message: &str, failures: u64, now: Instant) -> bool {
-        let mut occurrence = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut occurrence = self.0.lock();
         let same = occurrence
             .take()
             .filter(|occurrence| occurrence.message == message);
@@ -40,7 +40,7 @@ impl PersistentError {
     }
 
     pub(crate) fn clear(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.0.lock() = None;
     }
 }
 

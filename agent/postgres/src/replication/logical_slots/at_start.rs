@@ -29,7 +29,7 @@ impl LogicalSlots<'_> {
         if let Some(upstream) = upstream.filter(|upstream| !upstream.outside && !conf.standby_cluster) {
             self.stage_within_limit(upstream, conf.slot.as_deref()).await;
         }
-        !self.instance.slot_copies().lock().staged.is_empty()
+        !self.instance.slot_copies().0.lock().staged.is_empty()
     }
 
     async fn stage_within_limit(self, upstream: &Upstream, physical_slot: Option<&str>) {
@@ -67,6 +67,7 @@ impl LogicalSlots<'_> {
         let is_missing = |name: &String| missing.iter().any(|slot| slot.name == *name);
         self.instance
             .slot_copies()
+            .0
             .lock()
             .staged
             .retain(|name, _| is_missing(name) || local_names.contains(name));

@@ -25,13 +25,13 @@ use crate::sql::session::Session;
 use crate::{LogicalSlots, PgError, data_directory::durable_file};
 use agent_core::ids::DataId;
 use agent_core::view::{MissingSlots, Upstream};
+use parking_lot::Mutex;
 use pg_formats::{Lsn, allows_logical_slots};
 use plan::{LogicalSlot, plan};
 use slot_files::SlotFiles;
 use slot_wal::Standby;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 pub(crate) use state_file::{any_logical, consumer_slots, is_copy, restart_lsn, slot_names};
@@ -115,13 +115,9 @@ impl SlotCopy {
 }
 
 impl LogicalSlotCopies {
-    fn lock(&self) -> MutexGuard<'_, CopyState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Discards what was learned from the primary, once the server no longer follows it.
     pub(crate) fn reset(&self) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let installed = std::mem::take(&mut state.installed);
         *state = CopyState {
             installed,
@@ -132,7 +128,7 @@ impl LogicalSlotCopies {
     /// Reports which slots the standby lacks (`names`), whether a restart would install any (`at_start`), and whether
     /// the server with the process ID `postmaster` has yet to be compared with the primary (`unchecked`).
     pub(crate) fn missing(&self, postmaster: Option<i32>) -> MissingSlots {
-        let state = self.lock();
+        let state = self.0.lock();
         MissingSlots {
             names: state.missing.keys().cloned().collect(),
             at_start: !state.staged.is_empty(),
@@ -155,7 +151,7 @@ impl LogicalSlots<'_> {
     pub async fn synchronize_logical_slots(self, primary: &Upstream) -> Result<(), PgError> {
         // Run at most once per `SYNC_INTERVAL`.
         {
-            let mut state = self.instance.slot_copies().lock();
+            let mut state = self.instance.slot_copies().0.lock();
             if state
                 .last_sync
                 .is_some_and(|last_sync| last_sync.elapsed() < SYNC_INTERVAL)
@@ -173,16 +169,16 @@ impl LogicalSlots<'_> {
         // A primary, or a server that cannot have logical slots, has no slots to copy.
         let Some(slot_settings) = read_slot_settings(&session, self.instance.major()).await? else {
             self.instance.slot_copies().reset();
-            self.instance.slot_copies().lock().compared_postmaster = postmaster;
+            self.instance.slot_copies().0.lock().compared_postmaster = postmaster;
             return self.discard_downloaded_wal().await;
         };
         let primary_session = self.instance.remote_servers().open_source(primary).await?;
         let local_slots = self.list(&session).await?;
         let primary_slots = self.list(&primary_session).await?;
-        let missing_before = self.instance.slot_copies().lock().missing.clone();
+        let missing_before = self.instance.slot_copies().0.lock().missing.clone();
         // Compare both lists, and record since when each slot has been missing.
         let sync_plan = {
-            let mut state = self.instance.slot_copies().lock();
+            let mut state = self.instance.slot_copies().0.lock();
             // Remember the primary's slot names, and start over if the primary has changed.
             if state.seen_on_primary.0.as_ref() != Some(primary) {
                 state.seen_on_primary = (Some(primary.clone()), BTreeSet::new());
@@ -281,6 +277,7 @@ impl LogicalSlots<'_> {
         let is_newer_than_list = |name: &String| {
             self.instance
                 .slot_copies()
+                .0
                 .lock()
                 .installed
                 .get(name)
@@ -333,7 +330,7 @@ impl LogicalSlots<'_> {
             return Vec::new();
         }
         let data_dir_id = data_id::read(&self.config.data_dir).id;
-        let state = self.instance.slot_copies().lock();
+        let state = self.instance.slot_copies().0.lock();
         let is_due = |slot: &&LogicalSlot| {
             let since = state.missing.get(&slot.name);
             // PostgreSQL persists its own copy as soon as the active consumer passes the copy's start.

@@ -40,11 +40,11 @@ impl LogicalSlots<'_> {
             }
             // The caller's time limit may end this function at any point.
             if standby == Standby::Stopped {
-                self.instance.slot_copies().lock().staged.extend(staged.clone());
+                self.instance.slot_copies().0.lock().staged.extend(staged.clone());
             }
         }
         if standby == Standby::Running {
-            self.instance.slot_copies().lock().staged = staged;
+            self.instance.slot_copies().0.lock().staged = staged;
         }
         result
     }
@@ -86,7 +86,7 @@ impl LogicalSlots<'_> {
 
     /// Writes the staged slots and their WAL to the data directory, before a server start.
     pub(crate) fn install_staged_slots(self) -> Result<(), PgError> {
-        let staged = std::mem::take(&mut self.instance.slot_copies().lock().staged);
+        let staged = std::mem::take(&mut self.instance.slot_copies().0.lock().staged);
         if staged.is_empty() {
             return Ok(());
         }
@@ -112,7 +112,7 @@ impl LogicalSlots<'_> {
                      have removed files that it needs; it will be copied again"
                 );
             }
-            let mut state = self.instance.slot_copies().lock();
+            let mut state = self.instance.slot_copies().0.lock();
             state
                 .missing
                 .retain(|missing, _| !is_complete || *missing != name);

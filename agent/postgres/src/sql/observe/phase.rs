@@ -6,7 +6,7 @@
 
 use crate::processes::write_progress::WriteProgress;
 use crate::sql::session::is_too_many_connections;
-use crate::{Observer, PgError, lock};
+use crate::{Observer, PgError};
 use agent_core::view::{Server, ServerPhase};
 use std::path::Path;
 use std::time::Duration;
@@ -67,7 +67,7 @@ impl Observer<'_> {
     /// called regularly are measured.
     #[must_use]
     pub fn idle_for(self) -> Duration {
-        let mut progress = lock(&self.memory.progress);
+        let mut progress = self.memory.progress.lock();
         let Some(pid) = self.instance.process().pid() else {
             return Duration::MAX;
         };
@@ -86,7 +86,7 @@ impl Observer<'_> {
             PgError::NotReady { .. } => self.startup_phase(),
             PgError::Connect { answered, .. } if !failure.had_served && !is_too_many_connections(error) => {
                 // Keep the error of a rejected login for `login_error`.
-                *lock(&self.memory.denied) = answered.then(|| {
+                *self.memory.denied.lock() = answered.then(|| {
                     format!(
                         "{error}; the agent connects as superuser \"{}\"; set postgres.superuser if the \
                          superuser has another name",
