@@ -1,12 +1,10 @@
 //! Reads the validity period of an X.509 certificate (RFC 5280, section 4.1). webpki does not expose it.
 
+use der::asn1::{AnyRef, GeneralizedTime, UtcTime};
+use der::{Decode, Reader, SliceReader, Tag, Tagged};
 use jiff::Timestamp;
-use jiff::civil::{DateTime, date};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-
-/// The tag of the version field, which a version 1 certificate omits.
-const VERSION_TAG: u8 = 0xa0;
 
 /// Why a certificate is not valid at some time.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -27,7 +25,7 @@ pub fn check_validity(pem: &[u8], now_ms: u64) -> Result<(), OutsideValidity> {
         return Ok(());
     };
     let timestamp = |ms: u64| Timestamp::from_millisecond(i64::try_from(ms).ok()?).ok();
-    let not_after = validity(&certificate).and_then(|period| first_time(element(period)?.1));
+    let not_after = validity(&certificate).and_then(|(_, end)| time_ms(end));
     if let Some(end) = not_after.filter(|end| *end < now_ms).and_then(timestamp) {
         return Err(OutsideValidity::Expired(end));
     }
@@ -46,7 +44,7 @@ pub fn check_validity(pem: &[u8], now_ms: u64) -> Result<(), OutsideValidity> {
 pub fn imminent_expiration(pem: &[u8], now_ms: u64) -> Option<Timestamp> {
     const TWO_WEEKS_MS: u64 = 14 * 86_400_000;
     let certificate = CertificateDer::from_pem_slice(pem).ok()?;
-    let end = first_time(element(validity(&certificate)?)?.1)?;
+    let end = time_ms(validity(&certificate)?.1)?;
     let lifetime = end.checked_sub(unix_ms(&certificate)?)?;
     let is_imminent = end.checked_sub(now_ms)? < TWO_WEEKS_MS.min(lifetime / 10);
     Timestamp::from_millisecond(i64::try_from(end).ok()?)
@@ -54,49 +52,33 @@ pub fn imminent_expiration(pem: &[u8], now_ms: u64) -> Option<Timestamp> {
         .filter(|_| is_imminent)
 }
 
-/// Splits off the first DER element. Returns its content and the remaining bytes.
-fn element(der: &[u8]) -> Option<(&[u8], &[u8])> {
-    // After the tag, the length is one byte below 0x80, or 0x81 or 0x82 followed by one or two length bytes.
-    match der {
-        [_, length @ 0..=0x7f, rest @ ..] | [_, 0x81, length, rest @ ..] => {
-            rest.split_at_checked(usize::from(*length))
-        }
-        [_, 0x82, high, low, rest @ ..] => {
-            rest.split_at_checked(usize::from(u16::from_be_bytes([*high, *low])))
-        }
-        _ => None,
-    }
-}
-
 /// The start of the validity period, in milliseconds since 1970.
 pub(crate) fn unix_ms(certificate: &[u8]) -> Option<u64> {
-    first_time(validity(certificate)?)
+    time_ms(validity(certificate)?.0)
 }
 
 /// Returns the elements `notBefore` and `notAfter`.
-fn validity(certificate: &[u8]) -> Option<&[u8]> {
-    let mut fields = element(element(certificate)?.0)?.0;
-    // Skip the version, serial number, signature algorithm and issuer.
-    let has_version = fields.first() == Some(&VERSION_TAG);
-    for _ in 0..3 + usize::from(has_version) {
-        fields = element(fields)?.1;
-    }
-    Some(element(fields)?.0)
+fn validity(certificate: &[u8]) -> Option<(AnyRef<'_>, AnyRef<'_>)> {
+    let signed_part = children(AnyRef::from_der(certificate).ok()?).next()?;
+    // Skip the version, which a version 1 certificate omits, and then the serial number, algorithm and issuer.
+    let mut fields = children(signed_part).skip_while(|field| field.tag().is_context_specific());
+    let mut period = children(fields.nth(3)?);
+    Some((period.next()?, period.next()?))
 }
 
-/// Parses the first element of `der` as a time, in milliseconds since 1970.
-fn first_time(der: &[u8]) -> Option<u64> {
-    let time = std::str::from_utf8(element(der)?.0).ok()?;
-    // The year is followed by MMDDHHMMSSZ.
-    let (year, rest) = time.split_at_checked(time.len().checked_sub(11)?)?;
-    let year = match (year.len(), year.parse::<i16>().ok()?) {
-        (2, year @ 0..=49) => 2000 + year,
-        (2, year) => 1900 + year,
-        (_, year) => year,
+/// Returns the elements of a sequence, up to the first malformed one.
+fn children(sequence: AnyRef<'_>) -> impl Iterator<Item = AnyRef<'_>> {
+    let mut reader = SliceReader::new(sequence.value()).ok();
+    std::iter::from_fn(move || reader.as_mut()?.decode().ok())
+}
+
+/// Converts a time to milliseconds since 1970.
+fn time_ms(time: AnyRef<'_>) -> Option<u64> {
+    let since_1970 = match time.tag() {
+        Tag::UtcTime => UtcTime::try_from(time).ok()?.to_unix_duration(),
+        _ => GeneralizedTime::try_from(time).ok()?.to_unix_duration(),
     };
-    let part = |at: usize| rest.get(at..at + 2)?.parse::<i8>().ok();
-    let time = DateTime::new(year, part(0)?, part(2)?, part(4)?, part(6)?, part(8)?, 0).ok()?;
-    u64::try_from(time.duration_since(date(1970, 1, 1).at(0, 0, 0, 0)).as_millis()).ok()
+    u64::try_from(since_1970.as_millis()).ok()
 }
 
 #[cfg(test)]

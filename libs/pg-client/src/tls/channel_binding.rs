@@ -1,8 +1,7 @@
 //! Channel binding by a hash of the server's certificate (RFC 5929, `tls-server-end-point`). A man in the middle has a
 //! different certificate, and so cannot relay the login.
 
-use crate::tls::der::element;
-use crate::tls::x509::has_unsupported_key;
+use crate::tls::x509::{element, has_unsupported_key};
 use ring::digest::{Algorithm, SHA256, SHA384, SHA512, digest};
 
 /// The hash function for each signature algorithm, by DER-encoded object identifier. The RFC replaces MD5 and SHA-1

@@ -3,7 +3,6 @@
 
 mod channel_binding;
 mod connector;
-mod der;
 mod options;
 #[cfg(test)]
 mod revoked_tests;

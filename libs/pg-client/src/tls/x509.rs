@@ -11,13 +11,13 @@
 //! The `u8` constants are DER tags. `VERSION_3` is an encoded version field, and the other byte strings are object
 //! identifiers.
 
-use crate::tls::der::element;
+use der::asn1::AnyRef;
+use der::{Decode, Encode, Reader, SliceReader, Tag};
 use rustls::pki_types::{
     AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,
 };
 
 const INTEGER: u8 = 0x02;
-const SEQUENCE: u8 = 0x30;
 const EXTENSIONS: u8 = 0xa3;
 const DNS_NAME: u8 = 0x82;
 const IP_ADDRESS: u8 = 0x87;
@@ -30,13 +30,14 @@ const NAME_CONSTRAINTS: &[u8] = &[0x55, 29, 30];
 /// The issuer's signature then verifies only through [`OriginalSignature`].
 pub(crate) fn as_version_3(certificate: &[u8]) -> CertificateDer<'static> {
     // A version 1 certificate has no version field, so it starts with its serial number, an `INTEGER`.
-    match element(certificate).and_then(|(parts, _)| element(parts)) {
-        Some((fields, signature)) if fields.first() == Some(&INTEGER) => {
-            let signed = sequence(&[VERSION_3, fields].concat());
-            sequence(&[signed.as_slice(), signature].concat()).into()
-        }
-        _ => certificate.to_vec().into(),
-    }
+    let converted = element(certificate)
+        .and_then(|(parts, _)| element(parts))
+        .filter(|(fields, _)| fields.first() == Some(&INTEGER))
+        .and_then(|(fields, signature)| {
+            let signed = sequence(&[VERSION_3, fields].concat())?;
+            sequence(&[signed.as_slice(), signature].concat())
+        });
+    converted.unwrap_or_else(|| certificate.to_vec()).into()
 }
 
 /// Verifies the signature of a converted certificate against the bytes that its issuer signed. This leaves path
@@ -158,6 +159,13 @@ fn extensions<'a>(certificate: &'a [u8], wanted: &[u8]) -> Option<Vec<&'a [u8]>>
     Some(found)
 }
 
+/// Splits DER input into the content of its first element and the remaining bytes.
+pub(crate) fn element(der: &[u8]) -> Option<(&[u8], &[u8])> {
+    let mut reader = SliceReader::new(der).ok()?;
+    let first = AnyRef::decode(&mut reader).ok()?;
+    Some((first.value(), reader.read_slice(reader.remaining_len()).ok()?))
+}
+
 /// The tag and content of consecutive DER elements.
 type Elements<'a> = Vec<(u8, &'a [u8])>;
 
@@ -183,26 +191,8 @@ fn signed_part(certificate: &[u8]) -> Option<&[u8]> {
 }
 
 /// Encodes `content` as a DER `SEQUENCE`.
-fn sequence(content: &[u8]) -> Vec<u8> {
-    let mut der = vec![SEQUENCE];
-    match u8::try_from(content.len()) {
-        Ok(short @ 0..=0x7f) => der.push(short),
-        _ => {
-            // Long form: 0x80 plus the number of length bytes, followed by those bytes.
-            der.push(0x80);
-            for byte in content
-                .len()
-                .to_be_bytes()
-                .into_iter()
-                .skip_while(|byte| *byte == 0)
-            {
-                der[1] += 1;
-                der.push(byte);
-            }
-        }
-    }
-    der.extend_from_slice(content);
-    der
+fn sequence(content: &[u8]) -> Option<Vec<u8>> {
+    AnyRef::new(Tag::Sequence, content).ok()?.to_der().ok()
 }
 
 #[cfg(test)]
