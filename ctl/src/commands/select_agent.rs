@@ -6,6 +6,9 @@ use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::request_error::RequestError;
 use crate::session::Session;
+use agent_core::backup_node::Candidate;
+use agent_core::cluster::parse_delay_ms;
+use agent_core::ids::NodeId;
 use proto::archive::archive_client::ArchiveClient;
 use proto::control::{Cluster, Member};
 use tonic::transport::Channel;
@@ -142,7 +145,9 @@ async fn best_member<'a>(session: &Session, cluster: &'a Cluster) -> Result<&'a 
 /// Returns whether the member replays WAL with a delay, so that a backup or a dump of it has old data.
 fn is_delayed(member: &Member) -> bool {
     let delay = member.tags.get("delay");
-    delay.is_some_and(|delay| delay.contains(|c: char| matches!(c, '1'..='9')))
+    delay
+        .and_then(|delay| parse_delay_ms(delay))
+        .is_some_and(|ms| ms > 0)
 }
 
 /// Returns the streaming standbys without a delay by ascending replay lag, followed by the primary.
@@ -153,7 +158,7 @@ fn candidates(cluster: &Cluster) -> Vec<&Member> {
         .filter(|member| member.role == "standby" && member.state == "streaming" && !member.maintenance)
         .filter(|member| !is_delayed(member))
         .collect();
-    members.sort_by_key(|member| (member.replay_lag_bytes.unwrap_or(u64::MAX), member.id));
+    members.sort_by_key(|member| Candidate::new(NodeId(member.id), member.replay_lag_bytes).rank());
     // A former primary may still report that role, so also require `holder`: the node holds the lease to be primary.
     members.extend(
         cluster

@@ -6,6 +6,7 @@
 
 use super::{ClusterAction, CoordinatorView};
 use crate::Decision;
+use agent_core::backup_node::Candidate;
 use agent_core::cluster::{
     BackupSourceRule, Command, JobCommand, JobKind, JobOutcome, JobRecord, JobRun, ProcedureKind, Settings,
 };
@@ -299,28 +300,20 @@ fn choose_node<'a>(
             None => eligible.extend(view.fresh_report(id)),
         }
     }
-    // An unknown lag ranks last.
-    let lag = |report: &NodeReport| {
-        let position = report.pg.as_ref().and_then(|pg| pg.position());
-        primary_lsn
-            .zip(position)
-            .map_or(u64::MAX, |(primary_lsn, position)| {
-                primary_lsn.bytes_since(position.lsn)
-            })
-    };
     let best = eligible.into_iter().min_by_key(|report| {
         let name = view.name(report.node);
-        (
-            has_repository_error(report),
-            // A node whose attempt failed is tried again last.
-            tried.contains(name.as_str()),
-            // Avoid a standby that every commit must wait for.
-            is_required_standby(report.node),
-            // Prefer the node of the last successful run.
-            last_success.is_none_or(|last_success| last_success.node != name),
-            lag(report),
-            report.node,
-        )
+        let position = report.pg.as_ref().and_then(|pg| pg.position());
+        let candidate = Candidate {
+            node: report.node,
+            lag_bytes: primary_lsn
+                .zip(position)
+                .map(|(end, position)| end.bytes_since(position.lsn)),
+            has_repository_error: has_repository_error(report),
+            has_failed: tried.contains(name.as_str()),
+            is_required_for_commits: is_required_standby(report.node),
+            ran_last_success: last_success.is_some_and(|success| success.node == name),
+        };
+        candidate.rank()
     });
     let usable_primary = holder
         .and_then(|holder| view.fresh_report(holder))

@@ -106,7 +106,7 @@ pub use switchover_target::{
 };
 pub use sync_rule::SyncRule;
 pub use sync_standbys::{AUTO, auto_standby_count};
-pub use tags::{KNOWN_TAGS, KnownTag, normalize_tag};
+pub use tags::{KNOWN_TAGS, KnownTag, normalize_tag, parse_delay_ms};
 pub use upgrade::{UPGRADE_LEVEL, Upgrade, UpgradeCommand, UpgradePhase, UpgradeRequest};
 pub use upgrade_in_place::TransferMode;
 pub use upgrade_inheritance::{ARCHIVE_PARAMETERS, Inheritance, Predecessor};

@@ -98,7 +98,8 @@ pub fn normalize_tag((name, value): (String, String)) -> (String, String) {
 
 /// Parses the stored form of `delay` into milliseconds. Every agent calls this when it applies a Raft command, and all
 /// must reach the same state, so it must accept exactly what older agents accept.
-fn parse_delay_ms(text: &str) -> Option<u64> {
+#[must_use]
+pub fn parse_delay_ms(text: &str) -> Option<u64> {
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let number: u64 = digits.trim().parse().ok()?;
     let unit = match text[digits.len()..].trim() {
