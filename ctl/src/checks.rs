@@ -50,6 +50,7 @@ pub struct HostFinding {
 }
 
 /// An SQL check. Each result row is a finding, with the evidence in the first column and a hint in the second.
+#[derive(Clone, Copy)]
 pub struct Check {
     id: &'static str,
     severity: Severity,

@@ -8,7 +8,9 @@ use crate::checks::{self, Check, Severity, database, host, server};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::saved_firewall;
+use agent_core::outage_risks::{AUTOVACUUM_MARGIN, WARNING_AGE};
 use std::process::ExitCode;
+use std::sync::LazyLock;
 
 /// Check a server for bloat, old transactions, retained WAL and invalid indexes
 ///
@@ -40,12 +42,13 @@ pub async fn run(
     format: Format,
     args: &Args,
 ) -> Result<ExitCode, Failure> {
+    let all_checks = [&[server("wraparound", Severity::Danger, &WRAPAROUND_SQL)], CHECKS].concat();
     if args.metrics {
-        return checks::metrics("pgctl_doctor_findings", &args.common, CHECKS).await;
+        return checks::metrics("pgctl_doctor_findings", &args.common, &all_checks).await;
     }
     let status = cluster::status(ctx, &args.common).await?;
     let findings = cluster::findings(status.as_ref());
-    let code = checks::run(format, &args.common, CHECKS, findings).await?;
+    let code = checks::run(format, &args.common, &all_checks, findings).await?;
     if format == Format::Table
         && !args.common.has_connection_string()
         && let Some(Ok(status)) = &status
@@ -55,17 +58,21 @@ pub async fn run(
     Ok(code)
 }
 
-/// The health checks. Each query returns one row per finding: the problem, and a hint on how to fix it.
-const CHECKS: &[Check] = &[
-    server(
-        "wraparound",
-        Severity::Danger,
-        // The server rejects writes at an age of about 2.1 billion transactions.
+/// Finds the databases that fail the agent's check `wraparound-is-distant`. Like PostgreSQL, it ignores invalid ones.
+static WRAPAROUND_SQL: LazyLock<String> = LazyLock::new(|| {
+    format!(
         "SELECT format('%I has rows that were last frozen %s million transactions ago; at 2100 million, wraparound protection stops writes', datname,
                        greatest(age(datfrozenxid), mxid_age(datminmxid)) / 1000000),
                 format('Resolve any old-transaction, prepared and slot-xmin findings, then run VACUUM (FREEZE, VERBOSE) in database %I.', datname)
-         FROM pg_database WHERE greatest(age(datfrozenxid), mxid_age(datminmxid)) > 1000000000",
-    ),
+         FROM pg_database
+         WHERE datconnlimit <> -2
+           AND greatest(age(datfrozenxid), mxid_age(datminmxid))
+               > greatest({WARNING_AGE}, current_setting('autovacuum_freeze_max_age')::bigint + {AUTOVACUUM_MARGIN})"
+    )
+});
+
+/// The other checks. Each query returns one row per finding: the problem, and a hint on how to fix it.
+const CHECKS: &[Check] = &[
     server(
         "old-transaction",
         Severity::Warning,

@@ -7,9 +7,9 @@ use std::time::Duration;
 use units::Size;
 
 /// The transaction age that causes a warning. PostgreSQL stops assigning transaction IDs at about 2.1 billion.
-const WARNING_AGE: u64 = 1_000_000_000;
+pub const WARNING_AGE: u64 = 1_000_000_000;
 /// The number of transactions that autovacuum may take once it has begun to prevent wraparound.
-const AUTOVACUUM_MARGIN: u64 = 100_000_000;
+pub const AUTOVACUUM_MARGIN: u64 = 100_000_000;
 /// How long a WAL file may wait while the archiver's last attempt has failed.
 pub const FAILING_ARCHIVER_DELAY: Duration = Duration::from_secs(10);
 /// How long a WAL file may wait otherwise.
