@@ -7,7 +7,6 @@ use agent_core::ids::NodeId;
 use agent_core::time::WallTime;
 use agent_ports::{Consensus, FenceDevices, LocalServerControl, Overview};
 use proto::control as wire;
-use proto::control::control_server::ControlServer;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Response, Status};
@@ -44,12 +43,6 @@ impl ControlService {
             server,
             request_state,
         }
-    }
-
-    /// Wraps the service for tonic's router.
-    #[must_use]
-    pub fn into_server(self) -> ControlServer<ControlService> {
-        ControlServer::new(self)
     }
 
     pub(super) async fn propose(&self, command: Command) -> Result<Applied, Status> {

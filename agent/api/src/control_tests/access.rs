@@ -25,7 +25,7 @@ type Client = ControlClient<Authorized<ControlServer<ControlService>>>;
 fn connect() -> (Client, Arc<RequestState>, TempDir) {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let request_state = Arc::new(RequestState::new(directory.path(), None));
-    let service = Authorized::new(control_fixture().service.into_server(), &request_state);
+    let service = Authorized::new(ControlServer::new(control_fixture().service), &request_state);
     (ControlClient::new(service), request_state, directory)
 }
 

@@ -8,19 +8,10 @@ use super::{Expansion, Table};
 use crate::model::{Name, identifier, quote};
 use serde::{Deserialize, Serialize};
 
-/// The query that returns [`Facts`]. The placeholder `:tables` is a text array, and `:role` is a text value.
-pub const FACTS_SQL: &str = concat!(
-    "WITH digests AS (",
-    include_str!("../../../../libs/core/src/rollout/column_digests.sql"),
-    "),\n",
-    include_str!("../../../../libs/core/src/rollout/facts.sql")
-);
 /// The query that returns, for each column, a hash of its properties and of the objects that depend on it.
 pub const COLUMN_DIGESTS_SQL: &str = include_str!("../../../../libs/core/src/rollout/column_digests.sql");
-/// The query that returns a list of [`Version`]. It requires the table `pgctl.versions` to exist.
-pub const VERSIONS_SQL: &str = include_str!("../../../../libs/core/src/rollout/versions.sql");
 
-/// The result of `FACTS_SQL`.
+/// The result of `facts.sql` in `libs/core/src/rollout`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct Facts {
     /// The value of `server_version_num`, such as 150018.

@@ -47,7 +47,7 @@ mod views;
 pub use change::{Change, ColumnChange, TableChange, changes, widening};
 pub use contract::{Contraction, contract, finish_widening};
 pub use create_version::steps;
-pub use facts::{ColumnFacts, FACTS_SQL, Facts, Grant, IndexFacts, State, TableFacts, VERSIONS_SQL, Version};
+pub use facts::{ColumnFacts, Facts, Grant, IndexFacts, State, TableFacts, Version};
 pub use validate::{Overrides, ValidatedExpansion, validate_change};
 
 use crate::model::quote;

@@ -16,12 +16,22 @@ mod widening;
 
 use super::server::{Server, rows};
 use ddl::expand::{
-    Change, Contraction, Expansion, FACTS_SQL, Facts, Keep, Overrides, SUPPRESS_TRIGGERS, VERSIONS_SQL,
-    Version, changes, contract, steps, validate_change,
+    Change, Contraction, Expansion, Facts, Keep, Overrides, SUPPRESS_TRIGGERS, Version, changes, contract,
+    steps, validate_change,
 };
 use ddl::plan::{Class, Step};
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
+
+/// The agent's query for `Facts`. The placeholder `:tables` is a text array, and `:role` is a text value.
+const FACTS_SQL: &str = concat!(
+    "WITH digests AS (",
+    include_str!("../../../../../libs/core/src/rollout/column_digests.sql"),
+    "),\n",
+    include_str!("../../../../../libs/core/src/rollout/facts.sql")
+);
+/// The agent's query for the list of schema versions.
+const VERSIONS_SQL: &str = include_str!("../../../../../libs/core/src/rollout/versions.sql");
 
 /// The version table, as the agent creates it.
 const VERSIONS_TABLE_SQL: &str = "
