@@ -15,7 +15,6 @@ concurrency:
 env:
   # Overrides rust-toolchain.toml. Warnings are errors only if this equals LINT_RUST in the Makefile.
   RUSTUP_TOOLCHAIN: "1.95"
-  CARGO_INCREMENTAL: "0"
   # Downloaded servers and tools, and the binaries of releases.
   PGCTL_PG_PREFIX: /var/cache/pgctl/pg
 
