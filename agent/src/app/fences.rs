@@ -10,7 +10,7 @@
 use super::Agent;
 use crate::driver::node::FencingLayers;
 use crate::guard_command::GuardArguments;
-use crate::lease::{Fences, Lease};
+use crate::lease::{self, Fences, Lease};
 use crate::shutdown::StopTargets;
 use agent_config::{FencePolicy, edited_parameters};
 use agent_core::view::FenceLayerState;

@@ -16,7 +16,7 @@ use super::node::{ManagedServer, Node};
 use super::retry_log::warn_if;
 use super::rounds::IDLE_INTERVAL;
 use super::state::BackgroundTask;
-use agent_config::HookEvent;
+use crate::integrations::HookEvent;
 use agent_core::cluster::{ClusterState, Command, Membership};
 use agent_core::ids::Epoch;
 use agent_core::time::MonoTime;

@@ -70,22 +70,26 @@ fn check_effects(commit: &str) {
         patch(&mut before, &case["before"]);
         let mut after = before.clone();
         patch(&mut after, &case["after"]);
-        let command: Command = serde_json::from_str(&case["command"].to_string()).unwrap();
-        let mut state: ClusterState = serde_json::from_str(&before.to_string()).unwrap();
+        let command: Command = serde_json::from_str(&case["command"].to_string()).expect("a valid corpus");
+        let mut state: ClusterState = serde_json::from_str(&before.to_string()).expect("a valid corpus");
         let context = format!("line {line}: a change to {command:?} or its state needs a new feature level");
         assert_eq!(
-            serde_json::to_value(&command).unwrap(),
+            serde_json::to_value(&command).expect("a valid corpus"),
             case["command"],
             "{context}"
         );
-        assert_eq!(serde_json::to_value(&state).unwrap(), before, "{context}");
-        let outcome = serde_json::to_value(state.apply(&command)).unwrap();
+        assert_eq!(
+            serde_json::to_value(&state).expect("a valid corpus"),
+            before,
+            "{context}"
+        );
+        let outcome = serde_json::to_value(state.apply(&command)).expect("a valid corpus");
         assert_eq!(
             without_messages(outcome),
             without_messages(case["outcome"].clone()),
             "{context}"
         );
-        let state = serde_json::to_value(&state).unwrap();
+        let state = serde_json::to_value(&state).expect("a valid corpus");
         assert_eq!(without_messages(state), without_messages(after), "{context}");
     }
 }
