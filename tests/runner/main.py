@@ -17,6 +17,9 @@ from results import Record, Result, fingerprint, parse_status_line
 
 ROOT = Path(__file__).resolve().parents[2]
 SLOWEST_LISTED = 20
+PROGRAMS = ["--workspace", "--locked", "--bin=pgctl", "--bin=pgctl-agent", "--bin=pgctl-wal"]
+# From this many cluster tests on, optimized programs save more time than their build takes.
+OPTIMIZED_FROM = 100
 SIMULATOR_BUILD = ["--cargo-profile", "simulate", "--package", "agent-decide", "--test", "simulation"]
 
 
@@ -181,8 +184,7 @@ def main():
     is_quick = arguments.selection == "quick"
     build = quick_build(metadata) if is_quick else ["--workspace"]
     # The cluster tests run these programs, and Cargo builds a package's programs only for that package's own tests.
-    programs = [f"--bin={name}" for name in ("pgctl", "pgctl-agent", "pgctl-wal")]
-    subprocess.check_call(["cargo", "build", "--workspace", "--locked", *programs])
+    subprocess.check_call(["cargo", "build", *PROGRAMS])
     tests = parse_listing(output(*nextest, "list", *build, "--locked", "--message-format=oneline", "--color=never"))
     if not is_quick:
         tests.append(suite.DOCTESTS)
@@ -197,6 +199,14 @@ def main():
     if arguments.slice:
         say(f"Slice {arguments.slice} of {suite.SLICE_COUNT} has {len(selected)} tests.")
 
+    # Cluster tests wait for much of their time, so more tests than cores can run at once if the agents are optimized.
+    threads = cores = len(os.sched_getaffinity(0))
+    if len(select("binary(cluster)", selected)) >= OPTIMIZED_FROM and not os.environ.get("PGCTL_BIN_DIR"):
+        subprocess.check_call(["cargo", "build", "--profile=optimized", *PROGRAMS])
+        os.environ["PGCTL_BIN_DIR"] = f"{metadata['target_directory']}/optimized"
+        threads = cores * 3 // 2
+    os.environ.setdefault("NEXTEST_TEST_THREADS", str(threads))
+
     if fingerprint(ROOT, environment, compiler) != source:
         raise InvalidInput("the source changed during the build; run the command again")
     run = Run(Record(results_dir / f"{source}.jsonl"))
@@ -208,8 +218,6 @@ def main():
     # A cold build leaves gigabytes of dirty pages, which would stall the first servers' fsync calls.
     os.sync()
 
-    # Cluster tests wait for much of their time, so more tests than cores run at once.
-    os.environ.setdefault("NEXTEST_TEST_THREADS", str(max(2, len(os.sched_getaffinity(0)) * 3 // 2)))
     simulated = select(suite.SIMULATOR, pending)
     others = [test for test in pending if test not in (*simulated, suite.DOCTESTS)]
     # The name is short because Unix socket paths below it are limited to 107 bytes.

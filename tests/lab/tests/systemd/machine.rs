@@ -182,6 +182,7 @@ impl<'a> Machine<'a> {
             .as_ref()
             .with_context(|| format!("{} is off", self.name))?
             .systemd;
+        let built = lab::binaries::pgctl_binary("pgctl")?;
         let mut command = Command::new("nsenter");
         command.arg("--target").arg(systemd.to_string());
         command.args([
@@ -189,9 +190,10 @@ impl<'a> Machine<'a> {
         ]);
         command.args(["env", "-i", PATH, "HOME=/root", "USER=root", "LANG=C.UTF-8"]);
         // The editor is a script that sets this node's name and addresses, as the manual instructs.
-        command
-            .arg("EDITOR=/usr/local/bin/edit-node")
-            .arg("BUILT=target/debug");
+        command.arg("EDITOR=/usr/local/bin/edit-node").arg(format!(
+            "BUILT={}",
+            built.parent().context("no directory")?.display()
+        ));
         command.args(["sh", "-ec", &format!("cd {}\n{script}", repository().display())]);
         Ok(command)
     }
