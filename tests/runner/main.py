@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 import tomllib
+from fnmatch import fnmatch
 from pathlib import Path
 
 import suite
@@ -61,7 +62,7 @@ def find_nextest(tools):
 
 def quick_build(metadata):
     """Returns the Cargo options that build only the test binaries of the quick tier."""
-    packages = [package for package in metadata["packages"] if package["name"] not in suite.SLOW_PACKAGES]
+    packages = [it for it in metadata["packages"] if not any(fnmatch(it["name"], slow) for slow in suite.SLOW_PACKAGES)]
     tests = {target["name"] for package in packages for target in package["targets"] if target["kind"] == ["test"]}
     options = ["--workspace", "--lib", "--bin=pgctl-wal", *(f"--exclude={name}" for name in suite.SLOW_PACKAGES)]
     return options + [f"--test={name}" for name in sorted(tests - set(suite.SLOW_BINARIES))]

@@ -16,11 +16,12 @@ DOCTESTS = Test("workspace", "doctests", "doctests", "workspace::doctests")
 SIMULATOR = "binary(simulation)"
 
 # The quick tier does not build these packages and test binaries.
-SLOW_PACKAGES = ["bench-backup", "bench-cluster", "jepsen"]
+SLOW_PACKAGES = ["bench-*", "jepsen"]
 SLOW_BINARIES = ["consensus_simulation", "postgres_contract", "server_proof", "simulation", "stores"]
 QUICK = f"""
     not (
-      package(/^({"|".join(SLOW_PACKAGES)})$/) | binary(/^({"|".join(SLOW_BINARIES)})$/) | test(survive_random_kills)
+      {" | ".join(f"package({name})" for name in SLOW_PACKAGES)}
+      | binary(/^({"|".join(SLOW_BINARIES)})$/) | test(survive_random_kills)
       | binary(cluster) | binary(systemd) | binary(/^doctests$/)
     )
     | binary(systemd) & test(/^coverage::/)
