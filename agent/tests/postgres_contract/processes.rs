@@ -319,6 +319,26 @@ fn ignores_stale_or_foreign_pid_file() {
 }
 
 #[test]
+fn starts_although_a_power_loss_left_lock_files_without_content() {
+    on_each_version(|fixture| async move {
+        let node = fixture.node("n1");
+        node.pg.data_directory().initdb().await.unwrap();
+        let socket_lock = format!(".s.PGSQL.{}.lock", node.config.port);
+        // The first start creates the socket directory. A file system may keep a file's length but not its content.
+        for content in [None, Some(&[][..]), Some(&[0; 64][..])] {
+            if let Some(content) = content {
+                std::fs::write(node.config.data_dir.join("postmaster.pid"), content).unwrap();
+                std::fs::write(node.config.socket_dir.join(&socket_lock), content).unwrap();
+            }
+            node.pg.lifecycle().start(&conf(None)).await.unwrap();
+            node.until_standby(|_| true).await;
+            node.pg.lifecycle().stop(StopMode::Fast, TIMEOUT).await.unwrap();
+            node.pg.lifecycle().wait_exit(TIMEOUT).await.unwrap();
+        }
+    });
+}
+
+#[test]
 fn a_hung_postmaster_is_noticed_though_old_sessions_work() {
     on_each_version(|fixture| async move {
         let node = fixture.primary("n1", 2).await;

@@ -373,7 +373,8 @@ impl Lifecycle<'_> {
     }
 
     /// Removes lock files from a crash that would block the next start. PostgreSQL assumes that any live process with
-    /// the recorded ID is a server. Call this only when no process uses the data directory.
+    /// the recorded ID is a server, and rejects a file without an ID. Call this only when no process uses the data
+    /// directory.
     pub(crate) fn remove_stale_locks(self) -> Result<(), PgError> {
         let data_dir = &self.config.data_dir;
         let socket_lock = self
@@ -381,13 +382,17 @@ impl Lifecycle<'_> {
             .socket_dir
             .join(format!(".s.PGSQL.{}.lock", self.config.port));
         for path in [data_dir.join("postmaster.pid"), socket_lock] {
-            let Some(file) = pid_file(&path) else { continue };
-            // Keep the file if its process is dead. It does not block the start, and identifies the old shared memory
-            // segment.
-            // Remove it only if another process has reused the ID and the file names this data directory.
-            let pid_is_in_use = Process::read(file.pid).is_some();
-            if pid_is_in_use && file.data_dir.as_deref().and_then(DirId::of) == DirId::of(data_dir) {
-                tracing::info!(path = %path.display(), pid = file.pid, "removed a stale lock file");
+            let Ok(content) = os_account::managed::read_to_string(&path) else {
+                continue;
+            };
+            // A crash while the file was written leaves it without a process ID. Keep a file whose process is dead: it
+            // does not block the start, and identifies the old shared memory segment.
+            let is_stale = parse_pid_file(&content).is_none_or(|file| {
+                let pid_is_in_use = Process::read(file.pid).is_some();
+                pid_is_in_use && file.data_dir.as_deref().and_then(DirId::of) == DirId::of(data_dir)
+            });
+            if is_stale {
+                tracing::info!(path = %path.display(), "removed a stale lock file");
                 crate::data_directory::durable_file::remove(&path)?;
             }
         }
@@ -402,7 +407,10 @@ pub(crate) struct PidFile {
 }
 
 pub(crate) fn pid_file(path: &Path) -> Option<PidFile> {
-    let content = os_account::managed::read_to_string(path).ok()?;
+    parse_pid_file(&os_account::managed::read_to_string(path).ok()?)
+}
+
+fn parse_pid_file(content: &str) -> Option<PidFile> {
     let mut lines = content.lines();
     let pid = lines.next()?.trim().parse().ok()?;
     Some(PidFile {
