@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parents[2]
 SLOWEST_LISTED = 20
 PROGRAMS = ["--workspace", "--locked", "--bin=pgctl", "--bin=pgctl-agent", "--bin=pgctl-wal"]
 # From this many cluster tests on, optimized programs save more time than their build takes.
-OPTIMIZED_FROM = 100
+OPTIMIZED_FROM = 150
 SIMULATOR_BUILD = ["--cargo-profile", "simulate", "--package", "agent-decide", "--test", "simulation"]
 
 
