@@ -367,7 +367,7 @@ fn start_of(database: u32) -> TablePosition {
     }
 }
 
-/// Parses the result of [`Relation::logged_value_query`], which is empty if another sequence has taken the name.
+/// Parses the result of [`Relation::logged_value_query`], which is empty if the sequence was replaced or restarted.
 pub(super) fn logged_value(result: Result<pg_client::Rows, CompareError>) -> Result<i128, CompareError> {
     match result? {
         rows if rows.is_empty() => Err(CompareError::Redefined),

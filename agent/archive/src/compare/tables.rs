@@ -47,7 +47,8 @@ const NAME_CATALOGS: [&str; 11] = [
 pub(super) const TABLES: &str = "SELECT c.oid, nspname, relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
      WHERE relkind IN ('r', 'm') AND relpersistence = 'p' AND relispopulated \
      AND c.oid NOT IN ('pg_statistic'::regclass, 'pg_statistic_ext_data'::regclass) ORDER BY c.oid";
-pub(super) const SEQUENCES: &str = "SELECT c.oid, nspname, relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
+pub(super) const SEQUENCES: &str = "SELECT c.oid, nspname, relname, relfilenode \
+     FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
      WHERE relkind = 'S' AND relpersistence = 'p' ORDER BY c.oid";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +56,9 @@ pub(crate) struct Relation {
     pub oid: u32,
     schema: String,
     name: String,
+    /// The file of a sequence when it was listed. Absent for tables, and from agents of 0.4.0.
+    #[serde(default)]
+    filenode: Option<u32>,
 }
 
 impl Relation {
@@ -65,6 +69,7 @@ impl Relation {
                 oid: column(row, 0)?,
                 schema: column(row, 1)?,
                 name: column(row, 2)?,
+                filenode: (row.len() > 3).then(|| column(row, 3)).transpose()?,
             })
         });
         relations.collect()
@@ -83,13 +88,18 @@ impl Relation {
     }
 
     /// Returns a query for the last value of this sequence that the WAL covers. The primary logs `log_cnt` values in
-    /// advance, so this is the same on every server.
+    /// advance, so this is the same on every server. A restart gives the sequence a new file, and can bring an earlier
+    /// value back, so the query then returns no row.
     pub(super) fn logged_value_query(&self) -> String {
+        let same_file = self
+            .filenode
+            .map(|file| format!(" AND pg_relation_filenode(s.tableoid) = {file}"));
         format!(
             "SELECT last_value + (log_cnt - (NOT is_called)::int)::numeric * seqincrement \
-             FROM {} s JOIN pg_sequence ON seqrelid = s.tableoid WHERE s.tableoid = {}",
+             FROM {} s JOIN pg_sequence ON seqrelid = s.tableoid WHERE s.tableoid = {}{}",
             self.sql_name(),
-            self.oid
+            self.oid,
+            same_file.unwrap_or_default()
         )
     }
 
