@@ -116,27 +116,36 @@ class Run:
         self.skip_log.write_text("".join(f"{it}\n" for it in self.skips() if it.partition(": ")[0] not in names))
 
     def has_unexcused_skip(self, name):
-        excused = re.findall(r"^([\w-]+):", Path(".config/excused-skips.txt").read_text(), re.MULTILINE)
+        excused = re.findall(r"^([\w-]+):", (ROOT / ".config/excused-skips.txt").read_text(), re.MULTILINE)
         missing = (re.match(rf'{re.escape(name)}: missing "(.*?)"', line) for line in self.skips())
         return any(match and match[1] not in excused for match in missing)
+
+    def add(self, result):
+        if result.outcome == "passed" and self.has_unexcused_skip(result.test):
+            result = result._replace(outcome="incomplete")
+        # A test that the interruption has ended has no result.
+        if not (self.interrupted and result.outcome == "failed"):
+            self.record.add(result)
 
     def execute(self, command, tests=()):
         if self.interrupted:
             return False
         names = {(test.binary_id, test.test) for test in tests}
         environment = os.environ | {"PGCTL_TEST_SKIP_LOG": str(self.skip_log)}
-        # In its own process group, the child gets each signal exactly once.
+        # In its own process group, the child gets each signal exactly once. It also ends if this process is killed.
         self.child = subprocess.Popen(
-            command, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-            text=True, errors="replace", process_group=0,
+            ["setpriv", "--pdeathsig=TERM", *command], env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT, text=True, errors="replace", process_group=0,
         )  # fmt: skip
-        for line in self.child.stdout:
-            result = parse_status_line(line)
-            if result and result[:2] in names:
-                if result.outcome == "passed" and self.has_unexcused_skip(result.test):
-                    result = result._replace(outcome="incomplete")
-                self.record.add(result)
-            print(line, end="", flush=True)
+        try:
+            for line in self.child.stdout:
+                if (result := parse_status_line(line)) and result[:2] in names:
+                    self.add(result)
+                print(line, end="", flush=True)
+        except BaseException:
+            self.interrupt(signal.SIGTERM, None)
+            self.child.communicate()
+            raise
         succeeded = self.child.wait() == 0
         self.succeeded &= succeeded
         return succeeded
@@ -149,7 +158,7 @@ class Run:
     def doctests(self):
         started = time.monotonic()
         outcome = "passed" if self.execute(["cargo", "test", "--workspace", "--locked", "--doc"]) else "failed"
-        self.record.add(Result(suite.DOCTESTS.binary_id, suite.DOCTESTS.test, outcome, time.monotonic() - started))
+        self.add(Result(suite.DOCTESTS.binary_id, suite.DOCTESTS.test, outcome, time.monotonic() - started))
 
 
 def report(run, selected):
@@ -162,9 +171,11 @@ def report(run, selected):
     skips = [line for line in run.skips() if line.partition(": ")[0] in names]
     say("\n  ".join([f"Checks skipped for a missing prerequisite: {len(skips)}", *skips]))
     outcomes = [run.record.outcome(test) for test in selected]
-    for outcome, title in [("flaky", "Passed only on a retry"), ("failed", "Failed")]:
-        for test in (test for test, its in zip(selected, outcomes) if its == outcome):
-            say(f"{title}: {test.binary_id} {test.test}")
+    for test, outcome in zip(selected, outcomes):
+        if run.record.has_failed(test):
+            say(f"{'Failed' if outcome == 'failed' else 'Passed only on a retry'}: {test.binary_id} {test.test}")
+    if run.interrupted:
+        say("The run was interrupted.")
     failed, not_run = outcomes.count("failed"), outcomes.count("not run")
     say(f"All results are in {os.path.relpath(run.record.path)}.")
     say(f"{len(selected) - failed - not_run} passed, {failed} failed" + (f", {not_run} not run" if not_run else ""))

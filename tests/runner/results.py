@@ -52,17 +52,23 @@ class Record:
     def __init__(self, path: Path):
         self.path = path
         self.latest = {}
+        self.failures = set()
         path.parent.mkdir(parents=True, exist_ok=True)
         for line in path.read_text(errors="replace").splitlines() if path.exists() else []:
             try:
                 result = Result(**json.loads(line))
             except (ValueError, TypeError):
                 continue  # An interruption can leave an incomplete line.
-            self.latest[result[:2]] = result
+            self.remember(result)
+
+    def remember(self, result):
+        self.latest[result[:2]] = result
+        if result.outcome in ("failed", "flaky"):
+            self.failures.add(result[:2])
 
     def add(self, result):
         if self.latest.get(result[:2]) != result:
-            self.latest[result[:2]] = result
+            self.remember(result)
             with self.path.open("a") as file:
                 file.write("\n" + json.dumps(result._asdict()))
 
@@ -72,3 +78,7 @@ class Record:
     def outcome(self, test):
         result = self.result(test)
         return result.outcome if result else "not run"
+
+    def has_failed(self, test):
+        """Returns whether any attempt has failed. A later pass on the same source does not explain that."""
+        return (test.binary_id, test.test) in self.failures

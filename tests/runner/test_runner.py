@@ -1,10 +1,14 @@
 """Tests the choice of tests, and the record from which a run continues."""
 
 import hashlib
+import operator
+import os
 import subprocess
+import sys
 import tempfile
 import unittest
 from pathlib import Path
+from select import select as poll
 from unittest import mock
 
 import suite
@@ -112,6 +116,37 @@ class Results(unittest.TestCase):
         self.assertEqual(list(map(Record(record.path).outcome, TESTS[:3])), ["failed", "passed", "not run"])
         Record(record.path).add(Result(third.binary_id, third.test, "passed", 1.0))
         self.assertEqual(Record(record.path).outcome(third), "passed")
+
+    def test_a_later_pass_does_not_hide_a_failure(self):
+        test = TESTS[0]
+        for outcome in ("failed", "passed"):
+            Record(self.dir / "results").add(Result(test.binary_id, test.test, outcome, 1.0))
+        record = Record(self.dir / "results")
+        self.assertEqual((record.outcome(test), record.has_failed(test)), ("passed", True))
+
+    def test_an_interrupted_runner_records_no_failure_and_leaves_no_child(self):
+        # The child imitates nextest: it reports one result, and reports the running test when a signal ends it.
+        child = """
+            trap 'echo " SIGTERM [ 1.0s] a running"; exit 1' TERM
+            echo " PASS [ 1.0s] a done"; echo $$; while sleep 0.05; do echo; done
+        """
+        runner = """if True:
+            import main, sys
+            tests = main.parse_listing("a done\\na running")
+            main.Run(main.Record(main.Path(sys.argv[1]))).execute(["sh", "-c", sys.argv[2]], tests)
+        """
+        for name, end in [("term", "terminate"), ("kill", "kill"), ("pipe", "stdout.close")]:
+            # Only the closed pipe needs further output. That output would end the child of a killed runner.
+            script = child if name == "pipe" else child.replace("do echo;", "do :;")
+            command = [sys.executable, "-B", "-c", runner, self.dir / name, script]
+            pipes = dict(stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+            with self.subTest(name), subprocess.Popen(command, cwd=Path(__file__).parent, **pipes) as process:
+                process.stdout.readline()
+                child_exit = os.pidfd_open(int(process.stdout.readline()))
+                operator.attrgetter(end)(process)()
+                self.assertTrue(poll([child_exit], [], [], 60)[0], "the child is still running")
+                process.wait()
+                self.assertEqual(list(Record(self.dir / name).latest), [("a", "done")])
 
     def test_any_change_of_the_source_or_the_variables_starts_a_new_record(self):
         for is_clone in (False, True):
