@@ -46,7 +46,7 @@ pub async fn renew_on_change(
         if pending {
             // Actions also write the server's configuration, so take the operation lock.
             let _operation_guard = server.operation_lock.lock().await;
-            match server.instance.roles().apply_credentials().await {
+            match server.instance.reloader().reapply().await {
                 Ok(()) => {
                     pending = false;
                     tracing::info!("installed a new server certificate");

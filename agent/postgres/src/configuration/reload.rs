@@ -107,6 +107,21 @@ impl Reloader<'_> {
         flushed.map(|()| changed)
     }
 
+    /// Applies the last configuration again, with the current certificate. A stopped server gets that at its start.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::reconfigure`].
+    pub async fn reapply(self) -> Result<(), PgError> {
+        match (
+            self.instance.conf_state().last_conf(),
+            self.instance.process().current(),
+        ) {
+            (Some(conf), Some(_)) => self.reconfigure(&conf).await.map(drop),
+            _ => Ok(()),
+        }
+    }
+
     /// A fast path for accepting clients again, if that is the only change in `conf`. It writes only the two small
     /// files that decide whether clients are accepted, before the other files are compared, and returns whether it
     /// applied. Rejecting clients has no such fast path, because it depends on the entries in `pg_hba.conf`.
