@@ -134,8 +134,8 @@ class Run:
         environment = os.environ | {"PGCTL_TEST_SKIP_LOG": str(self.skip_log)}
         # In its own process group, the child gets each signal exactly once. It also ends if this process is killed.
         self.child = subprocess.Popen(
-            ["setpriv", "--pdeathsig=TERM", *command], env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT, text=True, errors="replace", process_group=0,
+            ["setpriv", "--pdeathsig=TERM", *command], env=environment, stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", process_group=0,
         )  # fmt: skip
         try:
             for line in self.child.stdout:
