@@ -110,7 +110,7 @@ async fn join_copies_keys_and_files_and_status_names_a_later_difference() -> Res
         .node("n2")
         .sql("CREATE TABLE t (); SELECT pg_switch_wal()")
         .await?;
-    wait_for_problems(&cluster, &["repository-unusable"]).await?;
+    wait_for_problems(&cluster, &["repository-unusable", "archiving-late"]).await?;
     shell(cluster.node("n2"), &reveal)?;
     wait_for_problems(&cluster, &[]).await.map(drop)
 }
