@@ -117,7 +117,7 @@ pub(super) async fn serve(
     while last_request.elapsed() < IDLE_TIMEOUT && is_recovering(data_dir) && identity() == own_socket {
         if let Ok(accepted) = tokio::time::timeout(POLL, listener.accept()).await {
             // Ignore errors, because the client then reads the repository directly.
-            let _ = answer(accepted.map_err(failed)?.0, &reader, &repository).await;
+            let _ = answer(accepted.map_err(failed)?.0, &reader, &repository, data_dir).await;
             last_request = Instant::now();
         }
     }
@@ -132,6 +132,7 @@ async fn answer(
     mut stream: tokio::net::UnixStream,
     reader: &RecoveryReader,
     repository: &Repository,
+    data_dir: &Path,
 ) -> Option<()> {
     let mut request = String::new();
     (&mut stream)
@@ -142,6 +143,10 @@ async fn answer(
     let (segment, path) = request.split_once(' ')?;
     let name = WalName::Segment(Segment::parse(segment)?);
     let file = reader.serve(repository, name).await.ok()??;
+    // The server may have stopped meanwhile, and its directory may be being deleted.
+    if !is_recovering(data_dir) {
+        return None;
+    }
     if file.link(Path::new(path)).is_some() {
         return stream.write_all(&[LINKED]).await.ok();
     }
