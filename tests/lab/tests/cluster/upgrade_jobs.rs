@@ -138,11 +138,12 @@ impl Jobs {
     /// Waits until every job has run again on `serving`, and checks that its own scheduler accounts for each row. The
     /// `idle` cluster must have exactly the same rows.
     async fn assert_run_on(&self, serving: u16, idle: Option<u16>) -> Result<()> {
-        let since = self.query(serving, "SELECT now()")?;
-        let last_run = self.query(
+        // One query reads both values, because a run between two queries would count as surplus.
+        let start = self.query(
             serving,
-            "SELECT coalesce(max(runid), 0) FROM cron.job_run_details WHERE status = 'succeeded'",
+            "SELECT now() || ',' || coalesce(max(runid), 0) FROM cron.job_run_details WHERE status = 'succeeded'",
         )?;
+        let (since, last_run) = start.split_once(',').context("two values")?;
         let runs = if self.is_recent { 4 } else { 1 };
         // The age lets a second scheduler's run arrive.
         let have_run = format!(
