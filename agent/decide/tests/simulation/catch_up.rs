@@ -4,7 +4,8 @@
 //! These mutants need tags, so they run in the ordinary seeds, which the mutants in `mutants.rs` do not.
 
 use crate::clock::{MS, Time};
-use crate::event::{ReleaseRequest, Timer};
+use crate::event::{Event, ReleaseRequest, Timer};
+use crate::faults::FaultEvent;
 use crate::postgres::RunState;
 use crate::raft::{id, index};
 use crate::world::World;
@@ -60,6 +61,14 @@ impl World {
         let delay = self.reload_server(node, &conf);
         self.agent(node).conf = Some(conf);
         self.agent_after(node, delay + 1, Timer::CatchUp(request, catch_up));
+        // Random faults rarely hit the short time of a catch-up, so its source sometimes fails right now.
+        if !self.healed && self.rng.chance(self.plan.grant_fault_permille / 3) {
+            let power_loss = FaultEvent::PowerLoss {
+                node: index(catch_up.source),
+                downtime: self.rng.between(1_000, 12_000) * MS,
+            };
+            self.after(delay, Event::Fault(power_loss));
+        }
     }
 
     fn catch_up_conf(&mut self, node: usize, epoch: Epoch) -> Option<(CatchUp, Conf)> {
@@ -136,6 +145,10 @@ impl World {
             _ => is_wanted,
         };
         if is_standby && !has_arrived && waits {
+            // Until it stops waiting, the node can neither answer the coordinator nor follow a new primary.
+            if state.epoch >= request.epoch {
+                return self.violation(&format!("n{} still catches up after the grant", node + 1));
+            }
             if server.receiver.is_none() && mutant != Some(CatchUpMutant::IgnoresFormerPasswords) {
                 let waited = Duration::from_millis((self.now - request.since) / MS);
                 self.nodes[node]

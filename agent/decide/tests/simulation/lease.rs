@@ -529,6 +529,10 @@ impl World {
             it.target == id(node) && self.catch_up_mutant == Some(CatchUpMutant::AssumesSuccess)
         });
         let position = position.map(|position| assumed.map_or(position, |it| it.end));
+        let on_disk = self.nodes[node].server.position();
+        if position.map(|it| it.lsn.0) > on_disk.map(|it| it.lsn) {
+            self.violation(&format!("n{} pledges with WAL that it does not have", node + 1));
+        }
         let now = self.nodes[node].clock.mono(self.now);
         let shares_wal_end = self.state(node).epoch.next() == request.epoch
             && !self.nodes[node].runs_old_version

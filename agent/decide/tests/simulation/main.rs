@@ -14,7 +14,7 @@
 //! * `PGCTL_SIM_SEED`: a single seed to replay with a full trace.
 //!
 //! ```text
-//! PGCTL_SIM_SEED=4711 cargo test -p agent-core --test simulation one_seed -- --ignored --nocapture
+//! PGCTL_SIM_SEED=4711 cargo test -p agent-decide --test simulation one_seed -- --ignored --nocapture
 //! ```
 
 mod address_changes;
@@ -141,7 +141,7 @@ fn no_seed_violates_anything() {
     }
     if let Some((seed, _)) = failures.first() {
         panic!(
-            "replay: PGCTL_SIM_SEED={seed} cargo test -p agent-core --test simulation one_seed -- --ignored --nocapture"
+            "replay: PGCTL_SIM_SEED={seed} cargo test -p agent-decide --test simulation one_seed -- --ignored --nocapture"
         );
     }
 }

@@ -5,6 +5,7 @@ use crate::clock::MS;
 use crate::mutants::Mutant;
 use crate::postgres::{RunState, SYSTEM, Sender};
 use crate::raft::id;
+use crate::wal::WalPoint;
 use crate::world::World;
 use agent_core::cluster::ClusterState;
 use agent_core::ids::DataId;
@@ -71,6 +72,11 @@ impl World {
             Server::NoData | Server::Busy { .. } => condition,
             _ => self.observe_stuck(node).unwrap_or(condition),
         };
+        // Commits do not change the control file, so they are no sign of progress for a primary that cannot be queried.
+        let checkpoint = |end: WalPoint| match server.run {
+            RunState::Primary => Lsn(self.wal.start(end.branch)),
+            _ => Lsn(end.lsn),
+        };
         PgObservation {
             postmaster_pid: i32::try_from(server.generation)
                 .ok()
@@ -78,8 +84,8 @@ impl World {
             control: server.data.map(|data| ControlFile {
                 system_id: SYSTEM,
                 state: data.state,
-                checkpoint: Lsn(data.position.lsn),
-                redo: Lsn(data.position.lsn),
+                checkpoint: checkpoint(data.position),
+                redo: checkpoint(data.position),
                 timeline: TimelineId(data.control_timeline),
                 min_recovery: Lsn(0),
                 min_recovery_timeline: TimelineId(self.wal.timeline(data.position.branch)),
