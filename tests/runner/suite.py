@@ -22,6 +22,7 @@ QUICK = f"""
     not (
       {" | ".join(f"package({name})" for name in SLOW_PACKAGES)}
       | binary(/^({"|".join(SLOW_BINARIES)})$/) | test(survive_random_kills)
+      | package(repository) & test(/^(crash_tests::(backups|metadata)|store_faults|faulty_store)::|::faults_tests::/)
       | binary(cluster) | binary(systemd) | binary(/^doctests$/)
     )
     | binary(systemd) & test(/^coverage::/)
