@@ -124,7 +124,7 @@ pub(super) async fn promote(
 /// records the slots that this standby lacks.
 async fn reconcile_slots(node: &Arc<Node>, server: &ManagedServer, state: &ClusterState) {
     let reports = node.reports.view();
-    // The previous primary's slot names, and the age of the report that lists them.
+    // The previous primary's slot names, and how long ago they were listed.
     let last_report = || {
         // The last entry of the history is the current epoch, so take the one before it.
         let previous = state.history.iter().nth_back(1)?;
@@ -135,7 +135,16 @@ async fn reconcile_slots(node: &Arc<Node>, server: &ManagedServer, state: &Clust
         // accepted writes (`opened_at`), and the report must come from the data directory (`pg.data` is its ID) that
         // the synchronous rule of that epoch names.
         let served = previous.opened_at.is_some() && rule.data.get(&previous.holder) == Some(&pg.data?);
-        served.then_some((pg.slot_names.as_ref()?, node.clock.now().since(*at)))
+        let listed_ms_before = report
+            .observation_age_ms
+            .unwrap_or(0)
+            .saturating_add(pg.disk_age_ms.unwrap_or(0));
+        let age = node
+            .clock
+            .now()
+            .since(*at)
+            .saturating_add(Duration::from_millis(listed_ms_before));
+        served.then_some((pg.slot_names.as_ref()?, age))
     };
     let Some((previous_slots, age)) = last_report() else {
         return;

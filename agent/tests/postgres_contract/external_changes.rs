@@ -233,3 +233,31 @@ fn former_standbys_slot_releases_its_xmin() {
         );
     });
 }
+
+#[test]
+fn a_disk_that_does_not_respond_hides_no_slot() {
+    on_each_version(|fixture| async move {
+        let node = fixture.primary("n1", 2).await;
+        node.value("SELECT pg_create_physical_replication_slot('barman')")
+            .await;
+        let listed = node
+            .until("the disk responds", |pg| {
+                pg.slot_names.is_some() && pg.disk_age_ms.is_none()
+            })
+            .await;
+        // A read of a named pipe blocks like one from a stalled disk.
+        let path = node.config.data_dir.join("postgresql.auto.conf");
+        std::fs::remove_file(&path).unwrap();
+        nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU).unwrap();
+        let stalled = node.pg.observer().observe().await;
+        let pipe = std::fs::File::options()
+            .read(true)
+            .write(true)
+            .open(&path)
+            .unwrap();
+        std::fs::remove_file(&path).unwrap();
+        drop(pipe);
+        assert_eq!(stalled.slot_names, listed.slot_names);
+        assert!(stalled.disk_age_ms.is_some());
+    });
+}

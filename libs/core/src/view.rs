@@ -70,6 +70,9 @@ pub struct PgObservation {
     /// The names of the replication slots in the data directory; `None` if they could not be listed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slot_names: Option<Vec<String>>,
+    /// Set if the disk did not respond in time: the age of the control file and the slots, which were read earlier.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_age_ms: Option<u64>,
     /// The valid, persistent logical slots of a running server's consumers, and whether each has `failover` set.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub consumer_slots: BTreeMap<String, bool>,
@@ -547,6 +550,7 @@ impl PgObservation {
             unrecovered: false,
             external_standby: false,
             slot_names: None,
+            disk_age_ms: None,
             overridden_settings: Vec::new(),
             not_streaming: None,
             missing_slots: MissingSlots::default(),

@@ -56,8 +56,8 @@ pub(super) fn ensure_leader(
     Ok(chosen)
 }
 
-/// Returns whether `best` would copy the source cluster although a node that has not reported yet may hold a restored
-/// backup.
+/// Returns whether `best` would copy the source cluster although another node may hold a restored backup: it has not
+/// reported yet, or could not read its data directory.
 fn should_wait_for_node_with_data(
     view: &CoordinatorView<'_>,
     following: &StandbyClusterState,
@@ -68,10 +68,9 @@ fn should_wait_for_node_with_data(
         view.state.creator.is_none() && view.wall.0.abs_diff(following.since.0) < DATA_WAIT_MS;
     best_has_no_data
         && cluster_is_new
-        && view
-            .state
-            .data_members()
-            .any(|(node, _)| server(view, node).is_none())
+        && view.state.data_members().any(|(node, _)| {
+            server(view, node).is_none_or(|pg| pg.control.is_none() && pg.server != Server::NoData)
+        })
 }
 
 /// Returns what `node` last reported about its PostgreSQL server, unless the report is stale.
@@ -97,6 +96,16 @@ fn eligible_nodes<'a>(view: &'a CoordinatorView<'_>) -> impl Iterator<Item = Nod
         .filter(|node| server(view, *node).is_some())
 }
 
+/// Returns whether `node` is the standby leader, and its server has missed a status query but does not hang yet.
+fn is_slow_leader(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+    let is_slow = |pg: &PgObservation| {
+        matches!(pg.server, Server::Unresponsive { .. })
+            && pg.postmaster_pid.is_some()
+            && pg.probes.slowest().1.silent_ms < view.state.settings.hang_after_ms
+    };
+    view.state.creator == Some(node) && server(view, node).is_some_and(is_slow)
+}
+
 /// Chooses the standby leader. In order of importance, it prefers a running standby, a node with data, one that may be
 /// promoted, the current standby leader, the furthest WAL position, and the lowest node ID.
 fn best_leader(view: &CoordinatorView<'_>) -> Option<NodeId> {
@@ -105,7 +114,7 @@ fn best_leader(view: &CoordinatorView<'_>) -> Option<NodeId> {
         let position = standby(view, node).map(|standby| standby.position);
         let has_data = server(view, node).is_some_and(|pg| pg.control.is_some());
         (
-            position.is_some(),
+            position.is_some() || is_slow_leader(view, node),
             has_data,
             state.no_failover_reason(node).is_none(),
             state.creator == Some(node),

@@ -177,6 +177,27 @@ fn empty_node_waits_before_becoming_lead() {
         Some(N2)
     );
     assert_eq!(chosen_lead(30_000, vec![empty_n1_report()]), Some(N1));
+    // A disk that has not responded yet may hold data.
+    let with_n2 = |pg| vec![empty_n1_report(), report(N2, pg), report(N3, empty.clone())];
+    let mut unread = empty.clone();
+    unread.server = Server::Unresponsive { why: String::new() };
+    assert_eq!(chosen_lead(1_000, with_n2(unread)), None);
+    assert_eq!(chosen_lead(1_000, with_n2(empty.clone())), Some(N1));
+}
+
+#[test]
+fn the_lead_is_replaced_if_it_hangs_but_not_for_one_late_answer() {
+    let state = following();
+    let rule = |silent_ms| {
+        let server = Server::Unresponsive { why: String::new() };
+        let mut slow = observed(server, ControlState::InArchiveRecovery, 2);
+        slow.postmaster_pid = Some(1);
+        slow.probes.kept.silent_ms = silent_ms;
+        let reports = vec![report(N1, slow), report(N2, standby(at(7, 100), true))];
+        decide_for_all(&coordinator_view(N1, &state, reports)).rule
+    };
+    assert_eq!(rule(700), "follows-the-other-site");
+    assert_eq!(rule(state.settings.hang_after_ms), "lead-the-site");
 }
 
 #[test]

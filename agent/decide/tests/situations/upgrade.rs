@@ -6,10 +6,10 @@
 //! Commands carry both, so that outdated ones are rejected. A cluster accepts clients while `clients.refused`, the
 //! reason for rejecting them, is `None`.
 
-use crate::fixtures::{request, serving};
+use crate::fixtures::*;
 use agent_core::cluster::{
     ClientAdmission, ClusterState, Command, SyncMode, UPGRADE_LEVEL, Upgrade, UpgradeCommand, UpgradePhase,
-    UpgradeRequest,
+    UpgradeRequest, check_logical_slots,
 };
 use agent_core::time::WallTime;
 use proptest::prelude::*;
@@ -56,6 +56,22 @@ fn reach_phase_command(state: &ClusterState, phase: UpgradePhase) -> Command {
         sequence: state.clients.sequence,
         phase,
     })
+}
+
+#[test]
+fn unlisted_anchor_slots_do_not_count_as_copied() {
+    let mut state = upgrade_started();
+    state.upgrade.as_mut().expect("an upgrade").copies_files = true;
+    let check = |slots: Option<&[&str]>| {
+        let mut source = primary(at(2, 300), 100, 1, &[(N2, 300)]);
+        source.slot_names = slots.map(|slots| slots.iter().map(|name| (*name).to_owned()).collect());
+        let reports = vec![report(N1, source), report(N2, standby(at(2, 300), true))];
+        check_logical_slots(&state, &coordinator_view(N1, &state, reports).reports, N2)
+            .map_err(|error| error.id)
+    };
+    assert_eq!(check(Some(&[])), Ok(()));
+    assert_eq!(check(Some(&["upgrade_5"])), Err("lacks-upgrade-slots"));
+    assert_eq!(check(None), Err("lacks-upgrade-slots"));
 }
 
 /// An event of the model.

@@ -53,9 +53,8 @@ pub(crate) struct ObservationCache {
     pub(crate) pending: PendingRestart,
     /// The binary and libraries on disk, which may differ from those of the running server.
     pub(crate) installed: InstalledFiles,
-    /// The last control file that was read. It is reported while the disk does not respond, as is `data_identity`.
-    control: Mutex<Option<ControlData>>,
-    data_identity: Mutex<DataIdentity>,
+    /// The last observation of the disk, and its time. It is reported while the disk does not respond.
+    last_disk: Mutex<Option<(Instant, DiskObservation)>>,
     /// This node's WAL position at the time when it was granted the primary role.
     pub(crate) granted: Mutex<Option<Position>>,
     /// The postmaster and timeline of a requested promotion.
@@ -78,8 +77,10 @@ pub(crate) struct ObservationCache {
 }
 
 /// The part of an observation that comes from the disk.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct DiskObservation {
+    /// Set if the disk did not respond, so that this repeats an earlier observation.
+    age_ms: Option<u64>,
     control: Option<ControlData>,
     /// The condition of the data directory, if no server is running.
     condition: Option<DataDirCondition>,
@@ -143,7 +144,12 @@ impl Observer<'_> {
     /// configuration was written. The operator's value may now apply, or need a restart.
     #[must_use]
     pub fn limits_have_changed(self) -> bool {
-        let control = self.memory.control.lock();
+        let control = self
+            .memory
+            .last_disk
+            .lock()
+            .as_ref()
+            .and_then(|(_, disk)| disk.control);
         let written = self.memory.limits.lock();
         written.is_some_and(|written| control.is_some_and(|control| control.limits != written))
     }
@@ -169,6 +175,7 @@ impl Observer<'_> {
         }
         let (disk, server) = tokio::join!(self.observe_disk(), self.observe_server(timeout));
         let DiskObservation {
+            age_ms: disk_age_ms,
             control,
             condition,
             unexpected_exit,
@@ -267,6 +274,7 @@ impl Observer<'_> {
             unrecovered,
             external_standby,
             slot_names,
+            disk_age_ms,
             consumer_slots,
             not_streaming,
             missing_slots,
@@ -448,8 +456,9 @@ impl Observer<'_> {
         self.memory.connected.load(Ordering::SeqCst) == pid
     }
 
-    /// Reads the data directory. If the disk does not respond, returns the last known control file and identity.
+    /// Reads the data directory. If the disk does not respond, repeats what the directory last contained.
     async fn observe_disk(self) -> DiskObservation {
+        let started = Instant::now();
         let instance = self.instance.clone();
         let postmaster = self.instance.process().pid();
         let observed = self
@@ -500,21 +509,26 @@ impl Observer<'_> {
                 }
             })
             .await;
-        let mut last_control = self.memory.control.lock();
-        let mut last_identity = self.memory.data_identity.lock();
-        match observed {
-            Some(observed) => {
-                *last_control = observed.control;
-                last_identity.clone_from(&observed.data_identity);
-                observed
-            }
-            None => DiskObservation {
-                control: *last_control,
-                data_identity: last_identity.clone(),
-                // An external standby cannot be ruled out, so the node must not be promoted at bootstrap.
-                external_standby: true,
-                ..DiskObservation::default()
-            },
+        let mut last = self.memory.last_disk.lock();
+        if let Some(observed) = observed {
+            *last = Some((started, observed.clone()));
+            return observed;
+        }
+        let age_ms = last
+            .as_ref()
+            .map(|(at, _)| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX));
+        let last = last.clone().map(|(_, disk)| disk).unwrap_or_default();
+        DiskObservation {
+            age_ms,
+            control: last.control,
+            data_identity: last.data_identity,
+            unrecovered: last.unrecovered,
+            slot_names: last.slot_names,
+            consumer_slots: last.consumer_slots,
+            alter_system: last.alter_system,
+            // An external standby cannot be ruled out, so the node must not be promoted at bootstrap.
+            external_standby: true,
+            ..DiskObservation::default()
         }
     }
 

@@ -64,7 +64,7 @@ impl UpgradeExecutor<'_> {
     pub(crate) async fn awaits_anchor_copies(&self, old: &Primary) -> Result<bool, UpgradeError> {
         let (state, reports) = (self.state, (self.upgrades.reports)());
         let is_ready = |node| {
-            missing_upgrade_slots(state, &reports, node).is_empty()
+            missing_upgrade_slots(state, &reports, node).is_some_and(|missing| missing.is_empty())
                 && check_switchover_target(state, &reports, |_| Some(Duration::ZERO), node).is_ok()
         };
         let mut standbys = state.data_members().map(|(node, _)| node).filter(|node| {

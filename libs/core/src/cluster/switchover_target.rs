@@ -188,12 +188,16 @@ pub fn missing_slots<'a>(state: &ClusterState, view: &'a ClusterView, node: Node
 /// Returns the primary's anchor slots (`upgrade_OID`) that `node` lacks, unless the upgrade can do without them.
 ///
 /// An upgrade that copies rows starts its copy again. The new cluster has no record of the upgrade, and its anchor
-/// slots are those that a rollback needs.
+/// slots are those that a rollback needs. Returns `None` if an upgrade needs the primary's slots, and they are unknown.
 #[must_use]
-pub fn missing_upgrade_slots<'a>(state: &ClusterState, view: &'a ClusterView, node: NodeId) -> Vec<&'a str> {
+pub fn missing_upgrade_slots<'a>(
+    state: &ClusterState,
+    view: &'a ClusterView,
+    node: NodeId,
+) -> Option<Vec<&'a str>> {
     let upgrade = state.upgrade.as_ref();
     if upgrade.is_some_and(|upgrade| !upgrade.copies_files || upgrade.phase == UpgradePhase::Aborting) {
-        return Vec::new();
+        return Some(Vec::new());
     }
     let slots_of = |node| view.reports.get(&node)?.1.pg.as_ref()?.slot_names.as_ref();
     let unusable = missing_slots(state, view, node);
@@ -204,18 +208,24 @@ pub fn missing_upgrade_slots<'a>(state: &ClusterState, view: &'a ClusterView, no
     let is_copied = |name: &String| {
         slots_of(node).is_some_and(|slots| slots.contains(name)) && !unusable.contains(&name.as_str())
     };
-    let names = state.holder.and_then(slots_of).into_iter().flatten();
-    names
-        .filter(|name| is_anchor(name) && !is_copied(name))
-        .map(String::as_str)
-        .collect()
+    let Some(names) = state.holder.and_then(slots_of) else {
+        return upgrade.is_none().then(Vec::new);
+    };
+    let missing = names.iter().filter(|name| is_anchor(name) && !is_copied(name));
+    Some(missing.map(String::as_str).collect())
 }
 
 fn check_upgrade_slots(state: &ClusterState, view: &ClusterView, node: NodeId) -> Result<(), TargetError> {
-    let missing = missing_upgrade_slots(state, view, node);
-    if missing.is_empty() {
-        return Ok(());
-    }
+    let missing = match missing_upgrade_slots(state, view, node) {
+        Some(missing) if missing.is_empty() => return Ok(()),
+        Some(missing) => format!(
+            "lacks replication slots of the major upgrade ({})",
+            missing.join(", ")
+        ),
+        None => {
+            "may lack replication slots of the major upgrade, which the primary has not listed".to_owned()
+        }
+    };
     let consequence = match state.upgrade {
         Some(_) => "the upgrade would have to be aborted and started again",
         None => "the upgrade could no longer be rolled back",
@@ -223,9 +233,8 @@ fn check_upgrade_slots(state: &ClusterState, view: &ClusterView, node: NodeId) -
     Err(TargetError {
         id: TargetError::LACKS_UPGRADE_SLOTS,
         detail: format!(
-            "node \"{}\" lacks replication slots of the major upgrade ({}): after its promotion, {consequence}",
-            state.name_of(node),
-            missing.join(", ")
+            "node \"{}\" {missing}: after its promotion, {consequence}",
+            state.name_of(node)
         ),
         hint: "Finish the upgrade first or, on PostgreSQL 17 and later, wait for the slots to be copied. \
                \"pgctl restart --in-place\" keeps the slots, and \"pgctl switchover --lose-slots\" discards them."

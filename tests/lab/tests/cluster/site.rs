@@ -284,7 +284,8 @@ async fn standby_cluster_bootstraps_from_source_backup() -> Result<()> {
     wait_until_all_follow(&west, "1001 501501").await?;
     ensure!(
         site_status(&west).await?["lead"] == "n2",
-        "the node with the restored data should stream from the source"
+        "the node with the restored data should stream from the source\n{}",
+        logs(&west)
     );
     ensure_no_rewind_or_reinit(&west).await
 }
