@@ -21,6 +21,15 @@ pub struct Decision<A> {
     pub reasons: Vec<Reason>,
     /// When to decide again even if nothing changes, and why.
     pub wake_at: Option<(MonoTime, String)>,
+    pub poll: Poll,
+}
+
+/// How often to observe the server and decide again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Poll {
+    Idle,
+    /// The decision waits for a change that raises no event.
+    Fast,
 }
 
 impl<A> Decision<A> {
@@ -32,6 +41,7 @@ impl<A> Decision<A> {
             actions: Vec::new(),
             reasons: Vec::new(),
             wake_at: None,
+            poll: Poll::Idle,
         }
     }
 
@@ -58,6 +68,11 @@ impl<A> Decision<A> {
     pub fn with_reason(mut self, reason: Reason) -> Decision<A> {
         self.reasons.push(reason);
         self
+    }
+
+    #[must_use]
+    pub fn polling(self, poll: Poll) -> Decision<A> {
+        Decision { poll, ..self }
     }
 
     /// Appends an action.

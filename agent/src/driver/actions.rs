@@ -7,10 +7,8 @@
 //! Operations on the server exclude each other through `operation_lock`. That lock also holds the configuration known
 //! to be in effect. An operation that may change it clears it first, so that after a failure it counts as unknown.
 //!
-//! Actions leave facts for later decisions in the driver state's `memory`. `set_data_state(lineage, broken)` also
-//! stores two of them on disk. `lineage` is the epoch (the numbered period of one primary) whose timeline history the
-//! data directory is known to follow, and `broken` (`rewind_incomplete` in the memory) says that a rewind or copy is
-//! unfinished.
+//! Actions record their `Outcome` for later decisions. `set_data_state(lineage, broken)` also stores two facts on disk:
+//! the epoch whose timeline history the data directory is known to follow, and whether a rewind or copy is unfinished.
 
 pub(super) mod background;
 pub(super) mod proposals;
@@ -29,7 +27,7 @@ use super::stop_reason::StopReason;
 use agent_core::cluster::{Command, SyncRule};
 use agent_core::ids::Epoch;
 use agent_core::view::Upstream;
-use agent_decide::node::{Conf, NodeAction};
+use agent_decide::node::{Conf, NodeAction, Outcome};
 use agent_ports::wall_time::stamp as wall;
 use background::{spawn_background, spawn_job};
 use proposals::{PROPOSAL_TIMEOUT, propose, record_event};
@@ -42,15 +40,11 @@ pub(super) async fn perform(
     server: &ManagedServer,
     action: NodeAction,
 ) -> Result<(), PerformError> {
-    let stops_server = action.stops_standby()
-        || matches!(
-            action,
-            NodeAction::Restart | NodeAction::Shutdown { .. } | NodeAction::RestartInPlace { .. }
-        );
+    let stops_server = action.stops_server();
     let result = Box::pin(dispatch(node, server, action)).await;
     // If the server is gone after an action that stops it, remember that the agent stopped it.
     if stops_server && server.instance.postmaster().borrow().is_none() {
-        node.lock_state().memory.stopped_by_agent = true;
+        node.record(Outcome::StoppedByAgent);
     }
     result
 }
@@ -109,7 +103,7 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
         NodeAction::HastenShutdown => {
             tracing::info!("the server is shutting down without the agent's request");
             let hastened = server.instance.lifecycle().hasten_shutdown();
-            node.lock_state().memory.hastened_postmaster = hastened;
+            node.record(Outcome::ShutdownHastened(hastened));
             Ok(())
         }
         NodeAction::AbortShutdown => stop::abort_stalled_shutdown(node, server).await,
@@ -206,9 +200,8 @@ async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), Per
     super::wal_backlog::archive_before_rewind(&node, server).await;
     applied_conf.conf = None;
     // If the agent dies during the rewind, its next start must not use the partial result.
+    node.record(Outcome::RewindBegan);
     node.set_data_state(None, true).await?;
-    // Only the flag on disk stays set, because this agent knows that the rewind is still running.
-    node.lock_state().memory.rewind_incomplete = false;
     match server.instance.rewinder().rewind(&from).await {
         Ok(report) => {
             let kept = report.diverged_wal.as_deref().and_then(std::path::Path::to_str);
@@ -224,28 +217,24 @@ async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), Per
                     ),
                 );
             }
-            // Match the stored flag again, so that the update below sees a change and clears it on disk too.
-            node.lock_state().memory.rewind_incomplete = true;
             // Data that was really rewound also needs more WAL to become consistent, which `mark_rewound` records.
             if report.rewound {
                 node.mark_rewound(epoch).await?;
             } else {
                 node.set_data_state(Some(epoch), false).await?;
             }
-            node.lock_state().memory.diverged = None;
+            node.record(Outcome::Rewound);
             Ok(())
         }
         Err(error) => {
             // If nothing was changed, the next agent must not take the data for broken either. It may be the last copy.
-            node.lock_state().memory.rewind_incomplete = true;
             let is_broken = server.instance.rewinder().half_rewound();
             node.set_data_state(None, is_broken).await?;
-            let mut driver_state = node.lock_state();
             // After too many recorded failures, the node is reinitialized from a base backup. Count only those that
             // this would cure: a problem with the data, or missing privileges on an upstream in another cluster
             // (`outside`), where the role can always take a base backup.
             if error.is_caused_by_data() || (from.outside && error.is_denied()) {
-                driver_state.record_rewind_failure(epoch);
+                node.record(Outcome::RewindFailed(epoch));
             }
             Err(error.into())
         }
@@ -286,14 +275,7 @@ async fn stop_diverged(
     source: &Upstream,
 ) -> Result<(), PerformError> {
     server.instance.remote_servers().check_source(source).await?;
-    {
-        let mut driver_state = node.lock_state();
-        if driver_state.memory.lineage == Some(epoch) {
-            // The standby was rewound, or seemed not to need it, and is still beyond the fork.
-            driver_state.record_rewind_failure(epoch);
-        }
-        driver_state.memory.diverged = Some(epoch);
-    }
+    node.record(Outcome::FoundDiverged(epoch));
     node.set_data_state(None, false).await?;
     stop(server).await
 }
@@ -332,6 +314,6 @@ async fn mark_sync(node: Arc<Node>, rule: SyncRule, from_zero: bool) -> Result<(
         server.instance.checkpoints().checkpoint().await?;
     }
     let lsn = server.instance.checkpoints().current_wal_flush().await?;
-    node.lock_state().memory.sync_mark = Some((rule, lsn));
+    node.record(Outcome::SyncMarked(rule, lsn));
     Ok(())
 }

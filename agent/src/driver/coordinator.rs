@@ -16,14 +16,13 @@ use super::node::Node;
 use super::peers::{PeerError, Peers, call_with_timeout, envelope};
 use super::retry_log::warn_if;
 use super::supervision::release::{PledgeRequest, ReleaseError, ReleaseOutcome, release};
-use agent_core::cluster::{Cause, ClusterState, Release, SwitchoverPhase};
-use agent_core::ids::{DataId, Epoch, NodeId, RequestId};
+use agent_core::cluster::{ClusterState, Release};
+use agent_core::ids::{DataId, Epoch, NodeId};
 use agent_core::reason::Reason;
 use agent_core::view::FenceReceipt;
-use agent_core::view::REPORT_MAX_AGE;
 use agent_decide::cluster::{
-    Blocker, CatchUpProgress, ClusterAction, CoordinatorMemory, CoordinatorView, OutageLog,
-    PRIMARY_HEALTHY_RULE, PrimaryWalReport, ReleaseRound, blocker, decide, is_reported,
+    Blocker, ClusterAction, CoordinatorMemory, CoordinatorView, OutageLog, PRIMARY_HEALTHY_RULE,
+    PrimaryWalReport, blocker, decide,
 };
 use agent_ports::wall_time::stamp as wall;
 use agent_ports::{Consensus, ProposeError};
@@ -65,10 +64,6 @@ pub struct Coordinator {
 pub(super) struct CoordinatorState {
     /// What `decide` needs to know about the past, such as since when a condition has held.
     pub(super) memory: CoordinatorMemory,
-    /// The epoch that `memory` refers to.
-    epoch: Epoch,
-    /// The running switchover and its phase when last seen, to detect a change.
-    switchover: Option<(RequestId, SwitchoverPhase)>,
     /// The checks that the last decision evaluated.
     reasons: Vec<Reason>,
     /// The ID of the rule that made the last decision.
@@ -95,7 +90,7 @@ impl Coordinator {
     /// Returns what this node knows about the WAL of the primary that `epoch` replaces.
     pub(super) fn primary_wal_before(&self, epoch: Epoch) -> Option<PrimaryWalReport> {
         let inner = self.lock_inner();
-        (inner.epoch.next() == epoch).then(|| inner.memory.primary_wal.report(self.node.clock.now()))
+        (inner.memory.epoch.next() == epoch).then(|| inner.memory.primary_wal.report(self.node.clock.now()))
     }
 
     pub(super) fn lock_inner(&self) -> MutexGuard<'_, CoordinatorState> {
@@ -180,85 +175,17 @@ impl Coordinator {
     /// Updates the memory that every node keeps, leader or not, such as the age of the current epoch and the fence
     /// receipt.
     fn update_memory(&self, state: &ClusterState) {
-        let now = self.node.clock.now();
-        let mut inner = self.lock_inner();
-        // A new epoch resets the memory, except for the count of failovers in quick succession.
-        if inner.epoch != state.epoch || inner.memory.epoch_since.is_none() {
-            let failover_pause = Duration::from_millis(state.settings.failover_pause_ms);
-            let lasted = inner.memory.epoch_since.map(|since| now.since(since));
-            let was_short = inner.epoch > Epoch(0) && lasted.is_some_and(|lasted| lasted < failover_pause);
-            // A change that an operator requested is no sign of an unstable network.
-            let was_failover = state
-                .history
-                .back()
-                .is_some_and(|last| last.cause == Cause::Failover);
-            let short_epochs = if was_short && was_failover {
-                inner.memory.short_epochs + 1
-            } else {
-                0
-            };
-            inner.epoch = state.epoch;
-            inner.memory = CoordinatorMemory {
-                epoch_since: Some(now),
-                short_epochs,
-                ..CoordinatorMemory::default()
-            };
-        }
-        // Track since when the switchover has been in its current phase.
-        let switchover = state
-            .switchover
-            .as_ref()
-            .map(|running| (running.request.clone(), running.phase));
-        if inner.switchover != switchover {
-            inner.memory.switchover_since = switchover.is_some().then_some(now);
-            inner.switchover = switchover;
-        }
-        let view = self.node.reports.view();
-        inner.memory.record_reports(state, &view);
-        // Note when this node last had contact with a majority of the voters.
-        inner.memory.track_contact(self.node.id(), state, &view, now);
-        // Keep the current lease holder's fence receipt (`fenced` in its report), even if later reports lack it.
-        let receipt = view
-            .reports
-            .values()
-            .filter_map(|(_, report)| report.holder.as_ref()?.fenced)
-            .find(|receipt| receipt.epoch == state.epoch && Some(receipt.node) == state.holder);
-        if receipt.is_some() {
-            inner.memory.receipt = receipt;
-        }
-        // Track since when each scheduled job has been missing from its node's reports.
-        for (kind, job) in &state.jobs.running {
-            let report = view.fresh(job.node, now, REPORT_MAX_AGE);
-            if is_reported(job, report.map(|report| &**report)) {
-                inner.memory.job_unreported_since.remove(kind);
-            } else {
-                inner.memory.job_unreported_since.entry(*kind).or_insert(now);
-            }
-        }
-        inner
+        let (node, reports) = (&self.node, self.node.reports.view());
+        self.lock_inner()
             .memory
-            .job_unreported_since
-            .retain(|kind, _| state.jobs.running.contains_key(kind));
-        // A pledge is orphaned if it is for an epoch that has not begun, as after an interrupted failover.
-        let has_orphaned_pledge = view
-            .reports
-            .values()
-            .any(|(_, report)| report.pledge > state.epoch);
-        inner.memory.orphaned_pledge_since = match inner.memory.orphaned_pledge_since {
-            _ if !has_orphaned_pledge => None,
-            None => Some(now),
-            since => since,
-        };
+            .observe(node.id(), state, &reports, node.clock.now());
     }
 
     /// Discards the progress of a failover (the releases, the attempts to power off the old primary and the voters'
     /// remaining promises), because this node is not the Raft leader.
     fn discard_failover_progress(&self) {
         let mut inner = self.lock_inner();
-        inner.memory.round = None;
-        inner.memory.catch_up = CatchUpProgress::default();
-        inner.memory.stonith = None;
-        inner.memory.bound.clear();
+        inner.memory.discard_failover_progress();
         inner.reasons.clear();
     }
 
@@ -412,7 +339,7 @@ impl Coordinator {
     fn record_promise(&self, node: NodeId, next: Epoch, remaining: Duration) {
         let now = self.node.clock.now();
         let mut inner = self.lock_inner();
-        if inner.epoch.next() == next {
+        if inner.memory.epoch.next() == next {
             inner.memory.bound.insert(node, (now, remaining));
         }
     }
@@ -425,24 +352,13 @@ impl Coordinator {
         let epoch = request.epoch;
         let now = self.node.clock.now();
         let members: Vec<NodeId> = state.members.keys().copied().collect();
+        if self
+            .lock_inner()
+            .memory
+            .record_release_request(state, epoch, request.catch_up, now)
         {
-            let mut inner = self.lock_inner();
-            let earlier = inner.memory.round.take().filter(|round| round.epoch == epoch);
-            let mut round = earlier.unwrap_or_else(|| {
-                let receipt = request.receipt.is_some();
-                tracing::info!(%epoch, receipt, "asking the members to release the old epoch");
-                ReleaseRound {
-                    epoch,
-                    started: now,
-                    asked: now,
-                    released: Default::default(),
-                    pending: Default::default(),
-                }
-            });
-            round.asked = now;
-            round.pending = members.iter().copied().collect();
-            inner.memory.round = Some(round);
-            inner.memory.catch_up.record_request(request.catch_up, now);
+            let receipt = request.receipt.is_some();
+            tracing::info!(%epoch, receipt, "asking the members to release the old epoch");
         }
         for member in members {
             let coordinator = self.clone();
@@ -509,7 +425,7 @@ impl Coordinator {
     /// Adds what a pledged node knows about the old primary's WAL, unless the epoch has changed since the request.
     fn record_primary_wal(&self, next: Epoch, report: PrimaryWalReport) {
         let mut inner = self.lock_inner();
-        if inner.epoch.next() == next {
+        if inner.memory.epoch.next() == next {
             inner.memory.primary_wal.merge(report, self.node.clock.now());
         }
     }

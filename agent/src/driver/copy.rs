@@ -14,7 +14,7 @@ use agent_core::ids::Epoch;
 use agent_core::restorable_backup::RestorableBackup;
 use agent_core::time::MonoTime;
 use agent_core::view::Upstream;
-use agent_decide::node::CopySource;
+use agent_decide::node::{CopySource, Outcome};
 use agent_ports::Restores;
 use agent_ports::failpoint;
 use agent_postgres::PgError;
@@ -30,7 +30,7 @@ pub(super) fn cached_backup(node: &Node, now: MonoTime) -> Option<Option<Restora
     if node.restores.get().is_none() {
         return Some(None);
     }
-    node.lock_state().copy.cached_backup(now)
+    node.lock_state().backup_search.cached(now)
 }
 
 /// Searches the repositories in the background for the newest backup of this database and major version, and caches the
@@ -58,7 +58,7 @@ pub(super) fn start_backup_search(node: &Arc<Node>, state: &ClusterState) {
             }
         };
         let now = task_node.clock.now();
-        task_node.lock_state().copy.record_backup_search(now, found);
+        task_node.lock_state().backup_search.record(now, found);
         Ok(())
     });
 }
@@ -94,7 +94,7 @@ pub(super) async fn copy(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Resul
             );
             record_event(&node, "data-damaged", text);
         }
-        node.lock_state().memory.failed_copy_sources.extend(copy_source);
+        node.record(Outcome::CopyFailed(copy_source));
         return Err(error.into());
     }
     record_copy(&node, epoch, copy_source).await
@@ -118,11 +118,7 @@ pub(super) async fn restore(node: Arc<Node>, backup: String, epoch: Epoch) -> Re
     )
     .await;
     if let Err(error) = restored {
-        let mut driver_state = node.lock_state();
-        driver_state
-            .memory
-            .failed_copy_sources
-            .insert(CopySource::Repository);
+        node.record(Outcome::CopyFailed(Some(CopySource::Repository)));
         return Err(error);
     }
     record_event(
@@ -162,7 +158,7 @@ async fn record_copy(node: &Node, epoch: Epoch, copy_source: Option<CopySource>)
         // `false` means that the data directory is not broken.
         _ => node.set_data_state(Some(epoch), false).await?,
     }
-    node.lock_state().record_copy(copy_source);
+    node.record(Outcome::Copied(copy_source));
     Ok(())
 }
 

@@ -4,27 +4,12 @@
 //! They are stored in `data-marks.json` in the agent's state directory, so copies of the data directory do not inherit
 //! them.
 
-use agent_core::ids::Epoch;
+use agent_decide::node::DataState;
 use agent_ports::checksummed::{self, Checksummed};
 use agent_ports::durable;
-use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-
-/// The contents of `data-marks.json`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct DataState {
-    /// The epoch (a numbered period with one primary) whose timeline history the data directory is known to follow.
-    pub lineage: Option<Epoch>,
-    /// A rewind or copy was started and has not finished.
-    pub broken: bool,
-    /// The data was rewound or restored, and needs more WAL to become consistent. Omitted when false, because older
-    /// agents reject the field.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub rewound: bool,
-}
 
 /// The location of `data-marks.json`.
 #[derive(Debug, Clone)]
@@ -83,6 +68,7 @@ fn parse(bytes: &[u8]) -> Option<DataState> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use agent_core::ids::Epoch;
     use proptest::prelude::*;
 
     fn data_state() -> impl Strategy<Value = DataState> {

@@ -12,6 +12,7 @@ use super::state::ReinitRequest;
 use agent_core::cluster::{ProcedureKind, Rejected, ServerSettings, SourceSite};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::site_handover::RemoteServer;
+use agent_decide::node::Outcome;
 use agent_ports::{LocalServerControl, PortError};
 use agent_postgres::{Instance, PgError};
 use futures::future::{BoxFuture, join_all};
@@ -231,7 +232,9 @@ impl LocalServerControl for DriverServer {
             epoch,
             delete_old_data,
         });
-        driver_state.memory.reinit_requested = true;
+        driver_state
+            .memory
+            .record(Outcome::ReinitRequested(true), self.node.clock.now());
         self.node.wake_loop.notify_one();
     }
 

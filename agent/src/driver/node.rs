@@ -6,7 +6,7 @@
 //! open for that epoch. To fence a server is to stop it from accepting writes, and a fence receipt confirms that it has
 //! stopped. Before the next grant, nodes pledge durably never to support an earlier epoch again. See `docs/safety.md`.
 
-use super::data_state::{DataState, DataStateFile};
+use super::data_state::DataStateFile;
 use super::restore_marker::RestoreMarkerFile;
 use super::rounds::Rounds;
 use super::single_flight::SingleFlight;
@@ -23,7 +23,7 @@ use agent_core::reason::Reason;
 use agent_core::shared::Shared;
 use agent_core::time::MonoTime;
 use agent_core::view::{ArchiveReport, FenceReceipt, NodeReport, PgObservation};
-use agent_decide::node::{Conf, Effect};
+use agent_decide::node::{Conf, DataState, Effect, Outcome};
 use agent_fencing::Fencer;
 use agent_fencing::kernel_lease::KernelLeaseSetup;
 use agent_fencing::stonith::Stonith;
@@ -197,7 +197,7 @@ impl Node {
 
     /// Allows a server that is running at bootstrap to be adopted without a restart.
     pub fn adopt_running_server(&self) {
-        self.lock_state().memory.adopts_running_server = true;
+        self.record(Outcome::AdoptionAllowed);
     }
 
     #[must_use]
@@ -207,6 +207,11 @@ impl Node {
 
     pub(super) fn lock_state(&self) -> MutexGuard<'_, DriverState> {
         self.driver_state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Leaves `outcome` for later decisions.
+    pub(super) fn record(&self, outcome: Outcome) {
+        self.lock_state().memory.record(outcome, self.clock.now());
     }
 
     /// Runs the hooks for `event`. Waits only for those with `wait = true`.
@@ -254,17 +259,15 @@ impl Node {
 
     /// Opens the write gate for an epoch, or closes it with `None`.
     pub(super) fn set_write_gate(&self, open: Option<Epoch>) {
-        self.lock_state().memory.client_gate_epoch = open;
+        self.record(Outcome::ClientGate(open));
         self.gate_changed.notify_one();
     }
 
     /// Raises the alert for `effect`, a side task such as applying changed passwords, or clears it if
     /// `error` is `None`. Only the first error of a series is logged.
     pub fn report_effect(&self, effect: Effect, error: Option<String>) {
-        let previous_error = match error.clone() {
-            Some(error) => self.lock_state().memory.failing_effects.insert(effect, error),
-            None => self.lock_state().memory.failing_effects.remove(&effect),
-        };
+        let previous_error = self.lock_state().memory.failing_effects.get(&effect).cloned();
+        self.record(Outcome::SideTask(effect, error.clone()));
         if let (None, Some(error)) = (&previous_error, &error) {
             tracing::warn!("{error}");
         }
@@ -335,12 +338,12 @@ impl Node {
         change: impl FnOnce(DataState) -> DataState,
     ) -> std::io::Result<()> {
         let file = self.data_state_file.lock().await;
-        let before = self.lock_state().data_state();
+        let before = self.lock_state().memory.stored();
         let updated = change(before);
         if updated != before {
             let file = file.clone();
             run_blocking(move || file.store(updated)).await?;
-            self.lock_state().set_data_state(updated);
+            self.record(Outcome::Stored(updated));
         }
         Ok(())
     }

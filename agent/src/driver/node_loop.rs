@@ -21,7 +21,11 @@ use agent_core::cluster::{ClusterState, Command, Membership};
 use agent_core::ids::Epoch;
 use agent_core::time::MonoTime;
 use agent_core::view::{FenceReceipt, PgObservation, Server, ServerPhase, Upstream};
-use agent_decide::node::{Conf, FIND_BACKUP_RULE, NodeAction, NodeView, decide, decide_while_busy};
+use agent_decide::Poll;
+use agent_decide::node::{
+    Conf, FIND_BACKUP_RULE, NodeAction, NodeMemory, NodeView, Observation, Outcome, Upkeep, decide,
+    decide_while_busy,
+};
 use agent_fencing::FenceOutcome;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -32,8 +36,6 @@ use tokio::sync::watch;
 const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 /// How often the replication slots are maintained.
 const SLOT_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a standby that is not streaming is polled at the short interval.
-const FAST_POLL_WINDOW: Duration = Duration::from_secs(10);
 /// PostgreSQL tries `restore_command` before it streams. For this long after a change of primary the command is
 /// interrupted, because the first commit waits for a standby.
 const PREFER_STREAMING_WINDOW: Duration = Duration::from_secs(5);
@@ -92,7 +94,6 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
             node.lock_state().primary.epoch_seen =
                 (last_epoch != Epoch(0)).then_some((cluster_state.epoch, now));
             last_epoch = cluster_state.epoch;
-            node.lock_state().reset_epoch_memory();
         }
         // Just after a change of primary, keep a standby from waiting for the archive instead of streaming.
         let not_streaming = match &pg.server {
@@ -105,10 +106,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         if not_streaming && prefer_streaming_until.is_some_and(|until| now < until) {
             server.instance.standby().interrupt_restore_command();
         }
-        if running_actions.is_none() && matches!(pg.server, Server::Standby(_) | Server::Primary(_)) {
-            node.lock_state().memory.stopped_by_agent = false;
-        }
-        update_memory(&node, server, &cluster_state, &pg);
+        update_memory(&node, server, &cluster_state, &pg, running_actions.is_some());
         // Catch up on a demotion hook that did not run when the server stopped being the primary.
         let is_not_primary = matches!(pg.server, Server::Down | Server::NoData | Server::Standby(_));
         if is_not_primary && node.hooks.get().is_some_and(|hooks| hooks.take_missed_demotion()) {
@@ -118,15 +116,9 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         // Terminate queries that block the WAL replay for which a change of primary is waiting.
         super::replay_conflicts::resolve(&node, &cluster_state, &pg);
         let is_standby = matches!(pg.server, Server::Standby(_));
-        // An earlier agent may have left the packet filter (kernel lease) blocking clients. A standby that should be
-        // readable needs no lease: it was not promoted, and any epoch that its node still holds has ended.
-        let has_restored_data =
-            cluster_state.restores.running.is_some() && node.lock_state().memory.restored.is_some();
-        let other_node_is_holder = cluster_state.holder.is_some_and(|holder| holder != node.id());
-        let must_be_readable =
-            has_restored_data || other_node_is_holder || cluster_state.is_standby_cluster();
-        if running_actions.is_none() && matches!(pg.server, Server::Standby(_)) && must_be_readable {
-            node.lease.disarm_kernel_lease(cluster_state.epoch);
+        let is_upkeep_due = running_actions.is_none() && node.clock.now() >= next_slot_check;
+        if is_upkeep_due {
+            maintain_slots(&node, server, &view(&node, &cluster_state, pg.clone(), None));
         }
         let mut sleep = decide_and_start(
             &node,
@@ -140,11 +132,10 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         node.rounds.start_due();
         // On a primary, complete the timeline history files in the operator's archive.
         super::promote::archive_history(&node, server, &cluster_state);
-        // Periodic upkeep: maintain the slots, and restore the agent's lines in configuration files that were replaced.
+        // Restore the agent's lines in configuration files that were replaced.
         // A standby also opens the session for its first commit, in case it is promoted.
-        if running_actions.is_none() && node.clock.now() >= next_slot_check {
+        if is_upkeep_due {
             next_slot_check = node.clock.now().plus(SLOT_INTERVAL);
-            maintain_slots(&node, server, &cluster_state);
             spawn_background(
                 &node,
                 BackgroundTask::RestoreAgentLines,
@@ -261,6 +252,7 @@ fn decide_and_start(
 ) -> Duration {
     // A job holds the operation lock for minutes. No decision that depends on the configuration is made meanwhile.
     let job_running = node.lock_state().work.has_job();
+    let has_actions = doing.is_some();
     // A standby's configuration depends on the primary's values of some settings.
     let conf_is_outdated =
         matches!(pg.server, Server::Standby(_)) && server.instance.observer().limits_have_changed();
@@ -279,6 +271,9 @@ fn decide_and_start(
     };
     let decision = {
         let view = view(node, state, pg, conf);
+        if !has_actions {
+            start_upkeep(node, server, state, view.upkeep());
+        }
         match doing {
             Some(doing) => decide_while_busy(&view, doing),
             None => {
@@ -323,21 +318,7 @@ fn decide_and_start(
     if !decision.actions.is_empty() {
         tracing::debug!(rule = decision.rule, actions = ?decision.actions, "deciding");
     }
-    // With these rules, the decision waits for something that raises no event. "The mark" is the WAL position that
-    // standbys must confirm to complete a change of the synchronous standbys.
-    let must_poll = matches!(
-        decision.rule.as_str(),
-        "server-starting" | "wait-for-the-mark" | "no-lease-yet" | "server-not-free"
-    );
-    // Limit the fast polling, because catching up from the archive may take hours.
-    let connecting = decision.rule == "not-streaming"
-        && node
-            .lock_state()
-            .streaming
-            .connecting_for(now)
-            .is_some_and(|elapsed| elapsed < FAST_POLL_WINDOW);
-    // Do not poll fast while a standby is silent, because its WAL sender exits only at its timeout.
-    if (must_poll && node.lock_state().memory.standby_liveness.silent.is_empty()) || connecting {
+    if decision.poll == Poll::Fast {
         sleep = sleep.min(BUSY_INTERVAL);
     }
     if !decision.actions.is_empty() {
@@ -390,7 +371,7 @@ fn forget_resolved_errors(node: &Node, server: &ManagedServer, pg: &PgObservatio
         server.instance.data_directory().forget_error();
         let mut driver_state = node.lock_state();
         driver_state.work.last_error = None;
-        driver_state.memory.job_failed_at = None;
+        driver_state.memory.record(Outcome::Running, node.clock.now());
     }
 }
 
@@ -415,18 +396,40 @@ fn view<'a>(node: &Node, state: &'a ClusterState, pg: PgObservation, conf: Optio
         conf,
         holder,
         peers: node.peers(now, MAX_REPORT_AGE),
-        memory: node.lock_state().memory.clone(),
+        memory: NodeMemory::clone(&node.lock_state().memory),
         watchdog: node.watchdog.as_ref().map(|watchdog| watchdog.report()),
         backup,
     }
 }
 
-/// Updates the timestamps and other memory that decisions use.
-fn update_memory(node: &Arc<Node>, server: &ManagedServer, state: &ClusterState, pg: &PgObservation) {
-    let now = node.clock.now();
+fn start_upkeep(node: &Arc<Node>, server: &ManagedServer, state: &ClusterState, upkeep: Upkeep) {
+    if upkeep.disarm_kernel_lease {
+        node.lease.disarm_kernel_lease(state.epoch);
+    }
+    if upkeep.checkpoint {
+        let instance = server.instance.clone();
+        spawn_background(node, BackgroundTask::TimelineCheckpoint, async move {
+            Ok(instance.checkpoints().checkpoint().await?)
+        });
+    }
+    if upkeep.mark_consistent {
+        // A failure is retried. Until it succeeds, a restart would merely wait for a primary.
+        let task_node = node.clone();
+        spawn_background(node, BackgroundTask::MarkConsistent, async move {
+            task_node.mark_consistent().await.map_err(TaskError::DataState)
+        });
+    }
+}
+
+fn update_memory(
+    node: &Node,
+    server: &ManagedServer,
+    state: &ClusterState,
+    pg: &PgObservation,
+    is_busy: bool,
+) {
     let is_holder = state.holder == Some(node.id());
     let lease = node.lease.status();
-    let reports = node.reports.view();
     // Sample the server's processes only while a decision may depend on their progress.
     let is_settled = match pg.server {
         Server::Primary(_) => state.promotion.is_some(),
@@ -437,77 +440,30 @@ fn update_memory(node: &Arc<Node>, server: &ManagedServer, state: &ClusterState,
         true => Duration::ZERO,
         false => server.instance.observer().idle_for(),
     };
-    let mut driver_state = node.lock_state();
-    // Forget a marked WAL position that was recorded for another set of synchronous standbys.
-    driver_state.retain_sync_mark_for(state.sync_rule());
-    driver_state.memory.removed = node.consensus.membership() == Membership::Removed;
-    driver_state.memory.stall.track(pg, &lease.view(None), idle, now);
-    let ready_since = &mut driver_state.memory.slots_ready_since;
-    *ready_since = pg.missing_slots.at_start.then(|| ready_since.unwrap_or(now));
-    // A rewound or restored data directory is consistent once its server accepts sessions. Record that on disk.
-    if driver_state.memory.needs_wal && matches!(pg.server, Server::Standby(_) | Server::Primary(_)) {
-        drop(driver_state);
-        // A failure is retried. Until it succeeds, a restart would merely wait for a primary.
-        let task_node = node.clone();
-        spawn_background(node, BackgroundTask::MarkConsistent, async move {
-            task_node.mark_consistent().await.map_err(TaskError::DataState)
-        });
-        driver_state = node.lock_state();
-    }
-    match &pg.server {
-        // `lease.left()` is the lease's remaining time. A `suspended` lease has expired, but can still resume.
-        Server::Primary(primary) if is_holder => {
-            driver_state
-                .memory
-                .track_standbys(state, primary, &reports, lease.left(), now);
-            let has_lease = (lease.valid() || lease.suspended) && lease.epoch == state.epoch;
-            // Track how long this primary has been running without a lease, as it does after an agent restart.
-            let since = driver_state.memory.adopting_since.get_or_insert(now);
-            let since = *since;
-            driver_state.memory.adopting_since = (!has_lease).then_some(since);
-        }
-        Server::Standby(standby) => {
-            let streaming = standby
-                .receiver
-                .as_ref()
-                .is_some_and(|receiver| receiver.streaming);
-            let wal_end = standby.position.lsn.max(standby.replay);
-            driver_state.track_standby(now, standby.upstream.is_some(), streaming, wal_end);
-        }
-        _ => driver_state.reset_standby(),
-    }
+    let observation = Observation {
+        me: node.id(),
+        state,
+        pg,
+        lease: &lease.view(None),
+        lease_left: lease.left(),
+        reports: &node.reports.view(),
+        idle,
+        is_busy,
+        is_removed: node.consensus.membership() == Membership::Removed,
+        now: node.clock.now(),
+    };
+    node.lock_state().memory.observe(&observation);
 }
 
 /// Starts the background tasks that maintain the members' physical slots and, on a standby, the copies of the primary's
 /// logical slots.
-fn maintain_slots(node: &Arc<Node>, server: &ManagedServer, state: &ClusterState) {
-    let is_running = node
-        .observed
-        .borrow()
-        .as_ref()
-        .is_some_and(|(_, pg)| matches!(pg.server, Server::Primary(_) | Server::Standby(_)));
-    if !is_running || state.system_id.is_none() {
+fn maintain_slots(node: &Arc<Node>, server: &ManagedServer, view: &NodeView<'_>) {
+    let state = &*view.state;
+    if !matches!(view.pg.server, Server::Primary(_) | Server::Standby(_)) || state.system_id.is_none() {
         return;
     }
     let reports = node.reports.view();
-    // Each member's physical slot is advanced to its reported position. But the primary retains WAL for any node that
-    // may have diverged. A node that streams on the current timeline, even through another standby, has not.
-    let may_advance_slot = |pg: &PgObservation| match &pg.server {
-        Server::Standby(standby) if state.holder == Some(node.id()) => {
-            let streams = standby
-                .receiver
-                .as_ref()
-                .is_some_and(|receiver| receiver.streaming);
-            streams && standby.position.timeline == state.timeline
-        }
-        _ => state.holder != Some(node.id()),
-    };
-    let advanceable = reports.reports.iter().filter_map(|(id, (_, report))| {
-        let pg = report.pg.as_ref().filter(|pg| may_advance_slot(pg))?;
-        Some((*id, pg.position()?.lsn))
-    });
-    let positions = advanceable.collect();
-    let wanted = agent_decide::node::wanted_slots(node.id(), state, &positions);
+    let wanted = view.wanted_slots();
     let instance = server.instance.clone();
     // On a standby, also pass on the external slots that the primary reports.
     let holder = state.holder.filter(|holder| *holder != node.id());

@@ -15,7 +15,7 @@ use crate::integrations::HookEvent;
 use agent_core::cluster::{Cause, ClusterState, Command};
 use agent_core::ids::Epoch;
 use agent_core::time::WallTime;
-use agent_decide::node::{Conf, Grant};
+use agent_decide::node::{Conf, Grant, Outcome};
 use agent_ports::wall_time::stamp as wall;
 use agent_postgres::{PgError, SLOT_PREFIX, UPGRADE_SLOT_PREFIX};
 use std::convert::Infallible;
@@ -90,7 +90,7 @@ pub(super) async fn promote(
                 tracing::warn!(%error, "logical consumers may skip the first commits of this primary");
             }
             agent_ports::failpoint::reach("promotion-completed");
-            node.lock_state().memory.reinit_requested = false;
+            node.record(Outcome::ReinitRequested(false));
             match configured {
                 Ok(_) => applied.conf = Some(conf),
                 // The node loop applies the configuration in its next iteration.
@@ -109,7 +109,7 @@ pub(super) async fn promote(
                 record_event(node, "wal-damaged", error.to_string());
                 // Request a reinitialization, because PostgreSQL can keep rereading the damaged record instead of
                 // streaming it again.
-                node.lock_state().memory.reinit_requested = true;
+                node.record(Outcome::ReinitRequested(true));
             }
             // The server's state is unknown, so it must not keep running.
             node.note_stop(grant.epoch(), &format!("the promotion failed: {error}"));
@@ -231,7 +231,7 @@ fn opening_time(node: &Node, state: &ClusterState) -> WallTime {
 }
 
 /// Makes the first commit of `epoch` and, once the synchronous standbys have acknowledged it, starts accepting writes
-/// ("opens the write gate"). It then records that in the Raft log, sets the roles' passwords, and runs a checkpoint.
+/// ("opens the write gate"). It then records that in the Raft log, and sets the roles' passwords.
 pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), TaskError> {
     let server = server_of(&node)?;
     let state = node.consensus.state();
@@ -276,6 +276,5 @@ pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), TaskE
         // The periodic check of the roles tries again.
         tracing::warn!(%error, "could not set the passwords of the agents' roles");
     }
-    // `pg_rewind` compares control files, and this one records the new timeline only after a checkpoint.
-    Ok(server.instance.checkpoints().checkpoint().await?)
+    Ok(())
 }

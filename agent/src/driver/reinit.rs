@@ -12,7 +12,7 @@ use super::state::ReinitRequest;
 use agent_core::cluster::{Command, ProcedureCommand};
 use agent_core::ids::Epoch;
 use agent_core::view::Upstream;
-use agent_decide::node::REINIT_REQUESTED;
+use agent_decide::node::{Outcome, REINIT_REQUESTED};
 use agent_ports::wall_time::stamp;
 use agent_ports::{ProposeError, failpoint};
 use agent_postgres::{Instance, PgError};
@@ -75,7 +75,7 @@ pub(super) async fn set_data_aside(
         if source.outside {
             // The source is in another cluster. Recording the failure sends the next attempt to that cluster's next
             // server.
-            node.lock_state().record_job_failure(node.clock.now());
+            node.record(Outcome::JobFailed);
         }
         return Err(error.into());
     }
@@ -126,7 +126,7 @@ pub(super) async fn set_data_aside(
                 tracing::warn!(%error, "could not record the failure of the reinitialization");
             }
         } else if request.is_some() {
-            node.lock_state().memory.reinit_requested = false;
+            node.record(Outcome::ReinitRequested(false));
             record_event(node, "reinit-failed", error.to_string());
         }
     }
@@ -183,16 +183,7 @@ async fn stop_and_move_data(
     let path = server.instance.data_directory().set_data_aside(why)?;
     failpoint::reach("reinit-data-set-aside");
     applied_conf.conf = None;
-    {
-        let mut driver_state = node.lock_state();
-        driver_state.memory.reinit_requested = false;
-        // The failed rewinds are no reason to delay the copy.
-        driver_state.memory.job_failed_at = None;
-        if let Some(copy_source) = driver_state.copy.take_unproven_source() {
-            // The data was copied from this source and has not streamed steadily since, so that copy counts as failed.
-            driver_state.memory.failed_copy_sources.insert(copy_source);
-        }
-    }
+    node.record(Outcome::DataSetAside);
     tracing::warn!(why, path = %path.display(), delete, "the data directory was set aside");
     let suffix = if delete { " and is being deleted" } else { "" };
     record_event(

@@ -9,13 +9,12 @@
 //! target.
 
 use super::actions::proposals::record_event;
-use super::data_state::DataState;
 use super::error::PerformError;
 use super::node::{Node, run_blocking, server_of};
 use super::restore_marker::{AsideCondition, RestoreMarker};
 use agent_core::cluster::{Command, ProcedureKind, RestoreCommand, RestoreTarget};
 use agent_core::ids::RequestId;
-use agent_decide::node::RestoredData;
+use agent_decide::node::{DataState, RestoredData};
 use agent_ports::{ActiveRecoveryPlan, Restores};
 use agent_postgres::{PgError, Recovery, StopMode};
 use std::io;
@@ -33,7 +32,7 @@ async fn set_marker(node: &Node, marker: Option<RestoreMarker>) -> io::Result<()
         None => file.remove(),
     })
     .await?;
-    node.lock_state().set_restore_marker(marker);
+    node.lock_state().set_restore_marker(marker, node.clock.now());
     Ok(())
 }
 
@@ -163,7 +162,7 @@ async fn try_restore(
             .then(|| server.instance.data_directory().pre_restore_path()),
     };
     // Note the old directory's condition, for `revert_restore`. Data that was `rewound` needs WAL to become consistent.
-    let data_state = node.lock_state().data_state();
+    let data_state = node.lock_state().memory.stored();
     let current_condition = AsideCondition {
         broken: data_state.broken,
         needs_wal: data_state.rewound,

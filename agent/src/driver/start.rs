@@ -5,7 +5,7 @@ use super::node::{AppliedConf, ManagedServer, Node, startup_conf};
 use super::restore;
 use crate::integrations::HookEvent;
 use agent_core::ids::RequestId;
-use agent_decide::node::Conf;
+use agent_decide::node::{Conf, Outcome};
 use agent_postgres::PgError;
 use pg_formats::Position;
 use std::sync::Arc;
@@ -65,9 +65,12 @@ pub(super) async fn start_locked(
     let start_result = server.instance.lifecycle().start(&start_conf).await;
     if restart.is_some() && matches!(start_result, Err(PgError::StillRunning { .. })) {
         // The running server is not this agent's new one, so it must still be restarted.
-        node.lock_state().memory.restarted_for = None;
+        node.record(Outcome::Restarting(None));
     }
-    node.lock_state().memory.job_failed_at = start_result.is_err().then(|| node.clock.now());
+    node.record(match start_result {
+        Ok(()) => Outcome::Running,
+        Err(_) => Outcome::StartFailed,
+    });
     start_result?;
     let pid = *server.instance.postmaster().borrow();
     let completes_restart = node.lock_state().restart.record_start(pid, node.clock.now());
@@ -88,12 +91,10 @@ fn begin_requested_start(node: &Node, server: &ManagedServer, request: &RequestI
         .as_ref()
         .and_then(|(_, pg)| pg.last_error.clone());
     let mut driver_state = node.lock_state();
-    let is_first = driver_state
+    let is_first = driver_state.memory.restarted_for.as_ref() != Some(request);
+    driver_state
         .memory
-        .restarted_for
-        .replace(request.clone())
-        .as_ref()
-        != Some(request);
+        .record(Outcome::Restarting(Some(request.clone())), node.clock.now());
     driver_state
         .restart
         .record_attempt(last_error.filter(|_| !is_first));

@@ -15,6 +15,7 @@ use agent_core::cluster::{Command, PrimaryCondition, Switchover};
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::view::{Preparation, Server};
 use agent_decide::cluster::switchover_checks;
+use agent_decide::node::Outcome;
 use agent_ports::wall_time::stamp as wall;
 use agent_postgres::PgError;
 use pg_formats::Lsn;
@@ -304,12 +305,13 @@ impl Preparer<'_> {
         };
         self.report(false, "waiting for the coordinator");
         // This tells the coordinator, through the next status report, that the primary is ready.
-        self.node.lock_state().memory.checkpoint_for = Some(self.switchover.request.clone());
+        self.node
+            .record(Outcome::Prepared(Some(self.switchover.request.clone())));
         self.node.report_now.notify_one();
         let mut states = self.node.consensus.watch();
         let proceeded = states.wait_for(|state| state.switchover.as_ref() != Some(&self.switchover));
         if tokio::time::timeout(PAUSE_TIMEOUT, proceeded).await.is_err() {
-            self.node.lock_state().memory.checkpoint_for = None;
+            self.node.record(Outcome::Prepared(None));
             return Err(PrepareError::NotConfirmed);
         }
         Ok(())

@@ -33,8 +33,8 @@ pub use reports::{PrimaryWalEstimate, PrimaryWalReport};
 pub use scheduled_jobs::is_reported;
 
 use super::Decision;
-use agent_core::cluster::{CatchUp, ClusterState, Command, EpochChange, JobKind, Release};
-use agent_core::ids::{DataId, Epoch, NodeId};
+use agent_core::cluster::{CatchUp, ClusterState, Command, EpochChange, JobKind, Release, SwitchoverPhase};
+use agent_core::ids::{DataId, Epoch, NodeId, RequestId};
 use agent_core::reason::Reason;
 use agent_core::time::{MonoTime, WallTime};
 use agent_core::view::REPORT_MAX_AGE;
@@ -64,6 +64,10 @@ pub struct CoordinatorView<'a> {
 /// The state that the coordinator keeps between decisions. A new coordinator starts with an empty one.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct CoordinatorMemory {
+    /// The epoch that the memory refers to.
+    pub epoch: Epoch,
+    /// The running switchover and its phase when last seen.
+    pub switchover: Option<(RequestId, SwitchoverPhase)>,
     /// The latest fence receipt of the current epoch's lease holder.
     pub receipt: Option<FenceReceipt>,
     /// Each voter's last reply: when it arrived, and how much longer the voter was bound.

@@ -4,13 +4,15 @@
 //!   it keeps renewing a time-limited permission to accept writes with the voters.
 //! * When the last network outage ended, that is, when a majority of the voters became reachable again.
 
-use super::CoordinatorMemory;
-use agent_core::cluster::ClusterState;
-use agent_core::ids::NodeId;
+use super::scheduled_jobs::is_reported;
+use super::{CatchUpProgress, CoordinatorMemory, ReleaseRound};
+use agent_core::cluster::{CatchUp, Cause, ClusterState};
+use agent_core::ids::{Epoch, NodeId};
 use agent_core::time::MonoTime;
-use agent_core::view::{ClusterView, PgObservation, Server};
+use agent_core::view::{ClusterView, PgObservation, REPORT_MAX_AGE, Server};
 use pg_formats::Position;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The reported end of WAL is trusted only if the last renewal came at most this long after the report. The lease
@@ -72,6 +74,98 @@ impl PrimaryWalEstimate {
 }
 
 impl CoordinatorMemory {
+    /// Updates the memory on any node, leader or not. Call it before each decision.
+    pub fn observe(&mut self, me: NodeId, state: &ClusterState, reports: &ClusterView, now: MonoTime) {
+        if self.epoch != state.epoch || self.epoch_since.is_none() {
+            self.begin_epoch(state, now);
+        }
+        let switchover = state.switchover.as_ref().map(|it| (it.request.clone(), it.phase));
+        if self.switchover != switchover {
+            self.switchover_since = switchover.is_some().then_some(now);
+            self.switchover = switchover;
+        }
+        self.record_reports(state, reports);
+        self.track_contact(me, state, reports, now);
+        let all_reports = || reports.reports.values().map(|(_, report)| report);
+        // Keep the lease holder's fence receipt, even if later reports lack it.
+        self.receipt = all_reports()
+            .filter_map(|report| report.holder.as_ref()?.fenced)
+            .find(|receipt| receipt.epoch == state.epoch && Some(receipt.node) == state.holder)
+            .or(self.receipt);
+        self.job_unreported_since
+            .retain(|kind, _| state.jobs.running.contains_key(kind));
+        for (kind, job) in &state.jobs.running {
+            if is_reported(
+                job,
+                reports
+                    .fresh(job.node, now, REPORT_MAX_AGE)
+                    .map(|report| &**report),
+            ) {
+                self.job_unreported_since.remove(kind);
+            } else {
+                self.job_unreported_since.entry(*kind).or_insert(now);
+            }
+        }
+        // A pledge is orphaned if it is for an epoch that has not begun, as after an interrupted failover.
+        let has_orphaned_pledge = all_reports().any(|report| report.pledge > state.epoch);
+        self.orphaned_pledge_since = has_orphaned_pledge.then(|| self.orphaned_pledge_since.unwrap_or(now));
+    }
+
+    /// Resets the memory, except for the count of failovers in quick succession.
+    fn begin_epoch(&mut self, state: &ClusterState, now: MonoTime) {
+        let failover_pause = Duration::from_millis(state.settings.failover_pause_ms);
+        let was_short = self.epoch > Epoch(0)
+            && self
+                .epoch_since
+                .is_some_and(|since| now.since(since) < failover_pause);
+        // A change that an operator requested is no sign of an unstable network.
+        let was_failover = state
+            .history
+            .back()
+            .is_some_and(|last| last.cause == Cause::Failover);
+        *self = CoordinatorMemory {
+            epoch: state.epoch,
+            epoch_since: Some(now),
+            short_epochs: if was_short && was_failover {
+                self.short_epochs + 1
+            } else {
+                0
+            },
+            ..CoordinatorMemory::default()
+        };
+    }
+
+    /// Records a request to all members to pledge to `epoch`. Returns whether it starts a round. A repeated request
+    /// keeps the releases received so far.
+    pub fn record_release_request(
+        &mut self,
+        state: &ClusterState,
+        epoch: Epoch,
+        catch_up: Option<CatchUp>,
+        now: MonoTime,
+    ) -> bool {
+        self.catch_up.record_request(catch_up, now);
+        let earlier = self.round.take().filter(|round| round.epoch == epoch);
+        let is_new = earlier.is_none();
+        let (started, released) =
+            earlier.map_or((now, BTreeMap::new()), |round| (round.started, round.released));
+        self.round = Some(ReleaseRound {
+            epoch,
+            started,
+            asked: now,
+            released,
+            pending: state.members.keys().copied().collect(),
+        });
+        is_new
+    }
+
+    /// Call this while the node is not the Raft leader.
+    pub fn discard_failover_progress(&mut self) {
+        (self.round, self.stonith) = (None, None);
+        self.catch_up = CatchUpProgress::default();
+        self.bound.clear();
+    }
+
     /// Updates `contact`, the time of the last contact with a majority of the voters. If that contact ends an outage,
     /// also sets `reconnected`. Call it before each decision.
     pub fn track_contact(&mut self, me: NodeId, state: &ClusterState, reports: &ClusterView, now: MonoTime) {

@@ -6,6 +6,7 @@
 //! `data-is-whole` are released IDs of decisions and checks.
 
 use super::{Decision, NodeAction, NodeView};
+use crate::Poll;
 use agent_core::cluster::Command;
 use agent_core::reason::Reason;
 use agent_core::time::WallTime;
@@ -99,7 +100,11 @@ fn bootstrap_here(view: &NodeView<'_>) -> Decision<NodeAction> {
                 epoch: view.state.epoch,
             },
         ),
-        Server::Starting { .. } | Server::Unresponsive { .. } => Decision::idle("server-starting"),
-        Server::Unusable { .. } | Server::Busy { .. } => Decision::idle("server-not-free"),
+        Server::Starting { .. } | Server::Unresponsive { .. } => {
+            Decision::idle("server-starting").polling(Poll::Fast)
+        }
+        Server::Unusable { .. } | Server::Busy { .. } => {
+            Decision::idle("server-not-free").polling(Poll::Fast)
+        }
     }
 }

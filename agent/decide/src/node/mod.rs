@@ -17,6 +17,7 @@ mod config_alerts;
 mod copy_source;
 mod fenced;
 mod former_primary;
+mod memory;
 mod not_streaming;
 mod paused;
 mod primary;
@@ -32,23 +33,27 @@ mod stall;
 mod standby;
 mod standby_liveness;
 mod stopping;
+mod streaming;
 mod successor;
 mod sync;
 mod tenure;
 mod unhealthy;
 mod upgrading;
+mod upkeep;
 
 pub use busy::{decide_while_busy, fence_if_unhealthy};
 pub use config_alerts::Effect;
 pub use copy_source::{CopySource, FIND_BACKUP_RULE};
+pub use memory::{DataState, Memory, NodeMemory, Observation, Outcome};
 pub use reinit::REINIT_REQUESTED;
 pub use replay::{ReplayUrgency, replay_urgency};
 pub use stall::StallDetector;
 pub use standby_liveness::StandbyLiveness;
+pub use upkeep::Upkeep;
 
 mod grants;
 
-use super::Decision;
+use super::{Decision, Poll};
 use agent_core::cluster::{
     ClusterState, Command, RestoreTarget, ServerSettings, SitePhase, SyncMode, SyncRule,
 };
@@ -60,9 +65,8 @@ use agent_core::time::MonoTime;
 use agent_core::timeline_mark::TimelineMark;
 use agent_core::view::{NodeReport, PgObservation, Server, Upstream, WatchdogReport};
 use grants::{foreign_timeline, has_seen_all_grants, ungranted_write};
-use pg_formats::{Lsn, SystemId, TimelineId};
+use pg_formats::{SystemId, TimelineId};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// All inputs of a node's decision.
@@ -108,69 +112,6 @@ pub struct LeaseView {
     pub just_resumed: bool,
     /// The guard still enforces a deadline of this epoch that an earlier agent gave it.
     pub inherited: bool,
-}
-
-/// The state that the agent keeps between decisions. Losing the parts that are not stored on disk causes only delays,
-/// and is never unsafe.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct NodeMemory {
-    /// The epoch in which this agent has started to accept writes.
-    pub client_gate_epoch: Option<Epoch>,
-    /// The data is known to be in the timeline history of this epoch's lease holder. Stored on disk.
-    pub lineage: Option<Epoch>,
-    /// A rewind was started and has not succeeded, so the server must not be started. Stored on disk.
-    pub rewind_incomplete: bool,
-    /// The data was rewound or restored and has not been consistent since, so it needs WAL from an upstream. Stored on
-    /// disk.
-    pub needs_wal: bool,
-    /// The data was found to have diverged from this epoch's lease holder.
-    pub diverged: Option<Epoch>,
-    /// Rewinding to this epoch's lease holder failed repeatedly for a permanent cause, so the node must be
-    /// reinitialized.
-    pub rewind_failed: Option<Epoch>,
-    /// During a change of the synchronous rule: the new rule, and the LSN of the WAL marker written after every WAL
-    /// sender was notified of it.
-    pub sync_mark: Option<(SyncRule, Lsn)>,
-    /// When each missing member of the synchronous set last confirmed WAL.
-    pub absent_since: BTreeMap<NodeId, MonoTime>,
-    /// Tracks which standbys are still confirming WAL.
-    pub standby_liveness: StandbyLiveness,
-    /// Since when this standby has not been streaming although it has an upstream.
-    pub not_streaming_since: Option<MonoTime>,
-    /// Since when copies of logical slots have been ready for a restart of this standby.
-    pub slots_ready_since: Option<MonoTime>,
-    /// Detects that a server which is not serving makes no progress.
-    pub stall: StallDetector,
-    /// The postmaster whose shutdown the agent has turned into a fast one.
-    pub hastened_postmaster: Option<i32>,
-    /// The switchover whose preparatory checkpoint has completed.
-    pub checkpoint_for: Option<RequestId>,
-    /// Since when a newly started agent has been waiting for a lease for the primary that it found running.
-    pub adopting_since: Option<MonoTime>,
-    /// When the last attempt of a long job, such as a copy or rewind, failed. The next one is delayed.
-    pub job_failed_at: Option<MonoTime>,
-    /// The number of consecutive failures of long jobs.
-    pub jobs_failed: u32,
-    /// The sources from which a copy has failed in this epoch.
-    pub failed_copy_sources: BTreeSet<CopySource>,
-    /// The agent's incarnation: a counter of its starts.
-    pub incarnation: u64,
-    /// The rolling restart for which this node's server was last started.
-    pub restarted_for: Option<RequestId>,
-    /// The switchover for which the primary was restarted within its epoch.
-    pub restarted_in_place: Option<RequestId>,
-    /// Whether a server that is running at bootstrap is adopted without a restart.
-    pub adopts_running_server: bool,
-    /// Whether an operator has requested a reinitialization.
-    pub reinit_requested: bool,
-    /// Set if the data directory is, or is being replaced by, that of an in-place restore. Stored on disk.
-    pub restored: Option<RestoredData>,
-    /// The agent stopped the server and has not started it since.
-    pub stopped_by_agent: bool,
-    /// Another agent has reported that this node was removed from the cluster.
-    pub removed: bool,
-    /// The last error of each side task that is failing, such as applying passwords.
-    pub failing_effects: BTreeMap<Effect, String>,
 }
 
 /// The progress of an in-place restore on this node's data directory. The agent stores it on disk.
@@ -306,6 +247,16 @@ pub enum NodeAction {
 }
 
 impl NodeAction {
+    /// Returns whether a server that is down after this action was stopped on purpose.
+    #[must_use]
+    pub fn stops_server(&self) -> bool {
+        self.stops_standby()
+            || matches!(
+                self,
+                NodeAction::Restart | NodeAction::Shutdown { .. } | NodeAction::RestartInPlace { .. }
+            )
+    }
+
     /// Returns whether this action stops a standby on the agent's own initiative.
     #[must_use]
     pub fn stops_standby(&self) -> bool {
@@ -357,6 +308,10 @@ pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
     decision.reasons.extend(tenure.map(|tenure| tenure.reason()));
     decision.reasons.extend(unhealthy::reasons(view));
     decision.reasons.extend(config_alerts::reasons(view));
+    // A silent standby's WAL sender exits only at its timeout.
+    if !view.memory.standby_liveness.silent.is_empty() {
+        decision.poll = Poll::Idle;
+    }
     decision
 }
 
@@ -567,23 +522,17 @@ impl NodeView<'_> {
         })
     }
 
+    /// Returns how often to poll a standby that is not streaming. Catching up from the archive may take hours.
+    fn poll_for_stream(&self) -> Poll {
+        match self.memory.streaming.connecting_for(self.now) {
+            Some(elapsed) if elapsed < Duration::from_secs(10) => Poll::Fast,
+            _ => Poll::Idle,
+        }
+    }
+
     /// Returns how long this standby has not been streaming although it has an upstream.
     fn without_stream_for(&self) -> Duration {
         let since = self.memory.not_streaming_since;
         since.map_or(Duration::ZERO, |since| self.now.since(since))
     }
-}
-
-/// Returns the physical slots that the server of `me` should have: one for each other data node, so that every node's
-/// WAL is retained whichever becomes primary. On a standby, each slot is advanced to its owner's position.
-#[must_use]
-pub fn wanted_slots(
-    me: NodeId,
-    state: &ClusterState,
-    positions: &BTreeMap<NodeId, Lsn>,
-) -> BTreeMap<String, Option<Lsn>> {
-    let other_data_nodes = state.data_members().filter(|(id, _)| *id != me);
-    other_data_nodes
-        .map(|(id, _)| (state.slot_name(id), positions.get(&id).copied()))
-        .collect()
 }

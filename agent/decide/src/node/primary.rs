@@ -11,6 +11,7 @@
 //! Strings such as `open-the-gate` and `data-is-whole` label decisions and checks, and are part of the public API.
 
 use super::{Conf, Decision, Grant, NodeAction, NodeView, restarts, standby, sync, unhealthy};
+use crate::Poll;
 use agent_core::reason::Reason;
 use agent_core::view::{PrimaryView, Server, ServerPhase, WatchdogState};
 use std::time::Duration;
@@ -56,9 +57,11 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
         Server::Starting {
             phase: ServerPhase::RefusingAgent,
         } => wait_for_response(&standby::refusal(view)),
-        Server::Starting { .. } => Decision::idle("server-starting"),
+        Server::Starting { .. } => Decision::idle("server-starting").polling(Poll::Fast),
         Server::Unresponsive { why } => wait_for_response(why),
-        Server::Unusable { .. } | Server::Busy { .. } => Decision::idle("server-not-free"),
+        Server::Unusable { .. } | Server::Busy { .. } => {
+            Decision::idle("server-not-free").polling(Poll::Fast)
+        }
     }
 }
 
@@ -128,7 +131,7 @@ fn promote(view: &NodeView<'_>) -> Decision<NodeAction> {
                 "A majority of the agents must be reachable. Start them, or restore the network.",
             )
         });
-        return Decision::wait("no-lease-yet", reason);
+        return Decision::wait("no-lease-yet", reason).polling(Poll::Fast);
     }
     let watchdog = view.watchdog.as_ref();
     if watchdog.is_some_and(|watchdog| watchdog.required && watchdog.state != WatchdogState::Armed) {

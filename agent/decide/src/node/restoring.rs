@@ -12,6 +12,7 @@
 //! `view.memory.restored` is set while this node's data directory belongs to a restore.
 
 use super::{Decision, NodeAction, NodeView, RestoredData};
+use crate::Poll;
 use agent_core::cluster::{
     ClusterState, Command, InPlaceRestore, RestoreCommand, RestorePhase, RestoreReached,
 };
@@ -113,7 +114,9 @@ fn restore(view: &NodeView<'_>, running: &InPlaceRestore) -> Decision<NodeAction
     let restored = view.memory.restored.as_ref().filter(|restored| restored.ready);
     let restored_this_round = restored.filter(|restored| restored.round == running.round);
     match (&view.pg.server, restored_this_round) {
-        (Server::Busy { .. } | Server::Unusable { .. }, _) => Decision::idle("server-not-free"),
+        (Server::Busy { .. } | Server::Unusable { .. }, _) => {
+            Decision::idle("server-not-free").polling(Poll::Fast)
+        }
         (Server::Starting { .. }, Some(_)) => wait(view, "the restored server is in recovery"),
         (Server::Unresponsive { .. }, Some(_)) => wait(view, "the restored server is not responding"),
         (Server::Standby(standby), Some(restored)) => report_target_reached(view, running, restored, standby),
@@ -198,7 +201,9 @@ fn report_target_reached(
 /// Handles an aborted restore: the old data directory is moved back before anything else.
 fn revert_to_old_data(view: &NodeView<'_>, restored: &RestoredData) -> Decision<NodeAction> {
     match &view.pg.server {
-        Server::Busy { .. } | Server::Unusable { .. } => Decision::idle("server-not-free"),
+        Server::Busy { .. } | Server::Unusable { .. } => {
+            Decision::idle("server-not-free").polling(Poll::Fast)
+        }
         Server::Down | Server::NoData => match view.may_retry() {
             Ok(()) => Decision::execute(
                 "put-old-data-back",

@@ -9,6 +9,7 @@
 
 use super::not_streaming::{self, Remedy};
 use super::{Conf, Decision, NodeAction, NodeView};
+use crate::Poll;
 use agent_core::cluster::{Command, SitePhase, SourceSite};
 use agent_core::ids::NodeId;
 use agent_core::reason::Reason;
@@ -106,14 +107,16 @@ fn decide_for_server(
                 "Wait for PostgreSQL to respond. If this persists, check the server log.",
             ),
         ),
-        Server::Unusable { .. } | Server::Busy { .. } => Decision::idle("server-not-free"),
+        Server::Unusable { .. } | Server::Busy { .. } => {
+            Decision::idle("server-not-free").polling(Poll::Fast)
+        }
     }
 }
 
 /// Decides for a server that is still starting. Until it is consistent, it can change its upstream only by a restart.
 fn decide_for_starting_server(view: &NodeView<'_>, wanted: &Conf) -> Decision<NodeAction> {
     let Some(diagnosis) = &view.pg.not_streaming else {
-        return Decision::idle("server-starting");
+        return Decision::idle("server-starting").polling(Poll::Fast);
     };
     let reason = Reason::blocked(
         "server-has-replayed",
@@ -326,4 +329,5 @@ fn decide_for_running_standby(
             ),
         ),
     }
+    .polling(view.poll_for_stream())
 }

@@ -19,6 +19,7 @@ mod startup;
 
 use super::not_streaming::{self, Remedy};
 use super::{Conf, Decision, NodeAction, NodeView, copy_source, restarts, slots, unhealthy};
+use crate::Poll;
 use agent_core::ids::NodeId;
 use agent_core::reason::Reason;
 use agent_core::sabotage::Rule;
@@ -81,7 +82,9 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
             },
         ),
         Server::Unresponsive { why } => restart_if_due().unwrap_or_else(|| wait_for_response(why)),
-        Server::Unusable { .. } | Server::Busy { .. } => Decision::idle("server-not-free"),
+        Server::Unusable { .. } | Server::Busy { .. } => {
+            Decision::idle("server-not-free").polling(Poll::Fast)
+        }
     }
 }
 
@@ -456,6 +459,7 @@ fn ensure_streaming(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) 
     );
     apply_remedy(view, holder, time_without_stream, "not-streaming")
         .unwrap_or_else(|| Decision::wait("not-streaming", reason))
+        .polling(view.poll_for_stream())
 }
 
 /// Returns the decision for a diagnosed cause, if there is one. Only a persistent problem leads to a restart or a

@@ -15,6 +15,7 @@
 //! `docs/safety.md`.
 
 use super::{Decision, NodeAction, NodeView};
+use crate::Poll;
 use agent_core::cluster::{Command, Replica, SyncMode, SyncRule};
 use agent_core::ids::{DataId, NodeId};
 use agent_core::reason::Reason;
@@ -104,7 +105,7 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
             "Wait for the standbys to confirm that position or be removed from the synchronous set.",
         ),
     );
-    with_wake(decision, wake_at)
+    with_wake(decision, wake_at).polling(Poll::Fast)
 }
 
 /// Schedules another decision at `at`, if it is set.

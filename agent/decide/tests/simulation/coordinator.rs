@@ -18,11 +18,8 @@ use crate::raft::id;
 use crate::world::World;
 use agent_core::cluster::Release;
 use agent_core::ids::Epoch;
-use agent_decide::cluster::{
-    self, ClusterAction, CoordinatorView, PrimaryWalEstimate, PrimaryWalReport, ReleaseRound,
-};
+use agent_decide::cluster::{self, ClusterAction, CoordinatorView, PrimaryWalEstimate, PrimaryWalReport};
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 impl World {
@@ -35,16 +32,11 @@ impl World {
         let state = self.state(node);
         let now = self.nodes[node].clock.mono(self.now);
         let wall = self.wall();
-        self.track_orphaned_pledges(node);
-        self.track_silent_jobs(node, &state);
+        self.update_coordinator_memory(node);
         // Some mutants show the coordinator a falsified cluster state. This is `None` for all others.
         let falsified_state = Mutant::coordinators_state(self.mutant, &state);
         let uses_real_estimate = self.mutant != Some(Mutant::UnknownLagIsNone);
         let agent = self.agent(node);
-        agent.coordinator.record_reports(&state, &agent.reports);
-        agent
-            .coordinator
-            .track_contact(id(node), &state, &agent.reports, now);
         // The view owns its inputs, so the reports and the coordinator's memory are moved in, and moved back after the
         // decision.
         let mut view = CoordinatorView {
@@ -95,26 +87,7 @@ impl World {
                 } => {
                     self.agent(node)
                         .coordinator
-                        .catch_up
-                        .record_request(catch_up, now);
-                    // Start a round of release requests for this epoch, or ask all members again in the existing one.
-                    let recipients: std::collections::BTreeSet<_> = state.members.keys().copied().collect();
-                    let round = &mut self.agent(node).coordinator.round;
-                    match round.as_mut().filter(|round| round.epoch == epoch) {
-                        Some(round) => {
-                            round.asked = now;
-                            round.pending = recipients;
-                        }
-                        None => {
-                            *round = Some(ReleaseRound {
-                                epoch,
-                                started: now,
-                                asked: now,
-                                released: BTreeMap::new(),
-                                pending: recipients,
-                            });
-                        }
-                    }
+                        .record_release_request(&state, epoch, catch_up, now);
                     self.broadcast(
                         node,
                         &Msg::AskRelease {
@@ -131,27 +104,16 @@ impl World {
         }
     }
 
-    /// Tracks since when a node has been pledged to an epoch that never started, although the current lease holder is
-    /// healthy.
-    fn track_orphaned_pledges(&mut self, node: usize) {
-        let state = self.state(node);
-        let now = self.nodes[node].clock.mono(self.now);
-        let repair_enabled = self.mutant != Some(Mutant::NoPledgeRepair);
+    /// Updates the memory that every node keeps, leader or not.
+    pub fn update_coordinator_memory(&mut self, node: usize) {
+        let (state, now) = (self.state(node), self.nodes[node].clock.mono(self.now));
+        let (is_leader, mutant) = (self.believes_is_leader(node), self.mutant);
         let agent = self.agent(node);
-        let orphaned = agent
-            .reports
-            .reports
-            .values()
-            .any(|(_, report)| report.pledge > state.epoch);
-        // The primary is healthy if it has reported within the last second that it has time left on this epoch's lease.
-        let holder_healthy = state
-            .holder
-            .and_then(|holder| agent.reports.fresh(holder, now, Duration::from_secs(1)))
-            .and_then(|report| report.holder)
-            .is_some_and(|held| held.epoch == state.epoch && !held.left.is_zero());
-        if orphaned && holder_healthy && repair_enabled {
-            agent.coordinator.orphaned_pledge_since.get_or_insert(now);
-        } else {
+        agent.coordinator.observe(id(node), &state, &agent.reports, now);
+        if !is_leader {
+            agent.coordinator.discard_failover_progress();
+        }
+        if mutant == Some(Mutant::NoPledgeRepair) {
             agent.coordinator.orphaned_pledge_since = None;
         }
     }

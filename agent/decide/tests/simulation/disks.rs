@@ -75,7 +75,8 @@ impl World {
     pub fn usable_data(&self, node: usize) -> Option<Data> {
         let sim_node = &self.nodes[node];
         sim_node.server.data.filter(|data| {
-            !data.diverged && !sim_node.disk.broken && !self.wal.has_ungranted_wal(data.position)
+            let stored = sim_node.disk.data;
+            !data.diverged && !stored.broken && !stored.rewound && !self.wal.has_ungranted_wal(data.position)
         })
     }
 

@@ -13,19 +13,21 @@ use crate::event::Timer;
 use crate::jobs::Job;
 use crate::mutants::Mutant;
 use crate::node::Agent;
-use crate::postgres::{CommitOrigin, RunState};
+use crate::postgres::{CommitOrigin, RunState, Step};
 use crate::raft::id;
 use crate::tasks::Tasks;
 use crate::wal::WalPoint;
 use crate::world::{REPORT_INTERVAL, World};
-use agent_core::cluster::{Cause, ClusterState, Command, SwitchoverPhase, SyncRule};
-use agent_core::ids::{Epoch, RequestId};
+use agent_core::cluster::{Command, SyncRule};
+use agent_core::ids::Epoch;
 use agent_core::lease::GuardState;
 use agent_core::lease::{Holder, Voter};
 use agent_core::time::WallTime;
 use agent_core::view::{ClusterView, Server};
 use agent_decide::cluster::CoordinatorMemory;
-use agent_decide::node::{self, Conf, LeaseView, NodeAction, NodeMemory, NodeView};
+use agent_decide::node::{
+    self, Conf, DataState, LeaseView, Memory, NodeAction, NodeMemory, NodeView, Observation, Outcome, Upkeep,
+};
 use pg_formats::Lsn;
 use std::borrow::Cow;
 use std::time::Duration;
@@ -69,12 +71,14 @@ impl World {
             Voter::on_start(sim_node.disk.pledge, sim_node.disk.promise_limit, reading)
         };
         voter.allow_promises(sim_node.disk.promise_limit);
-        let switchover_status = switchover_status(&self.raft.states[start_index]);
-        let coordinator = CoordinatorMemory {
-            epoch_since: Some(now),
-            switchover_since: switchover_status.is_some().then_some(now),
-            ..CoordinatorMemory::default()
-        };
+        let mut coordinator = CoordinatorMemory::default();
+        coordinator.observe(
+            id(node),
+            &self.raft.states[start_index],
+            &ClusterView::default(),
+            now,
+        );
+        let restored = sim_node.disk.restore.as_ref().map(|mark| mark.data.clone());
         sim_node.agent = Some(Agent {
             applied: start_index,
             voter,
@@ -85,22 +89,16 @@ impl World {
             fenced: Epoch(0),
             fencing: None,
             receipt: None,
-            memory: NodeMemory {
-                lineage: sim_node.disk.lineage,
-                rewind_incomplete: sim_node.disk.broken,
-                incarnation: sim_node.incarnation,
-                restored: sim_node.disk.restore.as_ref().map(|mark| mark.data.clone()),
-                ..NodeMemory::default()
-            },
+            memory: Memory::new(sim_node.incarnation, sim_node.disk.data, restored),
             conf: None,
             reports: ClusterView::default(),
             coordinator,
-            switchover_seen: switchover_status,
             job: None,
             diverged_timeline: 0,
             opening: None,
             marking: None,
             checkpointing: false,
+            timeline_checkpoint: None,
             proposals: Vec::new(),
             releasing: false,
             catch_up: None,
@@ -152,7 +150,6 @@ impl World {
 
     /// Applies the Raft log on `node` up to index `to`.
     pub fn apply_up_to(&mut self, node: usize, to: usize) {
-        let now = self.nodes[node].clock.mono(self.now);
         if self.nodes[node].frozen {
             return;
         }
@@ -162,41 +159,9 @@ impl World {
         if agent.applied >= to {
             return;
         }
-        let from = agent.applied;
         agent.applied = to;
         self.check_readable(node, to);
-        let epoch_before = self.raft.states[from].epoch;
-        let rule_before = self.raft.states[from].sync_rule().cloned();
-        let state = self.raft.states[to].clone();
-        let agent = self.agent(node);
-        // A new epoch resets the coordinator's memory, except for the count of consecutive short epochs that ended in a
-        // failover.
-        if state.epoch != epoch_before {
-            let pause = Duration::from_millis(state.settings.failover_pause_ms);
-            let lasted = agent.coordinator.epoch_since.map(|since| now.since(since));
-            let was_short_epoch = epoch_before > Epoch(0) && lasted.is_some_and(|lasted| lasted < pause);
-            let ended_in_failover = state
-                .history
-                .back()
-                .is_some_and(|last| last.cause == Cause::Failover);
-            agent.coordinator = CoordinatorMemory {
-                epoch_since: Some(now),
-                short_epochs: match was_short_epoch && ended_in_failover {
-                    true => agent.coordinator.short_epochs + 1,
-                    false => 0,
-                },
-                ..CoordinatorMemory::default()
-            };
-        }
-
-        if state.sync_rule() != rule_before.as_ref() && agent.memory.sync_mark.is_some() {
-            agent.memory.sync_mark = None;
-        }
-        let switchover = switchover_status(&state);
-        if agent.switchover_seen != switchover {
-            agent.coordinator.switchover_since = switchover.is_some().then_some(now);
-            agent.switchover_seen = switchover;
-        }
+        self.update_coordinator_memory(node);
         self.follow_epoch(node);
         self.wake_node_loop(node);
     }
@@ -213,7 +178,6 @@ impl World {
         }
         let state = self.state(node);
         let pg = self.observe(node);
-        self.update_memory(node, &state, &pg);
         let reading = self.reading(node);
         let now = self.nodes[node].clock.mono(self.now);
         let backup = self.newest_backup();
@@ -242,6 +206,20 @@ impl World {
                 .is_some_and(|lease_holder| lease_holder.is_suspended(reading)),
             just_resumed: false,
         };
+        let deadline = agent.holder.as_ref().and_then(Holder::deadline);
+        agent.memory.observe(&Observation {
+            me: id(node),
+            state: &state,
+            pg: &pg,
+            lease: &lease,
+            lease_left: deadline.map(|it| reading.until_any(it)).unwrap_or_default(),
+            reports: &agent.reports,
+            // A simulated server's only sign of progress is a change in its observation.
+            idle: Duration::MAX,
+            is_busy: agent.job.is_some(),
+            is_removed: false,
+            now,
+        });
         let lease_holder = state.holder.filter(|lease_holder| *lease_holder != id(node));
         let mut view = NodeView {
             me: id(node),
@@ -261,7 +239,7 @@ impl World {
                 .filter(|(at, report)| report.node != id(node) && now.since(*at) <= REPORT_FRESH)
                 .map(|(_, report)| report.clone())
                 .collect(),
-            memory: std::mem::take(&mut agent.memory),
+            memory: NodeMemory::clone(&agent.memory),
             watchdog: None,
             backup: Some(backup),
         };
@@ -288,9 +266,15 @@ impl World {
                 true => node::decide_while_busy(&view, "shutdown"),
                 false => node::decide(&view),
             };
-        let NodeView { conf, memory, .. } = view;
-        agent.conf = conf;
-        agent.memory = memory;
+        let upkeep = agent.job.is_none().then(|| view.upkeep());
+        let is_running = matches!(view.pg.server, Server::Primary(_) | Server::Standby(_));
+        agent.conf = view.conf;
+        if let Some(upkeep) = upkeep {
+            self.perform_upkeep(node, upkeep);
+            if is_running && decision.actions.is_empty() {
+                self.record(node, Outcome::Running);
+            }
+        }
         self.review_if_stuck(node, &mut decision);
         self.check_explained(
             node,
@@ -306,6 +290,40 @@ impl World {
         }
         for action in decision.actions {
             self.perform(node, action);
+        }
+    }
+
+    /// Leaves `outcome` for the node's later decisions.
+    pub fn record(&mut self, node: usize, outcome: Outcome) {
+        let now = self.nodes[node].clock.mono(self.now);
+        if let Outcome::Stored(stored) = outcome {
+            self.nodes[node].disk.data = stored;
+        }
+        self.agent(node).memory.record(outcome, now);
+    }
+
+    /// Stores the epoch whose timeline history the data follows, and that it is neither broken nor in need of WAL.
+    pub fn store_lineage(&mut self, node: usize, lineage: Option<Epoch>) {
+        let stored = DataState {
+            lineage,
+            ..DataState::default()
+        };
+        self.record(node, Outcome::Stored(stored));
+    }
+
+    fn perform_upkeep(&mut self, node: usize, upkeep: Upkeep) {
+        if upkeep.mark_consistent {
+            self.store_lineage(node, self.nodes[node].disk.data.lineage);
+        }
+        let (generation, epoch) = (self.nodes[node].server.generation, self.state(node).epoch);
+        let yields = self.mutant == Some(Mutant::CheckpointAfterFirstCommit)
+            && self.agent(node).memory.client_gate_epoch != Some(epoch);
+        if upkeep.checkpoint
+            && !yields
+            && self.agent(node).timeline_checkpoint.replace(generation) != Some(generation)
+        {
+            let delay = self.draw_duration(5 * MS, 300 * MS);
+            self.server_after(node, delay, Step::Checkpointed);
         }
     }
 
@@ -346,7 +364,7 @@ impl World {
                 self.propose(node, command);
             }
             NodeAction::HastenShutdown => {
-                self.agent(node).memory.hastened_postmaster = self.observe(node).postmaster_pid;
+                self.record(node, Outcome::ShutdownHastened(self.observe(node).postmaster_pid));
             }
             NodeAction::OpenClientGate { epoch } => self.open_client_gate(node, epoch),
             NodeAction::MarkSync { rule, from_zero } => {
@@ -406,7 +424,7 @@ impl World {
         if self.may_attach(node, &conf) {
             self.start_server(node, &conf);
             self.agent(node).conf = Some(conf);
-
+            self.record(node, Outcome::Running);
             if let Some(restart) = self
                 .state(node)
                 .restart
@@ -415,7 +433,7 @@ impl World {
             {
                 let restart = restart.request.clone();
                 self.coverage.count("a rolling restart restarted a server");
-                self.agent(node).memory.restarted_for = Some(restart);
+                self.record(node, Outcome::Restarting(Some(restart)));
             }
         }
     }
@@ -426,9 +444,8 @@ impl World {
         if !self.may_attach(node, &conf) {
             return;
         }
-        if let Some(epoch) = lineage {
-            self.agent(node).memory.lineage = Some(epoch);
-            self.nodes[node].disk.lineage = Some(epoch);
+        if lineage.is_some() {
+            self.store_lineage(node, lineage);
         }
         self.begin_job(node, NodeAction::Configure { conf, lineage });
     }
@@ -509,10 +526,9 @@ impl World {
             self.commit(node, AGENT_COMMIT_BYTES, CommitOrigin::Client)
                 .map(|point| point.lsn)
         };
-        let agent = self.agent(node);
-        agent.marking = None;
+        self.agent(node).marking = None;
         if let Some(lsn) = lsn {
-            agent.memory.sync_mark = Some((rule, Lsn(lsn)));
+            self.record(node, Outcome::SyncMarked(rule, Lsn(lsn)));
             self.wake_node_loop(node);
         }
     }
@@ -546,7 +562,7 @@ impl World {
         if let Command::OpenClientGate { epoch, .. } = &command {
             agent.opening = None;
             if accepted {
-                agent.memory.client_gate_epoch = Some(*epoch);
+                self.record(node, Outcome::ClientGate(Some(*epoch)));
             }
         }
         self.task_proposal_ended(node, &command, accepted);
@@ -560,13 +576,4 @@ impl World {
         }
         self.wake_node_loop(node);
     }
-}
-
-/// Returns the switchover in progress, and whether its old primary is stopping.
-fn switchover_status(state: &ClusterState) -> Option<(RequestId, bool)> {
-    let running = state.switchover.as_ref()?;
-    Some((
-        running.request.clone(),
-        running.phase == SwitchoverPhase::Stopping,
-    ))
 }

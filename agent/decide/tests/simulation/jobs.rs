@@ -19,7 +19,7 @@ use crate::world::World;
 use agent_core::cluster::Replica;
 use agent_core::ids::Epoch;
 use agent_core::view::Upstream;
-use agent_decide::node::{CopySource, NodeAction};
+use agent_decide::node::{CopySource, DataState, NodeAction, Outcome};
 use pg_formats::ControlState;
 
 /// A long operation that excludes all others on its node.
@@ -70,8 +70,12 @@ impl World {
                 source = Some(self.node_and_generation_of(from));
                 if matches!(action, NodeAction::Rewind { .. }) {
                     // Until the rewind succeeds, the data directory is unusable, also after an agent restart.
-                    self.agent(node).memory.rewind_incomplete = true;
-                    self.nodes[node].disk.broken = true;
+                    let broken = DataState {
+                        broken: true,
+                        ..DataState::default()
+                    };
+                    self.record(node, Outcome::RewindBegan);
+                    self.record(node, Outcome::Stored(broken));
                 }
                 self.draw_duration(100 * MS, self.plan.longest_copy)
             }
@@ -167,8 +171,12 @@ impl World {
         if matches!(job.action, NodeAction::RestartInPlace { .. }) {
             return self.continue_restart(node, job);
         }
-        let now = self.nodes[node].clock.mono(self.now);
+        let stops_server = job.action.stops_server();
         let same_server = self.nodes[node].server.generation == job.generation;
+        let is_from_standby = job
+            .source
+            .is_some_and(|(from, _)| from == SOURCE || self.state(node).holder != Some(id(from)));
+        let copy_source = is_from_standby.then_some(CopySource::Standby);
         match job.action {
             NodeAction::CreateDatabase => {
                 // Start the WAL on timeline 1, which has no parent.
@@ -195,14 +203,12 @@ impl World {
                         id,
                         ..World::as_copied(data)
                     });
-                    self.record_lineage(node, epoch);
+                    self.record_new_data(node, epoch, false, Outcome::Copied(copy_source));
                 }
                 _ => {
                     self.coverage.count("a copy was interrupted");
-                    let memory = &mut self.agent(node).memory;
-                    memory.job_failed_at = Some(now);
-                    // Only standbys are excluded as sources. If the failed source was the primary, it is retried.
-                    memory.failed_copy_sources.insert(CopySource::Standby);
+                    self.record(node, Outcome::CopyFailed(copy_source));
+                    self.record(node, Outcome::JobFailed);
                 }
             },
             NodeAction::Rewind { epoch, .. } => match self.source_data(node, job.source) {
@@ -221,26 +227,21 @@ impl World {
                         state: ControlState::InArchiveRecovery,
                         ..data
                     });
-                    self.record_lineage(node, epoch);
+                    self.record_new_data(node, epoch, true, Outcome::Rewound);
                 }
-                _ => {
-                    let agent = self.agent(node);
-                    agent.memory.rewind_failed = Some(epoch);
-                    agent.memory.job_failed_at = Some(now);
-                }
+                _ => self.record(node, Outcome::JobFailed),
             },
             NodeAction::Restore { backup, epoch } => match self.restored(&backup) {
                 Some(data) if same_server && self.nodes[node].server.data.is_none() => {
                     self.coverage.count("a backup was restored");
                     let id = self.allocate_data_id(node);
                     self.nodes[node].server.data = Some(Data { id, ..data });
-                    self.record_lineage(node, epoch);
+                    self.record_new_data(node, epoch, true, Outcome::Copied(Some(CopySource::Repository)));
                 }
                 _ => {
                     self.coverage.count("a copy was interrupted");
-                    let memory = &mut self.agent(node).memory;
-                    memory.job_failed_at = Some(now);
-                    memory.failed_copy_sources.insert(CopySource::Repository);
+                    self.record(node, Outcome::CopyFailed(Some(CopySource::Repository)));
+                    self.record(node, Outcome::JobFailed);
                 }
             },
             NodeAction::RestoreInPlace { .. } => self.finish_restore(node),
@@ -258,12 +259,13 @@ impl World {
                     && self.source_data(node, job.source).is_some() =>
             {
                 self.nodes[node].server.data = None;
-                self.mark_data_intact(node);
+                self.forget_lineage(node);
             }
             NodeAction::Configure { conf, .. } if same_server => self.agent(node).conf = Some(conf),
-            NodeAction::Promote { conf, .. } if same_server => {
+            NodeAction::Promote { conf, grant } if same_server => {
                 self.agent(node).conf = Some(conf);
-                self.agent(node).memory.reinit_requested = false;
+                self.record(node, Outcome::ReinitRequested(false));
+                self.store_lineage(node, Some(grant.epoch()));
                 self.keep_restored(node);
             }
             NodeAction::Stop | NodeAction::Restart | NodeAction::AbortShutdown if same_server => {
@@ -273,10 +275,14 @@ impl World {
                 if same_server {
                     self.kill_server(node);
                 }
-                self.agent(node).memory.diverged = Some(epoch);
+                self.record(node, Outcome::FoundDiverged(epoch));
+                self.store_lineage(node, None);
             }
             // A shutdown takes effect in `shut_down`. A job whose condition above has failed has no effect.
             _ => {}
+        }
+        if stops_server && self.nodes[node].server.run == RunState::Down {
+            self.record(node, Outcome::StoppedByAgent);
         }
         self.report(node);
         self.wake_node_loop(node);
@@ -342,21 +348,22 @@ impl World {
         server.data.filter(|_| serves && logs_in)
     }
 
-    /// Records that the node's data is in the timeline history of the primary of `epoch`.
-    fn record_lineage(&mut self, node: usize, epoch: Epoch) {
-        self.mark_data_intact(node);
-        self.agent(node).memory.lineage = Some(epoch);
-        self.nodes[node].disk.lineage = Some(epoch);
+    /// Records a job that has put the node's data into the timeline history of the primary of `epoch`.
+    fn record_new_data(&mut self, node: usize, epoch: Epoch, needs_wal: bool, outcome: Outcome) {
+        let stored = DataState {
+            lineage: Some(epoch),
+            broken: false,
+            rewound: needs_wal,
+        };
+        for outcome in [Outcome::Stored(stored), outcome, Outcome::JobSucceeded] {
+            self.record(node, outcome);
+        }
     }
 
-    /// Forgets any divergence, unfinished rewind and failed job of the node's data directory.
-    pub fn mark_data_intact(&mut self, node: usize) {
-        self.nodes[node].disk.broken = false;
-        let memory = &mut self.agent(node).memory;
-        memory.rewind_incomplete = false;
-        memory.diverged = None;
-        memory.rewind_failed = None;
-        memory.job_failed_at = None;
+    /// Forgets which timeline history the node's data belongs to, because the data is being replaced.
+    pub fn forget_lineage(&mut self, node: usize) {
+        self.record(node, Outcome::DataSetAside);
+        self.store_lineage(node, None);
     }
 }
 

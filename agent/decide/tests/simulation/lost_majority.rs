@@ -119,7 +119,7 @@ impl Run {
     /// Returns the node's end of WAL, if its data is usable.
     fn end_of(&self, node: usize) -> Option<WalPoint> {
         let data = self.world.nodes[node].server.data?;
-        (!data.unrecovered && !self.world.nodes[node].disk.broken).then_some(data.position)
+        (!data.unrecovered && !self.world.nodes[node].disk.data.broken).then_some(data.position)
     }
 
     fn archived_after(&self, node: usize) -> Option<WalPoint> {

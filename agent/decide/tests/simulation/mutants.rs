@@ -130,6 +130,8 @@ pub enum Mutant {
     RestartAdmitsClients,
     /// Such a primary accepts clients before its checkpointer has told the sessions to wait for standbys.
     RestartSkipsCheckpoint,
+    /// The checkpoint that a rewind needs waits for the first commit.
+    CheckpointAfterFirstCommit,
 }
 
 impl Mutant {

@@ -10,13 +10,13 @@ use crate::jobs::Job;
 use crate::postgres::Server;
 use crate::tasks::{Conversion, RestoreMark, Tasks};
 use agent_core::cluster::{CatchUp, Command, MemberKind, SyncRule};
-use agent_core::ids::{Epoch, NodeId, RequestId};
+use agent_core::ids::{Epoch, NodeId};
 use agent_core::lease::{GuardState, Holder, Support, Voter};
 use agent_core::reason::Reason;
 use agent_core::time::ClockReading;
 use agent_core::view::{ClusterView, FenceReceipt};
 use agent_decide::cluster::CoordinatorMemory;
-use agent_decide::node::{Conf, NodeMemory};
+use agent_decide::node::{Conf, DataState, Memory};
 use std::time::Duration;
 
 /// An agent's persistent state.
@@ -26,10 +26,7 @@ pub struct AgentDisk {
     pub pledge: Epoch,
     /// The longest time for which this voter may have promised to support a lease. It waits this long after a restart.
     pub promise_limit: Duration,
-    /// The data is known to be in the timeline history of this epoch's primary.
-    pub lineage: Option<Epoch>,
-    /// A rewind was started and has not succeeded, so the server must not be started.
-    pub broken: bool,
+    pub data: DataState,
     /// The in-place restore in progress on this node.
     pub restore: Option<RestoreMark>,
     /// The progress of `pg_upgrade` on this node.
@@ -55,14 +52,12 @@ pub struct Agent {
     /// The agent's latest confirmation that its server has stopped.
     pub receipt: Option<FenceReceipt>,
     /// What the node loop, which observes the server and acts on it, remembers between iterations.
-    pub memory: NodeMemory,
+    pub memory: Memory,
     /// The configuration that this agent last applied to its server.
     pub conf: Option<Conf>,
     /// The latest status report received from each node.
     pub reports: ClusterView,
     pub coordinator: CoordinatorMemory,
-    /// The switchover in the last applied state, and whether its old primary is stopping.
-    pub switchover_seen: Option<(RequestId, bool)>,
     pub job: Option<Job>,
     /// The highest timeline known on this node when its data diverged.
     pub diverged_timeline: u32,
@@ -71,6 +66,8 @@ pub struct Agent {
     /// The synchronous rule whose WAL marker is about to be written.
     pub marking: Option<SyncRule>,
     pub checkpointing: bool,
+    /// The generation of the server on which a checkpoint for its new timeline was requested.
+    pub timeline_checkpoint: Option<u64>,
     /// The proposals that await a reply, each with its ticket number.
     pub proposals: Vec<(u64, Command)>,
     /// The agent is making a commitment to the next epoch durable, and has not replied to the coordinator yet.

@@ -7,14 +7,11 @@ use crate::postgres::{RunState, SYSTEM, Sender};
 use crate::raft::id;
 use crate::wal::WalPoint;
 use crate::world::World;
-use agent_core::cluster::ClusterState;
 use agent_core::ids::DataId;
 use agent_core::probe_results::{ProbeResults, ProbeStatus};
 use agent_core::timeline_mark::TimelineMarks;
 use agent_core::view::{PgObservation, PrimaryView, Receiver, Server, StandbyConnection, StandbyView};
-use agent_decide::node::LeaseView;
 use pg_formats::{ControlFile, Lsn, TimelineId};
-use std::time::Duration;
 
 impl World {
     /// Returns the observation that this node's agent version would make.
@@ -104,55 +101,6 @@ impl World {
             }),
             not_streaming: self.divergence_from_source(node),
             ..PgObservation::new(condition, 150_018)
-        }
-    }
-
-    /// Records since when each condition has held. `adopting_since` is for a running primary that awaits its lease.
-    pub fn update_memory(&mut self, node: usize, state: &ClusterState, pg: &PgObservation) {
-        let now = self.nodes[node].clock.mono(self.now);
-        let reading = self.reading(node);
-        let me = id(node);
-        let agent = self.agent(node);
-        let has_valid_lease = agent
-            .holder
-            .as_ref()
-            .is_some_and(|holder| holder.is_valid(reading) && holder.epoch() == state.epoch);
-        let deadline = agent.holder.as_ref().and_then(|holder| holder.deadline());
-        let lease_left = deadline
-            .map(|deadline| reading.until_any(deadline))
-            .unwrap_or_default();
-        let memory = &mut agent.memory;
-        let lease = LeaseView {
-            epoch: state.epoch,
-            valid: has_valid_lease,
-            ..LeaseView::default()
-        };
-        // A simulated server's only sign of progress is a change in its observation.
-        memory.stall.track(pg, &lease, Duration::MAX, now);
-        match &pg.server {
-            Server::Primary(primary) => {
-                memory.not_streaming_since = None;
-                memory.track_standbys(state, primary, &agent.reports, lease_left, now);
-                if state.holder == Some(me) && !has_valid_lease {
-                    memory.adopting_since.get_or_insert(now);
-                } else {
-                    memory.adopting_since = None;
-                }
-            }
-            Server::Standby(standby) => {
-                memory.adopting_since = None;
-                memory.absent_since.clear();
-                memory.failed_copy_sources.clear();
-                if standby.receiver.is_some() {
-                    memory.not_streaming_since = None;
-                } else {
-                    memory.not_streaming_since.get_or_insert(now);
-                }
-            }
-            _ => {
-                memory.adopting_since = None;
-                memory.not_streaming_since = None;
-            }
         }
     }
 

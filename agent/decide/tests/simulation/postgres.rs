@@ -218,6 +218,8 @@ pub enum Step {
 
 /// The system identifier used in every run.
 pub const SYSTEM: SystemId = SystemId(7_000_000_000_000_000_001);
+/// The checkpoint that PostgreSQL itself begins after a promotion may take 90% of `checkpoint_timeout`.
+const SPREAD_CHECKPOINT: Time = 270_000 * MS;
 /// The size of a WAL record that the server or the agent writes.
 const RECORD_BYTES: u64 = 100;
 
@@ -313,7 +315,7 @@ impl World {
     /// Starts the server as a standby after a random delay. Does nothing if it has no data or still has processes.
     pub fn start_server(&mut self, node: usize, conf: &Conf) {
         // `broken` means that a rewind was started and has not succeeded.
-        if self.nodes[node].disk.broken {
+        if self.nodes[node].disk.data.broken {
             self.violation(&format!(
                 "n{} starts a server on an incomplete data directory",
                 node + 1
@@ -469,8 +471,7 @@ impl World {
             ..data
         });
         self.trace(|| format!("n{} is writable in epoch {epoch} at {position:?}", node + 1));
-        let delay = self.draw_duration(5 * MS, 300 * MS);
-        self.server_after(node, delay, Step::Checkpointed);
+        self.server_after(node, SPREAD_CHECKPOINT, Step::Checkpointed);
         self.check_promotion(node, epoch, position);
         self.wake_node_loop(node);
     }

@@ -95,9 +95,11 @@ impl World {
         }
         let state = self.state(node);
         let from_holder = state.holder == Some(report.node);
-        let agent = self.agent(node);
-        agent.reports.reports.insert(report.node, (now, report));
-        agent.coordinator.record_reports(&state, &agent.reports);
+        self.agent(node)
+            .reports
+            .reports
+            .insert(report.node, (now, report));
+        self.update_coordinator_memory(node);
         if from_holder {
             self.wake_node_loop(node);
         } else {

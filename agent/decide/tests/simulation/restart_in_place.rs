@@ -10,7 +10,7 @@ use crate::mutants::Mutant;
 use crate::postgres::{RunState, Step};
 use crate::world::World;
 use agent_core::ids::Epoch;
-use agent_decide::node::{Conf, NodeAction};
+use agent_decide::node::{Conf, NodeAction, Outcome};
 use pg_formats::ControlState;
 
 /// What the job is waiting for.
@@ -45,11 +45,8 @@ impl World {
             Stage::Start if is_shut_down => (self.start_primary(node, epoch, conf), Stage::Checkpoint),
             Stage::Checkpoint if server.run == RunState::Primary => {
                 self.coverage.count("a primary was restarted within its epoch");
-                let agent = self.agent(node);
-                agent.conf = Some(conf);
-                agent.memory.absent_since.clear();
-                agent.memory.sync_mark = None;
-                agent.memory.restarted_in_place = Some(switchover);
+                self.agent(node).conf = Some(conf);
+                self.record(node, Outcome::RestartedInPlace(switchover));
                 self.report(node);
                 return self.wake_node_loop(node);
             }
@@ -74,7 +71,8 @@ impl World {
             .iter_mut()
             .for_each(|data| data.state = ControlState::InProduction);
         let agent = self.agent(node);
-        (agent.memory.client_gate_epoch, agent.opening, agent.marking) = (None, None, None);
+        (agent.opening, agent.marking) = (None, None);
+        self.record(node, Outcome::ClientGate(None));
         self.commit_locally(node);
         // The shutdown checkpoint has recorded the timeline, even if the promotion's checkpoint had not.
         self.on_server(node, Step::Checkpointed);

@@ -502,9 +502,8 @@ impl World {
                 self.on_first_commit_acknowledged(node, epoch, point)
             }
             Timer::CheckpointDone { request } => {
-                let agent = self.agent(node);
-                agent.checkpointing = false;
-                agent.memory.checkpoint_for = Some(request);
+                self.agent(node).checkpointing = false;
+                self.record(node, agent_decide::node::Outcome::Prepared(Some(request)));
                 self.report(node);
                 self.wake_node_loop(node);
             }

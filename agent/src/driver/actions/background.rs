@@ -8,6 +8,7 @@ use crate::driver::error::{PerformError, TaskError};
 use crate::driver::node::Node;
 use crate::driver::retry_log::warn_if;
 use crate::driver::state::BackgroundTask;
+use agent_decide::node::Outcome;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,13 +30,14 @@ where
             Ok(()) => {
                 tracing::info!(job = name, "job completed");
                 driver_state.work.last_error = None;
-                driver_state.memory.job_failed_at = None;
-                driver_state.memory.jobs_failed = 0;
+                driver_state
+                    .memory
+                    .record(Outcome::JobSucceeded, node.clock.now());
             }
             Err(error) => {
                 tracing::error!(job = name, %error, "job failed");
                 driver_state.work.last_error = Some(format!("{name}: {error}"));
-                driver_state.record_job_failure(node.clock.now());
+                driver_state.memory.record(Outcome::JobFailed, node.clock.now());
             }
         }
         drop(driver_state);

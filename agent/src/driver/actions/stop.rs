@@ -11,7 +11,7 @@ use crate::driver::start::start_locked;
 use crate::integrations::HookEvent;
 use agent_core::ids::{Epoch, RequestId};
 use agent_core::view::Server;
-use agent_decide::node::Conf;
+use agent_decide::node::{Conf, Outcome};
 use agent_fencing::CleanShutdown;
 use agent_postgres::StopMode;
 use std::sync::Arc;
@@ -238,10 +238,7 @@ async fn shut_down_primary(
                     server.fencer.kill_server(epoch).await;
                     return Err(error);
                 }
-                let mut driver_state = node.lock_state();
-                // The standbys were not absent while there was no server to connect to.
-                driver_state.reset_epoch_memory();
-                driver_state.memory.restarted_in_place = Some(switchover);
+                node.record(Outcome::RestartedInPlace(switchover));
                 return Ok(());
             }
             if clean_end.is_none() {

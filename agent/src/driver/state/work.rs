@@ -67,6 +67,8 @@ pub enum BackgroundTask {
     MarkSync,
     /// Prepares the primary for a switchover.
     Checkpoint,
+    /// Records a new primary's timeline in its control file.
+    TimelineCheckpoint,
     /// Proposes a change of the cluster state through Raft.
     Propose,
     /// Maintains the physical replication slots.
@@ -94,6 +96,7 @@ impl BackgroundTask {
             BackgroundTask::OpenClientGate => "start accepting writes",
             BackgroundTask::MarkSync => "mark the change of the synchronous set in the WAL",
             BackgroundTask::Checkpoint => "prepare the switchover",
+            BackgroundTask::TimelineCheckpoint => "perform a checkpoint on the new timeline",
             BackgroundTask::Propose => "update the cluster state",
             BackgroundTask::Slots => "maintain the physical replication slots",
             BackgroundTask::LogicalSlots => "maintain the logical replication slots",

@@ -11,6 +11,7 @@ use super::{
     MissingWalSource, REPLAY_STALL_THRESHOLD, apply_remedy, conf_for_stalled_recovery, missing_wal_source,
     refusal, wait_for_response,
 };
+use crate::Poll;
 use agent_core::cluster::{Pledged, Quorum};
 use agent_core::ids::NodeId;
 use agent_core::reason::Reason;
@@ -65,7 +66,7 @@ fn continue_or_stop_recovery(view: &NodeView<'_>, holder: NodeId) -> Decision<No
         MissingWalSource::From(_) | MissingWalSource::Never => {
             Decision::execute("stop-to-complete", NodeAction::Stop)
         }
-        MissingWalSource::Undetermined => Decision::idle("server-starting"),
+        MissingWalSource::Undetermined => Decision::idle("server-starting").polling(Poll::Fast),
     }
 }
 
@@ -89,7 +90,7 @@ fn wait_for_startup(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decis
     // A diagnosis exists only for a standby that has an upstream but is not streaming or is stalled. Without one, just
     // wait, and explain the wait if no upstream is configured yet.
     let Some(diagnosis) = &view.pg.not_streaming else {
-        let starting = Decision::idle("server-starting");
+        let starting = Decision::idle("server-starting").polling(Poll::Fast);
         if view.conf.as_ref().is_some_and(|conf| conf.upstream.is_some()) {
             return starting;
         }

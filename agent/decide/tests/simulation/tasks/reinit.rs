@@ -59,11 +59,4 @@ impl World {
             },
         );
     }
-
-    /// Forgets which timeline history the node's data belongs to, because the data is being replaced.
-    pub(super) fn forget_lineage(&mut self, node: usize) {
-        self.mark_data_intact(node);
-        self.agent(node).memory.lineage = None;
-        self.nodes[node].disk.lineage = None;
-    }
 }

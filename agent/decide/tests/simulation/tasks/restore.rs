@@ -9,6 +9,7 @@ use crate::wal::WalPoint;
 use crate::world::World;
 use agent_core::cluster::RestoreTarget;
 use agent_core::ids::RequestId;
+use agent_decide::node::Outcome;
 use agent_decide::node::RestoredData;
 
 /// The agent's file `restored-in-place.json`, which records the restore in progress on its node.
@@ -22,7 +23,10 @@ pub struct RestoreMark {
 
 impl World {
     fn set_restore_mark(&mut self, node: usize, mark: Option<RestoreMark>) {
-        self.agent(node).memory.restored = mark.as_ref().map(|mark| mark.data.clone());
+        self.record(
+            node,
+            Outcome::RestoreMarked(mark.as_ref().map(|mark| mark.data.clone())),
+        );
         self.nodes[node].disk.restore = mark;
     }
 

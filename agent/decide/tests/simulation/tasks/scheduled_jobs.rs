@@ -8,8 +8,6 @@ use crate::raft::id;
 use crate::world::World;
 use agent_core::cluster::{ClusterState, Command, JobCommand, JobOutcome, JobRecord, JobRun};
 use agent_core::view::ArchiveReport;
-use agent_core::view::REPORT_MAX_AGE;
-use agent_decide::cluster::is_reported;
 
 /// How long a job's work takes.
 const DURATION: Time = 600 * MS;
@@ -45,23 +43,6 @@ impl World {
             jobs: runner.running.iter().map(|job| job.job_run.id.clone()).collect(),
             ..ArchiveReport::default()
         })
-    }
-
-    /// Tracks since when each running job has been missing from its node's reports, as `Coordinator::update_memory`
-    /// does.
-    pub fn track_silent_jobs(&mut self, node: usize, state: &ClusterState) {
-        let now = self.nodes[node].clock.mono(self.now);
-        let agent = self.agent(node);
-        let silent = &mut agent.coordinator.job_unreported_since;
-        silent.retain(|kind, _| state.jobs.running.contains_key(kind));
-        for (kind, job_run) in &state.jobs.running {
-            let report = agent.reports.fresh(job_run.node, now, REPORT_MAX_AGE);
-            if is_reported(job_run, report.map(|report| &**report)) {
-                silent.remove(kind);
-            } else {
-                silent.entry(*kind).or_insert(now);
-            }
-        }
     }
 
     /// Starts a job that was assigned to this run (`incarnation`) of the agent, or advances the running one. The job

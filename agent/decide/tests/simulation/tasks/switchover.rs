@@ -12,6 +12,7 @@ use agent_core::cluster::{ClusterState, Command, Switchover};
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::view::{Preparation, Server};
 use agent_decide::cluster::switchover_checks;
+use agent_decide::node::Outcome;
 
 /// A rehearsal this short is not repeated.
 const QUICK_REHEARSAL: Time = 1_000 * MS;
@@ -150,12 +151,12 @@ impl World {
                 Pause::Failed => Stage::Abort("could not pause client connections"),
                 Pause::Held => {
                     // Setting `checkpoint_for` marks the switchover as prepared.
-                    self.agent(node).memory.checkpoint_for = Some(request);
+                    self.record(node, Outcome::Prepared(Some(request)));
                     Stage::Confirm { since: now }
                 }
             },
             Stage::Confirm { since } if now - since >= PAUSE_TIMEOUT => {
-                self.agent(node).memory.checkpoint_for = None;
+                self.record(node, Outcome::Prepared(None));
                 Stage::Abort("the coordinator did not confirm that the target is ready")
             }
             Stage::Abort(why) => {

@@ -9,8 +9,8 @@ use std::time::Duration;
 const STEADY_STREAMING: Duration = Duration::from_secs(3);
 
 /// The history of the standby's connection to its upstream. It is reset when the server is not a standby.
-#[derive(Default)]
-pub struct StreamingState {
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct StreamingState {
     /// Since when the standby has been streaming without interruption.
     streaming_since: Option<MonoTime>,
     /// Since when the standby has had an upstream without streaming steadily.
@@ -61,7 +61,7 @@ impl StreamingState {
     }
 
     /// Returns for how long the standby has had an upstream without streaming steadily.
-    pub fn connecting_for(&self, now: MonoTime) -> Option<Duration> {
+    pub(super) fn connecting_for(&self, now: MonoTime) -> Option<Duration> {
         self.connecting_since.map(|since| now.since(since))
     }
 }

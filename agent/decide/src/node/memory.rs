@@ -1,0 +1,358 @@
+//! What a node remembers between decisions.
+//!
+//! The agent and the simulator hold a [`Memory`], which changes only through [`Memory::observe`] and
+//! [`Memory::record`]. Both therefore run the same bookkeeping.
+
+use super::streaming::{Streaming, StreamingState};
+use super::{CopySource, Effect, LeaseView, RestoredData, StallDetector, StandbyLiveness};
+use agent_core::cluster::{ClusterState, SyncRule};
+use agent_core::ids::{Epoch, NodeId, RequestId};
+use agent_core::time::MonoTime;
+use agent_core::view::{ClusterView, PgObservation, Server, StandbyView};
+use pg_formats::Lsn;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// After this many failed rewinds in one epoch, the node is reinitialized.
+const MAX_REWIND_FAILURES: u32 = 3;
+
+/// The state that the agent keeps between decisions. Losing the parts that are not stored on disk causes only delays,
+/// and is never unsafe.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct NodeMemory {
+    /// The epoch in which this agent has started to accept writes.
+    pub client_gate_epoch: Option<Epoch>,
+    /// The data is known to be in the timeline history of this epoch's lease holder. Stored on disk.
+    pub lineage: Option<Epoch>,
+    /// A rewind was started and has not succeeded, so the server must not be started. Stored on disk.
+    pub rewind_incomplete: bool,
+    /// The data was rewound or restored and has not been consistent since, so it needs WAL from an upstream. Stored on
+    /// disk.
+    pub needs_wal: bool,
+    /// The data was found to have diverged from this epoch's lease holder.
+    pub diverged: Option<Epoch>,
+    /// Rewinding to this epoch's lease holder failed repeatedly for a permanent cause, so the node must be
+    /// reinitialized.
+    pub rewind_failed: Option<Epoch>,
+    /// During a change of the synchronous rule: the new rule, and the LSN of the WAL marker written after every WAL
+    /// sender was notified of it.
+    pub sync_mark: Option<(SyncRule, Lsn)>,
+    /// When each missing member of the synchronous set last confirmed WAL.
+    pub absent_since: BTreeMap<NodeId, MonoTime>,
+    /// Tracks which standbys are still confirming WAL.
+    pub standby_liveness: StandbyLiveness,
+    /// Since when this standby has not been streaming although it has an upstream.
+    pub not_streaming_since: Option<MonoTime>,
+    /// Since when copies of logical slots have been ready for a restart of this standby.
+    pub slots_ready_since: Option<MonoTime>,
+    /// Detects that a server which is not serving makes no progress.
+    pub stall: StallDetector,
+    /// The postmaster whose shutdown the agent has turned into a fast one.
+    pub hastened_postmaster: Option<i32>,
+    /// The switchover whose preparatory checkpoint has completed.
+    pub checkpoint_for: Option<RequestId>,
+    /// Since when a newly started agent has been waiting for a lease for the primary that it found running.
+    pub adopting_since: Option<MonoTime>,
+    /// When the last attempt of a long job, such as a copy or rewind, failed. The next one is delayed.
+    pub job_failed_at: Option<MonoTime>,
+    /// The number of consecutive failures of long jobs.
+    pub jobs_failed: u32,
+    /// The sources from which a copy has failed in this epoch.
+    pub failed_copy_sources: BTreeSet<CopySource>,
+    /// The agent's incarnation: a counter of its starts.
+    pub incarnation: u64,
+    /// The rolling restart for which this node's server was last started.
+    pub restarted_for: Option<RequestId>,
+    /// The switchover for which the primary was restarted within its epoch.
+    pub restarted_in_place: Option<RequestId>,
+    /// Whether a server that is running at bootstrap is adopted without a restart.
+    pub adopts_running_server: bool,
+    /// Whether an operator has requested a reinitialization.
+    pub reinit_requested: bool,
+    /// Set if the data directory is, or is being replaced by, that of an in-place restore. Stored on disk.
+    pub restored: Option<RestoredData>,
+    /// The agent stopped the server and has not started it since.
+    pub stopped_by_agent: bool,
+    /// Another agent has reported that this node was removed from the cluster.
+    pub removed: bool,
+    /// The last error of each side task that is failing, such as applying passwords.
+    pub failing_effects: BTreeMap<Effect, String>,
+    /// Since when the server has been observed as a primary.
+    pub primary_since: Option<MonoTime>,
+    pub(super) streaming: StreamingState,
+    /// The epoch of the last observation.
+    epoch: Epoch,
+    stored: DataState,
+    is_rewinding: bool,
+    /// The number of failed rewinds in an epoch.
+    rewind_failures: (Epoch, u32),
+    /// The source of the last copy, kept until the standby streams steadily.
+    unproven_source: Option<CopySource>,
+}
+
+/// The facts about the data directory that the agent stores on disk, in this format.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DataState {
+    /// The epoch (a numbered period with one primary) whose timeline history the data directory is known to follow.
+    pub lineage: Option<Epoch>,
+    /// A rewind or copy was started and has not finished.
+    pub broken: bool,
+    /// The data was rewound or restored, and needs more WAL to become consistent. Omitted when false, because older
+    /// agents reject the field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rewound: bool,
+}
+
+/// What the node loop has seen in one iteration.
+pub struct Observation<'a> {
+    pub me: NodeId,
+    pub state: &'a ClusterState,
+    pub pg: &'a PgObservation,
+    pub lease: &'a LeaseView,
+    /// The remaining time of the lease.
+    pub lease_left: Duration,
+    pub reports: &'a ClusterView,
+    /// How long the startup process and the checkpointer have done no work.
+    pub idle: Duration,
+    /// An action is in progress, so `pg` may show a partial change.
+    pub is_busy: bool,
+    /// Another agent has reported that this node was removed.
+    pub is_removed: bool,
+    pub now: MonoTime,
+}
+
+/// The result of an action, a job or an operator's request.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Outcome {
+    Stored(DataState),
+    /// The marker of an in-place restore was stored or removed.
+    RestoreMarked(Option<RestoredData>),
+    /// The data counts as broken on disk from now on, but not in this agent's decisions until the job has ended.
+    RewindBegan,
+    Rewound,
+    /// A rewind has failed for a cause that a new copy would remove.
+    RewindFailed(Epoch),
+    FoundDiverged(Epoch),
+    /// The data directory is a new copy. A source of `None` is the primary.
+    Copied(Option<CopySource>),
+    CopyFailed(Option<CopySource>),
+    DataSetAside,
+    JobSucceeded,
+    JobFailed,
+    StartFailed,
+    /// The server was started, or it runs and nothing is left to retry.
+    Running,
+    /// The coming start belongs to this rolling restart.
+    Restarting(Option<RequestId>),
+    RestartedInPlace(RequestId),
+    StoppedByAgent,
+    /// The shutdown of this postmaster was turned into a fast one.
+    ShutdownHastened(Option<i32>),
+    /// The node accepts writes in this epoch, or in none.
+    ClientGate(Option<Epoch>),
+    SyncMarked(SyncRule, Lsn),
+    /// The primary is ready for this switchover, or for none.
+    Prepared(Option<RequestId>),
+    ReinitRequested(bool),
+    AdoptionAllowed,
+    /// A side task has failed with this error, or has succeeded.
+    SideTask(Effect, Option<String>),
+}
+
+/// A [`NodeMemory`] that others can only read.
+#[derive(Debug, Clone, Default)]
+pub struct Memory(NodeMemory);
+
+impl std::ops::Deref for Memory {
+    type Target = NodeMemory;
+
+    fn deref(&self) -> &NodeMemory {
+        &self.0
+    }
+}
+
+impl Memory {
+    /// Returns the memory of an agent at its start number `incarnation`, from what it has stored.
+    #[must_use]
+    pub fn new(incarnation: u64, stored: DataState, restored: Option<RestoredData>) -> Memory {
+        let mut memory = NodeMemory {
+            incarnation,
+            restored,
+            stored,
+            ..NodeMemory::default()
+        };
+        memory.apply_stored();
+        Memory(memory)
+    }
+
+    #[must_use]
+    pub fn stored(&self) -> DataState {
+        self.0.stored
+    }
+
+    /// Call this before each decision.
+    pub fn observe(&mut self, seen: &Observation<'_>) {
+        let Observation {
+            state,
+            pg,
+            lease,
+            now,
+            ..
+        } = *seen;
+        let memory = &mut self.0;
+        if std::mem::replace(&mut memory.epoch, state.epoch) != state.epoch {
+            memory.forget_epoch();
+        }
+        let is_primary = matches!(pg.server, Server::Primary(_));
+        if !seen.is_busy && (is_primary || matches!(pg.server, Server::Standby(_))) {
+            memory.stopped_by_agent = false;
+        }
+        memory
+            .sync_mark
+            .take_if(|(rule, _)| Some(&*rule) != state.sync_rule());
+        memory.removed = seen.is_removed;
+        memory.stall.track(pg, lease, seen.idle, now);
+        let since = |since: Option<MonoTime>, holds: bool| holds.then(|| since.unwrap_or(now));
+        memory.slots_ready_since = since(memory.slots_ready_since, pg.missing_slots.at_start);
+        memory.primary_since = since(memory.primary_since, is_primary);
+        match &pg.server {
+            Server::Primary(primary) if state.holder == Some(seen.me) => {
+                memory.track_standbys(state, primary, seen.reports, seen.lease_left, now);
+                let has_lease = (lease.valid || lease.suspended) && lease.epoch == state.epoch;
+                memory.adopting_since = since(memory.adopting_since, !has_lease);
+            }
+            Server::Standby(standby) => memory.track_streaming(standby, now),
+            _ => (memory.streaming, memory.not_streaming_since) = Default::default(),
+        }
+    }
+
+    pub fn record(&mut self, outcome: Outcome, now: MonoTime) {
+        let memory = &mut self.0;
+        match outcome {
+            Outcome::Stored(stored) => memory.stored = stored,
+            Outcome::RestoreMarked(restored) => memory.restored = restored,
+            Outcome::RewindBegan => memory.is_rewinding = true,
+            Outcome::Rewound => memory.diverged = None,
+            Outcome::RewindFailed(epoch) => memory.count_rewind_failure(epoch),
+            Outcome::FoundDiverged(epoch) => {
+                // The standby was rewound, or seemed not to need it, and is still beyond the fork.
+                if memory.lineage == Some(epoch) {
+                    memory.count_rewind_failure(epoch);
+                }
+                memory.diverged = Some(epoch);
+            }
+            Outcome::Copied(source) => {
+                (memory.unproven_source, memory.rewind_failures.1) = (source, 0);
+                (memory.diverged, memory.rewind_failed) = (None, None);
+            }
+            Outcome::CopyFailed(source) => memory.failed_copy_sources.extend(source),
+            Outcome::DataSetAside => {
+                // Failed rewinds are no reason to delay the copy. A copy that never streamed steadily counts as failed.
+                (memory.reinit_requested, memory.job_failed_at) = (false, None);
+                memory.failed_copy_sources.extend(memory.unproven_source.take());
+            }
+            Outcome::JobSucceeded => {
+                (memory.is_rewinding, memory.job_failed_at, memory.jobs_failed) = (false, None, 0)
+            }
+            Outcome::JobFailed => {
+                (memory.is_rewinding, memory.job_failed_at) = (false, Some(now));
+                memory.jobs_failed = memory.jobs_failed.saturating_add(1);
+            }
+            Outcome::StartFailed => memory.job_failed_at = Some(now),
+            Outcome::Running => memory.job_failed_at = None,
+            Outcome::Restarting(request) => memory.restarted_for = request,
+            Outcome::RestartedInPlace(switchover) => {
+                // The standbys were not absent while there was no server to connect to.
+                memory.forget_epoch();
+                memory.restarted_in_place = Some(switchover);
+            }
+            Outcome::StoppedByAgent => memory.stopped_by_agent = true,
+            Outcome::ShutdownHastened(postmaster) => memory.hastened_postmaster = postmaster,
+            Outcome::ClientGate(epoch) => memory.client_gate_epoch = epoch,
+            Outcome::SyncMarked(rule, lsn) => memory.sync_mark = Some((rule, lsn)),
+            Outcome::Prepared(switchover) => memory.checkpoint_for = switchover,
+            Outcome::ReinitRequested(is_requested) => memory.reinit_requested = is_requested,
+            Outcome::AdoptionAllowed => memory.adopts_running_server = true,
+            Outcome::SideTask(effect, Some(error)) => drop(memory.failing_effects.insert(effect, error)),
+            Outcome::SideTask(effect, None) => drop(memory.failing_effects.remove(&effect)),
+        }
+        memory.apply_stored();
+    }
+}
+
+impl NodeMemory {
+    fn apply_stored(&mut self) {
+        self.lineage = self.stored.lineage;
+        self.rewind_incomplete = self.stored.broken && !self.is_rewinding;
+        self.needs_wal = self.stored.rewound;
+    }
+
+    /// Clears what is valid only within one epoch.
+    fn forget_epoch(&mut self) {
+        self.absent_since.clear();
+        self.standby_liveness = StandbyLiveness::default();
+        self.not_streaming_since = None;
+        self.adopting_since = None;
+        self.sync_mark = None;
+        self.failed_copy_sources.clear();
+    }
+
+    fn track_streaming(&mut self, standby: &StandbyView, now: MonoTime) {
+        let is_streaming = standby.receiver.as_ref().is_some_and(|it| it.streaming);
+        let wal_end = standby.position.lsn.max(standby.replay);
+        let streaming = self
+            .streaming
+            .observe(now, standby.upstream.is_some(), is_streaming, wal_end);
+        if streaming == Streaming::Steady {
+            // Reset these here, because a standby cluster never has the epoch change that would reset them.
+            (self.unproven_source, self.rewind_failures.1) = (None, 0);
+            self.failed_copy_sources.clear();
+        }
+        self.not_streaming_since = match streaming {
+            Streaming::Steady | Streaming::NoUpstream => None,
+            Streaming::Advancing => Some(now),
+            Streaming::Stalled => self.not_streaming_since.or(Some(now)),
+        };
+    }
+
+    fn count_rewind_failure(&mut self, epoch: Epoch) {
+        let (counted_in, failures) = self.rewind_failures;
+        self.rewind_failures = (epoch, if counted_in == epoch { failures + 1 } else { 1 });
+        if self.rewind_failures.1 >= MAX_REWIND_FAILURES {
+            self.rewind_failed = Some(epoch);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_rewind_failures_per_epoch_until_a_copy() {
+        let mut memory = Memory::default();
+        let mut record = |outcome| {
+            memory.record(outcome, MonoTime(0));
+            memory.rewind_failed.is_some()
+        };
+        let exhausted = [1, 1, 2, 2, 2].map(|epoch| record(Outcome::RewindFailed(Epoch(epoch))));
+        assert_eq!(exhausted, [false, false, false, false, true]);
+        assert!(!record(Outcome::Copied(None)) && !record(Outcome::RewindFailed(Epoch(2))));
+    }
+
+    #[test]
+    fn a_rewind_is_incomplete_only_once_its_job_has_ended() {
+        let broken = DataState {
+            broken: true,
+            ..DataState::default()
+        };
+        let mut memory = Memory::default();
+        let incomplete = [Outcome::RewindBegan, Outcome::Stored(broken), Outcome::JobFailed].map(|outcome| {
+            memory.record(outcome, MonoTime(0));
+            memory.rewind_incomplete
+        });
+        assert_eq!(incomplete, [false, false, true]);
+    }
+}
