@@ -74,6 +74,7 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
         NodeAction::Start { conf } => start(node, server, conf).await,
         NodeAction::Configure { conf, lineage } => configure(node, server, conf, lineage).await,
         NodeAction::StopDiverged { epoch, source } => stop_diverged(node, server, epoch, &source).await,
+        NodeAction::ForgetLaterTimelines => forget_later_timelines(node, server).await,
         NodeAction::Promote { grant, conf } => promote(node, server, grant, conf).await,
         NodeAction::Fence { epoch, why } => {
             // A clean start or stop also ends an epoch, with the server already shut down. That is logged at the level
@@ -278,6 +279,23 @@ async fn stop_diverged(
     node.record(Outcome::FoundDiverged(epoch));
     node.set_data_state(None, false).await?;
     stop(server).await
+}
+
+/// Stops a standby, and sets aside the files of the timelines after its end of WAL.
+async fn forget_later_timelines(node: &Arc<Node>, server: &ManagedServer) -> Result<(), PerformError> {
+    let mut applied = server.operation_lock.lock().await;
+    applied.conf = None;
+    // Only a disconnected standby's end of WAL is final. It may have entered the timeline since the decision.
+    let conf = server_conf(&Conf::without_upstream(&node.consensus.state(), node.id()));
+    let end = server.instance.standby().disconnect_upstream(&conf).await?;
+    if server.instance.wal_files().later_timelines(end.timeline).await?.is_empty() {
+        return Ok(());
+    }
+    stop::stop_locked(server, &mut applied, stop::STOP_STALL_TIMEOUT).await?;
+    server.instance.wal_files().set_later_timelines_aside(end.timeline).await?;
+    let text = format!("restarting the standby without the history of the timelines after its end of WAL at {end}");
+    record_event(node, "timelines-forgotten", text);
+    Ok(())
 }
 
 /// Restores the agent's lines in a configuration file that something else has replaced.

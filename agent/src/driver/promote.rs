@@ -63,6 +63,10 @@ pub(super) async fn promote(
                 .replay_to(reported_wal_end, PROMOTION_STALL_TIMEOUT)
                 .await?;
         }
+        let wal_files = server.instance.wal_files();
+        if let Some(parent) = grant.parent() {
+            wal_files.check_parent_to_be(parent, grant.timeline()).await?;
+        }
         reconcile_slots(node, server, &state).await;
         super::consumer_slots::report_exposed(node, &state);
         server
@@ -73,13 +77,17 @@ pub(super) async fn promote(
         // Apply the primary's configuration during the promotion. The outer `Ok` keeps its failure from canceling the
         // promotion.
         let configuring = async { Ok(server.instance.reloader().reconfigure(&primary_conf).await) };
-        tokio::try_join!(
+        let promoted = tokio::try_join!(
             server
                 .instance
                 .promotion()
                 .promote(grant.timeline(), grant.mark(), PROMOTION_STALL_TIMEOUT),
             configuring
-        )
+        )?;
+        if let Some(parent) = grant.parent() {
+            wal_files.check_parent(parent, grant.timeline()).await?;
+        }
+        Ok::<_, PgError>(promoted)
     };
     match promoting.await {
         Ok((position, configured)) => {

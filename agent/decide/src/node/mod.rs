@@ -17,6 +17,7 @@ mod config_alerts;
 mod copy_source;
 mod fenced;
 mod former_primary;
+mod later_timelines;
 mod memory;
 mod not_streaming;
 mod paused;
@@ -199,6 +200,8 @@ pub enum NodeAction {
     /// Records that the data has diverged from the epoch's lease holder. If `source` responds, stops the server so that
     /// it can be rewound.
     StopDiverged { epoch: Epoch, source: Upstream },
+    /// Stops a standby, and sets aside the files of the timelines after its end of WAL.
+    ForgetLaterTimelines,
     /// Promotes the server to the timeline reserved for the epoch, and applies its configuration meanwhile.
     Promote { grant: Grant, conf: Conf },
     /// Commits the epoch's first write, waits until the synchronous set has it, and records that in the replicated
@@ -253,7 +256,7 @@ impl NodeAction {
         self.stops_standby()
             || matches!(
                 self,
-                NodeAction::Restart | NodeAction::Shutdown { .. } | NodeAction::RestartInPlace { .. }
+                NodeAction::Restart | NodeAction::ForgetLaterTimelines | NodeAction::Shutdown { .. } | NodeAction::RestartInPlace { .. }
             )
     }
 
@@ -274,6 +277,7 @@ pub struct Grant {
     epoch: Epoch,
     timeline: TimelineId,
     mark: Option<TimelineMark>,
+    parent: Option<TimelineId>,
 }
 
 impl Grant {
@@ -287,6 +291,12 @@ impl Grant {
     #[must_use]
     pub fn timeline(&self) -> TimelineId {
         self.timeline
+    }
+
+    /// Returns the timeline on which the server's WAL ends; `None` after an in-place restore.
+    #[must_use]
+    pub fn parent(&self) -> Option<TimelineId> {
+        self.parent
     }
 
     /// Returns the mark that the timeline's history file must get.

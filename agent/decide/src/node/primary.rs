@@ -10,10 +10,10 @@
 //!
 //! Strings such as `open-the-gate` and `data-is-whole` label decisions and checks, and are part of the public API.
 
-use super::{Conf, Decision, Grant, NodeAction, NodeView, restarts, standby, sync, unhealthy};
+use super::{Conf, Decision, Grant, NodeAction, NodeView, later_timelines, restarts, standby, sync, unhealthy};
 use crate::Poll;
 use agent_core::reason::Reason;
-use agent_core::view::{PrimaryView, Server, ServerPhase, WatchdogState};
+use agent_core::view::{PrimaryView, Server, ServerPhase, StandbyView, WatchdogState};
 use std::time::Duration;
 
 /// Chooses the next action from the server's state. The normal path starts the server as a standby, promotes it
@@ -48,8 +48,10 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
             }
             Err(at) => Decision::idle("start-failed").recheck_at(at, "try to start the server again"),
         },
-        Server::Standby(_) if fenced => wait_for_new_epoch(view),
-        Server::Standby(_) => promote(view),
+        Server::Standby(standby) => later_timelines::decide(view, standby).unwrap_or_else(|| match fenced {
+            true => wait_for_new_epoch(view),
+            false => promote(view, standby),
+        }),
         Server::Primary(_) if fenced => fence_again(view),
         Server::Starting { .. } if fenced && standby::refuses_while_writable(view) => fence_again(view),
         Server::Primary(primary) => maintain_primary(view, primary),
@@ -121,7 +123,7 @@ fn missing_guard_reason(view: &NodeView<'_>) -> Option<Reason> {
 
 /// Promotes the standby, provided that it has a valid lease and any required watchdog. `tenure` has verified that it
 /// has the data that was granted.
-fn promote(view: &NodeView<'_>) -> Decision<NodeAction> {
+fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
     if !view.has_lease() {
         let reason = missing_guard_reason(view).unwrap_or_else(|| {
@@ -165,6 +167,7 @@ fn promote(view: &NodeView<'_>) -> Decision<NodeAction> {
                 epoch,
                 timeline: view.state.timeline,
                 mark: view.state.mark_of(view.state.timeline),
+                parent: view.memory.restored.is_none().then_some(standby.position.timeline),
             },
             conf,
         },

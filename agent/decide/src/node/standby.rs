@@ -18,7 +18,7 @@
 mod startup;
 
 use super::not_streaming::{self, Remedy};
-use super::{Conf, Decision, NodeAction, NodeView, copy_source, restarts, slots, unhealthy};
+use super::{Conf, Decision, NodeAction, NodeView, copy_source, later_timelines, restarts, slots, unhealthy};
 use crate::Poll;
 use agent_core::ids::NodeId;
 use agent_core::reason::Reason;
@@ -55,7 +55,7 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
         ),
         Server::NoData => copy_source::decide(view, holder),
         Server::Down => start_or_repair(view, holder, pledged),
-        Server::Standby(_) if pledged => stay_disconnected(view),
+        Server::Standby(standby) if pledged => later_timelines::decide(view, standby).unwrap_or_else(|| stay_disconnected(view)),
         Server::Standby(standby) => restart_if_due().unwrap_or_else(|| follow(view, holder, standby)),
         Server::Starting { .. } if refuses_while_writable(view) => Decision::execute(
             "writable-without-the-epoch",
@@ -358,7 +358,11 @@ fn follow(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) -> Decisio
         let conf = view.without_upstream();
         return Decision::execute("end-the-catch-up", NodeAction::Configure { conf, lineage: None });
     }
-    match timeline_relation(view, standby.position) {
+    let relation = timeline_relation(view, standby.position);
+    if let (TimelineRelation::Compatible, Some(decision)) = (&relation, later_timelines::decide(view, standby)) {
+        return decision;
+    }
+    match relation {
         TimelineRelation::Diverged => match view.upstream(holder) {
             None => holder_has_no_address(view, holder),
             Some(source) => Decision::execute("stop-to-rewind", NodeAction::StopDiverged { epoch, source }),

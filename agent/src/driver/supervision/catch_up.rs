@@ -54,6 +54,11 @@ pub(super) async fn stream(
     let Some(upstream) = request.upstream(&state, epoch, start) else {
         return false;
     };
+    // The standby would ask the source for its recovery target timeline. The node loop makes it forget that first.
+    let later = server.instance.wal_files().later_timelines(start.timeline).await;
+    if !later.is_ok_and(|later| later.is_empty()) {
+        return false;
+    }
     let conf = Conf {
         upstream: Some(upstream),
         // The WAL receiver starts only after the local WAL is replayed. Zero would keep the operator's own delay.
