@@ -339,6 +339,17 @@ impl Consensus for ConsensusHandle {
         self.node.leads()
     }
 
+    fn transfer_leadership_to(&self, to: NodeId) -> BoxFuture<'_, ()> {
+        let transfer = async move {
+            // A failed transfer only costs an election.
+            drop(self.node.raft().trigger().transfer_leader(to.0).await);
+            while self.node.leads() {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        };
+        tokio::time::timeout(ATTEMPT_TIMEOUT, transfer).map(drop).boxed()
+    }
+
     fn applied_index(&self) -> u64 {
         self.node.view.applied_index()
     }

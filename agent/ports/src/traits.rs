@@ -84,6 +84,10 @@ pub trait Consensus: Send + Sync + 'static {
     /// Returns whether this node is the Raft leader, has had recent contact with a majority, and has applied all
     /// entries committed before its election.
     fn leads(&self) -> bool;
+    /// Asks the voter `to` to take over as the Raft leader, and waits briefly for that.
+    fn transfer_leadership_to(&self, _to: NodeId) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
     /// Returns the index of the last log entry that this node has applied.
     fn applied_index(&self) -> u64;
     /// Waits until Raft has stopped permanently on this node, and returns the reason.

@@ -135,7 +135,10 @@ fn describe_action(action: &NodeAction) -> &'static str {
         NodeAction::SetDataAside { .. } => "setting the data directory aside",
         NodeAction::Start { .. } => "server startup",
         NodeAction::Configure { .. } => "a configuration change",
-        NodeAction::StopDiverged { .. } | NodeAction::ForgetLaterTimelines | NodeAction::Stop | NodeAction::Restart => "a server stop",
+        NodeAction::StopDiverged { .. }
+        | NodeAction::ForgetLaterTimelines
+        | NodeAction::Stop
+        | NodeAction::Restart => "a server stop",
         NodeAction::Promote { .. } => "a promotion",
         NodeAction::RestartInPlace { .. } => "a restart in place",
         NodeAction::Fence { .. } => "fencing",

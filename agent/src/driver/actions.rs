@@ -288,12 +288,23 @@ async fn forget_later_timelines(node: &Arc<Node>, server: &ManagedServer) -> Res
     // Only a disconnected standby's end of WAL is final. It may have entered the timeline since the decision.
     let conf = server_conf(&Conf::without_upstream(&node.consensus.state(), node.id()));
     let end = server.instance.standby().disconnect_upstream(&conf).await?;
-    if server.instance.wal_files().later_timelines(end.timeline).await?.is_empty() {
+    if server
+        .instance
+        .wal_files()
+        .later_timelines(end.timeline)
+        .await?
+        .is_empty()
+    {
         return Ok(());
     }
     stop::stop_locked(server, &mut applied, stop::STOP_STALL_TIMEOUT).await?;
-    server.instance.wal_files().set_later_timelines_aside(end.timeline).await?;
-    let text = format!("restarting the standby without the history of the timelines after its end of WAL at {end}");
+    server
+        .instance
+        .wal_files()
+        .set_later_timelines_aside(end.timeline)
+        .await?;
+    let text =
+        format!("restarting the standby without the history of the timelines after its end of WAL at {end}");
     record_event(node, "timelines-forgotten", text);
     Ok(())
 }

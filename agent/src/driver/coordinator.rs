@@ -275,6 +275,11 @@ impl Coordinator {
                     self.request_releases(state, request);
                 }
                 ClusterAction::TurnOff { node, epoch } => self.power_off(state, node, epoch),
+                ClusterAction::TransferLeadership { to } => {
+                    let why = decision.reasons.first().map(|reason| reason.found.as_str());
+                    tracing::warn!(to = state.name_of(to), why, "transferring Raft leadership");
+                    self.consensus().transfer_leadership_to(to).await;
+                }
             }
         }
     }

@@ -14,12 +14,15 @@ use agent_core::view::{
     FenceLayer, FenceLayerState, FencingReport, HolderReport, NodeReport, PgObservation, Progress,
     RestartReport,
 };
+use agent_decide::cluster::STRANDED_AFTER;
 use proto::supervision::{AgedReport, ReportRequest};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(3);
+/// The minimum interval between two reports to all members.
+const BROADCAST_INTERVAL: Duration = Duration::from_millis(200);
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Builds this node's current report.
@@ -96,6 +99,7 @@ pub fn report(node: &Node) -> NodeReport {
         config: node.readiness.config_digests(),
         progress: Some(progress),
         work: node.meters.report(),
+        stranded: driver_state.stranded.list(node.clock.now()),
     }
 }
 
@@ -189,11 +193,19 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     let peers = Peers::new(&node.connector);
     let mut state = node.consensus.watch();
     let mut leader_absence = LeaderAbsence::default();
+    let mut last_broadcast = std::time::Instant::now();
     loop {
         let earliest_next_report = tokio::time::Instant::now() + MIN_REPORT_INTERVAL;
         let sent = send(&node, &peers).await;
         let is_follower = node.consensus.raft_leader().is_some_and(|id| id != node.id());
         leader_absence.record(node.consensus.leads() || (is_follower && sent.is_ok()));
+        if let Some((since, _)) = leader_absence.current {
+            node.lock_state().stranded.clear();
+            if since.elapsed() >= STRANDED_AFTER && last_broadcast.elapsed() >= BROADCAST_INTERVAL {
+                last_broadcast = std::time::Instant::now();
+                broadcast(&node, &peers);
+            }
+        }
         if let Err(error) = sent {
             tracing::debug!(
                 error = error.to_string(),
@@ -209,6 +221,27 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         // Even an elapsed timer would cost a wake-up.
         if tokio::time::Instant::now() < earliest_next_report {
             tokio::time::sleep_until(earliest_next_report).await;
+        }
+    }
+}
+
+/// Shows the other members that this node is running, but reaches no Raft leader.
+fn broadcast(node: &Node, peers: &Peers) {
+    let state = node.consensus.state();
+    let Ok(report) = serde_json::to_vec(&report(node)) else {
+        return;
+    };
+    for member in state.members.keys().filter(|member| **member != node.id()) {
+        let request = ReportRequest {
+            envelope: Some(envelope(&state, node.id(), *member)),
+            report: report.clone(),
+        };
+        if let Some(mut client) = peers.client(&state, *member) {
+            tokio::spawn(async move {
+                call_with_timeout(REPORT_TIMEOUT, client.report(request))
+                    .await
+                    .is_ok()
+            });
         }
     }
 }

@@ -87,6 +87,10 @@ impl Supervision for SupervisionService {
         // Only the Raft leader accepts reports. The reply's `taken` field says whether this one was accepted.
         let taken = self.node.consensus.raft_leader() == Some(self.node.id());
         if !taken {
+            self.node
+                .lock_state()
+                .stranded
+                .record(from, self.node.clock.now());
             return Ok(Response::new(ReportReply {
                 taken,
                 reports: Vec::new(),

@@ -21,7 +21,7 @@ use crate::time::MonoTime;
 use crate::timeline_mark::TimelineMarks;
 use pg_formats::{ControlFile, Lsn, Position, SystemId, TimelineHistory, WalScan};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub use crate::server_phase::ServerPhase;
@@ -312,6 +312,9 @@ pub struct NodeReport {
     /// Progress within the steps of the procedures (long operations) that this node is executing.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub work: Vec<crate::cluster::WorkProgress>,
+    /// The nodes that report to this one because they reach no Raft leader.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub stranded: BTreeSet<NodeId>,
     /// The results of the node's takeover checks; `None` from agents that do not report them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub readiness: Option<crate::readiness::Readiness>,

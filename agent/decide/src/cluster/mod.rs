@@ -18,6 +18,7 @@ mod catch_up;
 mod existing_data;
 mod failover;
 mod feature_level;
+mod leadership;
 mod outage;
 mod pauses;
 mod procedures;
@@ -27,6 +28,7 @@ mod site;
 mod stonith;
 
 pub use catch_up::CatchUpProgress;
+pub use leadership::{STRANDED_AFTER, StrandedNodes};
 pub use outage::{Blocker, OutageLog, blocker};
 pub use procedures::switchover_checks;
 pub use reports::{PrimaryWalEstimate, PrimaryWalReport};
@@ -155,6 +157,8 @@ pub enum ClusterAction {
     /// Powers off the machine of `node`, the lease holder of `epoch`, in the background. The proof is committed as
     /// [`Command::RecordStonith`].
     TurnOff { node: NodeId, epoch: Epoch },
+    /// Asks the voter `to` to become the Raft leader.
+    TransferLeadership { to: NodeId },
 }
 
 /// A procedure fails if a node that it needs has not reported for this long.
@@ -174,7 +178,7 @@ pub fn decide(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
     if view.state.cluster_id.is_empty() {
         return Decision::idle("not-founded");
     }
-    if let Some(decision) = pauses::decide(view) {
+    if let Some(decision) = pauses::decide(view).or_else(|| leadership::decide(view)) {
         return decision;
     }
     let Some(holder) = view.state.holder else {

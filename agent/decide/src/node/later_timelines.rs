@@ -11,13 +11,21 @@ use agent_core::view::{Server, StandbyView};
 /// them. A node that has pledged or is to be promoted follows none.
 pub(super) fn decide(view: &NodeView<'_>, standby: &StandbyView) -> Option<Decision<NodeAction>> {
     // The recovery target of an in-place restore may precede the timeline that its backup follows.
-    let marks = view.pg.timeline_marks.as_ref().filter(|_| view.memory.restored.is_none())?;
-    let mut later = marks.keys().filter(|timeline| **timeline > standby.position.timeline);
+    let marks = view
+        .pg
+        .timeline_marks
+        .as_ref()
+        .filter(|_| view.memory.restored.is_none())?;
+    let mut later = marks
+        .keys()
+        .filter(|timeline| **timeline > standby.position.timeline);
     let must_forget = if view.pledge > view.state.epoch {
         later.next().is_some()
     } else if view.state.holder == Some(view.me) {
         // A history of the epoch's own timeline comes from a promotion that has begun.
-        later.next_back().is_some_and(|newest| *newest < view.state.timeline)
+        later
+            .next_back()
+            .is_some_and(|newest| *newest < view.state.timeline)
     } else {
         let Server::Primary(primary) = &view.holder.as_ref()?.pg.as_ref()?.server else {
             return None;
@@ -25,7 +33,8 @@ pub(super) fn decide(view: &NodeView<'_>, standby: &StandbyView) -> Option<Decis
         // A timeline after the primary's may be that of a grant which this node has not seen yet.
         let is_streaming = standby.receiver.as_ref().is_some_and(|it| it.streaming);
         later.any(|timeline| {
-            primary.history.end_of(*timeline).is_none() && (*timeline < primary.position.timeline || !is_streaming)
+            primary.history.end_of(*timeline).is_none()
+                && (*timeline < primary.position.timeline || !is_streaming)
         }) && primary.position.timeline == view.state.timeline
             && view.state.pause.is_none()
     };

@@ -256,7 +256,10 @@ impl NodeAction {
         self.stops_standby()
             || matches!(
                 self,
-                NodeAction::Restart | NodeAction::ForgetLaterTimelines | NodeAction::Shutdown { .. } | NodeAction::RestartInPlace { .. }
+                NodeAction::Restart
+                    | NodeAction::ForgetLaterTimelines
+                    | NodeAction::Shutdown { .. }
+                    | NodeAction::RestartInPlace { .. }
             )
     }
 

@@ -10,7 +10,9 @@
 //!
 //! Strings such as `open-the-gate` and `data-is-whole` label decisions and checks, and are part of the public API.
 
-use super::{Conf, Decision, Grant, NodeAction, NodeView, later_timelines, restarts, standby, sync, unhealthy};
+use super::{
+    Conf, Decision, Grant, NodeAction, NodeView, later_timelines, restarts, standby, sync, unhealthy,
+};
 use crate::Poll;
 use agent_core::reason::Reason;
 use agent_core::view::{PrimaryView, Server, ServerPhase, StandbyView, WatchdogState};
@@ -167,7 +169,11 @@ fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
                 epoch,
                 timeline: view.state.timeline,
                 mark: view.state.mark_of(view.state.timeline),
-                parent: view.memory.restored.is_none().then_some(standby.position.timeline),
+                parent: view
+                    .memory
+                    .restored
+                    .is_none()
+                    .then_some(standby.position.timeline),
             },
             conf,
         },

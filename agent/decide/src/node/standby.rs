@@ -55,7 +55,9 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
         ),
         Server::NoData => copy_source::decide(view, holder),
         Server::Down => start_or_repair(view, holder, pledged),
-        Server::Standby(standby) if pledged => later_timelines::decide(view, standby).unwrap_or_else(|| stay_disconnected(view)),
+        Server::Standby(standby) if pledged => {
+            later_timelines::decide(view, standby).unwrap_or_else(|| stay_disconnected(view))
+        }
         Server::Standby(standby) => restart_if_due().unwrap_or_else(|| follow(view, holder, standby)),
         Server::Starting { .. } if refuses_while_writable(view) => Decision::execute(
             "writable-without-the-epoch",
@@ -359,7 +361,9 @@ fn follow(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) -> Decisio
         return Decision::execute("end-the-catch-up", NodeAction::Configure { conf, lineage: None });
     }
     let relation = timeline_relation(view, standby.position);
-    if let (TimelineRelation::Compatible, Some(decision)) = (&relation, later_timelines::decide(view, standby)) {
+    if let (TimelineRelation::Compatible, Some(decision)) =
+        (&relation, later_timelines::decide(view, standby))
+    {
         return decision;
     }
     match relation {

@@ -306,6 +306,7 @@ pub fn report(node: NodeId, pg: PgObservation) -> NodeReport {
         config: None,
         progress: None,
         work: Vec::new(),
+        stranded: Default::default(),
     }
 }
 

@@ -149,6 +149,7 @@ pub(super) fn report(node: NodeId, server: Server) -> NodeReport {
         config: None,
         progress: None,
         work: Vec::new(),
+        stranded: Default::default(),
     }
 }
 

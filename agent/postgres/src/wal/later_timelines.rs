@@ -19,8 +19,12 @@ impl WalFiles<'_> {
         self.instance
             .run_blocking(move |instance| {
                 let data_dir = instance.data_dir();
-                let timelines = file_names(data_dir)?.into_iter().filter_map(|name| history_timeline(&name));
-                Ok(timelines.filter(|it| *it > current && !is_placeholder(data_dir, *it)).collect())
+                let timelines = file_names(data_dir)?
+                    .into_iter()
+                    .filter_map(|name| history_timeline(&name));
+                Ok(timelines
+                    .filter(|it| *it > current && !is_placeholder(data_dir, *it))
+                    .collect())
             })
             .await
     }
@@ -31,11 +35,18 @@ impl WalFiles<'_> {
     /// # Errors
     /// Fails if the server knows a timeline in between.
     pub async fn check_parent_to_be(self, parent: TimelineId, reserved: TimelineId) -> Result<(), PgError> {
-        match self.later_timelines(parent).await?.into_iter().find(|it| *it < reserved) {
+        match self
+            .later_timelines(parent)
+            .await?
+            .into_iter()
+            .find(|it| *it < reserved)
+        {
             None => Ok(()),
             Some(found) => Err(PgError::unexpected(
                 PROMOTE,
-                format!("timeline {found} would become the parent, although the WAL ends on timeline {parent}"),
+                format!(
+                    "timeline {found} would become the parent, although the WAL ends on timeline {parent}"
+                ),
             )),
         }
     }
@@ -65,7 +76,10 @@ impl WalFiles<'_> {
                 let (data_dir, files) = (instance.data_dir(), instance.wal_files());
                 let control = instance.data_directory().existing_control()?;
                 if control.file.newest_timeline() > current {
-                    return Err(PgError::unexpected("set timelines aside", "replay has entered one of them"));
+                    return Err(PgError::unexpected(
+                        "set timelines aside",
+                        "replay has entered one of them",
+                    ));
                 }
                 // Their numbers must not be used again.
                 files.record_diverged_timeline(data_id::newest_timeline(data_dir));
@@ -79,7 +93,9 @@ impl WalFiles<'_> {
 fn file_names(data_dir: &Path) -> Result<Vec<String>, PgError> {
     let directory = pg_wal_dir(data_dir);
     let names = std::fs::read_dir(&directory).and_then(|entries| {
-        entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+        entries
+            .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
+            .collect()
     });
     names.map_err(PgError::file("read", &directory))
 }
@@ -106,7 +122,8 @@ fn set_aside(data_dir: &Path, current: TimelineId, segment_size: u64) -> Result<
             durable_file::remove(&status_path(data_dir, timeline, status))?;
         }
         if !is_placeholder(data_dir, timeline) {
-            os_account::rename(&path, path.with_extension("unreachable")).map_err(PgError::file("rename", &path))?;
+            os_account::rename(&path, path.with_extension("unreachable"))
+                .map_err(PgError::file("rename", &path))?;
         }
         durable_file::remove(&path)?;
     }
@@ -138,7 +155,11 @@ mod tests {
         names.sort();
         assert_eq!(
             names,
-            ["00000002.history", "000000020000000000000001", "00000004.unreachable"]
+            [
+                "00000002.history",
+                "000000020000000000000001",
+                "00000004.unreachable"
+            ]
         );
     }
 }

@@ -33,6 +33,7 @@ pub(super) struct DriverState {
     pub primary: primary::PrimaryState,
     pub reinit: reinit::ReinitState,
     pub restart: restart::RestartState,
+    pub stranded: agent_decide::cluster::StrandedNodes,
     pub wal_scan: wal_scan::LatestWalScan,
     pub work: work::WorkState,
     /// The marker of an in-place restore, as stored on disk. `memory.restored` mirrors it.

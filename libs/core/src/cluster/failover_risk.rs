@@ -238,6 +238,7 @@ mod tests {
             config: None,
             progress: None,
             work: Vec::new(),
+            stranded: Default::default(),
         }
     }
 

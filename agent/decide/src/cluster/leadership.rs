@@ -1,0 +1,98 @@
+//! Moves Raft leadership to a voter that can reach the nodes on which writes depend.
+//!
+//! Proposals, reports and the log need a direct link to the Raft leader, whereas the lease needs only some majority. A
+//! node without that link is *stranded*, and sends its report to all other members. They list it in their own reports,
+//! which tells the leader who could do better. Safety does not depend on which node leads.
+
+use super::{ClusterAction, CoordinatorView};
+use crate::Decision;
+use agent_core::ids::NodeId;
+use agent_core::reason::Reason;
+use agent_core::time::MonoTime;
+use agent_core::view::Server;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// A node whose reports have reached no Raft leader for this long is stranded.
+pub const STRANDED_AFTER: Duration = Duration::from_secs(2);
+/// Older reports prove no link.
+const MAX_AGE: Duration = Duration::from_millis(1_500);
+/// After an election, nodes may report to the wrong member for this long.
+const ELECTION_GRACE: Duration = Duration::from_millis(500);
+
+/// When a node other than the Raft leader first and last received each stranded node's report.
+#[derive(Debug, Clone, Default)]
+pub struct StrandedNodes(BTreeMap<NodeId, (MonoTime, MonoTime)>);
+
+impl StrandedNodes {
+    pub fn record(&mut self, node: NodeId, now: MonoTime) {
+        let earlier = self.0.get(&node).filter(|(_, last)| now.since(*last) <= MAX_AGE);
+        self.0
+            .insert(node, (earlier.map_or(now, |(first, _)| *first), now));
+    }
+
+    /// Call this while this node reaches no leader either.
+    pub fn clear(&mut self) {
+        self.0.clear();
+    }
+
+    #[must_use]
+    pub fn list(&self, now: MonoTime) -> BTreeSet<NodeId> {
+        let is_stranded =
+            |first, last: MonoTime| last.since(first) >= ELECTION_GRACE && now.since(last) <= MAX_AGE;
+        let stranded = self
+            .0
+            .iter()
+            .filter(|(_, (first, last))| is_stranded(*first, *last));
+        stranded.map(|(node, _)| *node).collect()
+    }
+}
+
+/// Hands leadership to a voter that hears a stranded node, if that node is the primary or commits may be blocked.
+pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> {
+    let state = &view.state;
+    let recent = |node| view.reports.fresh(node, view.now, MAX_AGE);
+    let is_needed = |node: &&NodeId| {
+        state.members.contains_key(node)
+            && recent(**node).is_none()
+            && (state.holder == Some(**node) || !commits(view))
+    };
+    // Taking the next voter after this one tries each in turn if several links are cut.
+    let (to, stranded) = view
+        .reports
+        .reports
+        .keys()
+        .filter(|node| **node != view.me && state.voters.votes(**node))
+        .filter_map(|node| Some((*node, *recent(*node)?.stranded.iter().find(is_needed)?)))
+        .min_by_key(|(node, _)| (*node < view.me, *node))?;
+    let (stranded, name) = (view.name(stranded), view.name(to));
+    let reason = Reason::blocked(
+        "raft-leader-is-reached",
+        format!(
+            "node \"{stranded}\" reaches node \"{name}\", but not the Raft leader \"{}\"",
+            view.name(view.me)
+        ),
+        format!("Restore the network between them. Meanwhile, node \"{name}\" becomes the Raft leader."),
+    );
+    Some(
+        Decision::execute("transfer-leadership", ClusterAction::TransferLeadership { to })
+            .with_reason(reason),
+    )
+}
+
+/// Returns whether the primary is known to have its lease and enough synchronous standbys, with no change pending.
+fn commits(view: &CoordinatorView<'_>) -> bool {
+    let state = &view.state;
+    let Some((holder, rule)) = state.holder.zip(state.sync_rule()) else {
+        return false;
+    };
+    let server = view
+        .fresh_report(holder)
+        .and_then(|report| Some(&report.pg.as_ref()?.server));
+    let has_standbys = matches!(server, Some(Server::Primary(primary))
+        if (&state.members_streaming(&primary.standbys) & &rule.members).len() >= rule.k as usize);
+    has_standbys
+        && state.promotion.is_some()
+        && state.manual_failover.is_none()
+        && super::failover::holder_is_healthy(view, holder)
+}
