@@ -7,6 +7,7 @@
 //! No step function promotes a node without the safety checks in `promotion_gate`.
 
 mod evaluator;
+mod lockout;
 mod manual_failover;
 mod password_rotation;
 mod pg_upgrade;

@@ -6,6 +6,7 @@
 //! decisions and checks, and are part of the public API.
 
 use super::evaluator::START_WINDOW_MS;
+use super::lockout;
 use super::step::{Start, Step, Wait};
 use crate::Decision;
 use crate::cluster::{ClusterAction, CoordinatorView};
@@ -137,6 +138,9 @@ fn check_may_stop(
         return Ok(());
     }
     check_would_start(&view.state, &view.reports, node)?;
+    if node != holder && !rolling.in_place {
+        lockout::check_may_disconnect(view, holder, node)?;
+    }
     if !rolling.left.contains(&holder) || rolling.in_place || condition(view, holder).is_failing() {
         return Ok(());
     }
@@ -367,7 +371,7 @@ fn switch_over(view: &CoordinatorView<'_>, rolling: &RollingRestart) -> Step {
 }
 
 /// Chooses the next node to restart, normally standbys first. With an in-place restart the primary goes first, because
-/// standbys can lower a parameter only after the primary has. So does a primary that refuses logins.
+/// standbys can lower a parameter only after the primary has. So does a primary that refuses connections.
 fn next_node(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestart) -> Result<NodeId, Reason> {
     let mut standbys: Vec<NodeId> = rolling
         .left
@@ -380,9 +384,10 @@ fn next_node(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestar
     {
         return Ok(holder);
     }
-    // Delayed standbys come last, because they confirm no commits for a long time after their restart.
+    // Delayed standbys come last, because they confirm no commits for a long time after their restart. One that is out of
+    // service comes first: its restart takes nothing away, and may bring it back.
     let is_delayed = |node: NodeId| view.state.delay_ms(node) > 0;
-    standbys.sort_by_key(|node| is_delayed(*node));
+    standbys.sort_by_key(|node| (is_delayed(*node), view.is_streaming(*node)));
     let can_restart = |node: &&NodeId| {
         // A standby that is out of service may need its restart to replay that WAL. A delayed one keeps the old values.
         let has_new_settings = !rolling.in_place
@@ -410,7 +415,8 @@ fn next_node(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestar
 fn primary_comes_first(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestart) -> bool {
     rolling.left.contains(&holder)
         && view.state.promotion.is_some()
-        && condition(view, holder) == PrimaryCondition::RefusesLogins
+        && (condition(view, holder) == PrimaryCondition::RefusesLogins
+            || lockout::locked_out(view, holder).is_some())
 }
 
 /// Returns whether the server of `node` is stopped, or cannot be queried for another reason than its startup.
