@@ -64,6 +64,9 @@ pub struct PgObservation {
     /// the source.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unrecovered: bool,
+    /// Set if `pg_resetwal` has run on the data directory, and no server has since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wal_reset: Option<WalReset>,
     /// Whether the data directory was set up as a standby by something other than pgctl.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub external_standby: bool,
@@ -107,6 +110,14 @@ pub struct PgObservation {
     /// itself uses them.
     #[serde(skip)]
     pub timeline_marks: Option<TimelineMarks>,
+}
+
+/// Whether an operator accepts a data directory whose WAL was discarded.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WalReset {
+    pub is_accepted: bool,
+    /// The file that an operator creates to accept the directory.
+    pub signal_file: String,
 }
 
 /// Logical slots that a standby has no copies of.
@@ -554,6 +565,7 @@ impl PgObservation {
             external_standby: false,
             slot_names: None,
             disk_age_ms: None,
+            wal_reset: None,
             overridden_settings: Vec::new(),
             not_streaming: None,
             missing_slots: MissingSlots::default(),

@@ -15,6 +15,7 @@ mod bootstrap;
 mod busy;
 mod config_alerts;
 mod copy_source;
+mod failed_start;
 mod fenced;
 mod former_primary;
 mod later_timelines;
@@ -429,6 +430,9 @@ fn decide_by_role(view: &NodeView<'_>) -> Decision<NodeAction> {
     }
     if let Some(decision) = upgrading::decide(view) {
         return decision;
+    }
+    if let Some(decision) = failed_start::decide_after_reset(view) {
+        return paused::restrict(view, decision);
     }
     let decision = match view.state.holder {
         None => bootstrap::decide(view),

@@ -544,7 +544,7 @@ fn rewind(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
 }
 
 /// Begins a reinitialization by setting the data directory aside. It waits until the primary can be copied.
-fn reinitialize(view: &NodeView<'_>, holder: NodeId, why: &str) -> Decision<NodeAction> {
+pub(super) fn reinitialize(view: &NodeView<'_>, holder: NodeId, why: &str) -> Decision<NodeAction> {
     match view.upstream(holder) {
         Some(source) if copy_source::holder_serves(view) => {
             let why = why.to_owned();

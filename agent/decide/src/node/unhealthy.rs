@@ -238,14 +238,6 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
         ));
     }
     if probes.is_crash_looping() {
-        let mut hint =
-            "Fix the error shown in the server log. The agent restarts PostgreSQL after a delay.".to_owned();
-        if !is_primary && view.state.promotion.is_some() && view.state.holder.is_some() {
-            hint += &format!(
-                " If files or WAL are damaged or missing, run \"pgctl reinit {}\". Do not run pg_resetwal.",
-                view.state.name_of(view.me)
-            );
-        }
         reasons.push(Reason::blocked(
             "server-stays-up",
             format!(
@@ -253,7 +245,7 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
                 probes.crashes,
                 format_seconds(CRASH_WINDOW_MS)
             ),
-            hint,
+            super::failed_start::hint(view),
         ));
     }
     if !view.pg.ineffective_settings.is_empty() {

@@ -24,6 +24,8 @@ pub struct ControlData {
     pub page_size: u64,
     /// The settings of the primary that wrote the WAL, which a hot standby must not fall below.
     pub limits: StandbyLimits,
+    /// The recorded `wal_level` is `minimal`, as `pg_resetwal` leaves it. Such a server cannot start as a standby.
+    pub is_reset: bool,
 }
 
 /// A standby refuses to start, or pauses, with a lower value than the primary had in any of these.
@@ -150,6 +152,8 @@ fn parse(bytes: &[u8]) -> Result<ControlData, ParseFailure> {
         },
         segment_size: validate_size(word(layout.segment_size)?, SEGMENT_SIZES, "WAL segment")?,
         page_size: validate_size(word(layout.wal_page_size)?, PAGE_SIZES, "WAL page")?,
+        // `wal_level` and the padded `wal_log_hints` precede `max_connections`.
+        is_reset: word(layout.max_connections - 8)? == 0,
         limits: StandbyLimits {
             max_connections: word(layout.max_connections)?,
             max_worker_processes: word(layout.max_worker_processes)?,

@@ -17,6 +17,7 @@ pub(crate) mod set_aside;
 pub(crate) mod state;
 pub(crate) mod tablespaces;
 pub(crate) mod volumes;
+pub(crate) mod wal_reset;
 
 use crate::processes::account::Account;
 use crate::processes::binaries::Binaries;

@@ -83,6 +83,9 @@ impl Lifecycle<'_> {
             self.instance.run_blocking(work).await
         };
         prepare(false).await?;
+        if self.repair_reset(conf).await? {
+            prepare(false).await?;
+        }
         // Copies of logical slots change the configuration, so it is written again after them.
         if self.instance.logical_slots().stage_missing_slots(conf).await {
             prepare(true).await?;

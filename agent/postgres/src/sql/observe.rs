@@ -12,7 +12,7 @@ use crate::configuration::pending_restart::PendingRestart;
 use crate::data_directory::control_file::{ControlData, StandbyLimits};
 use crate::data_directory::data_dir::{DataDirCondition, inspect};
 use crate::data_directory::data_id::{self, DataIdentity};
-use crate::data_directory::rewind;
+use crate::data_directory::{rewind, wal_reset};
 use crate::processes::binary_updates::{InstalledFiles, RunningCode, inspect_in_background};
 use crate::processes::proc_table::Process;
 use crate::processes::write_progress::WriteProgress;
@@ -24,7 +24,7 @@ use crate::wal::timeline_marks;
 use crate::{Observer, PgError};
 use agent_core::ids::DataId;
 use agent_core::timeline_mark::TimelineMarks;
-use agent_core::view::{MissingSlots, PgObservation, Server, ServerPhase};
+use agent_core::view::{MissingSlots, PgObservation, Server, ServerPhase, WalReset};
 use futures::FutureExt;
 use parking_lot::Mutex;
 use pg_formats::{Position, TimelineId};
@@ -91,6 +91,7 @@ struct DiskObservation {
     data_identity: DataIdentity,
     /// Whether the directory is a backup that no server has recovered yet.
     unrecovered: bool,
+    wal_reset: Option<WalReset>,
     /// Whether a tool other than pgctl set the directory up as a standby.
     external_standby: bool,
     /// The names of the replication slots on disk. `None` if they could not be listed.
@@ -181,6 +182,7 @@ impl Observer<'_> {
             unexpected_exit,
             data_identity,
             unrecovered,
+            wal_reset,
             external_standby,
             slot_names,
             consumer_slots,
@@ -272,6 +274,7 @@ impl Observer<'_> {
             data: data_identity.id,
             diverged: data_identity.diverged,
             unrecovered,
+            wal_reset,
             external_standby,
             slot_names,
             disk_age_ms,
@@ -502,6 +505,9 @@ impl Observer<'_> {
                     unexpected_exit,
                     data_identity: data_id::read(data_dir),
                     unrecovered: data_id::is_unrecovered(data_dir),
+                    wal_reset: control
+                        .filter(|it| it.is_reset)
+                        .map(|_| wal_reset::observe(data_dir)),
                     external_standby,
                     slot_names,
                     timeline_marks,

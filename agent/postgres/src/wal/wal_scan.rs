@@ -328,6 +328,7 @@ mod tests {
     /// minimum recovery point.
     fn scan_directory(dir: &Path, min_recovery: u64) -> Option<(u32, u64)> {
         let control = ControlData {
+            is_reset: false,
             file: ControlFile {
                 system_id: SystemId(1),
                 state: ControlState::InProduction,

@@ -1,0 +1,71 @@
+//! Classifies a server that cannot start, so that a remedy is offered only where it helps.
+
+use super::{Decision, NodeAction, NodeView, copy_source, standby};
+use agent_core::reason::Reason;
+use agent_core::view::Server;
+
+/// Parts of PostgreSQL's messages about damaged or missing data, which a new copy replaces.
+const DAMAGE: [&str; 12] = [
+    "checkpoint record",
+    "could not find redo location",
+    "could not read block",
+    "could not read from file",
+    "could not open file \"base/",
+    "could not open file \"global/",
+    "could not open directory \"pg_",
+    "invalid page",
+    "WAL contains references to invalid pages",
+    "has wrong magic number",
+    "checksum",
+    "requested timeline",
+];
+
+/// Returns what to do about a server that keeps exiting at its start.
+pub(super) fn hint(view: &NodeView<'_>) -> String {
+    let error = view.pg.last_error.as_deref().unwrap_or_default();
+    let has_other_primary =
+        view.state.promotion.is_some() && view.state.holder.is_some_and(|it| it != view.me);
+    match (DAMAGE.iter().any(|text| error.contains(text)), has_other_primary) {
+        (false, _) => {
+            "Fix the error shown in the server log. The agent restarts PostgreSQL after a delay.".to_owned()
+        }
+        (true, true) => format!(
+            "Files or WAL are damaged or missing. Run \"pgctl reinit {}\". Do not run pg_resetwal.",
+            view.state.name_of(view.me)
+        ),
+        (true, false) => {
+            "Files or WAL are damaged or missing. If no other node can take over, restore a backup; see \
+                          docs/disaster-recovery.md, which also describes pg_resetwal as the last resort."
+                .to_owned()
+        }
+    }
+}
+
+/// Keeps a data directory stopped after `pg_resetwal`. Its WAL position is ahead of every other node's although it may
+/// lack commits, so it would win the next failover. Returns `None` if it may start.
+pub(super) fn decide_after_reset(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
+    let reset = view
+        .pg
+        .wal_reset
+        .as_ref()
+        .filter(|_| view.pg.server == Server::Down)?;
+    let holder = view.state.holder?;
+    if holder != view.me && view.pledge <= view.state.epoch && copy_source::holder_serves(view) {
+        return Some(standby::reinitialize(
+            view,
+            holder,
+            "pg_resetwal has discarded the node's WAL",
+        ));
+    }
+    let is_only_copy = view.state.data_members().all(|(node, _)| node == view.me);
+    let reason = Reason::blocked(
+        "wal-is-intact",
+        "pg_resetwal has discarded this node's WAL, so it may lack acknowledged commits",
+        format!(
+            "Start another data node; this one is then copied again. If no other copy is left, accept the loss on this \
+             node with \"touch {}\".",
+            reset.signal_file
+        ),
+    );
+    (!is_only_copy && !reset.is_accepted).then(|| Decision::wait("wal-was-reset", reason))
+}
