@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A standby with more bytes of WAL than this to replay is passed over if another one is equally safe.
 const MAX_REPLAY_BACKLOG: u64 = 16 << 20;
-/// How long the former primary is waited for after a restore was aborted, in milliseconds.
+/// How long the former primary is waited for when it was stopped on purpose, in milliseconds.
 const RETURN_TIMEOUT_MS: u64 = 15_000;
 
 /// Returns the synchronous rule for the next epoch, whose lease holder is `to`. Its members come from the other pledged
@@ -102,10 +102,10 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
     {
         return without_nodes_ahead(view, round, manual).or(chosen);
     }
-    // A switchover's target, or the primary that returns after an aborted restore, is kept only if it passes the
+    // A switchover's target, or a primary that was stopped on purpose, is kept only if it passes the
     // promotion gate. Insisting on it must not leave the cluster without a primary.
     let is_final = |change: &EpochChange| {
-        (view.state.switchover.is_some() || primary_after_aborted_restore(view) == Some(change.to))
+        (view.state.switchover.is_some() || returning_primary(view) == Some(change.to))
             && passes_gate(view, change)
     };
     if chosen.as_ref().is_some_and(is_final) {
@@ -247,17 +247,23 @@ pub(super) fn position_is_valid(view: &CoordinatorView<'_>, node: NodeId, releas
     })
 }
 
-/// Returns the primary that an aborted restore has stopped, for a short time after the abort. It has not failed, and
-/// only it is known to have every logical slot.
-pub(super) fn primary_after_aborted_restore(view: &CoordinatorView<'_>) -> Option<NodeId> {
-    let aborted = view.state.restores.past.last().filter(|past| !past.committed)?;
-    // The abort matters only if no primary has been chosen since.
-    let aborted_after_last_grant = view.state.history.back()?.granted_at < aborted.at;
-    let recent = view.wall.0.abs_diff(aborted.at.0) < RETURN_TIMEOUT_MS;
+/// Returns a primary that has not failed, for a short time after it may start again: the whole cluster was stopped, or
+/// a restore was aborted. Only that node is known to have every logical slot.
+pub(super) fn returning_primary(view: &CoordinatorView<'_>) -> Option<NodeId> {
+    let granted_at = view.state.history.back()?.granted_at;
+    let after_abort = view.state.restores.past.last().is_some_and(|past| {
+        !past.committed && granted_at < past.at && view.wall.0.abs_diff(past.at.0) < RETURN_TIMEOUT_MS
+    });
+    let after_stop = view.memory.was_stopped
+        && view
+            .memory
+            .round
+            .as_ref()
+            .is_none_or(|round| view.now.0.saturating_sub(round.started.0) < RETURN_TIMEOUT_MS);
     let holder = view
         .state
         .holder
-        .filter(|_| aborted_after_last_grant && recent && view.state.manual_failover.is_none())?;
+        .filter(|_| (after_abort || after_stop) && view.state.manual_failover.is_none())?;
     (view.fresh_report(holder).is_some() && is_eligible(view, holder) && is_healthy(view, holder))
         .then_some(holder)
 }
@@ -353,7 +359,7 @@ pub(super) fn awaited_candidate(
 ) -> Option<NodeId> {
     let has_failed = view.state.holder == Some(chosen)
         && view.state.switchover.is_none()
-        && primary_after_aborted_restore(view).is_none()
+        && returning_primary(view).is_none()
         && view
             .memory
             .receipt
@@ -417,7 +423,7 @@ fn grant_among(
             )
         }
         (None, None) => (
-            best_candidate(view, released, primary_after_aborted_restore(view))?,
+            best_candidate(view, released, returning_primary(view))?,
             Cause::Failover,
         ),
     };

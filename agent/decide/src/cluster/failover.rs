@@ -158,6 +158,7 @@ pub(super) fn replace_primary(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>
     let name = grant.map_or_else(|| view.name(ended.holder), |grant| grant.holder_name.clone());
     // A receipt has a `clean_end`, the server's end of WAL, only after a clean shutdown.
     let why = match ended.receipt.map(|receipt| receipt.clean_end) {
+        _ if view.memory.was_stopped => "the cluster was started after a clean shutdown".to_owned(),
         Some(Some(end)) => format!("{name} {} at {end}", EpochRecord::CLEAN_SHUTDOWN_MARKER),
         Some(None) => format!("PostgreSQL on node \"{name}\" was stopped"),
         None if view.state.is_recovering() => "recovery after a lost majority".to_owned(),
@@ -263,7 +264,7 @@ fn awaited_node(
 ) -> Option<(&'static str, NodeId)> {
     let is_missing = |node: &NodeId| round.position_of(*node).is_none();
     // This wait has its own time limit.
-    if let Some(node) = candidate::primary_after_aborted_restore(view).filter(is_missing) {
+    if let Some(node) = candidate::returning_primary(view).filter(is_missing) {
         return Some(("wait-for-the-logical-slots", node));
     }
     // A switchover allows for the crash recovery of a primary that has failed meanwhile.
@@ -279,6 +280,12 @@ fn awaited_node(
     }
     if waited >= WAIT_FOR_TARGET {
         return None;
+    }
+    // After a stop of the whole cluster, the standbys are starting too, and the first commits should wait for them.
+    let is_starting =
+        |node: &NodeId| view.memory.was_stopped && view.fresh_report(*node).is_some() && is_missing(node);
+    if let Some(node) = view.state.data_members().map(|(node, _)| node).find(is_starting) {
+        return Some(("wait-for-pledges", node));
     }
     if let Some(node) = candidate::awaited_candidate(view, round, change.to) {
         return Some(("wait-for-a-better-candidate", node));

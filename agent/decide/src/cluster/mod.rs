@@ -94,6 +94,8 @@ pub struct CoordinatorMemory {
     pub contact: Option<MonoTime>,
     /// When that contact was restored after an outage.
     pub reconnected: Option<MonoTime>,
+    /// During the last pause, the primary was shut down cleanly and no standby was running.
+    pub was_stopped: bool,
     /// The known end of the current lease holder's WAL.
     pub primary_wal: PrimaryWalEstimate,
     /// Since when each member's agent is known to support a higher feature level than the cluster's.

@@ -10,7 +10,7 @@ use agent_core::cluster::{CatchUp, Cause, ClusterState};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::time::MonoTime;
 use agent_core::view::{ClusterView, PgObservation, REPORT_MAX_AGE, Server};
-use pg_formats::Position;
+use pg_formats::{ControlState, Position};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -87,6 +87,19 @@ impl CoordinatorMemory {
         self.record_reports(state, reports);
         self.track_contact(me, state, reports, now);
         let all_reports = || reports.reports.values().map(|(_, report)| report);
+        let pg = |node| reports.fresh(node, now, REPORT_MAX_AGE)?.pg.as_ref();
+        let primary = state.holder.and_then(pg);
+        if let Some(primary) =
+            primary.filter(|pg| state.pause.is_some() || matches!(pg.server, Server::Primary(_)))
+        {
+            self.was_stopped = primary
+                .control
+                .is_some_and(|it| it.state == ControlState::ShutDown)
+                && state
+                    .data_members()
+                    .filter_map(|(node, _)| pg(node))
+                    .all(|pg| pg.server == Server::Down);
+        }
         // Keep the lease holder's fence receipt, even if later reports lack it.
         self.receipt = all_reports()
             .filter_map(|report| report.holder.as_ref()?.fenced)

@@ -312,7 +312,13 @@ fn when_down(view: &NodeView<'_>) -> Tenure {
     let (rule, why) = if view.foreign_system_id().is_some() {
         ("holder-data-unusable", unhealthy::FOREIGN_DATA)
     } else if has_accepted_writes(view) || was_promoted {
-        ("server-died", "PostgreSQL exited unexpectedly")
+        match pg
+            .control
+            .is_some_and(|control| control.state == ControlState::ShutDown)
+        {
+            true => ("server-died", "PostgreSQL was shut down"),
+            false => ("server-died", "PostgreSQL exited unexpectedly"),
+        }
     } else if view.data_is_damaged() {
         ("holder-cannot-start", "the data directory is inconsistent")
     } else if view.memory.job_failed_at.is_some() {
