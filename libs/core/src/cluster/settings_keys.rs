@@ -488,6 +488,24 @@ impl Settings {
     /// # Errors
     /// The setting does not exist, or the value is malformed.
     pub fn assign(&mut self, key: &str, text: &str) -> Result<(), AssignError> {
+        self.assign_with(key, text, normalize)
+    }
+
+    /// Like [`Settings::assign`], for a value that another cluster has stored. It does not look up time zones, so every
+    /// node gets the same result.
+    pub(super) fn assign_stored(&mut self, key: &str, text: &str) -> Result<(), AssignError> {
+        self.assign_with(key, text, |key, text| match key.ends_with("_schedule") {
+            true => Ok(Schedule::parse(text).map(|_| text.to_owned())?),
+            false => normalize(key, text),
+        })
+    }
+
+    fn assign_with(
+        &mut self,
+        key: &str,
+        text: &str,
+        normalize: fn(&str, &str) -> Result<String, BadValueReason>,
+    ) -> Result<(), AssignError> {
         if ServerSettings::has_key(key) {
             self.postgres.set(key, Some(text));
             return Ok(());

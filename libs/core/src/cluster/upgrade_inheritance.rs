@@ -273,7 +273,7 @@ impl ClusterState {
         let mut settings = self.settings.clone();
         for (key, value) in changes(&before.settings, &after.settings) {
             let assigned = match value {
-                Some(value) => settings.assign(key, value),
+                Some(value) => settings.assign_stored(key, value),
                 None => settings.unassign(key),
             };
             assigned.map_err(|error| conflict("bad-settings", error.to_string()))?;
