@@ -14,7 +14,9 @@
 
 use super::{CoordinatorView, ReleaseRound};
 use crate::is_filling_up;
-use agent_core::cluster::{Cause, EpochChange, Release, SyncMode, SyncRule, UNKNOWN_LOSS, promotion_gate};
+use agent_core::cluster::{
+    Cause, EpochChange, EpochRecord, Release, SyncMode, SyncRule, UNKNOWN_LOSS, promotion_gate,
+};
 use agent_core::ids::NodeId;
 use agent_core::view::{FenceReceipt, SLOT_PREFIX, Server, WatchdogState};
 use pg_formats::Position;
@@ -439,6 +441,15 @@ fn grant_among(
         at: view.wall,
         decided: None,
     };
+    // Like a restart of the primary, the start of a stopped cluster is a switchover to the same node.
+    if view.memory.was_stopped && cause == Cause::Failover && returning_primary(view) == Some(to) {
+        change.cause = Cause::Switchover;
+        change.why = format!(
+            "{} {}, with the whole cluster",
+            view.name(to),
+            EpochRecord::CLEAN_SHUTDOWN_MARKER
+        );
+    }
     let loss_accepted = manual_failover.is_some_and(|manual_failover| manual_failover.accept_data_loss);
     let is_async_failover = manual_failover.is_none() && view.state.settings.sync_mode == SyncMode::Async;
     // Record a data loss only if the promotion gate cannot pass without it, because it exempts later grants from

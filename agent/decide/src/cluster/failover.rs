@@ -158,7 +158,6 @@ pub(super) fn replace_primary(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>
     let name = grant.map_or_else(|| view.name(ended.holder), |grant| grant.holder_name.clone());
     // A receipt has a `clean_end`, the server's end of WAL, only after a clean shutdown.
     let why = match ended.receipt.map(|receipt| receipt.clean_end) {
-        _ if view.memory.was_stopped => "the cluster was started after a clean shutdown".to_owned(),
         Some(Some(end)) => format!("{name} {} at {end}", EpochRecord::CLEAN_SHUTDOWN_MARKER),
         Some(None) => format!("PostgreSQL on node \"{name}\" was stopped"),
         None if view.state.is_recovering() => "recovery after a lost majority".to_owned(),
