@@ -36,6 +36,8 @@ impl Database {
 struct OpenSequence {
     at: TablePosition,
     object: String,
+    /// A restart of the sequence changes this.
+    filenode: Option<u32>,
     before: i128,
     found: i128,
 }
@@ -168,6 +170,7 @@ impl Replica {
                 self.open_sequences.push(OpenSequence {
                     at,
                     object,
+                    filenode: relation.filenode,
                     before,
                     found,
                 });
@@ -187,7 +190,11 @@ impl Replica {
     pub(super) fn settle_sequences(&mut self, later: &[Reading]) {
         for open in std::mem::take(&mut self.open_sequences) {
             let after = later.iter().find_map(|reading| match reading {
-                Reading::Sequence { relation, before, .. } if relation.oid == open.at.table => Some(*before),
+                Reading::Sequence { relation, before, .. }
+                    if (relation.oid, relation.filenode) == (open.at.table, open.filenode) =>
+                {
+                    Some(*before)
+                }
                 _ => None,
             });
             let result = after
