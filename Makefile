@@ -71,6 +71,10 @@ simulate: ## Run the fault simulator with more seeds than `make test-full`; SEED
 	PGCTL_SIM_SEEDS=$(or $(SEEDS),100000) PGCTL_SIM_FIRST=$(or $(FIRST),0) PGCTL_SIM_THREADS=$$(nproc) \
 	  cargo test --profile simulate --package agent-decide --locked --test simulation -- --nocapture --exact no_seed_violates_anything
 
+.PHONY: simulate-pairs
+simulate-pairs: ## Simulate every pair of lost nodes and cut links among five nodes
+	cargo test --profile simulate --package agent-decide --locked --test simulation -- --nocapture --ignored five_nodes_survive
+
 .PHONY: kills
 kills: ## Kill repository writers at random times, without PostgreSQL; ROUNDS=1000 SEED=1
 	PGCTL_KILL_ROUNDS=$(or $(ROUNDS),1000) PGCTL_KILL_SEED=$(or $(SEED),1) cargo test --locked --package repository --package agent \

@@ -42,7 +42,11 @@ impl World {
         // Replies go to the source address of the request.
         let is_reply = matches!(
             msg,
-            Msg::Renewed { .. } | Msg::Bound { .. } | Msg::Released { .. } | Msg::Proposed { .. }
+            Msg::Renewed { .. }
+                | Msg::Bound { .. }
+                | Msg::Released { .. }
+                | Msg::Proposed { .. }
+                | Msg::Reports(_)
         );
         // An agent has addresses only for members.
         if !is_reply && self.state(from).was_removed(id(to)) {

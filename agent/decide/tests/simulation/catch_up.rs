@@ -74,7 +74,8 @@ impl World {
     fn catch_up_conf(&mut self, node: usize, epoch: Epoch) -> Option<(CatchUp, Conf)> {
         let (state, mutant) = (self.state(node), self.catch_up_mutant);
         let catch_up = self.requested_catch_up(node, epoch)?;
-        let is_free = self.agent(node).job.is_none() && self.may_report_position(node);
+        let has_no_target = self.later_timeline(node).is_none() || self.mutant.is_some();
+        let is_free = self.agent(node).job.is_none() && self.may_report_position(node) && has_no_target;
         let server = &self.nodes[node].server;
         let is_ready =
             is_free && server.run == RunState::Standby && mutant != Some(CatchUpMutant::NeverConnects);

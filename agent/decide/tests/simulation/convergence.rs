@@ -57,6 +57,9 @@ impl World {
         for node in self.raft.newest().maintenance.clone() {
             self.on_fault_event(FaultEvent::MaintenanceOff { node: index(node) });
         }
+        if self.check_liveness() {
+            return;
+        }
         if !self.convergence_blocker().is_empty() {
             self.checks.commits_at_convergence = None;
             self.intervene_if_no_node_is_eligible();

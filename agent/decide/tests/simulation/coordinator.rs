@@ -12,9 +12,10 @@
 //! A `Mutant` is a deliberate bug that the simulator must detect. `node` is an index into the simulated nodes, and
 //! `id(node)` is its node ID.
 
+use crate::coverage::Decider;
 use crate::event::Msg;
 use crate::mutants::Mutant;
-use crate::raft::id;
+use crate::raft::{id, index};
 use crate::world::World;
 use agent_core::cluster::Release;
 use agent_core::ids::Epoch;
@@ -61,7 +62,7 @@ impl World {
         let CoordinatorView { reports, memory, .. } = view;
         agent.reports = reports;
         agent.coordinator = memory;
-        // Check that the decision is properly explained.
+        self.note_rule(node, Decider::Coordinator, &decision);
         self.check_explained(
             node,
             &decision.rule,
@@ -97,6 +98,12 @@ impl World {
                             catch_up,
                         },
                     );
+                }
+                ClusterAction::TransferLeadership { to } => {
+                    if self.mutant != Some(Mutant::LeadershipStays) && self.raft.leader == Some(node) {
+                        self.coverage.count("Raft leadership moved for a stranded node");
+                        self.elect_preferring(Some(index(to)));
+                    }
                 }
                 // Powers off the old primary's machine through a fence device.
                 ClusterAction::TurnOff { node: target, epoch } => self.turn_off(node, target, epoch),

@@ -1,10 +1,14 @@
 //! Counts how often each situation of interest occurred. A fault that never takes effect proves nothing.
 
-use std::collections::BTreeMap;
+use crate::event::Event;
+use crate::world::World;
+use agent_decide::Decision;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
-/// The counts of one run, by situation.
+/// The counts of one run, by situation, and the decision rules that it has reached.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub struct Coverage(BTreeMap<&'static str, u64>);
+pub struct Coverage(BTreeMap<&'static str, u64>, BTreeSet<String>);
 
 impl Coverage {
     pub fn count(&mut self, situation: &'static str) {
@@ -18,10 +22,11 @@ impl Coverage {
 
 /// The totals of many runs: for each situation, the occurrences and the runs in which it occurred.
 #[derive(Debug, Default)]
-pub struct CoverageTotals(BTreeMap<&'static str, (u64, u64)>);
+pub struct CoverageTotals(BTreeMap<&'static str, (u64, u64)>, BTreeSet<String>);
 
 impl CoverageTotals {
     pub fn add(&mut self, run: &Coverage) {
+        self.1.extend(run.1.iter().cloned());
         for (situation, times) in &run.0 {
             let total = self.0.entry(situation).or_default();
             total.0 += times;
@@ -29,9 +34,88 @@ impl CoverageTotals {
         }
     }
 
+    /// Returns the rules in the source that no run has reached, and that `unreached_rules.txt` does not excuse.
+    pub fn missed_rules(&self) -> Vec<String> {
+        let mut rules = BTreeSet::new();
+        collect_rules(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut rules);
+        let excused = include_str!("unreached_rules.txt")
+            .lines()
+            .filter(|line| !line.starts_with('#'));
+        let excused: BTreeSet<&str> = excused.flat_map(str::split_whitespace).collect();
+        eprintln!(
+            "{} of {} decision rules reached",
+            rules.intersection(&self.1).count(),
+            rules.len()
+        );
+        let obsolete: Vec<_> = excused.iter().filter(|rule| !rules.contains(**rule)).collect();
+        assert!(
+            obsolete.is_empty(),
+            "unreached_rules.txt lists unknown rules: {obsolete:?}"
+        );
+        rules
+            .difference(&self.1)
+            .filter(|rule| !excused.contains(rule.as_str()))
+            .cloned()
+            .collect()
+    }
+
     pub fn print(&self) {
         for (situation, (times, runs)) in &self.0 {
             eprintln!("{times:>9} times in {runs:>7} runs: {situation}");
+        }
+    }
+}
+
+/// Adds the rule IDs that the files below `dir` pass to a constructor of a decision.
+fn collect_rules(dir: &Path, rules: &mut BTreeSet<String>) {
+    for entry in std::fs::read_dir(dir).expect("a source directory") {
+        let path = entry.expect("an entry").path();
+        if path.is_dir() {
+            collect_rules(&path, rules);
+            continue;
+        }
+        let source = std::fs::read_to_string(&path).expect("a source file");
+        for marker in [
+            "Decision::execute(",
+            "Decision::wait(",
+            "Decision::idle(",
+            "Step::propose(",
+            " release(",
+        ] {
+            let literals = source
+                .split(marker)
+                .skip(1)
+                .filter_map(|rest| rest.trim_start().strip_prefix('"'));
+            rules.extend(literals.filter_map(|rest| Some(rest.split_once('"')?.0.to_owned())));
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
+pub enum Decider {
+    Node,
+    Coordinator,
+}
+
+impl World {
+    /// Records the rule of a decision. The first time that a node acts on a rule is a step, at which a test can inject a fault.
+    pub fn note_rule<A>(&mut self, node: usize, decider: Decider, decision: &Decision<A>) {
+        let last = &mut self.agent(node).rules[decider as usize];
+        if *last == decision.rule {
+            return;
+        }
+        last.clone_from(&decision.rule);
+        if !self.coverage.1.contains(&decision.rule) {
+            self.coverage.1.insert(decision.rule.clone());
+        }
+        if let Some(left) = self.standing.steps_until_yield
+            && !decision.actions.is_empty()
+            && self.standing.steps.insert((node, decision.rule.clone()))
+        {
+            self.standing.steps_until_yield = left.checked_sub(1);
+            if left == 0 {
+                self.after(0, Event::Yield);
+            }
         }
     }
 }

@@ -42,6 +42,8 @@ pub enum Msg {
     Receipt(FenceReceipt),
     /// A node's status.
     Report(Shared<NodeReport>),
+    /// The Raft leader's reply: the latest report of each node, with its age in milliseconds.
+    Reports(Vec<(u64, Shared<NodeReport>)>),
     /// The coordinator asks how long a voter must wait before it may support epoch `next`.
     AskBound {
         next: Epoch,

@@ -125,9 +125,15 @@ impl World {
         if matches!(self.final_check, FinalCheck::Running { .. }) && !is_allowed_during_final_check {
             return;
         }
+        if self.standing.would_be_undone_by(&event) {
+            return;
+        }
         match event {
             FaultEvent::HealAll => {
-                self.heal_all();
+                match self.plan.standing_faults {
+                    true => self.keep_some_faults(),
+                    false => self.heal_all(),
+                }
                 self.after(0, Event::CheckConvergence);
             }
             FaultEvent::FinalCheckEnds => self.end_final_check(),

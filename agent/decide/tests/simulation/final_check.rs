@@ -176,7 +176,7 @@ impl World {
         // A pause or maintenance forbids a failover. The operator's command for it may have arrived only now.
         let may_fail_over = state.pause.is_none()
             && state.maintenance.is_empty()
-            && (always_possible || (self.mutant.is_none() && self.can_fail_over_from(primary)));
+            && (always_possible || (self.mutant.is_none() && self.can_fail_over_from(primary, &[primary])));
         if new_primary_serves {
             self.coverage.count(match mode {
                 SyncMode::Async => "the final check ended with a new primary in async mode",

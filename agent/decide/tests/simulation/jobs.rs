@@ -140,9 +140,10 @@ impl World {
                 self.server_after(node, delay, Step::Stopped { epoch });
                 delay + 1
             }
-            NodeAction::StopDiverged { .. } | NodeAction::Stop | NodeAction::Restart => {
-                self.rng.between(10, 60) * MS
-            }
+            NodeAction::StopDiverged { .. }
+            | NodeAction::ForgetLaterTimelines
+            | NodeAction::Stop
+            | NodeAction::Restart => self.rng.between(10, 60) * MS,
             // All other jobs are short.
             _ => self.rng.between(1, 10) * MS,
         };
@@ -271,6 +272,7 @@ impl World {
             NodeAction::Stop | NodeAction::Restart | NodeAction::AbortShutdown if same_server => {
                 self.kill_server(node)
             }
+            NodeAction::ForgetLaterTimelines if same_server => self.forget_later_timelines(node),
             NodeAction::StopDiverged { epoch, .. } => {
                 if same_server {
                     self.kill_server(node);

@@ -18,6 +18,7 @@
 //! ```
 
 mod address_changes;
+mod agent_commits;
 mod catch_up;
 mod checks;
 mod clock;
@@ -26,13 +27,16 @@ mod coordinator;
 mod coverage;
 mod disks;
 mod driver;
+mod enumeration;
 mod event;
 mod external_promotion;
 mod faults;
 mod final_check;
 mod guard;
 mod jobs;
+mod later_timelines;
 mod lease;
+mod liveness;
 mod losses;
 mod lost_majority;
 mod membership;
@@ -144,6 +148,12 @@ fn no_seed_violates_anything() {
             "replay: PGCTL_SIM_SEED={seed} cargo test -p agent-decide --test simulation one_seed -- --ignored --nocapture"
         );
     }
+    let missed = total.missed_rules();
+    assert!(
+        seeds < 5_000 || missed.is_empty(),
+        "no seed reaches {}",
+        missed.join(" ")
+    );
 }
 
 /// Rare seeds in which an operator repeats a password rotation during an outage, or, in the last one, a restarted agent

@@ -132,6 +132,10 @@ pub enum Mutant {
     RestartSkipsCheckpoint,
     /// The checkpoint that a rewind needs waits for the first commit.
     CheckpointAfterFirstCommit,
+    /// The Raft leader keeps leading although a node that writes depend on cannot reach it.
+    LeadershipStays,
+    /// A standby keeps the history of a timeline that it has not entered.
+    LaterTimelineKept,
 }
 
 impl Mutant {
@@ -154,7 +158,7 @@ impl Mutant {
 
     /// Mutants that must be caught without the faults in `Fault::DEEP`, which affect disks, timelines and addresses.
     /// Their runs omit those faults, which would only make the triggering sequences rarer.
-    pub const PLAIN: [Mutant; 40] = [
+    pub const PLAIN: [Mutant; 42] = [
         Mutant::PromiseAsShortAsLease,
         Mutant::PromiseShortened,
         Mutant::DeadlineFromReply,
@@ -195,10 +199,12 @@ impl Mutant {
         Mutant::CommitIndexSavedLate,
         Mutant::RestartAdmitsClients,
         Mutant::RestartSkipsCheckpoint,
+        Mutant::CheckpointAfterFirstCommit,
+        Mutant::LeadershipStays,
     ];
 
     /// Mutants whose runs include the faults in `Fault::DEEP`.
-    pub const DEEP: [Mutant; 12] = [
+    pub const DEEP: [Mutant; 13] = [
         Mutant::DataIdentifiedByNode,
         Mutant::DivergedDataCounts,
         Mutant::FencedOnceIsEnough,
@@ -211,6 +217,7 @@ impl Mutant {
         Mutant::PromotesReplacedData,
         Mutant::DivergedByStaleState,
         Mutant::ForeignTimelineFollowed,
+        Mutant::LaterTimelineKept,
     ];
 
     /// Returns a seed known to catch a mutant that few seeds catch. It is tried first. The full search is needed only
@@ -257,6 +264,9 @@ impl Mutant {
                 Fault::CutLink,
             ]),
             _ if self.affects_restarts() => Some(&[Fault::RollingRestart]),
+            Mutant::LaterTimelineKept => {
+                Some(&[Fault::WalStarvation, Fault::WalStarvation, Fault::NodeCrash])
+            }
             Mutant::UnknownLagIsNone => Some(&[
                 Fault::PrimaryHostDown,
                 Fault::PrimaryHostDown,

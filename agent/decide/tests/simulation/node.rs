@@ -10,12 +10,12 @@ use crate::jobs::Job;
 use crate::postgres::Server;
 use crate::tasks::{Conversion, RestoreMark, Tasks};
 use agent_core::cluster::{CatchUp, Command, MemberKind, SyncRule};
-use agent_core::ids::{Epoch, NodeId};
+use agent_core::ids::{DataId, Epoch, NodeId};
 use agent_core::lease::{GuardState, Holder, Support, Voter};
 use agent_core::reason::Reason;
 use agent_core::time::ClockReading;
 use agent_core::view::{ClusterView, FenceReceipt};
-use agent_decide::cluster::CoordinatorMemory;
+use agent_decide::cluster::{CoordinatorMemory, StrandedNodes};
 use agent_decide::node::{Conf, DataState, Memory};
 use std::time::Duration;
 
@@ -57,6 +57,11 @@ pub struct Agent {
     pub conf: Option<Conf>,
     /// The latest status report received from each node.
     pub reports: ClusterView,
+    /// When a Raft leader last took this node's report.
+    pub leader_answered: Time,
+    pub stranded: StrandedNodes,
+    /// The rules of the last decisions of the node loop and of the coordinator.
+    pub rules: [String; 2],
     pub coordinator: CoordinatorMemory,
     pub job: Option<Job>,
     /// The highest timeline known on this node when its data diverged.
@@ -124,5 +129,7 @@ pub struct Node {
     pub guard: Option<GuardState>,
     /// Set while the guard has frozen the server. Holds the server's events until it resumes.
     pub halted: Option<Vec<Event>>,
+    /// The data directory, and the branch whose history it has fetched last.
+    pub target_timeline: Option<(DataId, usize)>,
     pub server: Server,
 }

@@ -97,7 +97,11 @@ impl World {
             unrecovered: server.data.is_some_and(|data| data.unrecovered),
             timeline_marks: server.data.map(|data| match self.mutant {
                 Some(Mutant::ForeignTimelineFollowed) => TimelineMarks::new(),
-                _ => self.wal.marks(data.position, data.control_timeline),
+                Some(Mutant::LaterTimelineKept) => self.wal.marks(data.position, data.control_timeline),
+                _ => self.wal.marks(
+                    self.later_timeline(node).unwrap_or(data.position),
+                    data.control_timeline,
+                ),
             }),
             not_streaming: self.divergence_from_source(node),
             ..PgObservation::new(condition, 150_018)

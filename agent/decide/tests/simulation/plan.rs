@@ -279,6 +279,8 @@ pub struct Plan {
     pub tasks: bool,
     /// The maximum duration of the checkpoint that prepares a switchover.
     pub longest_checkpoint: Time,
+    /// Some faults outlast the random ones, and the cluster must commit despite them.
+    pub standing_faults: bool,
     /// A deliberate bug that a procedure test must find.
     pub defect: Option<Defect>,
 }
@@ -374,6 +376,7 @@ impl Plan {
             replay_lag: vec![0; nodes],
             tasks: false,
             longest_checkpoint: 500 * MS,
+            standing_faults: mutant == Some(Mutant::LeadershipStays),
             defect: None,
         }
     }
@@ -397,6 +400,7 @@ impl Plan {
         if rng.chance(150) {
             self.faults.push(Fault::StuckServer);
         }
+        self.standing_faults = rng.chance(400);
     }
 
     /// A cluster of data nodes without random faults.
@@ -429,6 +433,7 @@ impl Plan {
             replay_lag: vec![0; nodes],
             tasks: true,
             longest_checkpoint: 300 * MS,
+            standing_faults: false,
             defect: None,
         }
     }

@@ -88,6 +88,7 @@ pub struct Sender {
     pub sent: u64,
     /// When the last WAL message arrives at the standby. Later messages cannot overtake it.
     pub last_arrival: Time,
+    pub last_reply: Time,
     /// The `synchronous_standby_names` that this WAL sender has loaded.
     pub conf: Rc<SyncNames>,
     /// A configuration reload that was signaled but not yet processed: the time of the signal, and the new names.
@@ -453,6 +454,7 @@ impl World {
         if self.damage_unreplayed_wal(node) {
             return;
         }
+        self.check_true_history(node);
         let branch = self.wal.begin(timeline.0, Some(data.position));
         self.wal.set_mark(branch, mark);
         let position = WalPoint {

@@ -174,13 +174,18 @@ impl World {
 
     /// Elects a leader, if any voter reaches a majority.
     pub fn elect(&mut self) {
+        self.elect_preferring(None);
+    }
+
+    pub fn elect_preferring(&mut self, preferred: Option<usize>) {
         let candidates: Vec<usize> = (0..self.nodes.len())
             .filter(|node| self.is_voter(*node) && self.reaches_majority(*node))
             .collect();
         if candidates.is_empty() {
             return;
         }
-        let leader = *self.rng.pick(&candidates);
+        let leader = preferred.filter(|node| candidates.contains(node));
+        let leader = leader.unwrap_or_else(|| *self.rng.pick(&candidates));
         if let Some(old) = self.raft.leader
             && old != leader
             && self.nodes[old].agent.is_some()

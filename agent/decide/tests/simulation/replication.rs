@@ -44,7 +44,7 @@ impl World {
                     .is_some_and(|r| r.conn == sender.conn);
                 !has_receiver
                     && (self.net.is_connected(node, sender.node)
-                        || now > sender.last_arrival + CONNECTION_TIMEOUT)
+                        || now > sender.last_reply + CONNECTION_TIMEOUT)
             })
             .map(|sender| sender.conn)
             .collect();
@@ -159,6 +159,9 @@ impl World {
                 upstream + 1
             ));
         }
+        if !self.fetch_history(node, remote) {
+            return;
+        }
         // The connection succeeds. Create both of its ends.
         self.connections += 1;
         let conn = self.connections;
@@ -177,6 +180,7 @@ impl World {
             flush: local.lsn,
             sent: 0,
             last_arrival: now,
+            last_reply: now,
             conf,
             pending: None,
         });
@@ -297,7 +301,7 @@ impl World {
             return;
         };
         let sender = &mut server.senders[sender_index];
-        sender.flush = sender.flush.max(lsn);
+        (sender.flush, sender.last_reply) = (sender.flush.max(lsn), self.now);
         // A WAL sender reloads its configuration before it reads feedback that was sent after the signal.
         if sender
             .pending

@@ -7,17 +7,58 @@
 use crate::event::Msg;
 use crate::mutants::Mutant;
 use crate::raft::id;
-use crate::world::World;
+use crate::world::{REPORT_INTERVAL, World};
 use agent_core::cluster::FEATURE_LEVEL;
 use agent_core::shared::Shared;
+use agent_core::time::MonoTime;
 use agent_core::view::{HolderReport, NodeReport, RestartReport};
+use agent_decide::cluster::STRANDED_AFTER;
 use std::time::Duration;
 
 impl World {
-    /// Broadcasts this node's report.
+    /// Sends this node's report to the Raft leader, or to every node if none has answered for some time.
     pub fn report(&mut self, node: usize) {
-        let report = self.build_report(node);
-        self.broadcast(node, &Msg::Report(report.into()));
+        let report: Shared<NodeReport> = self.build_report(node).into();
+        let (now, leads) = (
+            self.now,
+            self.believes_is_leader(node) && self.reaches_majority(node),
+        );
+        let agent = self.agent(node);
+        if leads {
+            agent.leader_answered = now;
+        }
+        let without_leader = Duration::from_micros(now - agent.leader_answered);
+        if without_leader > Duration::from_micros(2 * REPORT_INTERVAL) {
+            agent.stranded.clear();
+        }
+        let is_stranded = without_leader >= STRANDED_AFTER && !self.nodes[node].runs_old_version;
+        for to in 0..self.nodes.len() {
+            if to == node || is_stranded || self.raft.leader == Some(to) {
+                self.send(node, to, Msg::Report(report.clone()));
+            }
+        }
+    }
+
+    /// Handles a report from `from`. Only the Raft leader takes those of other nodes.
+    pub fn on_report(&mut self, node: usize, from: usize, report: Shared<NodeReport>) {
+        let now = self.nodes[node].clock.mono(self.now);
+        if from != node && !self.believes_is_leader(node) {
+            return self.agent(node).stranded.record(id(from), now);
+        }
+        self.store_reports(node, vec![(0, report)]);
+        if from != node {
+            let reports = self.agent(node).reports.reports.values();
+            let others = reports.filter(|(_, report)| report.node != id(from));
+            let aged = others
+                .map(|(at, report)| (now.0.saturating_sub(at.0), report.clone()))
+                .collect();
+            self.send(node, from, Msg::Reports(aged));
+        }
+    }
+
+    pub fn on_reports(&mut self, node: usize, reports: Vec<(u64, Shared<NodeReport>)>) {
+        self.agent(node).leader_answered = self.now;
+        self.store_reports(node, reports);
     }
 
     fn build_report(&self, node: usize) -> NodeReport {
@@ -77,33 +118,33 @@ impl World {
             config: None,
             progress: self.rotation_progress(node),
             work: Vec::new(),
+            stranded: agent.stranded.list(sim_node.clock.mono(self.now)),
         }
     }
 
-    /// Stores a received report. A primary's report may include its fence receipt, which confirms that its server has
-    /// stopped.
-    pub fn on_report(&mut self, node: usize, mut report: Shared<NodeReport>) {
-        if self.mutant == Some(Mutant::LevelRaisedWithoutSupport) {
-            report.level = FEATURE_LEVEL;
-        }
-        let now = self.nodes[node].clock.mono(self.now);
-        if let Some(receipt) = report.holder.and_then(|holder| holder.fenced) {
-            let is_recorded = self.agent(node).coordinator.receipt == Some(receipt);
-            if !is_recorded {
+    /// Stores reports, each with its age. A primary's report may include its fence receipt, which confirms that its
+    /// server has stopped.
+    fn store_reports(&mut self, node: usize, reports: Vec<(u64, Shared<NodeReport>)>) {
+        let (now, holder) = (self.nodes[node].clock.mono(self.now), self.state(node).holder);
+        for (age_ms, mut report) in reports {
+            let at = MonoTime(now.0.saturating_sub(age_ms));
+            let known = self.agent(node).reports.reports.get(&report.node);
+            if known.is_some_and(|(known_at, _)| *known_at > at) {
+                continue;
+            }
+            if self.mutant == Some(Mutant::LevelRaisedWithoutSupport) {
+                report.level = FEATURE_LEVEL;
+            }
+            let receipt = report.holder.and_then(|holder| holder.fenced);
+            if let Some(receipt) = receipt.filter(|it| self.agent(node).coordinator.receipt != Some(*it)) {
                 self.on_receipt(node, receipt);
             }
+            if holder == Some(report.node) {
+                self.wake_node_loop(node);
+            }
+            self.agent(node).reports.reports.insert(report.node, (at, report));
         }
-        let state = self.state(node);
-        let from_holder = state.holder == Some(report.node);
-        self.agent(node)
-            .reports
-            .reports
-            .insert(report.node, (now, report));
         self.update_coordinator_memory(node);
-        if from_holder {
-            self.wake_node_loop(node);
-        } else {
-            self.coordinate_soon(node);
-        }
+        self.coordinate_soon(node);
     }
 }

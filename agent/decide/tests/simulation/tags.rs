@@ -100,17 +100,17 @@ impl World {
             .collect()
     }
 
-    /// Whether the configuration and the remaining data allow an automatic failover from `failed` to a primary that
-    /// acknowledges commits.
-    pub fn can_fail_over_from(&self, failed: usize) -> bool {
+    /// Whether the configuration and the data outside `lost` allow an automatic failover from `failed` to a primary
+    /// that acknowledges commits.
+    pub fn can_fail_over_from(&self, failed: usize, lost: &[usize]) -> bool {
         let state = self.raft.newest();
         let mut excluded = self.ineligible_nodes();
-        excluded.push(failed);
-        let others = || (0..self.plan.data_nodes()).filter(|node| *node != failed);
+        excluded.extend(lost);
+        let others = || (0..self.plan.data_nodes()).filter(|node| !lost.contains(node));
         let candidates = || others().filter(|node| !excluded.contains(node));
         // The candidates must be guaranteed to have every acknowledged commit, or be able to fetch it.
         let keeps_commits =
-            self.can_recover_without(&excluded) || self.can_recover_by_catching_up(&excluded, &[failed]);
+            self.can_recover_without(&excluded) || self.can_recover_by_catching_up(&excluded, lost);
         match state.settings.sync_mode {
             SyncMode::Quorum => keeps_commits,
             // In addition, every candidate must have enough standbys left that can confirm its commits.

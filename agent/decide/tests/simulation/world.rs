@@ -74,6 +74,7 @@ pub struct World {
     pub kept_off: Option<usize>,
     /// The progress of the last primary failure, which tests that the recovered cluster still fails over.
     pub final_check: FinalCheck,
+    pub standing: crate::liveness::StandingFaults,
     /// The deadline by which the cluster must converge.
     pub convergence_deadline: Time,
     pub done: bool,
@@ -148,6 +149,7 @@ impl World {
                 lag_until: 0,
                 guard: plan.guards.then(GuardState::default),
                 halted: None,
+                target_timeline: None,
                 server: Server::new(),
             })
             .collect();
@@ -177,6 +179,7 @@ impl World {
             healed: false,
             kept_off: None,
             final_check: FinalCheck::Pending,
+            standing: Default::default(),
             convergence_deadline: 0,
             done: false,
             events: 0,
@@ -438,7 +441,8 @@ impl World {
             } => self.on_renewed(to, from, epoch, round, incarnation, answer),
             // A former primary confirms that its server has stopped.
             Msg::Receipt(receipt) => self.on_receipt(to, receipt),
-            Msg::Report(report) => self.on_report(to, report),
+            Msg::Report(report) => self.on_report(to, from, report),
+            Msg::Reports(reports) => self.on_reports(to, reports),
             // Before a failover, the coordinator asks how long each voter's promise to the old primary still lasts.
             Msg::AskBound { next, receipt } => self.on_ask_bound(to, from, next, receipt),
             Msg::Bound { next, bound } => self.on_bound(to, from, next, bound),

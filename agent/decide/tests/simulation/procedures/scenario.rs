@@ -361,6 +361,6 @@ impl World {
         let end_unknown = state.promotion.is_none();
         !(0..self.nodes.len()).any(survives_with_usable_data)
             || (state.settings.sync_mode == SyncMode::Async && end_unknown)
-            || !self.can_fail_over_from(outage.node)
+            || !self.can_fail_over_from(outage.node, &[outage.node])
     }
 }

@@ -1,0 +1,157 @@
+//! Runs every small case of standing faults, instead of sampling them.
+//!
+//! A case is a layout, a mode, a position of the Raft leader and a lost node or cut link, optionally with a second such
+//! fault at one step of the first one's repair. `liveness` judges each, and the cluster must then recover completely.
+//! `PGCTL_SIM_CASE` replays a case by its name.
+
+use crate::clock::{MS, Time};
+use crate::event::Event;
+use crate::final_check::FinalCheck;
+use crate::liveness::StandingFault;
+use crate::plan::Plan;
+use crate::rng::Rng;
+use crate::world::World;
+use agent_core::cluster::{MemberKind, SyncMode};
+use std::sync::Mutex;
+
+#[derive(Debug, Clone, Copy)]
+struct Case {
+    data_nodes: usize,
+    witnesses: usize,
+    mode: SyncMode,
+    leader: usize,
+    first: StandingFault,
+    /// The fault, and the number of steps that precede it. Zero injects both faults at once.
+    second: Option<(StandingFault, u32)>,
+}
+
+impl Case {
+    /// Returns the violation, if any, or `None` if the repair ended before the step of the second fault.
+    fn run(self) -> Option<Option<String>> {
+        let mut plan = Plan::healthy(self.data_nodes + self.witnesses, self.mode);
+        plan.kinds[self.data_nodes..].fill(MemberKind::Witness);
+        plan.settings.sync_standbys = if self.data_nodes > 3 { 2 } else { 1 };
+        plan.tasks = false;
+        // All cases with the same first fault share a seed, so that they have the same steps.
+        let name = format!("{:?}", Case { second: None, ..self });
+        let seed = name
+            .bytes()
+            .fold(0, |sum: u64, byte| sum.wrapping_mul(31) ^ u64::from(byte));
+        let verbose = std::env::var("PGCTL_SIM_CASE").is_ok_and(|case| case == format!("{self:?}"));
+        let mut world = World::with_plan(plan, Rng::new(seed), None, verbose);
+        (world.healed, world.final_check, world.convergence_deadline) =
+            (true, FinalCheck::Finished, 60_000 * MS);
+        world.boot();
+        while !world.convergence_blocker().is_empty() && world.checks.violation.is_none() {
+            advance(&mut world, 100 * MS);
+        }
+        world.elect_preferring(Some(self.leader));
+        advance(&mut world, 1_000 * MS);
+        world.inject_standing(self.first);
+        world.after(0, Event::CheckConvergence);
+        if let Some((fault, steps)) = self.second {
+            if steps > 0 {
+                world.standing.steps_until_yield = Some(steps - 1);
+                world.run_events();
+            }
+            if !world.standing.are_active() || world.checks.violation.is_some() {
+                return None;
+            }
+            world.inject_standing(fault);
+        }
+        world.run_events();
+        Some(
+            world
+                .checks
+                .violation
+                .map(|violation| format!("{self:?}: {violation}")),
+        )
+    }
+}
+
+fn advance(world: &mut World, time: Time) {
+    world.after(time, Event::Yield);
+    world.run_events();
+}
+
+fn faults(nodes: usize) -> Vec<StandingFault> {
+    let mut faults: Vec<_> = (0..nodes).map(StandingFault::PowerOff).collect();
+    for (a, b) in (0..nodes).flat_map(|a| (0..a).map(move |b| (a, b))) {
+        faults.extend([
+            StandingFault::Cut(a, b),
+            StandingFault::OneWay(a, b),
+            StandingFault::OneWay(b, a),
+        ]);
+    }
+    faults
+}
+
+fn run_all(data_nodes: usize, witnesses: usize, with_pairs: bool) {
+    let nodes = data_nodes + witnesses;
+    let mut singles = Vec::new();
+    for mode in [SyncMode::Quorum, SyncMode::Strict, SyncMode::Async] {
+        for leader in 0..nodes {
+            singles.extend(faults(nodes).into_iter().map(|first| Case {
+                data_nodes,
+                witnesses,
+                mode,
+                leader,
+                first,
+                second: None,
+            }));
+        }
+    }
+    if let Ok(name) = std::env::var("PGCTL_SIM_CASE") {
+        singles.retain(|case| name.starts_with(format!("{case:?}").trim_end_matches("None }")));
+    }
+    let (singles, results) = (Mutex::new(singles), Mutex::new(Vec::new()));
+    let next = || singles.lock().expect("the mutex is not poisoned").pop();
+    let work = || {
+        while let Some(case) = next() {
+            let mut found: Vec<_> = case.run().into_iter().collect();
+            for fault in faults(nodes)
+                .into_iter()
+                .filter(|fault| with_pairs && *fault != case.first)
+            {
+                found.extend((0..).map_while(|steps| {
+                    Case {
+                        second: Some((fault, steps)),
+                        ..case
+                    }
+                    .run()
+                }));
+            }
+            results.lock().expect("the mutex is not poisoned").extend(found);
+        }
+    };
+    std::thread::scope(|scope| (0..crate::THREADS).for_each(|_| drop(scope.spawn(work))));
+    let results = results.into_inner().expect("the mutex is not poisoned");
+    let violations: Vec<&str> = results.iter().flatten().map(String::as_str).collect();
+    eprintln!("{} cases, {} violations", results.len(), violations.len());
+    assert!(
+        violations.is_empty(),
+        "{}",
+        violations[..violations.len().min(20)].join("\n")
+    );
+}
+
+#[test]
+fn three_nodes_survive_every_pair_of_faults() {
+    run_all(3, 0, true);
+}
+
+#[test]
+fn two_nodes_and_a_witness_survive_every_pair_of_faults() {
+    run_all(2, 1, true);
+}
+
+#[test]
+fn five_nodes_survive_every_fault() {
+    run_all(5, 0, false);
+}
+
+#[test]
+#[ignore = "runs for a long time; see `make simulate-pairs`"]
+fn five_nodes_survive_every_pair_of_faults() {
+    run_all(5, 0, true);
+}
