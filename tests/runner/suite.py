@@ -47,7 +47,8 @@ QUICK = f"""
 FULL = f"not ({QUICK})"
 
 AREAS = {
-    "ha": cluster("""agents bad_.* catch_up clones disks repairs failover fence_devices guard hangs logical_slot.*
+    "ha": cluster("""agents bad_.* catch_up clones disks repairs failover fence_devices guard hangs liveness
+        logical_slot.*
         lost_disks membership lost_majority partition production promotion receipts rejoin stalls standby stuck_servers
         suspension switchover witness"""),
     "operations": "package(ctl) | "

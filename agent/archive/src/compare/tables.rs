@@ -58,7 +58,7 @@ pub(crate) struct Relation {
     name: String,
     /// The file of a sequence when it was listed. Absent for tables, and from agents of 0.4.0.
     #[serde(default)]
-    filenode: Option<u32>,
+    pub filenode: Option<u32>,
 }
 
 impl Relation {

@@ -130,7 +130,7 @@ impl World {
         }
         match event {
             FaultEvent::HealAll => {
-                match self.plan.standing_faults {
+                match self.plan.standing_faults && !self.nodes.iter().any(|node| node.runs_old_version) {
                     true => self.keep_some_faults(),
                     false => self.heal_all(),
                 }

@@ -49,11 +49,7 @@ impl StandingFaults {
     }
 
     pub fn would_be_undone_by(&self, event: &FaultEvent) -> bool {
-        self.are_active()
-            && matches!(
-                event,
-                FaultEvent::StartAgent { .. } | FaultEvent::HealNet | FaultEvent::Upgrade { .. }
-            )
+        self.are_active() && matches!(event, FaultEvent::StartAgent { .. } | FaultEvent::HealNet)
     }
 }
 
@@ -169,7 +165,7 @@ impl World {
             };
             let knows_loss = || {
                 state.settings.sync_mode != SyncMode::Async
-                    || inside.contains(&holder)
+                    || (inside.contains(&holder) && state.was_granted_with(self.data_of(holder)))
                     || (outside == [holder]
                         && state.switchover.is_none()
                         && self.survivors_know_wal_end(holder))

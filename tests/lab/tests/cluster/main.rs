@@ -47,6 +47,7 @@ mod incremental;
 mod integrations;
 mod lab_defaults;
 mod lifecycle;
+mod liveness;
 mod logical_slot_copies;
 mod logical_slots;
 mod lost_disks;

@@ -141,3 +141,11 @@ fn an_unknown_key_suggests_the_postgres_prefix() {
         .expect_err("work_mem is not a cluster setting");
     assert!(error.to_string().contains("postgres.work_mem"), "{error}");
 }
+
+#[test]
+fn a_stored_schedule_is_accepted_although_this_host_lacks_its_time_zone() {
+    let (mut settings, stored) = (Settings::default(), "0 3 * * * Mars/Olympus");
+    assert!(settings.assign("backup_schedule", stored).is_err());
+    assert_eq!(settings.assign_stored("backup_schedule", stored), Ok(()));
+    assert_eq!(settings.backup_schedule, stored);
+}
