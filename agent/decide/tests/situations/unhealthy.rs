@@ -527,3 +527,24 @@ fn fences_hung_writable_server_without_epoch() {
         [NodeAction::Fence { epoch: Epoch(0), .. }]
     ));
 }
+
+#[test]
+fn reinit_is_offered_only_for_damage_that_another_primary_can_replace() {
+    let state = serving(SyncMode::Quorum);
+    let offers_reinit = |node, error: &str| {
+        let mut view = node_view(node, &state, down());
+        (view.pg.probes.crashes, view.pg.probes.crashed_ms_ago) = (3, Some(0));
+        view.pg.last_error = Some(error.to_owned());
+        let reasons = decide(&view).reasons;
+        let reason = reasons.iter().find(|reason| reason.id == "server-stays-up");
+        format!("{:?}", reason.expect("the crash loop is reported")).contains("pgctl reinit")
+    };
+    let damage = "PANIC:  could not locate a valid checkpoint record";
+    assert!(offers_reinit(N2, damage));
+    assert!(!offers_reinit(N1, damage));
+    assert!(!offers_reinit(N2, "FATAL:  could not create any TCP/IP sockets"));
+    assert!(!offers_reinit(
+        N2,
+        "FATAL:  could not access file \"pg_cron\": No such file or directory"
+    ));
+}

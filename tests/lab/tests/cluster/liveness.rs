@@ -54,7 +54,10 @@ async fn resume_once_all_report(cluster: &Cluster) -> Result<()> {
 async fn the_only_standby_of_a_strict_primary_is_rewound_before_the_first_commit() -> Result<()> {
     let lab = Lab::with_hosts()?;
     let mut fixture = Fixture::start(&lab, "strict", |it| {
-        it.data_nodes(2).witnesses(1).sync_mode("strict")
+        it.data_nodes(2)
+            .witnesses(1)
+            .sync_mode("strict")
+            .timing("default")
     })
     .await?;
     let (primary, standby) = (fixture.first_primary.clone(), fixture.standbys[0].clone());
@@ -153,6 +156,12 @@ async fn fail_twice_while_a_standby_lags(prefer_the_standby: bool) -> Result<()>
     ensure!(!history.lines().any(|line| line.starts_with(&entry)), "{history}");
     assert_eq!(events(&fixture.cluster, "timelines-forgotten").await?.len(), 1);
     fixture.cluster.node_mut(&second).start().await?;
+    if prefer_the_standby {
+        fixture
+            .cluster
+            .pgctl_ok(&["member", "tag", &first, "nofailover=false"])
+            .await?;
+    }
     fixture.finish().await.map(drop)
 }
 
@@ -231,7 +240,7 @@ async fn a_stopped_cluster_starts_with_the_same_primary() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reset_primary_is_replaced_and_copied_again() -> Result<()> {
     let lab = Lab::new()?;
-    let mut fixture = Fixture::start(&lab, "reset", |it| it).await?;
+    let mut fixture = Fixture::start(&lab, "reset", |it| it.timing("default")).await?;
     let (primary, cluster) = (fixture.first_primary.clone(), &mut fixture.cluster);
     cluster.node_mut(&primary).power_off()?;
     cluster.node_mut(&primary).power_on().await?;
@@ -246,6 +255,7 @@ async fn a_reset_primary_is_replaced_and_copied_again() -> Result<()> {
 async fn a_reset_directory_serves_only_once_it_is_accepted() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "accepted")
+        .timing("default")
         .data_nodes(2)
         .witnesses(1)
         .build()?;
