@@ -125,7 +125,11 @@ async fn fail_twice_while_a_standby_lags(prefer_the_standby: bool) -> Result<()>
     wait_for_value(address, "SELECT pg_is_in_recovery()", "f").await?;
     let abandoned = sql::value(address, "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)").await?;
     // A standby that connected before the promotion would fetch the history only at the fork.
-    sql::query(address, "SELECT pg_terminate_backend(pid) FROM pg_stat_replication").await?;
+    sql::query(
+        address,
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_replication",
+    )
+    .await?;
     let history = cluster
         .node(&lagging)
         .data_dir()?
