@@ -306,6 +306,7 @@ async fn forget_later_timelines(node: &Arc<Node>, server: &ManagedServer) -> Res
     let text =
         format!("restarting the standby without the history of the timelines after its end of WAL at {end}");
     record_event(node, "timelines-forgotten", text);
+    node.record(Outcome::TimelinesForgotten);
     Ok(())
 }
 

@@ -4,6 +4,8 @@ use super::{Decision, NodeAction, NodeView, copy_source, standby};
 use agent_core::reason::Reason;
 use agent_core::view::Server;
 
+pub(super) const WAL_RESET: &str = "pg_resetwal has discarded the node's WAL";
+
 /// Parts of PostgreSQL's messages about damaged or missing data, which a new copy replaces.
 const DAMAGE: [&str; 12] = [
     "checkpoint record",
@@ -51,21 +53,28 @@ pub(super) fn decide_after_reset(view: &NodeView<'_>) -> Option<Decision<NodeAct
         .filter(|_| view.pg.server == Server::Down)?;
     let holder = view.state.holder?;
     if holder != view.me && view.pledge <= view.state.epoch && copy_source::holder_serves(view) {
-        return Some(standby::reinitialize(
-            view,
-            holder,
-            "pg_resetwal has discarded the node's WAL",
-        ));
+        return Some(standby::reinitialize(view, holder, WAL_RESET));
     }
     let is_only_copy = view.state.data_members().all(|(node, _)| node == view.me);
-    let reason = Reason::blocked(
-        "wal-is-intact",
-        "pg_resetwal has discarded this node's WAL, so it may lack acknowledged commits",
-        format!(
+    let others = view
+        .peers
+        .iter()
+        .filter_map(|peer| Some((peer.pg.as_ref()?.position()?, peer.node)));
+    let hint = match others.max() {
+        Some((_, node)) => format!(
+            "If no node takes over, start the missing data nodes, or run \"pgctl failover --to {} --accept-data-loss\".",
+            view.state.name_of(node)
+        ),
+        None => format!(
             "Start another data node; this one is then copied again. If no other copy is left, accept the loss on this \
              node with \"touch {}\".",
             reset.signal_file
         ),
+    };
+    let reason = Reason::blocked(
+        "wal-is-intact",
+        format!("{WAL_RESET}, so it may lack acknowledged commits"),
+        hint,
     );
     (!is_only_copy && !reset.is_accepted).then(|| Decision::wait("wal-was-reset", reason))
 }

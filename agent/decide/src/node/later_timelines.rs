@@ -4,6 +4,7 @@
 //! recovery target. If the timeline is then abandoned, the standby cannot stream from any other. If it is promoted,
 //! PostgreSQL names the target as the new timeline's parent. Only a restart without the file changes the target.
 
+use super::standby::REMEDY_DELAY;
 use super::{Decision, NodeAction, NodeView};
 use agent_core::view::{Server, StandbyView};
 
@@ -32,10 +33,16 @@ pub(super) fn decide(view: &NodeView<'_>, standby: &StandbyView) -> Option<Decis
         };
         // A timeline after the primary's may be that of a grant which this node has not seen yet.
         let is_streaming = standby.receiver.as_ref().is_some_and(|it| it.streaming);
-        later.any(|timeline| {
+        let has_abandoned = later.any(|timeline| {
             primary.history.end_of(*timeline).is_none()
                 && (*timeline < primary.position.timeline || !is_streaming)
-        }) && primary.position.timeline == view.state.timeline
+        });
+        // The primary may send the abandoned history again, but together with its own, which then becomes the target.
+        let has_restarted = view.memory.forgot_timelines_in == Some(view.state.epoch)
+            && view.without_stream_for() < REMEDY_DELAY;
+        has_abandoned
+            && !has_restarted
+            && primary.position.timeline == view.state.timeline
             && view.state.pause.is_none()
     };
     must_forget.then(|| Decision::execute("forget-later-timelines", NodeAction::ForgetLaterTimelines))

@@ -78,6 +78,8 @@ pub struct NodeMemory {
     pub removed: bool,
     /// The last error of each side task that is failing, such as applying passwords.
     pub failing_effects: BTreeMap<Effect, String>,
+    /// The epoch in which the standby last forgot the timelines after its end of WAL.
+    pub forgot_timelines_in: Option<Epoch>,
     /// Since when the server has been observed as a primary.
     pub primary_since: Option<MonoTime>,
     pub(super) streaming: StreamingState,
@@ -139,6 +141,7 @@ pub enum Outcome {
     Copied(Option<CopySource>),
     CopyFailed(Option<CopySource>),
     DataSetAside,
+    TimelinesForgotten,
     JobSucceeded,
     JobFailed,
     StartFailed,
@@ -260,6 +263,7 @@ impl Memory {
                 (memory.is_rewinding, memory.job_failed_at) = (false, Some(now));
                 memory.jobs_failed = memory.jobs_failed.saturating_add(1);
             }
+            Outcome::TimelinesForgotten => memory.forgot_timelines_in = Some(memory.epoch),
             Outcome::StartFailed => memory.job_failed_at = Some(now),
             Outcome::Running => memory.job_failed_at = None,
             Outcome::Restarting(request) => memory.restarted_for = request,

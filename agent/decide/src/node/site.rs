@@ -223,6 +223,9 @@ fn start_or_repair(view: &NodeView<'_>, source_upstream: &Upstream, conf: Conf) 
     if let Err(at) = view.may_retry() {
         return wait_after_failed_job(view).recheck_at(at, "try again");
     }
+    if view.pg.wal_reset.is_some() {
+        return set_data_aside(source_upstream, super::failed_start::WAL_RESET.to_owned());
+    }
     let epoch = view.state.epoch;
     if view.memory.rewind_incomplete || view.memory.rewind_failed == Some(epoch) {
         let error = view

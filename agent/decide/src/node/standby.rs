@@ -28,7 +28,7 @@ use pg_formats::{ControlState, Position};
 use std::time::Duration;
 
 /// How long a streaming problem must last before the server is stopped for a restart, a rewind or a copy.
-const REMEDY_DELAY: Duration = Duration::from_secs(60);
+pub(super) const REMEDY_DELAY: Duration = Duration::from_secs(60);
 /// Replay that stays in one segment for this long is diagnosed.
 const REPLAY_STALL_THRESHOLD: Duration = Duration::from_secs(10);
 

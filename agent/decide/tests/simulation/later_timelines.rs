@@ -52,6 +52,7 @@ impl World {
                 .count("a standby forgot a timeline that it had not entered");
             self.kill_server(node);
             self.nodes[node].target_timeline = None;
+            self.record(node, agent_decide::node::Outcome::TimelinesForgotten);
         }
     }
 

@@ -18,6 +18,7 @@ mod fixtures;
 mod former_primary;
 mod handover;
 mod handover_checks;
+mod later_timelines;
 mod lost_majority;
 mod mangled_reports;
 mod node;

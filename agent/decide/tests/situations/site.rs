@@ -239,3 +239,13 @@ fn a_paused_standby_cluster_starts_no_server_that_an_operator_stopped() {
         assert!(matches!(decide(&view).actions[..], [NodeAction::Start { .. }]));
     }
 }
+
+#[test]
+fn a_node_whose_wal_was_reset_is_copied_again() {
+    let (state, mut pg) = (following(), down());
+    pg.wal_reset = Some(agent_core::view::WalReset {
+        is_accepted: false,
+        signal_file: String::new(),
+    });
+    assert_eq!(decide(&node_view(N2, &state, pg)).rule, "set-data-aside");
+}
