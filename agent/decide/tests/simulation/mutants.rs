@@ -224,11 +224,10 @@ impl Mutant {
     /// after the model changes, and the test then prints the new seed.
     pub fn known_seed(self) -> Option<u64> {
         Some(match self {
-            Mutant::DeadlineFromReply => 3_405,
+            Mutant::DeadlineFromReply => 1_746,
             Mutant::ReleaseNotDurable => 2_187,
-            Mutant::ReleaseWhileBound => 1_079,
-            Mutant::OldVotersDroppedEarly => 1_367,
-            Mutant::NoPledgeRepair => 1_206,
+            Mutant::ReleaseWhileBound => 1_691,
+            Mutant::OldVotersDroppedEarly => 3_646,
             _ => return None,
         })
     }
@@ -267,6 +266,8 @@ impl Mutant {
             Mutant::LaterTimelineKept => {
                 Some(&[Fault::WalStarvation, Fault::WalStarvation, Fault::NodeCrash])
             }
+            Mutant::NoPledgeRepair => Some(&[Fault::Datagrams, Fault::Lossy]),
+            Mutant::PromotesReplacedData => Some(&[Fault::DiskLoss, Fault::DiskLoss, Fault::Switchover]),
             Mutant::UnknownLagIsNone => Some(&[
                 Fault::PrimaryHostDown,
                 Fault::PrimaryHostDown,

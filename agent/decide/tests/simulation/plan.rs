@@ -361,8 +361,11 @@ impl Plan {
             fault_interval: *rng.pick(&[150, 400, 1_000, 2_000]) * MS,
             grant_fault_permille: *rng.pick(&[0, 300, 900]),
             guards: rng.chance(600),
-            // These two mutants need suspension. For runs without a mutant, `extend` decides.
-            suspends: matches!(mutant, Some(Mutant::ThawedByAProbe | Mutant::FailedFreezeIgnored)),
+            // These mutants need suspension. For runs without a mutant, `extend` decides.
+            suspends: matches!(
+                mutant,
+                Some(Mutant::ThawedByAProbe | Mutant::FailedFreezeIgnored | Mutant::NoPledgeRepair)
+            ),
             quick: rng.chance(300),
             raw_ppm: (0..nodes).map(|_| *rng.pick(&[-1_000, 0, 1_000])).collect(),
             commit_every: *rng.pick(&[10, 25, 60]) * MS,
