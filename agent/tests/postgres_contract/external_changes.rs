@@ -245,18 +245,11 @@ fn a_disk_that_does_not_respond_hides_no_slot() {
                 pg.slot_names.is_some() && pg.disk_age_ms.is_none()
             })
             .await;
-        // A read of a named pipe blocks like one from a stalled disk.
-        let path = node.config.data_dir.join("postgresql.auto.conf");
-        std::fs::remove_file(&path).unwrap();
-        nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU).unwrap();
+        // Occupy all of Tokio's 512 threads for blocking work, so that the disk access is late.
+        for _ in 0..512 {
+            tokio::task::spawn_blocking(|| std::thread::sleep(std::time::Duration::from_secs(3)));
+        }
         let stalled = node.pg.observer().observe().await;
-        let pipe = std::fs::File::options()
-            .read(true)
-            .write(true)
-            .open(&path)
-            .unwrap();
-        std::fs::remove_file(&path).unwrap();
-        drop(pipe);
         assert_eq!(stalled.slot_names, listed.slot_names);
         assert!(stalled.disk_age_ms.is_some());
     });
