@@ -110,6 +110,11 @@ async fn stop_and_crash(machines: &[Machine<'_>]) -> Result<()> {
     // This is what the kubelet does for `fsGroup`.
     primary.run("chmod -R g+rwX /volumes/*; find /volumes/* -type d -exec chmod g+s {} +")?;
     start_container(primary)?;
+    // The other nodes may still show this one as it was before its stop.
+    wait_until("the server runs", MACHINE_TIMEOUT, || async {
+        primary.run("pg_isready -h 127.0.0.1")
+    })
+    .await?;
     wait_for_sync_and_find_primary(primary).await?;
 
     // The container outlives its agent, and reaps the children of a crashed server.
