@@ -7,9 +7,11 @@ use super::node_loop::MAX_REPORT_AGE;
 use super::state::BackgroundTask;
 use agent_core::cluster::{Cause, ClusterState, EpochRecord, SyncMode};
 use agent_core::ids::NodeId;
-use agent_core::view::{ClusterView, PgObservation, Server, SlotObstacle, Upstream, is_table_sync_slot};
+use agent_core::view::{
+    ClusterView, PgObservation, Server, SlotObstacle, Upstream, is_internal_slot, is_table_sync_slot,
+};
 use agent_decide::node::NodeView;
-use agent_postgres::{PgError, SLOT_PREFIX, UPGRADE_SLOT_PREFIX};
+use agent_postgres::PgError;
 use pg_formats::Lsn;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -132,16 +134,10 @@ pub(super) async fn before_promotion(
         obsolete.extend(slots.copies_except(names, age).await?);
         let observed = node.observed.borrow().clone();
         let local = observed.as_ref().and_then(|(_, pg)| pg.slot_names.as_ref());
-        // PostgreSQL's own temporary slots begin with "pg_".
-        let is_internal = |name: &str| {
-            [SLOT_PREFIX, UPGRADE_SLOT_PREFIX, "pg_"]
-                .iter()
-                .any(|it| name.starts_with(it))
-        };
         lost.extend(
             names
                 .iter()
-                .filter(|name| !is_internal(name) && local.is_some_and(|it| !it.contains(name))),
+                .filter(|name| !is_internal_slot(name) && local.is_some_and(|it| !it.contains(name))),
         );
         let previous_epoch = state.history.iter().nth_back(1).map(|record| record.epoch);
         let had = state

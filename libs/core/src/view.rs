@@ -18,7 +18,8 @@ mod slots;
 
 pub use fencing::{FenceLayer, FenceLayerState, FencingReport, WatchdogReport, WatchdogState};
 pub use slots::{
-    MissingSlots, SLOT_PREFIX, SlotObstacle, UPGRADE_SLOT_PREFIX, describe_missing_slots, is_table_sync_slot,
+    MissingSlots, SLOT_PREFIX, SlotObstacle, UPGRADE_SLOT_PREFIX, describe_missing_slots, is_internal_slot,
+    is_table_sync_slot,
 };
 
 use crate::ids::{DataId, Epoch, NodeId};

@@ -4,7 +4,7 @@ use super::{Answer, Evidence};
 use agent_core::cluster::SyncMode;
 use agent_core::ids::NodeId;
 use agent_core::readiness::Check;
-use agent_core::view::{SLOT_PREFIX, Server, SlotObstacle, UPGRADE_SLOT_PREFIX};
+use agent_core::view::{Server, SlotObstacle, is_internal_slot};
 
 /// A logical slot of the primary, or any slot that exists only on one standby.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,11 +83,8 @@ pub(crate) fn find(evidence: &Evidence<'_>) -> Vec<SlotStatus> {
     }
     for (node, pg) in standbys.iter().filter_map(|node| Some((*node, observed(*node)?))) {
         let is_own = |name: &&String| {
-            let is_internal = [SLOT_PREFIX, UPGRADE_SLOT_PREFIX, "pg_"]
-                .iter()
-                .any(|it| name.starts_with(it));
             pg.missing_slots.obstacles.get(*name) == Some(&SlotObstacle::NameIsTaken)
-                || (!is_internal
+                || (!is_internal_slot(name)
                     && primary
                         .slot_names
                         .as_ref()

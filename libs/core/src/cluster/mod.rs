@@ -96,7 +96,6 @@ pub use settings::{BackupSourceRule, Settings, SettingsError, SyncMode, SyncSite
 pub use settings_history::SettingsVersion;
 pub use settings_keys::{AssignError, BadValueReason, SETTING_KEYS, SettingKey, sync_mode_name};
 pub use site::{SiteCommand, SitePhase, SourceSite, StandbyClusterState};
-pub use slot_record::SLOT_RECORD_LEVEL;
 pub use state::{
     ClusterState, EpochRecord, Event, ManualFailoverRequest, Member, MemberKind, Pause, Promotion, Secrets,
     Switchover, SwitchoverOutcome, SwitchoverPhase,

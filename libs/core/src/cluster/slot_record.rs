@@ -6,8 +6,8 @@ use crate::ids::Epoch;
 use crate::view::PgObservation;
 use std::collections::BTreeSet;
 
-/// The feature level from which slots are recorded, and `slot_wait_ms` can be changed.
-pub const SLOT_RECORD_LEVEL: u64 = 5;
+/// The feature level from which slots are recorded.
+const SLOT_RECORD_LEVEL: u64 = 5;
 
 impl ClusterState {
     /// Returns the command with which the primary records its slots `present`, unless that would change nothing.

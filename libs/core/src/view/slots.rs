@@ -9,6 +9,14 @@ pub const SLOT_PREFIX: &str = "pgctl_";
 /// The name prefix of a major upgrade's slots.
 pub const UPGRADE_SLOT_PREFIX: &str = "upgrade_";
 
+/// Returns whether a slot belongs to the agents, to a major upgrade or to PostgreSQL itself.
+#[must_use]
+pub fn is_internal_slot(name: &str) -> bool {
+    [SLOT_PREFIX, UPGRADE_SLOT_PREFIX, "pg_"]
+        .iter()
+        .any(|prefix| name.starts_with(prefix))
+}
+
 /// Returns whether a subscription has created this slot for the initial copy of a table.
 #[must_use]
 pub fn is_table_sync_slot(name: &str) -> bool {

@@ -182,16 +182,11 @@ async fn consumers_follow_the_primary(major: u32) -> Result<()> {
         .await?;
     }
     assert_eq!(events(&cluster, "slots-lost").await?, Vec::<String>::new());
-    for node in cluster.data_nodes() {
-        let was_restarted = node
-            .log_tail(usize::MAX)
-            .contains("starting the server with a copy");
-        ensure!(
-            major < 16 || !was_restarted,
-            "{} was restarted for a slot",
-            node.name()
-        );
-    }
+    let copied_files = |node: &lab::Node| {
+        node.log_tail(usize::MAX)
+            .contains("starting the server with a copy")
+    };
+    assert_eq!(cluster.data_nodes().any(copied_files), major < 16);
     Ok(())
 }
 

@@ -215,7 +215,7 @@ async fn promotion_reports_lost_slots() -> Result<()> {
         .parameter("wal_level", "logical")
         .build()?;
     let (_, primary) = start_with_goods(&mut cluster).await?;
-    // A pause keeps the standbys from restarting to get their copies of the slot.
+    // A pause keeps the standbys from getting their copies of the slot.
     cluster.pgctl_ok(&["pause"]).await?;
     sql::query(
         primary,

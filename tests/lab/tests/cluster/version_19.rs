@@ -88,7 +88,7 @@ async fn busy_standbys_are_promoted() -> Result<()> {
 async fn logical_slot_needs_no_primary_restart_and_survives_a_failover() -> Result<()> {
     let lab = Lab::new()?;
     let (mut cluster, primary) = start(&lab, 19).await?;
-    // This enables and disables logical decoding. Replaying that after a restart would invalidate a slot's copy.
+    // This enables and disables logical decoding. Replaying that must not invalidate a later slot's copy.
     sql::query(primary, "REPACK (CONCURRENTLY) goods").await?;
     wait_for_value(primary, "SHOW effective_wal_level", "replica").await?;
     let conninfo = format!("host={} port={} user=postgres", primary.ip(), primary.port());

@@ -48,7 +48,7 @@ struct CopyState {
     resets: u64,
     /// When the last comparison began, and for which postmaster.
     last_sync: Option<(Option<i32>, Instant)>,
-    /// Whether that comparison was premature, or found a change.
+    /// Whether that comparison found a change, or a standby that did not follow the primary yet.
     is_changing: bool,
     /// The postmaster whose slots were last compared with the primary's.
     compared_postmaster: Option<i32>,
@@ -183,7 +183,7 @@ impl LogicalSlots<'_> {
     /// slots are kept even if the primary lacks them. `may_cascade` means that it is meant to stream from a standby.
     ///
     /// # Errors
-    /// Returns the first failure. One slot does not hold up the others.
+    /// Returns the first failure. The next comparison tries again.
     pub async fn synchronize(
         self,
         primary: &Upstream,
