@@ -140,6 +140,7 @@ fn to_wire(backup: BackupSummary) -> wire::BackupSummary {
         proven_unix_ms: backup.proven_unix_ms,
         pins: pins.collect(),
         damaged_pages: backup.damaged_pages,
+        behind_bytes: backup.behind_bytes,
         warning: backup.warning,
         hash: backup.hash,
     }

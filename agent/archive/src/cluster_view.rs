@@ -1,5 +1,6 @@
 //! Extracts the parts of the replicated state that the archive needs.
 
+use crate::differences::Differences;
 use agent_core::cluster::{ClusterState, KnownRepository};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::timeline_mark::TimelineMarks;
@@ -47,13 +48,14 @@ pub struct ArchiveView {
     pub running_jobs: Vec<String>,
     /// Whether every agent can read packed backups, which are not tar archives.
     pub packs_backups: bool,
-    /// The number of the newest `backup-complete` event, or 0. It changes when a backup completes.
+    /// The number of the newest event that changes which backups can be used, or 0.
     pub last_backup_event: u64,
     /// The reserved timelines, oldest first, each with the LSN recorded in its grant (the Raft entry that chose the
     /// primary). A timeline begins at or after that LSN.
     pub grants: Vec<(TimelineId, Lsn)>,
     /// The mark that each reserved timeline must have, if any. `None` if this cluster does not mark its timelines.
     pub marks: Option<TimelineMarks>,
+    pub differences: Differences,
 }
 
 impl ArchiveView {
@@ -73,11 +75,12 @@ impl ArchiveView {
         let peers = standbys.chain(holder.filter(|_| !is_holder));
         ArchiveView {
             epoch: state.epoch.0,
+            differences: Differences::of(state),
             packs_backups: state.level >= PACKED_BACKUP_LEVEL,
             last_backup_event: state
                 .events
                 .iter()
-                .rfind(|event| event.kind == "backup-complete")
+                .rfind(|event| ["backup-complete", "data-differs"].contains(&event.kind.as_str()))
                 .map_or(0, |event| event.number),
             cluster_id: state.cluster_id.clone(),
             former_cluster_ids: state.former_cluster_ids.clone(),

@@ -32,6 +32,7 @@ mod backup_list;
 mod cluster_record;
 mod cluster_view;
 mod compare;
+mod differences;
 mod disk_space;
 mod drill;
 mod dump;

@@ -187,8 +187,7 @@ async fn verify_and_repair(
     if !verified.findings.is_empty() {
         repair(repository, incarnation, all, &mut verified.findings).await?;
     }
-    let (findings, checked) = (&verified.findings, &verified.checked_backups);
-    if let Err(error) = repository::record_damage(repository, incarnation, findings, checked).await {
+    if let Err(error) = repository::record_damage(repository, incarnation, &verified).await {
         tracing::warn!(%error, "could not record which backups are damaged");
     }
     Ok(verified)

@@ -5,9 +5,9 @@
 
 use super::{Archive, wal::ready_queue};
 use agent_core::time::WallTime;
-use agent_core::view::Recoverable;
+use agent_core::view::{ArchiveReport, Recoverable};
 use agent_ports::wall_time::now;
-use repository::{BackupMetadata, Error, GapSearch, Inventory, readable_backups, windows};
+use repository::{BackupMetadata, Error, GapSearch, Inventory, readable_backups, unreliable, windows};
 use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::{Duration, Instant};
@@ -72,10 +72,13 @@ async fn report_gaps(archive: Weak<Archive>) {
                 .send_if_modified(|report| report.missing_segments.take().is_some());
         } else if next_search_at.is_none_or(|next_search_at| Instant::now() >= next_search_at) {
             let begun = Instant::now();
-            if let Some((missing, recoverable)) = search_gaps(&archive, &mut searches).await {
+            view.differences.mark_backups(&archive).await;
+            if let Some(found) = search_gaps(&archive, &mut searches).await {
                 archive.reports.send_modify(|report| {
-                    report.missing_segments = Some(missing);
-                    report.recoverable = recoverable;
+                    report.missing_segments = found.missing_segments;
+                    report.recoverable = found.recoverable;
+                    report.damaged_nodes = found.damaged_nodes;
+                    report.unreliable_backup = found.unreliable_backup;
                 });
             }
             // Spend at most about 0.5% of the time searching.
@@ -86,24 +89,20 @@ async fn report_gaps(archive: Weak<Archive>) {
     }
 }
 
-/// Returns the number of missing segments in all reachable repositories, and the recoverable period of the first
-/// repository that has such a period.
-async fn search_gaps(
-    archive: &Archive,
-    searches: &mut BTreeMap<String, GapSearch>,
-) -> Option<(u64, Option<Recoverable>)> {
+/// Returns the part of the report that describes the reachable repositories. The recoverable period is that of the first
+/// one that has any.
+async fn search_gaps(archive: &Archive, searches: &mut BTreeMap<String, GapSearch>) -> Option<ArchiveReport> {
     let incarnation = archive.incarnation_key().ok()?;
     let segment_bytes = archive.source.segment_bytes()?;
     // This stays `None` unless at least one repository can be listed.
-    let mut found: Option<(u64, Option<Recoverable>)> = None;
+    let mut found: Option<ArchiveReport> = None;
     // The first element of the pair lists the repositories that could be opened.
     for opened in archive.repository_set.usable(&incarnation).await.0 {
         let search = searches
             .entry(format!("{}/{incarnation}", opened.plain.id()))
             .or_default();
         let listed = async {
-            let (mut backups, _) = readable_backups(&opened.plain, &incarnation).await?;
-            backups.retain(|backup| !backup.is_damaged);
+            let (backups, _) = readable_backups(&opened.plain, &incarnation).await?;
             Ok::<_, Error>((
                 backups,
                 search
@@ -113,13 +112,29 @@ async fn search_gaps(
         };
         match listed.await {
             Ok((backups, archived)) => {
-                let (missing, recoverable) = found.get_or_insert_default();
-                *missing += archived
-                    .reportable_gaps(&backups)
+                let report = found.get_or_insert_default();
+                // A later backup of a node replaces what an earlier one has found there.
+                let damage = backups.iter().map(|it| (&it.node, it.damage.first()));
+                let damage = damage.collect::<BTreeMap<_, _>>().into_iter();
+                report
+                    .damaged_nodes
+                    .extend(damage.filter_map(|(node, text)| Some((node.clone(), text?.clone()))));
+                let verdict = |backup: &BackupMetadata| unreliable(&backups, &backup.id);
+                if let Some(verdict) = backups.last().and_then(verdict) {
+                    report.unreliable_backup =
+                        Some(format!("repository \"{}\": {verdict}", opened.plain.name()));
+                }
+                let gaps = archived.reportable_gaps(&backups);
+                *report.missing_segments.get_or_insert(0) += gaps.iter().map(|gap| gap.segments).sum::<u64>();
+                let reliable: Vec<_> = backups
                     .iter()
-                    .map(|gap| gap.segments)
-                    .sum::<u64>();
-                *recoverable = recoverable.take().or_else(|| latest_period(&backups, &archived));
+                    .filter(|it| verdict(it).is_none())
+                    .cloned()
+                    .collect();
+                report.recoverable = report
+                    .recoverable
+                    .take()
+                    .or_else(|| latest_period(&reliable, &archived));
             }
             Err(error) => tracing::warn!(%error, "could not check the WAL archive for gaps"),
         }

@@ -270,12 +270,7 @@ impl ArchiveRpc for ArchiveService {
         &self,
         request: Request<SwitchWalRequest>,
     ) -> Result<Response<SwitchWalReply>, Status> {
-        let source = &self.archive()?.source;
-        if request.into_inner().checkpoint {
-            let result = source.checkpoint().await;
-            result.map_err(|error| Status::new(Code::FailedPrecondition, error.to_string()))?;
-        }
-        let lsn = source.switch_wal().await;
+        let lsn = crate::backup::backups::switch_wal(self.archive()?, request.into_inner()).await;
         let lsn = lsn.map_err(|error| Status::new(Code::FailedPrecondition, error.to_string()))?;
         Ok(Response::new(SwitchWalReply { lsn: lsn.to_string() }))
     }

@@ -21,6 +21,7 @@ use agent_core::restorable_backup::RestorableBackup;
 use agent_core::site_handover::RemoteServer;
 use agent_core::view::ClusterView;
 use futures::future::BoxFuture;
+use pg_formats::page::PageCheck;
 use pg_formats::{Lsn, SystemId, TimelineHistory, TimelineId, WalEnd};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -202,6 +203,9 @@ pub trait BackupSource: Send + Sync + 'static {
     }
     /// Runs a checkpoint and starts a base backup, during which the data directory may be copied.
     fn start_backup(&self) -> BoxFuture<'_, Result<Box<dyn BackupSession>, PortError>>;
+    fn required_files(&self) -> BoxFuture<'_, Result<RequiredFiles, PortError>> {
+        Box::pin(async { Ok(RequiredFiles::default()) })
+    }
     /// Closes the current WAL segment. Works only on a primary.
     fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, PortError>>;
     /// Runs a checkpoint, or a restartpoint on a standby.
@@ -393,6 +397,20 @@ pub struct SourceFacts {
     pub checksums: bool,
     /// A standby's backup ends at or after this position.
     pub min_recovery: Lsn,
+    /// The end of the WAL that the server has flushed or, as a standby, replayed.
+    pub position: Lsn,
+    /// Whether `recovery_min_apply_delay` is set.
+    pub is_delayed: bool,
+}
+
+/// The files that the system catalogs require.
+#[derive(Debug, Default)]
+pub struct RequiredFiles {
+    /// The least size of each file, by its path in the data directory.
+    pub min_bytes: BTreeMap<String, u64>,
+    /// The errors of the databases whose catalogs are damaged, and of the others that could not be read.
+    pub damaged: Vec<String>,
+    pub unchecked: Vec<String>,
 }
 
 /// A base backup in progress on the server. Dropping the session aborts the backup.
@@ -411,8 +429,7 @@ pub struct BackupStarted {
     pub lsn: Lsn,
     /// The name of the server's directory in each tablespace.
     pub tablespace_dir: String,
-    /// Whether pages have checksums, and the default page and file sizes.
-    pub has_checksums: bool,
+    pub page_check: PageCheck,
 }
 
 /// What the server reports at the end of a backup.
@@ -422,6 +439,6 @@ pub struct BackupStopped {
     pub label: String,
     /// The WAL that a restore needs, oldest timeline first.
     pub wal: Vec<(TimelineId, std::ops::Range<Lsn>)>,
-    /// Whether pages still have checksums.
-    pub has_checksums: bool,
+    /// Checksums can be turned off during a backup.
+    pub page_check: PageCheck,
 }

@@ -129,7 +129,7 @@ async fn back_up(repository: &RepositoryConfig, source: &UnmanagedServer, id: St
     let options = CopyOptions {
         data_dir: source.data.clone(),
         tablespace_dir: started.tablespace_dir.clone(),
-        verify_pages_before: started.has_checksums.then_some(started.lsn),
+        page_check: started.page_check,
         workers: agent_archive::default_workers(),
         bytes_per_second: None,
     };
@@ -205,6 +205,8 @@ impl BackupSource for UnmanagedServer {
                 standby: false,
                 checksums: true,
                 min_recovery: Lsn(0),
+                position: Lsn(0),
+                is_delayed: false,
             })
         })
     }

@@ -396,6 +396,12 @@ pub struct ArchiveReport {
     /// The period that the backups can restore, as of the check that set `missing_segments`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recoverable: Option<Recoverable>,
+    /// As of that check: the damage that each node's newest backup has found in its data, by node name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub damaged_nodes: BTreeMap<String, String>,
+    /// As of that check: what speaks against the newest backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unreliable_backup: Option<String>,
     /// The node does not have the current encryption key of a repository, so it cannot write to it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_key: bool,

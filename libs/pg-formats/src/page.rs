@@ -13,17 +13,42 @@ pub fn first_page(path: &str) -> Option<u32> {
     relation_file::parse(path).map(|file| file.segment.wrapping_mul(PAGES_PER_FILE))
 }
 
-/// Returns whether page `number` of a relation has a valid checksum. Returns `None` for an unused page, and for a page
-/// modified after `backup_start`, which may be torn and is repaired by WAL replay.
-#[inline(always)]
+/// How much of a page can be verified, from the least to the most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PageCheck {
+    /// The server's pages or files do not have the default size.
+    None,
+    Header,
+    Checksum,
+}
+
+impl PageCheck {
+    /// Returns whether the server would accept page `number` of a relation. An unused page consists of zeros.
+    #[inline(always)]
+    #[must_use]
+    pub fn passes(self, page: &[u8], number: u32) -> bool {
+        let field = |at: usize| u16::from_le_bytes([page[at], page[at + 1]]);
+        let (sum, flags, lower, upper, special) = (field(8), field(10), field(12), field(14), field(16));
+        if self == PageCheck::None || upper == 0 {
+            return self == PageCheck::None || page == [0; PAGE_SIZE];
+        }
+        let has_valid_header = flags < 8 && [lower, upper, special, 8192].is_sorted() && special % 8 == 0;
+        has_valid_header && (self == PageCheck::Header || checksum(page, number) == sum)
+    }
+}
+
+/// Returns the end of the WAL record that last changed a page.
 #[must_use]
-pub fn is_intact(page: &[u8], number: u32, backup_start: Lsn) -> Option<bool> {
-    let read_u16 = |at: usize| u16::from_le_bytes([page[at], page[at + 1]]);
-    let read_u32 = |at: usize| u32::from_le_bytes([page[at], page[at + 1], page[at + 2], page[at + 3]]);
-    // The page header has `pd_lsn` at offset 0, `pd_checksum` at 8 and `pd_upper` at 14. `pd_upper` is zero in an
-    // unused page.
-    let page_lsn = Lsn(u64::from(read_u32(0)) << 32 | u64::from(read_u32(4)));
-    (read_u16(14) != 0 && page_lsn < backup_start).then(|| checksum(page, number) == read_u16(8))
+pub fn lsn(page: &[u8]) -> Lsn {
+    let half = |at: usize| {
+        u64::from(u32::from_le_bytes([
+            page[at],
+            page[at + 1],
+            page[at + 2],
+            page[at + 3],
+        ]))
+    };
+    Lsn(half(0) << 32 | half(4))
 }
 
 /// The number of partial sums that PostgreSQL's checksum algorithm computes in parallel.

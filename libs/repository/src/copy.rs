@@ -440,6 +440,10 @@ impl<P: FnMut(u64, u64)> Copier<'_, P> {
                 result => result?,
             }
         }
+        for mark in &backup.marks {
+            // The copied objects have been verified on the way, but that does not refute the other checks.
+            crate::set_mark(route.to, incarnation, id, *mark, true).await?;
+        }
         // This writes the metadata, and returns false if retention is deleting the backup in the destination.
         if publish_metadata(&encrypting_writer, incarnation, backup).await? {
             self.copied.backups.push(id.clone());

@@ -61,7 +61,7 @@ pub use backup::finish_backup::finish_backup;
 pub use backup::manifest::WalRange;
 pub use backup::progress::{Progress, ProgressMeter};
 pub use backup::summary::{BackupList, BackupSummary, list_backups};
-pub use backup::unreliable::{Unreliable, unreliable};
+pub use backup::verdict::{Mark, Objection, Unreliable, set_mark, unreliable};
 pub use backup::{BackupIdentity, BackupWriter, BlockReuse};
 pub use cluster_record::{LatestRecord, has_record, latest_record, store_record};
 pub use config::{RepositoryConfig, StoreLocation};

@@ -60,7 +60,7 @@ pub(crate) async fn copy_directory(
     let options = CopyOptions {
         data_dir: data_dir.to_owned(),
         tablespace_dir: TABLESPACE_DIR.to_owned(),
-        verify_pages_before: None,
+        page_check: pg_formats::page::PageCheck::None,
         workers: NonZeroUsize::new(2).expect("two is not zero"),
         bytes_per_second: None,
     };

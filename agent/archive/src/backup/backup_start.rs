@@ -9,12 +9,59 @@ use crate::backup::error::BackupError;
 use crate::backup::incremental::{self, BackupScope};
 use agent_ports::wall_time::now_ms;
 use agent_ports::{PortError, SourceFacts};
+use proto::archive::SwitchWalRequest;
 use repository::{
     BackupIdentity, BackupMetadata, BackupWriter, BlockReuse, Error, IncarnationKey, InterruptedBackup,
     Repository,
 };
+use std::time::{Duration, Instant};
+use units::Size;
+
+/// How long a standby may take to replay what the primary has written. A recovery conflict stops replay for up to 30 s
+/// by default.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(35);
+const REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl BackupJob {
+    /// Waits until a standby has the commits from before this backup. Returns how much WAL it still lacks, if known.
+    pub(super) async fn wait_for_replay(
+        &self,
+        source: &SourceFacts,
+        warnings: &mut Vec<String>,
+    ) -> Result<Option<u64>, BackupError> {
+        if !source.standby {
+            return Ok(None);
+        }
+        let request = SwitchWalRequest {
+            checkpoint: false,
+            position_only: true,
+        };
+        let target = match self.ask_primary(request).await {
+            Ok(target) => target,
+            Err(error) => {
+                warnings.push(format!(
+                    "could not determine how far the standby is behind the primary: {error}"
+                ));
+                return Ok(None);
+            }
+        };
+        let (begun, mut replayed) = (Instant::now(), source.position);
+        while replayed < target && !source.is_delayed && begun.elapsed() < REPLAY_TIMEOUT {
+            tokio::time::sleep(REPLAY_POLL_INTERVAL).await;
+            replayed = self.archive.source.facts().await?.position;
+        }
+        let behind = Size(target.bytes_since(replayed));
+        if replayed < target {
+            if replayed == source.position && !source.is_delayed {
+                return Err(BackupError::ReplayStuck { replayed, behind });
+            }
+            warnings.push(format!(
+                "the standby was {behind} of WAL behind the primary when the backup began"
+            ));
+        }
+        Ok(Some(behind.0))
+    }
+
     /// Returns a writer that must be used on `runtime`.
     pub(super) async fn open_writer(
         &self,

@@ -13,9 +13,11 @@ use crate::backup::backup_wal_wait::{self, BackupWalStatus};
 use crate::backup::error::{BackupError, Busy, SwitchWalError};
 use crate::backup::incremental::{self, BackupScope};
 use agent_core::cluster::Rejected;
+use agent_ports::PortError;
 use agent_ports::wall_time::stamp;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use pg_formats::Lsn;
 use proto::archive::archive_client::ArchiveClient;
 use proto::archive::{BackupOutcome, BackupProgress, SwitchWalRequest};
 use repository::{BackupMetadata, IncarnationKey, Repository, finish_backup};
@@ -125,13 +127,17 @@ pub(crate) async fn run_scheduled(
     job.report_outcome(outcome.as_ref());
     let entry = outcome?;
     let description = format!(
-        "{}{} ({} stored), {} to {} on timeline {}",
+        "{}{} ({} stored), {} to {} on timeline {}{}",
         job.describe_kind(&entry),
         Size(entry.bytes),
         Size(entry.stored_bytes),
         entry.start,
         entry.stop,
-        entry.timeline
+        entry.timeline,
+        job.warnings
+            .get()
+            .and_then(|all| Some(format!("; warning: {}", all.first()?)))
+            .unwrap_or_default()
     );
     Ok((entry.id, description))
 }
@@ -171,9 +177,24 @@ pub(crate) fn begin(
             resume,
         };
         let outcome = job.run(max_rate_kb).await;
+        if let Ok(entry) = &outcome {
+            let text = format!("{}: manual backup {} is complete", entry.node, entry.id);
+            job.archive.pusher.record("backup-complete", text);
+        }
         job.report_outcome(outcome.as_ref());
     });
     receiver
+}
+
+/// Performs a request of a backup on the primary, and returns the WAL position.
+pub(crate) async fn switch_wal(archive: &Archive, request: SwitchWalRequest) -> Result<Lsn, PortError> {
+    if request.position_only {
+        return Ok(archive.source.facts().await?.position);
+    }
+    if request.checkpoint {
+        archive.source.checkpoint().await?;
+    }
+    archive.source.switch_wal().await
 }
 
 /// One run of a base backup, from copying the data to waiting for its WAL.
@@ -186,7 +207,6 @@ pub(crate) struct BackupJob {
     pub extent: BackupScope,
     /// The reason for taking a full backup when an incremental one was expected.
     full_reason: OnceLock<String>,
-    /// The descriptions of damaged pages.
     pub warnings: OnceLock<Vec<String>>,
     /// `None` for a manual backup.
     pub scheduled: Option<ScheduledBackup>,
@@ -387,15 +407,19 @@ impl BackupJob {
 
     /// Asks the primary to switch to a new WAL segment, optionally after a checkpoint.
     pub(crate) async fn switch_wal(&self, checkpoint: bool) -> Result<(), SwitchWalError> {
+        let request = SwitchWalRequest {
+            checkpoint,
+            position_only: false,
+        };
+        self.ask_primary(request).await.map(drop)
+    }
+
+    pub(super) async fn ask_primary(&self, request: SwitchWalRequest) -> Result<Lsn, SwitchWalError> {
         let view = (self.archive.view)();
         // `is_holder` means that this node is the primary. Any other node asks the primary's agent, whose address is
         // `view.holder`.
         if view.is_holder {
-            if checkpoint {
-                self.archive.source.checkpoint().await?;
-            }
-            self.archive.source.switch_wal().await?;
-            return Ok(());
+            return Ok(switch_wal(&self.archive, request).await?);
         }
         let holder = view.holder.ok_or(SwitchWalError::NoPrimary)?;
         let endpoint =
@@ -403,7 +427,7 @@ impl BackupJob {
         let endpoint = endpoint
             .connect_timeout(Duration::from_secs(2))
             .http2_keep_alive_interval(Duration::from_secs(10))
-            .timeout(if checkpoint {
+            .timeout(if request.checkpoint {
                 incremental::CHECKPOINT_TIMEOUT
             } else {
                 Duration::from_secs(5)
@@ -413,10 +437,9 @@ impl BackupJob {
             primary: holder,
             source,
         })?;
-        let reply = ArchiveClient::new(channel)
-            .switch_wal(SwitchWalRequest { checkpoint })
-            .await;
-        reply.map(|_| ()).map_err(SwitchWalError::Request)
+        let reply = ArchiveClient::new(channel).switch_wal(request).await;
+        let lsn = reply.map_err(SwitchWalError::Request)?.into_inner().lsn;
+        lsn.parse().map_err(|_| SwitchWalError::InvalidPosition)
     }
 
     fn report_outcome(&self, outcome: Result<&BackupMetadata, &BackupError>) {

@@ -3,9 +3,9 @@
 
 use crate::backup::backup_runtime::BackupRuntime;
 use crate::backup::backups::{BackupJob, OUTAGE_TIMEOUT};
-use crate::backup::damaged_pages;
 use crate::backup::error::BackupError;
 use crate::backup::moved_databases::DatabaseLocations;
+use crate::backup::source_damage;
 use agent_core::cluster::{JobKind, ProcedureKind, WorkUnit};
 use agent_ports::SourceFacts;
 use agent_ports::wall_time::now_ms;
@@ -35,6 +35,8 @@ impl BackupJob {
             let data_dir = config.data_dir.clone();
             tokio::task::spawn_blocking(move || DatabaseLocations::read(&data_dir, major))
         };
+        let mut warnings = Vec::new();
+        let behind_bytes = self.wait_for_replay(&server_facts, &mut warnings).await?;
         let mut writer = self
             .open_writer(&runtime, repositories, incarnation, server_facts)
             .await?;
@@ -45,10 +47,11 @@ impl BackupJob {
         let locations = locate_databases().await??;
         let session = source.start_backup().await?;
         let started = session.started();
+        let (check, required) = (started.page_check, source.required_files().await?);
         let options = CopyOptions {
             data_dir: config.data_dir.clone(),
             tablespace_dir: started.tablespace_dir.clone(),
-            verify_pages_before: started.has_checksums.then_some(started.lsn),
+            page_check: check,
             workers: runtime.workers,
             bytes_per_second: max_rate_kb.and_then(|rate| NonZeroU64::new(u64::from(rate) * 1024)),
         };
@@ -75,23 +78,16 @@ impl BackupJob {
             );
         }
 
-        // Damaged pages do not fail the backup. They are reported, and the backup is marked. If checksums were turned
-        // off meanwhile, an incorrect one means nothing.
-        let damaged = if stopped.has_checksums {
-            &copied.damaged_pages[..]
-        } else {
-            &[]
-        };
-        let warnings = damaged_pages::describe(source, damaged).await;
-        if let Some(first) = warnings.first() {
-            let text = format!(
-                "{}: backup \"{}\" contains damaged pages: {first}",
-                config.node, self.id
-            );
-            self.archive.pusher.report_damage("data-damaged", text);
-            writer.mark_damaged();
-        }
-        self.warnings.get_or_init(|| warnings);
+        // Damage does not fail the backup, because the rest of the data may be needed.
+        let damage =
+            source_damage::find(source, &config.data_dir, &required, (&copied, check), &stopped).await?;
+        warnings.extend(
+            damage
+                .iter()
+                .map(|it| format!("the backup contains damaged data: {it}")),
+        );
+        warnings.extend(required.unchecked);
+        writer.describe_source(damage, behind_bytes);
         if let Some(scheduled) = &self.scheduled {
             // Finish the backup only if the job is still assigned to this node.
             (scheduled.check_claim)().await.map_err(BackupError::ClaimLost)?;
@@ -106,6 +102,20 @@ impl BackupJob {
             writer.finish_copy(copied, &stopped.label, &wal, now_ms()).await
         });
         let entry = finishing.await??;
+        if let Some(first) = entry.damage.first() {
+            let text = format!(
+                "{}: backup \"{}\" contains damaged data: {first}",
+                config.node, entry.id
+            );
+            self.archive.pusher.report_damage("data-damaged", text);
+        }
+        let differences = (self.archive.view)().differences;
+        if differences.nodes.contains(&config.node) {
+            warnings
+                .push("this node differs from the primary, so the backup may restore wrong rows".to_owned());
+            differences.mark_backups(&self.archive).await;
+        }
+        self.warnings.get_or_init(|| warnings);
         let progress = meter.read();
         self.report_copy(progress, begun);
         tracing::info!(

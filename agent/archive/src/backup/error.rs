@@ -31,6 +31,14 @@ pub(crate) enum BackupError {
          from it; repeat the backup"
     )]
     DatabaseMoved { oid: u32 },
+    #[error(
+        "cannot take a backup on this standby: its replay is stuck at {replayed}, {behind} of WAL behind the primary; \
+         choose another node, or see \"pgctl status\""
+    )]
+    ReplayStuck {
+        replayed: pg_formats::Lsn,
+        behind: units::Size,
+    },
     /// WAL that the backup needs will never be archived.
     #[error(
         "backup \"{backup}\" can never be restored: {why}; {}",
@@ -68,6 +76,8 @@ pub(crate) enum SwitchWalError {
     Server(#[from] PortError),
     #[error("there is no primary")]
     NoPrimary,
+    #[error("the primary returned an invalid WAL position")]
+    InvalidPosition,
     #[error(transparent)]
     InvalidAddress(tonic::transport::Error),
     #[error("{primary}: {source}")]

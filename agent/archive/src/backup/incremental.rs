@@ -1,15 +1,14 @@
 //! Decides whether a backup is incremental, and chooses its parent.
 //!
 //! A chain is a full backup followed by the incremental backups that build on it. pgctl finds the changes for an
-//! incremental backup by comparing blocks. A backup that was taken from PostgreSQL's WAL summaries instead is
-//! `unreliable`: it may restore wrong rows, so its chain is not continued.
+//! incremental backup by comparing blocks. A chain with an `unreliable` backup is not continued.
 //!
 //! An `incarnation` is the part of a repository that belongs to one cluster name and system identifier.
 
 use pg_formats::{TimelineHistory, TimelineId};
 use repository::{
-    BackupMetadata, Error, IncarnationKey, Inventory, Repository, backups, chain, deletion_due_times,
-    inventory_for, unreliable,
+    BackupMetadata, Error, IncarnationKey, Inventory, Repository, Unreliable, backups, chain,
+    deletion_due_times, inventory_for, unreliable,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -47,8 +46,8 @@ pub(crate) fn scheduled_scope(full_every: u32, requested: bool, is_retry: bool) 
 pub(crate) enum NoParent {
     #[error("no complete, unexpired backup in this timeline history exists in every repository")]
     NoCandidate,
-    #[error("backup \"{backup}\" is damaged, or was taken from WAL summaries and may restore wrong rows")]
-    Unreliable { backup: String },
+    #[error("{0}")]
+    Unreliable(Unreliable),
     #[error("the newest chain has {length} backups")]
     ChainTooLong { length: usize },
 }
@@ -87,7 +86,10 @@ pub(crate) async fn find_parent_chain(
             }
         }
         // Only the newest usable backup is considered. If its chain must not be continued, the next backup is full.
-        return Ok(match reason_for_full(candidates, &candidate.id, chain_max) {
+        let mut reasons = listings
+            .iter()
+            .filter_map(|(_, entries, _)| reason_for_full(entries, &candidate.id, chain_max));
+        return Ok(match reasons.next() {
             Some(why) => Err(why),
             None => Ok(chain(candidates, &candidate.id)
                 .into_iter()
@@ -102,14 +104,14 @@ pub(crate) async fn find_parent_chain(
 /// Why the chain that ends with backup `id` must not be continued.
 fn reason_for_full(entries: &[BackupMetadata], id: &str, chain_max: usize) -> Option<NoParent> {
     if let Some(found) = unreliable(entries, id) {
-        return Some(NoParent::Unreliable { backup: found.cause });
+        return Some(NoParent::Unreliable(found));
     }
     let length = chain(entries, id).map_or(0, |found| found.len());
     (length >= chain_max).then_some(NoParent::ChainTooLong { length })
 }
 
-/// Returns whether `entry` has all of its ancestors and WAL, is in the history of `timeline`, has no damaged pages, and
-/// is not marked for deletion in `expiring`.
+/// Returns whether `entry` has all of its ancestors and WAL, is in the history of `timeline`, and is not
+/// marked for deletion in `expiring`.
 fn can_be_parent(
     entry: &BackupMetadata,
     entries: &[BackupMetadata],
@@ -120,7 +122,6 @@ fn can_be_parent(
     chain(entries, &entry.id).is_some()
         && entry.missing_wal(archived).is_empty()
         && entry.can_reach(archived, timeline)
-        && !entry.damaged_pages
         && !expiring.contains_key(&entry.id)
 }
 
@@ -154,7 +155,9 @@ pub(crate) mod tests {
             manifest_hash: String::new(),
             parent: None,
             tablespaces: Vec::new(),
-            is_damaged: false,
+            marks: Default::default(),
+            damage: Vec::new(),
+            behind_bytes: None,
             damaged_pages: false,
             blocks: None,
         }

@@ -1,6 +1,8 @@
 //! Turns the findings of one comparison into its result, and into the cluster's record of the rotation.
 
 use super::CompareError;
+use crate::Archive;
+use crate::differences::Differences;
 use agent_core::cluster::{
     COMPARISON_LEVEL, ClusterState, Command, ComparisonRecord, DataDifference, JobCommand, Rotation,
     TablePosition,
@@ -233,10 +235,23 @@ impl Findings {
     }
 
     /// Records the findings in the cluster state, if all agents support that, and returns the result.
-    pub(crate) async fn publish(self, consensus: &dyn Consensus, subject: &Subject) -> Comparison {
+    pub(crate) async fn publish(
+        self,
+        archive: &Archive,
+        consensus: &dyn Consensus,
+        subject: &Subject,
+    ) -> Comparison {
         let state = consensus.state();
         let (comparison, mut record) = self.conclude(subject, subject.record(&state));
         record.ended = stamp();
+        // The verdicts change first, so that no node is built from these backups in between.
+        let mut differences = Differences::default();
+        match subject {
+            _ if comparison.outcome != DIFFERENT => {}
+            Subject::Backup { chain, .. } => differences.chains.extend([chain.clone()]),
+            Subject::Standby { name, .. } => differences.nodes.extend([name.clone()]),
+        }
+        differences.mark_backups(archive).await;
         if state.level < COMPARISON_LEVEL {
             return comparison;
         }

@@ -38,7 +38,7 @@ pub(crate) async fn compare(archive: &Archive, consensus: &dyn Consensus) -> Com
     };
     let result = result.await;
     let findings = result.unwrap_or_else(|why| start.failed(&why));
-    findings.publish(consensus, &subject).await
+    findings.publish(archive, consensus, &subject).await
 }
 
 async fn rotate(

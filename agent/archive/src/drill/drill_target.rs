@@ -43,7 +43,9 @@ pub(crate) fn choose(
     // A plan's `reach_at` is the timeline and the number of the last WAL segment that recovery can reach.
     let segment_bytes = archived.segment_bytes.max(1);
     if which == DrillTarget::Newest {
-        let newest = planned(RecoveryTarget::Latest, None)?;
+        // A restore would avoid an unreliable backup, but a drill must test it again.
+        let id = planned(RecoveryTarget::Immediate, None)?.backup;
+        let newest = planned(RecoveryTarget::Latest, Some(&id))?;
         let expected = Lsn(newest.reach_at.1.saturating_mul(segment_bytes));
         return Ok((newest, expected));
     }

@@ -65,6 +65,21 @@ pub(crate) enum DrillError {
     EpochMissing { epoch: u64, lsn: Lsn, found: u64 },
 }
 
+impl DrillError {
+    /// Returns whether the backup may be the cause. A difference has a mark of its own.
+    pub(super) fn concerns_backup(&self) -> bool {
+        use repository::Error::{Damaged, Missing};
+        matches!(
+            self,
+            Self::Repository(Damaged { .. } | Missing { .. })
+                | Self::TempServer(TempServerError::Exited { .. })
+                | Self::Check { .. }
+                | Self::EndedEarly { .. }
+                | Self::EpochMissing { .. }
+        )
+    }
+}
+
 /// Why a query on the temporary server failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum QueryError {

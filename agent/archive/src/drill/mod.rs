@@ -28,8 +28,8 @@ use error::DrillError;
 use pg_formats::Lsn;
 use proto::archive::Comparison;
 use repository::{
-    IncarnationKey, RecoverySetup, RecoveryTarget, Repository, RestorePlan, backups, chain, inventory,
-    restore_into, restored_sizes, show_time,
+    IncarnationKey, Mark, Objection, RecoverySetup, RecoveryTarget, Repository, RestorePlan, backups, chain,
+    inventory, restore_into, restored_sizes, set_mark, show_time,
 };
 use serde::Serialize;
 use std::path::Path;
@@ -186,9 +186,22 @@ pub(super) async fn run(
     ))
     .await;
     result.succeeded = outcome.is_ok();
+    let has_failed = outcome
+        .as_ref()
+        .map_or_else(|error| error.concerns_backup().then_some(true), |()| Some(false));
     result.error = outcome.err().map(|error| error.to_string()).unwrap_or_default();
     if let Some((repository, incarnation)) = result_destination {
         let save = async {
+            if let Some(has_failed) = has_failed.filter(|_| !result.backup.is_empty()) {
+                set_mark(
+                    &repository,
+                    &incarnation,
+                    &result.backup,
+                    Mark::FailedDrill,
+                    has_failed,
+                )
+                .await?;
+            }
             let json = serde_json::to_vec_pretty(&result)?;
             repository.put_drill_result(&incarnation, id, json).await?;
             Ok::<(), Box<dyn std::error::Error + Send + Sync>>(())
@@ -293,9 +306,11 @@ async fn execute(
     let entry = all_backups.iter().find(|entry| entry.id == plan.backup);
     let entry = entry.ok_or(DrillError::BackupMissing)?;
     result.backup.clone_from(&entry.id);
-    result
-        .warnings
-        .extend(repository::unreliable(&all_backups, &entry.id).map(|found| found.to_string()));
+    let verdict = repository::unreliable(&all_backups, &entry.id);
+    // This drill replaces the result of the backup's last one.
+    let verdict =
+        verdict.filter(|it| it.cause != entry.id || it.objection != Objection::Marked(Mark::FailedDrill));
+    result.warnings.extend(verdict.map(|it| it.to_string()));
     result.set_plan(&plan, required_lsn);
     // Prepare the temporary directory, and check that the restored data will fit.
     let mut temp_server = TempServer::create(&archive.config, archive.source.superuser(), lock)?;
@@ -388,7 +403,7 @@ async fn execute(
     if let Some(findings) = findings {
         let comparison = result
             .comparison
-            .insert(findings.publish(consensus, &subject).await);
+            .insert(findings.publish(archive, consensus, &subject).await);
         if comparison.outcome == DIFFERENT {
             return Err(DrillError::Differs(comparison.summary.clone()));
         }

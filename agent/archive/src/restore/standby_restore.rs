@@ -171,12 +171,11 @@ fn map_tablespaces(
     placed.collect()
 }
 
-/// Returns whether a standby of version `major` can be created from `entry`: the backup must be undamaged, have all of
-/// its ancestors, and not be known to restore incorrectly.
+/// Returns whether a standby of version `major` can be created from `entry`: the backup must have all of its
+/// ancestors, and nothing may speak against it.
 fn can_seed_standby(entry: &BackupMetadata, entries: &[BackupMetadata], major: u32) -> bool {
     // `server_version` has the format of `server_version_num`, such as 180001 for 18.1.
     entry.server_version / 10_000 == major
-        && !entry.damaged_pages
         && chain(entries, &entry.id).is_some()
         && unreliable(entries, &entry.id).is_none()
 }

@@ -402,7 +402,7 @@ fn ineligibility_reason(
     if !has_repository(report) {
         return Some(Ineligibility::NoRepository);
     }
-    if !is_healthy(report, &state.settings) {
+    if !is_healthy(report, &state.settings) || state.differing_nodes().any(|it| it == node) {
         return Some(Ineligibility::Unhealthy);
     }
     let standby = match report.pg.as_ref().map(|pg| &pg.server) {

@@ -31,6 +31,8 @@ pub enum CopySource {
 enum NoBackup {
     #[error("the last restore from a backup failed")]
     LastRestoreFailed,
+    #[error("a node differs from the primary, so no backup is trusted")]
+    NodeDiffers,
     #[error("no backup is available")]
     NotFound,
     #[error("no backup can be chosen without the primary's WAL position")]
@@ -122,6 +124,10 @@ fn from_repository<'a>(view: &'a NodeView<'_>) -> Result<Option<&'a RestorableBa
     if view.memory.failed_copy_sources.contains(&CopySource::Repository) {
         return Err(NoBackup::LastRestoreFailed);
     }
+    // The marks on its backups may not have reached every repository yet.
+    if view.state.differing_nodes().next().is_some() {
+        return Err(NoBackup::NodeDiffers);
+    }
     let Some(search_result) = &view.backup else {
         return Ok(None);
     };
@@ -163,11 +169,14 @@ fn from_standby(view: &NodeView<'_>, holder: NodeId) -> Result<NodeId, NoStandby
         return Err(NoStandby::LastCopyFailed);
     }
     let state = &view.state;
+    let damaged = view.holder.as_ref().and_then(|report| report.archive.as_ref());
     let eligible = view.peers.iter().filter_map(|report| {
         let is_excluded = report.node == holder
             || report.node == view.me
             || state.maintenance.contains(&report.node)
-            || state.fenced.contains_key(&report.node);
+            || state.fenced.contains_key(&report.node)
+            || state.differing_nodes().any(|node| node == report.node)
+            || damaged.is_some_and(|it| it.damaged_nodes.contains_key(&state.name_of(report.node)));
         let position = streaming_position(view, report).filter(|_| !is_excluded)?;
         Some((position, report.node))
     });

@@ -441,7 +441,40 @@ fn backups(evidence: &Evidence<'_>) -> Vec<Problem> {
         // `missing_segments` is `None` until the archive has been checked.
         if archive.missing_segments.is_some() && archive.recoverable.is_none() {
             let remedy = "Run \"pgctl backup create\".";
-            problems.push(Problem::new("no-backup", "there is no complete backup", remedy));
+            problems.push(Problem::new(
+                "no-backup",
+                "there is no complete, reliable backup",
+                remedy,
+            ));
+        }
+        if let Some(cause) = archive
+            .unreliable_backup
+            .as_ref()
+            .filter(|_| archive.missing_segments.is_some())
+        {
+            let remedy = "Run \"pgctl backup create\" on a node whose data is intact.";
+            problems.push(
+                Problem::new("backup-unreliable", "the newest backup is unreliable", remedy)
+                    .with_cause(cause),
+            );
+        }
+        for (node, member) in &evidence.state.members {
+            let name = &member.name;
+            let remedy = format!(
+                "Mount any missing volume. Otherwise make an intact node the primary, and run \"pgctl reinit {name}\". \
+                 Then run \"pgctl backup create --node {name}\"."
+            );
+            let problem = |cause| {
+                evidence
+                    .problem(
+                        *node,
+                        "data-damaged",
+                        "had damaged data at its last backup",
+                        &remedy,
+                    )
+                    .with_cause(cause)
+            };
+            problems.extend(archive.damaged_nodes.get(name).map(problem));
         }
     }
     for (kind, id, job) in [

@@ -4,6 +4,7 @@
 use crate::{NO_TIMEOUT, PgError, Session};
 use agent_ports::{BackupSession, BackupStarted, BackupStopped, PortError};
 use futures::future::BoxFuture;
+use pg_formats::page::PageCheck;
 use pg_formats::{Lsn, TimelineHistory, TimelineId};
 use std::ops::Range;
 use std::str::FromStr;
@@ -17,9 +18,9 @@ const RENAMED_IN: u32 = 15;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The alias identifies the backup's session in `pg_stat_activity`.
 const CHECK: &str = "SELECT pg_is_in_recovery() AS during_backup";
-/// Whether pages have checksums, and the sizes that pgctl's verification assumes.
-const HAS_CHECKSUMS: &str = "(current_setting('data_checksums') = 'on' AND current_setting('block_size') = '8192' \
-                             AND current_setting('segment_size') = '1GB')::text";
+/// Whether pages and files have the sizes that pgctl's verification assumes, and whether pages have checksums.
+const PAGES: &str = "(current_setting('block_size') = '8192' AND current_setting('segment_size') = '1GB')::text, \
+                     (current_setting('data_checksums') = 'on')::text";
 
 #[derive(Debug, thiserror::Error)]
 #[error("the standby was promoted during the backup")]
@@ -47,6 +48,15 @@ impl Row {
         Ok(Row { action, values })
     }
 
+    /// Parses the columns of [`PAGES`].
+    fn page_check(&self, column: usize) -> Result<PageCheck, PgError> {
+        Ok(match (self.get(column)?, self.get(column + 1)?) {
+            (false, _) => PageCheck::None,
+            (true, false) => PageCheck::Header,
+            (true, true) => PageCheck::Checksum,
+        })
+    }
+
     fn get<T: FromStr>(&self, column: usize) -> Result<T, PgError> {
         let value = self
             .values
@@ -64,7 +74,7 @@ impl ServerBackup {
     pub async fn start(session: Session) -> Result<ServerBackup, PgError> {
         let sql = format!(
             "SELECT current_setting('server_version_num')::int / 10000, catalog_version_no, \
-             pg_is_in_recovery()::text, {HAS_CHECKSUMS} FROM pg_control_system()"
+             pg_is_in_recovery()::text, {PAGES} FROM pg_control_system()"
         );
         let server = Row::query(&session, START, &sql).await?;
         let (major, catalog_version, is_standby): (u32, u32, bool) =
@@ -81,7 +91,7 @@ impl ServerBackup {
         let started = BackupStarted {
             lsn: Row::query(&session, START, sql).await?.get(0)?,
             tablespace_dir: format!("PG_{major}_{catalog_version}"),
-            has_checksums: server.get(3)?,
+            page_check: server.page_check(3)?,
         };
         Ok(ServerBackup {
             session,
@@ -97,7 +107,7 @@ impl ServerBackup {
             true => "pg_backup_stop(false)",
             false => "pg_stop_backup(false, false)",
         };
-        let sql = format!("SELECT lsn, labelfile, {HAS_CHECKSUMS} FROM {function}");
+        let sql = format!("SELECT lsn, labelfile, {PAGES} FROM {function}");
         let stopped = Row::query(&self.session, STOP, &sql).await?;
         let (wal, label): (Range<Lsn>, String) = (self.started.lsn..stopped.get(0)?, stopped.get(1)?);
         let first = label
@@ -125,7 +135,7 @@ impl ServerBackup {
         Ok(BackupStopped {
             wal: split_by_timeline(first, wal, &history).ok_or_else(unrelated)?,
             label,
-            has_checksums: stopped.get(2)?,
+            page_check: stopped.page_check(2)?,
         })
     }
 

@@ -4,7 +4,7 @@ use crate::backup::backup_session::ServerBackup;
 use crate::configuration::conf_text::sql_literal;
 use crate::processes::postmaster::set_oom_score;
 use crate::{Backups, Instance, PgError};
-use agent_ports::{BackupSession, BackupSource, PortError, SourceFacts};
+use agent_ports::{BackupSession, BackupSource, PortError, RequiredFiles, SourceFacts};
 use futures::future::BoxFuture;
 use pg_formats::{ControlState, Lsn, SystemId, TimelineHistory, TimelineId};
 use std::os::unix::process::CommandExt;
@@ -19,13 +19,13 @@ impl Backups<'_> {
     async fn source_facts(self) -> Result<SourceFacts, PgError> {
         let control = self.instance.data_directory().existing_control()?;
         let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
-        let standby = session
-            .text(
-                "check whether the server is in recovery",
-                "SELECT pg_is_in_recovery()",
-                SQL_TIMEOUT,
-            )
-            .await?;
+        let action = "read the server's WAL position";
+        let position = "SELECT pg_is_in_recovery(), current_setting('recovery_min_apply_delay'), \
+                        CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END";
+        let row = session.rows(action, position, SQL_TIMEOUT).await?.concat();
+        let [Some(standby), Some(delay), Some(position)] = row.as_slice() else {
+            return Err(PgError::unexpected(action, "the server returned no position"));
+        };
         // Detect a tablespace that was created since the last checkpoint. `pg_tblspc` is modified whenever a link is
         // added. The two timestamps may come from different clocks, hence the margin of one minute.
         let new_tablespaces = "SELECT EXISTS (SELECT FROM pg_tablespace WHERE pg_tablespace_location(oid) <> '') \
@@ -41,7 +41,11 @@ impl Backups<'_> {
             checksums: control.file.checksums,
             min_recovery: control.file.min_recovery,
             server_version: self.instance.version_num(),
-            standby: standby.as_deref() != Some("f"),
+            standby: standby != "f",
+            position: position
+                .parse()
+                .map_err(|_| PgError::unexpected(action, "invalid position"))?,
+            is_delayed: delay != "0",
         })
     }
 
@@ -149,6 +153,10 @@ impl BackupSource for Instance {
             let backup = ServerBackup::start(session).await.map_err(PortError::retry)?;
             Ok(Box::new(backup) as Box<dyn BackupSession>)
         })
+    }
+
+    fn required_files(&self) -> BoxFuture<'_, Result<RequiredFiles, PortError>> {
+        Box::pin(async move { self.backups().required_files().await.map_err(PortError::retry) })
     }
 
     fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, PortError>> {

@@ -3,6 +3,7 @@
 pub(crate) mod backup_session;
 pub(crate) mod backup_source;
 pub(crate) mod base_backup;
+mod required_files;
 mod resume;
 
 use crate::{Instance, InstanceConfig};

@@ -164,10 +164,7 @@ fn print_outcome(format: Format, progress: &BackupProgress, outcome: &BackupOutc
         ));
     }
     for warning in &outcome.warnings {
-        eprintln!(
-            "warning: the backup contains a damaged page: {}",
-            output::escape_control(warning)
-        );
+        eprintln!("warning: {}", output::escape_control(warning));
     }
     match format {
         Format::Json => output::json(outcome),

@@ -47,6 +47,9 @@ fn note(backup: &BackupSummary) -> String {
     if backup.warning.is_some() {
         notes.push("may restore wrong rows".to_owned());
     }
+    if let Some(behind) = backup.behind_bytes.filter(|behind| *behind > 0) {
+        notes.push(format!("{} behind the primary", bytes(behind)));
+    }
     if let Some(parent) = &backup.parent {
         notes.push(format!("incremental, based on {parent}"));
     }

@@ -147,6 +147,7 @@ fn from_wire(backup: wire::BackupSummary) -> BackupSummary {
         expires_unix_ms: backup.expires_unix_ms,
         proven_unix_ms: backup.proven_unix_ms,
         damaged_pages: backup.damaged_pages,
+        behind_bytes: backup.behind_bytes,
         warning: backup.warning,
         hash: backup.hash,
     }

@@ -91,9 +91,8 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
             .await
             .map_err(repository_failure)?;
         }
-        let (findings, checked) = (&verified.findings, &verified.checked_backups);
         if let Err(error) =
-            repository::record_damage(&target.repository, &target.incarnation_key, findings, checked).await
+            repository::record_damage(&target.repository, &target.incarnation_key, &verified).await
         {
             eprintln!("warning: could not record which backups are damaged: {error}");
         }

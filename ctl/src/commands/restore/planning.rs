@@ -140,9 +140,19 @@ async fn plan_from_inventory(
     if let Some(warning) = repository::unreliable(backups, &backup.id) {
         eprintln!("warning: {warning}");
     }
-    if backup.damaged_pages {
+    let newer = backups
+        .iter()
+        .filter(|it| it.ended_ms > backup.ended_ms && args.backup.is_none());
+    if let Some(verdict) = newer.rev().find_map(|it| repository::unreliable(backups, &it.id)) {
+        eprintln!("warning: using the older backup \"{}\"; {verdict}", backup.id);
+    }
+    if let Some(behind) = backup
+        .behind_bytes
+        .filter(|it| *it > 0 && plan.target == repository::RecoveryTarget::Immediate)
+    {
+        let behind = crate::output::bytes(behind);
         eprintln!(
-            "warning: backup \"{}\" contains pages with invalid checksums; use --backup to choose another",
+            "warning: backup \"{}\" was taken {behind} of WAL behind the primary",
             backup.id
         );
     }

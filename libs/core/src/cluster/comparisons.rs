@@ -69,6 +69,14 @@ impl ClusterState {
         })
     }
 
+    /// Returns the members whose data differed from the primary's at their last comparison.
+    pub fn differing_nodes(&self) -> impl Iterator<Item = NodeId> {
+        let differing = self
+            .comparisons()
+            .filter(|(_, record)| !record.differences.is_empty());
+        differing.filter_map(|(_, record)| record.standby)
+    }
+
     pub(super) fn record_comparison(&mut self, record: &ComparisonRecord) -> Outcome {
         if self.level < COMPARISON_LEVEL {
             return Err(conflict(

@@ -7,6 +7,7 @@
 //! histories in the repository. A history has one entry in `switches` for each ancestor: its `timeline`, and the LSN
 //! `end` at which the next timeline forked from it.
 
+use crate::backup::verdict::{Mark, read_marks};
 use crate::error::Error;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
@@ -14,6 +15,7 @@ use crate::wal::inventory::{Inventory, SegmentRange, WalGap};
 use futures::StreamExt;
 use pg_formats::{Lsn, SystemId, TimelineId};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 /// The metadata of a base backup. It is written last, so a backup without metadata is unfinished.
@@ -57,13 +59,18 @@ pub struct BackupMetadata {
     /// The tablespaces outside the data directory.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tablespaces: Vec<Tablespace>,
-    /// Pages had incorrect checksums. Such a backup is never the basis of a standby or an incremental
-    /// backup.
+    /// The node's data had invalid pages or lacked files.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub damaged_pages: bool,
-    /// Verification has found a damaged object of this backup. It comes from a separate mark in the repository.
+    /// Describes that damage. Empty in backups by pgctl 0.4.0 and earlier.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub damage: Vec<String>,
+    /// How much of the primary's WAL a standby had not replayed when the backup began, if known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub behind_bytes: Option<u64>,
+    /// The later objections, which are separate objects in the repository. Use [`crate::unreliable`] for the verdict.
     #[serde(skip)]
-    pub is_damaged: bool,
+    pub marks: BTreeSet<Mark>,
     /// Set if the parts have block indexes. Absent in backups by pgctl 0.2.0 and earlier, and in the incremental
     /// backups based on those.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -150,18 +157,9 @@ pub async fn readable_backups(
             Err(error) => return Err(error),
         }
     }
-    let marked = crate::verify::damage_marks::damaged_backups(repository, incarnation).await?;
-    for entry in &mut found {
-        entry.is_damaged = marked.contains(&entry.id);
-    }
+    read_marks(repository, incarnation, &mut found).await?;
     found.sort_by(|a, b| (a.ended_ms, &a.id).cmp(&(b.ended_ms, &b.id)));
     Ok((found, damaged))
-}
-
-/// Returns the backup in the chain of `id` that verification has found damaged, if there is one.
-#[must_use]
-pub fn damaged_in_chain<'a>(backups: &'a [BackupMetadata], id: &str) -> Option<&'a BackupMetadata> {
-    chain(backups, id)?.into_iter().find(|entry| entry.is_damaged)
 }
 
 /// Reads PostgreSQL's manifest of a backup, which an incremental backup based on it needs.
@@ -353,7 +351,9 @@ pub(crate) mod tests {
             manifest_hash: String::new(),
             parent: None,
             tablespaces: Vec::new(),
-            is_damaged: false,
+            marks: Default::default(),
+            damage: Vec::new(),
+            behind_bytes: None,
             damaged_pages: false,
             blocks: None,
         }

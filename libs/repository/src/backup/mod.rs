@@ -20,8 +20,8 @@ pub(super) mod part_reader;
 pub(super) mod progress;
 pub(super) mod summary;
 pub(super) mod tar;
-pub(super) mod unreliable;
 pub(super) mod uploads;
+pub(super) mod verdict;
 
 use crate::error::{EncodeError, Error, Refusal};
 use crate::format::envelope::{Kind, hash};
@@ -85,7 +85,8 @@ pub struct BackupWriter {
     blocks: BlockIndexInfo,
     /// The size that the entries so far have in a tar archive.
     bytes: u64,
-    damaged_pages: bool,
+    damage: Vec<String>,
+    behind_bytes: Option<u64>,
 }
 
 impl BackupWriter {
@@ -118,14 +119,12 @@ impl BackupWriter {
         // With a parent or an interrupted attempt, only changed blocks are stored.
         let stored_blocks = match (repositories.first(), reuse.chain.last()) {
             (Some(repository), parent) if parent.is_some() || reuse.interrupted.is_some() => {
-                // A page in another node's backup can be reused if its LSN is the same. The checksum setting must be
-                // known and equal, because pg_checksums rewrites pages without changing their LSNs.
+                // A page in another node's backup can be reused if its LSN is the same. Only checksums show that both
+                // copies are intact, and pg_checksums rewrites pages without changing their LSNs.
+                let may_combine = reuse.follows_chain && reuse.checksums == Some(true);
                 let trusts_lsns = |entry: &BackupMetadata| {
                     let checksums = entry.blocks.as_ref().and_then(|blocks| blocks.checksums);
-                    reuse.follows_chain
-                        && entry.node != identity.node
-                        && checksums.is_some()
-                        && checksums == reuse.checksums
+                    may_combine && entry.node != identity.node && checksums == Some(true)
                 };
                 let (chain, interrupted) = (&reuse.chain, reuse.interrupted.as_ref());
                 let stored_blocks = BlockMap::load(
@@ -134,7 +133,7 @@ impl BackupWriter {
                     chain,
                     interrupted,
                     trusts_lsns,
-                    reuse.follows_chain,
+                    may_combine,
                     &reuse.temp_dir,
                 );
                 Some(stored_blocks.await?)
@@ -177,7 +176,8 @@ impl BackupWriter {
             tablespaces: TablespaceCollector::default(),
             context,
             bytes: 0,
-            damaged_pages: false,
+            damage: Vec::new(),
+            behind_bytes: None,
         })
     }
 
@@ -186,9 +186,9 @@ impl BackupWriter {
         self.stores.outage_timeout = outage;
     }
 
-    /// Records in the backup metadata that pages have incorrect checksums.
-    pub fn mark_damaged(&mut self) {
-        self.damaged_pages = true;
+    /// Records in the backup metadata what is wrong with the server's data, and how far it was behind the primary.
+    pub fn describe_source(&mut self, damage: Vec<String>, behind_bytes: Option<u64>) {
+        (self.damage, self.behind_bytes) = (damage, behind_bytes);
     }
 
     /// Returns the counters of this backup, which can be read while it runs.
@@ -218,7 +218,7 @@ impl BackupWriter {
         } = self.uploads.meter.read();
         let parts = std::mem::take(&mut self.uploads.parts);
         let metadata = BackupMetadata {
-            is_damaged: false,
+            marks: Default::default(),
             id: id.clone(),
             cluster: incarnation.cluster().to_owned(),
             incarnation: incarnation.incarnation().to_owned(),
@@ -239,7 +239,9 @@ impl BackupWriter {
             manifest_hash,
             parent: self.identity.parent.clone(),
             tablespaces: self.tablespaces.all(),
-            damaged_pages: self.damaged_pages,
+            damaged_pages: !self.damage.is_empty(),
+            damage: self.damage.clone(),
+            behind_bytes: self.behind_bytes,
             blocks: Some(BlockIndexInfo {
                 files_hash,
                 source_bytes: self.bytes,

@@ -2,7 +2,7 @@
 //! or through an agent.
 
 use crate::backup::backup_metadata::{Tablespace, chain, readable_backups};
-use crate::backup::unreliable::unreliable;
+use crate::backup::verdict::unreliable;
 use crate::error::Error;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
@@ -50,8 +50,10 @@ pub struct BackupSummary {
     /// The time of the last successful restore drill.
     pub proven_unix_ms: Option<i64>,
     pub pins: Vec<Pin>,
-    /// Whether the backup contains damaged pages.
+    /// Whether the node's data had invalid pages or lacked files.
     pub damaged_pages: bool,
+    /// How much of the primary's WAL a standby had not replayed when the backup began, if known.
+    pub behind_bytes: Option<u64>,
     /// Set if a restore of this backup may produce wrong rows, with the reason.
     pub warning: Option<String>,
     #[serde(skip)]
@@ -101,6 +103,7 @@ pub async fn list_backups(
             proven_unix_ms: own_proofs.map(|proof| proof.at_ms).max(),
             pins: own_pins.cloned().collect(),
             damaged_pages: entry.damaged_pages,
+            behind_bytes: entry.behind_bytes,
             warning: unreliable(&entries, &entry.id).map(|reason| reason.to_string()),
             hash: entry.hash.clone(),
         }

@@ -204,10 +204,6 @@ impl IncarnationKey {
         format!("{self}/damaged")
     }
 
-    pub(crate) fn damage_mark(&self, backup: &str) -> String {
-        format!("{self}/damaged/{backup}")
-    }
-
     /// The key of a pin, which exempts a backup from retention.
     pub(crate) fn pin(&self, backup: &str, name: &str) -> String {
         format!("{self}/pins/{backup}/{name}")

@@ -6,7 +6,7 @@
 //! reach without a gap. It then checks that the target is not beyond that segment. Finally, unless the operator chose
 //! the timeline, it selects the one on which the target lies.
 
-use crate::backup::backup_metadata::{BackupMetadata, chain, complete_backups, damaged_in_chain};
+use crate::backup::backup_metadata::{BackupMetadata, chain, complete_backups};
 use crate::restore::timeline_choice::{Ambiguous, TimelineNote};
 use crate::timestamp::show_briefly;
 use crate::wal::inventory::{Inventory, SegmentRange, WalGap};
@@ -183,8 +183,22 @@ pub(crate) fn plan_with_location(
     request: &RestoreRequest<'_>,
     location: Option<TargetLocation>,
 ) -> Result<RestorePlan, PlanError> {
-    // Choose a backup. The backups that it is based on and the WAL that it needs must all exist.
-    let chosen = choose_backup(backups, inventory, request, location)?;
+    let plan_with = |avoids_unreliable| {
+        let chosen = choose_backup(backups, inventory, request, location, avoids_unreliable)?;
+        plan_from(backups, inventory, request, location, chosen)
+    };
+    // An older backup reaches the same target through more WAL, unless that has a gap or the target is the backup's end.
+    plan_with(*request.target != RecoveryTarget::Immediate).or_else(|_| plan_with(false))
+}
+
+fn plan_from(
+    backups: &[BackupMetadata],
+    inventory: &Inventory,
+    request: &RestoreRequest<'_>,
+    location: Option<TargetLocation>,
+    chosen: &BackupMetadata,
+) -> Result<RestorePlan, PlanError> {
+    // The backups that it is based on and the WAL that it needs must all exist.
     if chain(backups, &chosen.id).is_none() {
         return Err(PlanError::BrokenChain(chosen.id.clone()));
     }
@@ -292,6 +306,7 @@ fn choose_backup<'a>(
     inventory: &Inventory,
     request: &RestoreRequest<'_>,
     location: Option<TargetLocation>,
+    avoids_unreliable: bool,
 ) -> Result<&'a BackupMetadata, PlanError> {
     if let Some(id) = request.backup {
         let named = backups.iter().find(|backup| backup.id == id);
@@ -341,16 +356,11 @@ fn choose_backup<'a>(
     };
     // Picks the newest backup that ended before the target. The `String` describes the target for the error.
     let newest_before = |ends_before_target: &dyn Fn(&BackupMetadata) -> bool, target: String| {
-        let mut before = complete
-            .iter()
-            .rev()
-            .copied()
-            .filter(|backup| ends_before_target(backup));
-        // An older backup reaches the same target through more WAL, unless the target is the backup's end.
-        let is_usable = |backup: &&BackupMetadata| {
-            *request.target == RecoveryTarget::Immediate || damaged_in_chain(backups, &backup.id).is_none()
+        let is_wanted = |backup: &&BackupMetadata| {
+            ends_before_target(backup)
+                && !(avoids_unreliable && crate::unreliable(backups, &backup.id).is_some())
         };
-        let before = before.clone().find(is_usable).or_else(|| before.next());
+        let before = complete.iter().copied().rfind(is_wanted);
         before.ok_or_else(|| PlanError::TooEarly {
             target,
             oldest: format!(

@@ -53,7 +53,7 @@ pub enum KeepReason {
     Pinned(Option<i64>),
     /// A legal hold.
     Held,
-    /// No newer backup is complete and free of damaged pages.
+    /// No newer backup is complete and free of objections.
     Newest,
     /// No newer backup has passed a restore drill.
     NewestProven,
@@ -170,20 +170,19 @@ impl Selector<'_> {
             .is_some_and(|current| entry.can_reach(self.input.inventory, current))
     }
 
+    fn is_reliable(&self, entry: &BackupMetadata) -> bool {
+        crate::unreliable(self.input.backups, &entry.id).is_none()
+    }
+
     /// Keeps these backups regardless of the policy: the newest overall, the newest in the current timeline history,
-    /// the newest in that history without damaged pages, and the newest that passed a restore drill.
+    /// the newest in that history that nothing speaks against, and the newest that passed a restore drill.
     fn keep_newest(&mut self) {
         let newest = self.restorable.last().map(|entry| entry.id.clone());
         let newest_current = self.newest(|entry| self.is_in_current_history(entry));
         let proven = |entry: &BackupMetadata| self.input.proofs.iter().any(|proof| proof.backup == entry.id);
         let proven_current = self.newest(|entry| proven(entry) && self.is_in_current_history(entry));
         let newest_proven = proven_current.or_else(|| self.newest(proven));
-        // `unreliable` reports a backup whose chain is damaged or relies on defective WAL summaries.
-        let intact = self.newest(|entry| {
-            !entry.damaged_pages
-                && self.is_in_current_history(entry)
-                && crate::unreliable(self.input.backups, &entry.id).is_none()
-        });
+        let intact = self.newest(|entry| self.is_reliable(entry) && self.is_in_current_history(entry));
         for id in newest.into_iter().chain(newest_current).chain(intact) {
             self.keep(&id, KeepReason::Newest);
         }
@@ -278,22 +277,34 @@ impl Selector<'_> {
         for timeline in inventory.timelines() {
             let active = Some(timeline) == self.current
                 || last_archived_ms(timeline).is_some_and(|ms| ms >= period_start_ms);
-            let before = self
-                .newest(|entry| entry.ended_ms <= period_start_ms && entry.can_reach(inventory, timeline));
-            if let (true, Some(id)) = (active, before) {
+            let precedes = |entry: &BackupMetadata| {
+                entry.ended_ms <= period_start_ms && entry.can_reach(inventory, timeline)
+            };
+            let reliable = self.newest(|entry| precedes(entry) && self.is_reliable(entry));
+            for id in self
+                .newest(precedes)
+                .into_iter()
+                .chain(reliable)
+                .filter(|_| active)
+            {
                 self.keep(&id, KeepReason::BeginsWindow);
             }
         }
     }
 
     /// Keeps one backup in each of the last `count` calendar periods that have any. Prefers the current timeline
-    /// history, then full backups, then the newest.
+    /// history, then reliable backups, then full ones, then the newest.
     fn keep_one_per_period(&mut self, period_kind: CalendarPeriod, count: u32, reason: &KeepReason) {
         let mut best: BTreeMap<i64, &BackupMetadata> = BTreeMap::new();
         let is_preferred = |one: &BackupMetadata, other: &BackupMetadata| {
             let rank = |entry: &BackupMetadata| {
                 let full = entry.parent.is_none();
-                (self.is_in_current_history(entry), full, entry.ended_ms)
+                (
+                    self.is_in_current_history(entry),
+                    self.is_reliable(entry),
+                    full,
+                    entry.ended_ms,
+                )
             };
             (rank(one), &one.id) > (rank(other), &other.id)
         };

@@ -230,12 +230,11 @@ pub(crate) async fn successor_backups(
         return Ok(found);
     }
     for successor in successors(repository, incarnation).await? {
-        // A backup counts if it has no damaged pages, and all the backups and WAL that it depends on exist.
+        // A backup counts if nothing speaks against it, and all the backups and WAL that it depends on exist.
         let (backups, _) = readable_backups(repository, &successor).await?;
-        for backup in backups
-            .iter()
-            .filter(|backup| !backup.damaged_pages && chain(&backups, &backup.id).is_some())
-        {
+        for backup in backups.iter().filter(|backup| {
+            crate::unreliable(&backups, &backup.id).is_none() && chain(&backups, &backup.id).is_some()
+        }) {
             if backup
                 .missing_wal(&inventory_for(repository, &successor, backup).await?)
                 .is_empty()

@@ -1,72 +1,47 @@
-//! Remembers the backups that verification has found damaged, so that later backups, restores and retention avoid them.
+//! Adds the result of a verification to the verdicts on the backups.
 
-use super::{DefectKind, Finding};
+use super::{DefectKind, VerifyReport};
+use crate::backup::verdict::{Mark, set_mark};
 use crate::error::Error;
-use crate::format::envelope::Kind;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
-use serde::Serialize;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
-#[derive(Serialize)]
-struct DamageMark<'a> {
-    object: &'a str,
-    why: &'a str,
-}
-
-/// Returns the IDs of the marked backups.
-pub(crate) async fn damaged_backups(
-    repository: &Repository,
-    incarnation: &IncarnationKey,
-) -> Result<BTreeSet<String>, Error> {
-    let marks = repository.list(&incarnation.damage_marks()).await?;
-    let id = |key: &str| key.rsplit('/').next().map(str::to_owned);
-    Ok(marks.iter().filter_map(|mark| id(&mark.key)).collect())
-}
-
-/// Marks each backup whose own objects have a defect that was not repaired. `checked` lists the backups that were read
-/// completely; those without any remaining finding lose their mark.
+/// Marks each backup that has a defect which was not repaired. A backup that was read completely without any remaining
+/// finding loses its mark.
 ///
 /// # Errors
 /// Fails if the repository cannot be written.
 pub async fn record_damage(
     repository: &Repository,
     incarnation: &IncarnationKey,
-    findings: &[Finding],
-    checked: &[String],
+    report: &VerifyReport,
 ) -> Result<(), Error> {
-    let remaining = findings
-        .iter()
-        .filter(|it| it.mended_from.is_none() && it.wrong != DefectKind::Unencrypted);
+    // `None` means that the verification has shown neither damage nor its absence.
+    let checked = report.checked_backups.iter();
+    let mut is_damaged: BTreeMap<&str, Option<bool>> = checked.map(|id| (id.as_str(), Some(false))).collect();
     let directory = format!("{}/", incarnation.backups());
-    let mut marked = damaged_backups(repository, incarnation).await?;
-    let mut doubtful = BTreeSet::new();
-    for finding in remaining {
+    for finding in report.findings.iter().filter(|it| it.mended_from.is_none()) {
         let Some((id, _)) = finding
             .key
             .strip_prefix(&directory)
-            .and_then(|rest| rest.split_once('/'))
+            .and_then(|it| it.split_once('/'))
         else {
             continue;
         };
-        doubtful.insert(id);
-        // An unreadable object may be intact, and a backup without its metadata or its parent is never chosen.
-        let is_damage = finding.wrong != DefectKind::Unreadable && finding.key != incarnation.backup(id);
-        if is_damage && marked.insert(id.to_owned()) {
-            let mark = DamageMark {
-                object: &finding.key,
-                why: &finding.why,
-            };
-            repository
-                .create_json(incarnation.damage_mark(id), Kind::Mark, id, &mark)
-                .await?;
+        let verdict = is_damaged.entry(id).or_default();
+        match finding.wrong {
+            DefectKind::Unencrypted => {}
+            DefectKind::Unreadable => *verdict = verdict.filter(|is_damaged| *is_damaged),
+            // A backup without its metadata is never chosen, and retention would not remove its mark.
+            DefectKind::Damaged | DefectKind::Misnamed if finding.key == incarnation.backup(id) => {}
+            _ => *verdict = Some(true),
         }
     }
-    for id in checked
-        .iter()
-        .filter(|id| marked.contains(*id) && !doubtful.contains(id.as_str()))
-    {
-        repository.delete(&incarnation.damage_mark(id)).await?;
+    for (id, is_damaged) in is_damaged {
+        if let Some(is_damaged) = is_damaged {
+            set_mark(repository, incarnation, id, Mark::FailedVerification, is_damaged).await?;
+        }
     }
     Ok(())
 }

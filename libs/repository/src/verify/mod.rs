@@ -27,7 +27,7 @@ pub use plaintext::encrypt_in_place;
 pub use repair::{repair, repair_segment};
 
 use crate::backup::backup_metadata::{BackupMetadata, chain};
-use crate::backup::unreliable::unreliable;
+use crate::backup::verdict::{Mark, read_marks, unreliable};
 use crate::error::{Error, Refusal};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
@@ -273,6 +273,11 @@ async fn read_metadata(
             Err(error) if error.is_missing() => {}
             Err(error) => return Err(error),
         }
+    }
+    read_marks(repository, incarnation, &mut entries).await?;
+    for entry in &mut entries {
+        // This verification replaces the verdict of the last one.
+        entry.marks.remove(&Mark::FailedVerification);
     }
     entries.sort_by(|a, b| (a.ended_ms, &a.id).cmp(&(b.ended_ms, &b.id)));
     Ok(entries)

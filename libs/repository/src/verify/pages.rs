@@ -4,7 +4,8 @@ use crate::backup::control_file::ControlCheck;
 use crate::backup::tar::Entry;
 use pg_formats::Lsn;
 use pg_formats::layout::ControlLayout;
-use pg_formats::page::{PAGE_SIZE, PAGES_PER_FILE, first_page, is_intact};
+use pg_formats::page::{PAGE_SIZE, PAGES_PER_FILE, PageCheck, first_page, lsn};
+use std::ops::Range;
 
 /// The maximum number of bad pages listed per backup.
 const MAX_REPORTED_PAGES: usize = 20;
@@ -12,8 +13,8 @@ const MAX_REPORTED_PAGES: usize = 20;
 /// Checks the pages of an archive as it is parsed.
 #[derive(Debug, Default)]
 pub(super) struct PageChecker {
-    /// Pages changed after this LSN may be torn, and are restored from full-page images in WAL.
-    backup_start: Lsn,
+    /// The WAL of the backup. Releases up to 0.4.0 stored the pages that changed in it even if they were torn.
+    wal: Range<Lsn>,
     /// The bytes of a page that has not arrived completely yet.
     page: Vec<u8>,
     /// The number of the next page within its relation, on which its checksum depends.
@@ -38,10 +39,9 @@ pub(super) enum PageCheckResult {
 }
 
 impl PageChecker {
-    /// Creates a checker for a backup that started at `backup_start`.
-    pub(super) fn since(backup_start: Lsn) -> PageChecker {
+    pub(super) fn during(wal: Range<Lsn>) -> PageChecker {
         PageChecker {
-            backup_start,
+            wal,
             ..PageChecker::default()
         }
     }
@@ -97,12 +97,9 @@ impl PageChecker {
     fn check_page(&mut self, path: &str, page: &[u8]) {
         let block_number = self.next_block;
         self.next_block = self.next_block.wrapping_add(1);
-        // There is no verdict for a page that is new or was changed during the backup.
-        let Some(is_intact) = is_intact(page, block_number, self.backup_start) else {
-            return;
-        };
-        self.checked_pages += 1;
-        if !is_intact {
+        if PageCheck::Checksum.passes(page, block_number) {
+            self.checked_pages += u64::from(page[8..10] != [0, 0]);
+        } else if !(self.wal.contains(&lsn(page)) && PageCheck::Header.passes(page, block_number)) {
             self.bad_count += 1;
             if self.bad.len() < MAX_REPORTED_PAGES {
                 self.bad
@@ -168,14 +165,15 @@ mod tests {
         // The page header starts with the high and the low half of the LSN, followed by the checksum.
         page[0..4].fill(0);
         page[4..8].copy_from_slice(&lsn.to_le_bytes());
+        page[10..18].copy_from_slice(&[0, 0, 24, 0, 32, 0, 0, 32]);
         let sum = checksum(&page, number);
         page[8..10].copy_from_slice(&sum.to_le_bytes());
         page
     }
 
-    /// Checks `files`, in pieces of `piece_bytes`, as a backup that started at LSN 1000.
+    /// Checks `files`, in pieces of `piece_bytes`, as a backup from LSN 1000 to 2000.
     fn check_files(files: &[(&str, Vec<u8>)], piece_bytes: usize) -> PageCheckResult {
-        let mut pages = PageChecker::since(Lsn(1000));
+        let mut pages = PageChecker::during(Lsn(1000)..Lsn(2000));
         for (path, content) in files {
             pages.begin(&entry(path));
             for piece in content.chunks(piece_bytes) {
@@ -237,6 +235,15 @@ mod tests {
                 PageCheckResult::Valid(0),
                 "WAL replay repairs a torn page"
             );
+            for first_sector in [0, b'x'] {
+                let mut overwritten = good.clone();
+                overwritten[PAGE_SIZE..][..512].fill(first_sector);
+                assert_eq!(
+                    check_table(&overwritten, 1),
+                    invalid,
+                    "a header cannot excuse its page"
+                );
+            }
             assert!(matches!(check_table(&swapped, 1), PageCheckResult::Invalid(_, 2)));
         }
     }

@@ -162,7 +162,7 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
         let mut checker = ArchiveChecker {
             files: ManifestChecker::default(),
             // Pages that changed after the backup's start may be torn, and WAL replay repairs them.
-            pages: PageChecker::since(backup.start),
+            pages: PageChecker::during(backup.start..backup.stop),
             tablespaces: TablespaceCollector::default(),
         };
         // The first error in the content, after which no more content is checked.
@@ -269,6 +269,7 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
                 }
             }
         }
+        problems.extend(backup.damage.iter().cloned());
         if !problems.is_empty() {
             let key = incarnation.backup(&backup.id);
             self.found.add(&key, DefectKind::Unsound, problems.join("; "));

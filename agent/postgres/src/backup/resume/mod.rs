@@ -22,7 +22,7 @@ use agent_core::view::Upstream;
 use futures::{StreamExt, stream};
 use local::{LocalCopy, OldData};
 use pg_formats::backup_exclusions::{is_emptied, is_omitted};
-use pg_formats::page::{PAGE_SIZE, first_page, is_intact};
+use pg_formats::page::{PAGE_SIZE, PageCheck, first_page};
 use pg_formats::{Lsn, TimelineId};
 use source::{Checkpoint, Chunk, Entry, Source};
 use std::collections::HashSet;
@@ -116,7 +116,7 @@ impl DataCopy<'_> {
             local: LocalCopy::new(dir, old),
             // Skip verification if the previous copy found a damaged page. Even if this source is damaged too, a
             // damaged standby is better than none.
-            verifies_before: (start.has_checksums && !self.copy_found_damage()).then_some(start.redo),
+            verifies: start.has_checksums && !self.copy_found_damage(),
             fetched: AtomicU64::new(0),
         };
         // `mirror` removes from a local directory whatever is not in the given list, and creates the listed
@@ -158,7 +158,7 @@ struct Transfer {
     /// The directory that is being written, and the old data directory, if any, from which chunks may be taken.
     local: LocalCopy,
     /// Pages with an LSN before this one must have a valid checksum. `None` disables verification.
-    verifies_before: Option<Lsn>,
+    verifies: bool,
     /// The number of bytes that were transferred because they differed, including WAL.
     fetched: AtomicU64,
 }
@@ -227,8 +227,8 @@ impl Transfer {
         let local = self.local.read(path, offset).await?;
         let digest = local.as_ref().map(|local| local.digest.clone());
         let mut damaged_block_number = 0;
-        // Try twice, because a read that overlaps a write can return a torn page.
-        for _ in 0..2 {
+        // A read that overlaps a write can return a torn page.
+        for _ in 0..5 {
             // The source sends the content only if it differs from `digest`. Whichever content will be kept is
             // verified.
             let Some(mut chunk) = self.source.read(path, offset, digest.clone()).await? else {
@@ -259,11 +259,11 @@ impl Transfer {
     fn damaged_block(&self, path: &str, offset: u64, content: &[u8]) -> Option<u32> {
         // Block numbers are relative to this file. A checksum depends on the block's number within the whole relation,
         // so the number of the file's first page is added.
-        let (verifies_before, first_block_of_file) = (self.verifies_before?, first_page(path)?);
+        let first_block_of_file = first_page(path).filter(|_| self.verifies)?;
         let blocks = u32::try_from(offset / PAGE_SIZE as u64).ok()?..;
         let mut pages = blocks.zip(content.chunks_exact(PAGE_SIZE));
         let damaged = pages.find(|(block, page)| {
-            is_intact(page, first_block_of_file.wrapping_add(*block), verifies_before) == Some(false)
+            !PageCheck::Checksum.passes(page, first_block_of_file.wrapping_add(*block))
         });
         damaged.map(|(block, _)| block)
     }

@@ -43,7 +43,7 @@ struct Slot {
 impl BlockMap {
     /// Loads the blocks of the last backup in `chain`, and then those of `interrupted`, an unfinished backup that is
     /// being resumed. Page LSNs are kept only for the backups that `trusts_lsns` accepts. Files with another node's
-    /// hint bits are kept unread only with `follows_chain`. `incarnation` locates the cluster's objects in the
+    /// hint bits are kept unread only with `may_combine`. `incarnation` locates the cluster's objects in the
     /// repository, and `directory` holds the temporary file.
     pub(crate) async fn load(
         repository: &Repository,
@@ -51,7 +51,7 @@ impl BlockMap {
         chain: &[BackupMetadata],
         interrupted: Option<&InterruptedBackup>,
         trusts_lsns: impl Fn(&BackupMetadata) -> bool,
-        follows_chain: bool,
+        may_combine: bool,
         directory: &Path,
     ) -> Result<BlockMap, Error> {
         let temp_file_error = |error| Error::file("write a temporary file in", directory)(error);
@@ -72,7 +72,7 @@ impl BlockMap {
                 else {
                     continue;
                 };
-                if let Some(source) = source.filter(|_| follows_chain || !combined) {
+                if let Some(source) = source.filter(|_| may_combine || !combined) {
                     map.stamped.insert(item.path.as_str().into(), (source, combined));
                 }
                 map.allocate(item.path.into(), bytes.div_ceil(BLOCK));

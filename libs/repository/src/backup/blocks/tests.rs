@@ -360,7 +360,7 @@ async fn a_released_server_increment_restores_with_a_warning_and_revives_no_trun
         .clone();
     let verified = verify(&fixture.repository, &fixture.incarnation, None, None, |_, _| ()).await;
     let warning = crate::unreliable(&all, "next").expect("the backup should be reported as unreliable");
-    assert_eq!(warning.alternative.as_deref(), Some("short"));
+    assert!(warning.to_string().contains("--backup short"), "{warning}");
     assert_eq!(
         verified.expect("verify the repository").warnings,
         [warning.to_string()]

@@ -31,6 +31,7 @@ use crate::restore::delta_restore::CONTROL_FILE;
 use listing::{Lister, Listing};
 use parking_lot::Mutex;
 use pg_formats::Lsn;
+use pg_formats::page::PageCheck;
 use pg_formats::tar_header::BLOCK_BYTES;
 use planner::Planner;
 use source_file::{REREAD_DELAYS, SourceFile};
@@ -55,14 +56,13 @@ pub struct CopyOptions {
     pub data_dir: PathBuf,
     /// The name of the server's directory in each tablespace, such as `PG_18_202506291`.
     pub tablespace_dir: String,
-    /// The start of the backup, if pages have checksums.
-    pub verify_pages_before: Option<Lsn>,
+    pub page_check: PageCheck,
     pub workers: NonZeroUsize,
     /// The limit on reading, for all workers together.
     pub bytes_per_second: Option<NonZeroU64>,
 }
 
-/// A page with an incorrect checksum. The backup contains it as it was read.
+/// An invalid page. The backup contains it as it was read.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DamagedPage {
     pub path: String,
@@ -74,10 +74,21 @@ pub struct DamagedPage {
 pub struct CopiedFiles {
     /// Up to 20 of the damaged pages.
     pub damaged_pages: Vec<DamagedPage>,
+    /// The valid page with the highest LSN, which must not be after the end of the backup.
+    pub newest_page: Option<(Lsn, DamagedPage)>,
     /// The symbolic links and special files that the backup lacks.
     pub skipped: Vec<String>,
     manifest_files: Vec<ManifestFile>,
     control_file: Vec<u8>,
+}
+
+impl CopiedFiles {
+    /// Returns the path and size of each file.
+    pub fn sizes(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.manifest_files
+            .iter()
+            .filter_map(|file| Some((file.path.as_deref()?, file.bytes)))
+    }
 }
 
 /// What the workers share.
@@ -187,6 +198,7 @@ impl BackupWriter {
         let WorkerReport {
             pieces,
             mut damaged_pages,
+            newest_page,
         } = self.run_workers(&job).await?;
         damaged_pages.sort();
         damaged_pages.truncate(MAX_DAMAGED_PAGES);
@@ -195,6 +207,7 @@ impl BackupWriter {
         let control_file = spawn_blocking(move || job.read_control_file()).await;
         Ok(CopiedFiles {
             damaged_pages,
+            newest_page,
             skipped: listing.skipped,
             manifest_files,
             control_file: control_file.map_err(|error| self.stores.refused(error))??,
@@ -223,6 +236,7 @@ impl BackupWriter {
                     let report = report.map_err(|error| self.stores.refused(error))??;
                     all.pieces.extend(report.pieces);
                     all.damaged_pages.extend(report.damaged_pages);
+                    all.newest_page = all.newest_page.max(report.newest_page);
                 }
                 uploaded = self.uploads.wait_for_one(&self.stores), if self.uploads.is_busy() => uploaded?,
             }

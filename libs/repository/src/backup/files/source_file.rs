@@ -1,13 +1,13 @@
 //! Reads a file that the server may be writing, extending, truncating or removing.
 //!
 //! WAL replay repeats every such change since the start of the backup. So a file is copied with the size that it had at
-//! some time after the start, bytes that have gone since are stored as zeros, and a page with a later LSN may be torn.
+//! some time after the start, bytes that have gone since are stored as zeros, and a torn page is read again.
 
 use super::listing::unless_vanished;
 use super::stamp::{self, Clocks};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
-use pg_formats::page::is_intact;
-use pg_formats::{Lsn, relation_file};
+use pg_formats::page::PageCheck;
+use pg_formats::relation_file;
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -20,6 +20,9 @@ pub(super) const REREAD_DELAYS: [Duration; 3] = [
     Duration::from_millis(10),
     Duration::from_millis(100),
 ];
+
+/// A failing device can return other bytes in every read.
+const MAX_REREADS: usize = 100;
 
 /// A file as the backup records it.
 #[derive(Debug, Clone)]
@@ -89,23 +92,28 @@ pub(super) fn read_padded(file: &File, offset: u64, buffer: &mut [u8]) -> io::Re
     Ok(())
 }
 
-/// Returns whether page `number` of a relation is damaged. A read that overlaps a write can return a torn page with its
-/// old LSN, so a page with an incorrect checksum is first replaced through `reread`.
+/// Returns whether page `number` of a relation is damaged. A read that overlaps a write can return a torn page, so an
+/// invalid page is replaced through `reread` until it is valid or has stopped changing.
 pub(super) fn is_damaged(
     page: &mut [u8],
     number: u32,
-    backup_start: Lsn,
+    check: PageCheck,
     mut reread: impl FnMut(&mut [u8]) -> io::Result<()>,
 ) -> io::Result<bool> {
-    let mut delays = REREAD_DELAYS.into_iter();
-    while is_intact(page, number, backup_start) == Some(false) {
-        let Some(delay) = delays.next() else {
-            return Ok(true);
+    let mut equal_reads = 0;
+    for _ in 0..MAX_REREADS {
+        if check.passes(page, number) {
+            return Ok(false);
+        }
+        let Some(delay) = REREAD_DELAYS.get(equal_reads) else {
+            break;
         };
-        std::thread::sleep(delay);
+        std::thread::sleep(*delay);
+        let previous = page.to_vec();
         reread(page)?;
+        equal_reads = if previous == page { equal_reads + 1 } else { 0 };
     }
-    Ok(false)
+    Ok(true)
 }
 
 #[cfg(test)]
@@ -120,8 +128,8 @@ pub(super) mod tests {
         blake3::Hasher::new().update(&seed).finalize_xof().fill(&mut page);
         page[..4].fill(0);
         page[4..8].copy_from_slice(&lsn.to_le_bytes());
-        // A nonzero `pd_upper` marks the page as used.
-        page[14] = 1;
+        // The flags, `pd_lower`, `pd_upper` and `pd_special`.
+        page[10..18].copy_from_slice(&[0, 0, 24, 0, 32, 0, 0, 32]);
         let sum = checksum(&page, number);
         page[8..10].copy_from_slice(&sum.to_le_bytes());
         page
@@ -135,7 +143,18 @@ pub(super) mod tests {
         // Each case has the results of consecutive reads, all of which must be used, and the verdict.
         let cases = [
             (vec![old.clone()], false),
-            (vec![tear(&new, &old)], false),
+            (vec![tear(&new, &old), new.clone()], false),
+            (vec![tear(&new, &old); 4], true),
+            (vec![tear(&[0; PAGE_SIZE], &old); 4], true),
+            (
+                [
+                    vec![torn.clone(); 3],
+                    vec![tear(&new, &old); 3],
+                    vec![new.clone()],
+                ]
+                .concat(),
+                false,
+            ),
             (vec![torn.clone(), new.clone()], false),
             (vec![torn.clone(), torn.clone(), hinted], false),
             (vec![torn.clone(), vec![0; PAGE_SIZE]], false),
@@ -149,7 +168,7 @@ pub(super) mod tests {
                 Ok(())
             };
             assert_eq!(
-                is_damaged(&mut page, 7, Lsn(400), reread).ok(),
+                is_damaged(&mut page, 7, PageCheck::Checksum, reread).ok(),
                 Some(expected),
                 "{number}"
             );

@@ -86,7 +86,7 @@ impl Fixture {
             options: CopyOptions {
                 data_dir: directory.path().join("data"),
                 tablespace_dir: "PG_18_1".to_owned(),
-                verify_pages_before: None,
+                page_check: pg_formats::page::PageCheck::None,
                 workers: NonZeroUsize::new(3).unwrap(),
                 bytes_per_second: None,
             },
@@ -390,7 +390,7 @@ async fn a_resumed_backup_reads_an_unchanged_file_that_its_first_attempt_has_sto
 #[tokio::test]
 async fn damaged_pages_are_named_and_an_invalid_control_file_fails_the_backup() {
     let mut fixture = Fixture::new().await;
-    fixture.options.verify_pages_before = Some(START);
+    fixture.options.page_check = pg_formats::page::PageCheck::Checksum;
     fixture.write(TABLE, &pages(40, 8));
     // The checksums of the second file of a relation depend on block numbers from 131,072 on.
     fixture.write("base/1/100.1", &[page(131_072, 8), page(1, 8)].concat());

@@ -8,8 +8,8 @@ use crate::backup::blocks::{BlockSource, PartBuilder};
 use crate::backup::tar::Entry;
 use crate::backup::uploads::EncodedPart;
 use crate::error::{Error, Refusal, SourceError};
-use pg_formats::page::{PAGE_SIZE, first_page};
-use pg_formats::relation_file;
+use pg_formats::page::{self, PAGE_SIZE, PageCheck, first_page};
+use pg_formats::{Lsn, relation_file};
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -35,6 +35,7 @@ pub(super) struct Piece {
 pub(super) struct WorkerReport {
     pub pieces: Vec<Piece>,
     pub damaged_pages: Vec<DamagedPage>,
+    pub newest_page: Option<(Lsn, DamagedPage)>,
 }
 
 pub(super) struct Worker {
@@ -152,7 +153,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Verifies the checksums in `content`, which is at `offset` of a relation file, and replaces torn pages.
+    /// Verifies the pages in `content`, which is at `offset` of a relation file, and replaces torn ones.
     fn verify_pages(
         &mut self,
         file: &File,
@@ -161,11 +162,12 @@ impl Worker {
         offset: u64,
         content: &mut [u8],
     ) -> io::Result<()> {
-        let Some(start) = self.job.options.verify_pages_before else {
-            return Ok(());
-        };
+        let (check, end) = (self.job.options.page_check, offset + content.len() as u64);
         let blocks = (offset / PAGE_SIZE as u64) as u32..;
-        for (block, page) in blocks.zip(content.chunks_exact_mut(PAGE_SIZE)) {
+        for (block, page) in blocks
+            .zip(content.chunks_mut(PAGE_SIZE))
+            .filter(|_| check != PageCheck::None)
+        {
             // Each damaged page costs a pause, and further ones would change nothing.
             if self.report.damaged_pages.len() >= MAX_DAMAGED_PAGES {
                 break;
@@ -174,11 +176,20 @@ impl Worker {
                 wait_for_writes(file);
                 read_padded(file, u64::from(block) * PAGE_SIZE as u64, page)
             };
-            if is_damaged(page, first_page.wrapping_add(block), start, reread)? {
-                self.report.damaged_pages.push(DamagedPage {
-                    path: path.to_owned(),
-                    block,
-                });
+            let here = || DamagedPage {
+                path: path.to_owned(),
+                block,
+            };
+            if page.len() < PAGE_SIZE {
+                // A full disk leaves zeros, and the server may be extending the file.
+                wait_for_writes(file);
+                if page.iter().any(|byte| *byte != 0) && file.metadata()?.len() == end {
+                    self.report.damaged_pages.push(here());
+                }
+            } else if is_damaged(page, first_page.wrapping_add(block), check, reread)? {
+                self.report.damaged_pages.push(here());
+            } else if Some(page::lsn(page)) > self.report.newest_page.as_ref().map(|(lsn, _)| *lsn) {
+                self.report.newest_page = Some((page::lsn(page), here()));
             }
         }
         Ok(())

@@ -171,12 +171,9 @@ impl Sweeper<'_> {
             self.deleted.objects += 1;
         }
         self.delete_remains(id).await?;
-        if snapshot
-            .backups
-            .iter()
-            .any(|backup| backup.id == *id && backup.is_damaged)
-        {
-            self.repository.delete(&self.incarnation.damage_mark(id)).await?;
+        let deleted = snapshot.backups.iter().filter(|backup| backup.id == *id);
+        for mark in deleted.flat_map(|backup| &backup.marks) {
+            self.repository.delete(&mark.key(self.incarnation, id)).await?;
         }
         self.deleted.backups.push(id.clone());
         Ok(())

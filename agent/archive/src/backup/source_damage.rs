@@ -1,0 +1,159 @@
+//! Finds the damage in the data that a backup has copied: invalid pages, and files that the server must have but lacks.
+//!
+//! Files come and go during a backup, and WAL replay repeats that. So a file counts as lost only if the system catalogs
+//! required it both before and after the copy.
+
+use agent_ports::{BackupSource, BackupStopped, PortError, RequiredFiles};
+use pg_formats::page::{PAGE_SIZE, PAGES_PER_FILE, PageCheck};
+use pg_formats::relation_file;
+use repository::{CopiedFiles, DamagedPage};
+use std::collections::BTreeMap;
+use std::path::Path;
+
+const MAX_FINDINGS: usize = 20;
+const FULL_FILE_BYTES: u64 = PAGES_PER_FILE as u64 * PAGE_SIZE as u64;
+
+/// A file that the backup lacks, or has only in part.
+#[derive(Debug, PartialEq, Eq)]
+struct Suspect<'a> {
+    /// The file that the catalogs name.
+    required: &'a str,
+    path: String,
+    bytes: Option<u64>,
+    /// The later file of the relation, which proves that this one was full.
+    next: Option<&'a str>,
+}
+
+fn suspects<'a>(
+    required: &'a RequiredFiles,
+    sizes: &BTreeMap<&'a str, u64>,
+    check: PageCheck,
+) -> Vec<Suspect<'a>> {
+    let suspect = |required, path: String, min_bytes, next| {
+        let bytes = sizes.get(path.as_str()).copied();
+        (bytes < Some(min_bytes)).then_some(Suspect {
+            required,
+            path,
+            bytes,
+            next,
+        })
+    };
+    let named = required.min_bytes.iter();
+    let named = named.filter_map(|(path, min_bytes)| suspect(path.as_str(), path.clone(), *min_bytes, None));
+    let used = sizes
+        .iter()
+        .filter(|(_, bytes)| **bytes > 0 && check != PageCheck::None);
+    let earlier = used.filter_map(|(next, _)| {
+        let number = relation_file::parse(next)?.segment.checked_sub(1)?;
+        let (first, _) = required.min_bytes.get_key_value(next.rsplit_once('.')?.0)?;
+        let path = if number == 0 {
+            first.clone()
+        } else {
+            format!("{first}.{number}")
+        };
+        suspect(first.as_str(), path, FULL_FILE_BYTES, Some(*next))
+    });
+    named.chain(earlier).collect()
+}
+
+/// Describes the damage, with the names of the relations. `required` was read after the start of the backup and before
+/// the copy, which has used `check`.
+pub(crate) async fn find(
+    source: &dyn BackupSource,
+    data_dir: &Path,
+    required: &RequiredFiles,
+    (copied, check): (&CopiedFiles, PageCheck),
+    stopped: &BackupStopped,
+) -> Result<Vec<String>, PortError> {
+    let mut found = Vec::new();
+    let mut suspects = suspects(required, &copied.sizes().collect(), check);
+    if !suspects.is_empty() {
+        let still_required = source.required_files().await?.min_bytes;
+        let size = |path: &str| {
+            os_account::scope(|| data_dir.join(path).metadata())
+                .ok()
+                .map(|it| it.len())
+        };
+        // A relation that has grown or was truncated meanwhile has other sizes by now.
+        suspects.retain(|it| {
+            still_required.get(it.required) == required.min_bytes.get(it.required)
+                && it.next.is_none_or(|next| {
+                    size(next) > Some(0) && size(&it.path) == it.bytes && size(next) > Some(0)
+                })
+        });
+    }
+    for Suspect { path, bytes, .. } in suspects {
+        let state = if bytes.is_some() { "too short" } else { "missing" };
+        found.push((format!("file \"{path}\" is {state}"), path));
+    }
+    // If checksums were turned off meanwhile, an incorrect one means nothing.
+    for DamagedPage { path, block } in copied
+        .damaged_pages
+        .iter()
+        .filter(|_| stopped.page_check >= check)
+    {
+        found.push((
+            format!("invalid page in file \"{path}\", block {block}"),
+            path.clone(),
+        ));
+    }
+    let end = stopped.wal.last().map(|(_, wal)| wal.end);
+    if let Some((lsn, DamagedPage { path, block })) =
+        copied.newest_page.as_ref().filter(|(lsn, _)| Some(*lsn) > end)
+    {
+        let text =
+            format!("block {block} of file \"{path}\" has LSN {lsn}, which is after the end of the WAL");
+        found.push((text, path.clone()));
+    }
+    let mut described = required.damaged.clone();
+    for (text, path) in found.into_iter().take(MAX_FINDINGS) {
+        described.push(match source.relation_of(&path).await {
+            Some(relation) => format!("{relation}: {text}"),
+            None => text,
+        });
+    }
+    Ok(described)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_required_file_and_every_file_before_a_used_one_must_be_complete() {
+        let required = RequiredFiles {
+            min_bytes: [("base/5/10".to_owned(), 0), ("base/5/20".to_owned(), 1)].into(),
+            ..RequiredFiles::default()
+        };
+        let suspected = |changes: &[(&'static str, Option<u64>)]| {
+            let mut sizes = BTreeMap::from([("base/5/10", 0), ("base/5/20", 8192)]);
+            for (path, bytes) in changes {
+                sizes.remove(path);
+                sizes.extend(bytes.map(|bytes| (*path, bytes)));
+            }
+            Vec::from_iter(
+                suspects(&required, &sizes, PageCheck::Header)
+                    .into_iter()
+                    .map(|it| it.path),
+            )
+        };
+        let full = Some(FULL_FILE_BYTES);
+        assert!(suspected(&[]).is_empty(), "a table can be empty");
+        assert_eq!(suspected(&[("base/5/10", None)]), ["base/5/10"]);
+        assert_eq!(suspected(&[("base/5/20", Some(0))]), ["base/5/20"]);
+        assert_eq!(suspected(&[("base/5/10.1", Some(8192))]), ["base/5/10"]);
+        assert_eq!(
+            suspected(&[("base/5/10", full), ("base/5/10.2", Some(8192))]),
+            ["base/5/10.1"]
+        );
+        assert!(suspected(&[("base/5/10", full), ("base/5/10.1", Some(8192))]).is_empty());
+        assert!(
+            suspected(&[("base/5/10.1", Some(0))]).is_empty(),
+            "truncation leaves empty files"
+        );
+        assert!(
+            suspected(&[("base/5/30.1", Some(8192))]).is_empty(),
+            "a crash leaves orphaned files"
+        );
+    }
+}

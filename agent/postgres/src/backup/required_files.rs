@@ -1,0 +1,74 @@
+//! Lists the files that a backup must contain, according to the system catalogs.
+
+use crate::{Backups, PgError};
+use agent_ports::RequiredFiles;
+use std::time::Duration;
+
+const ACTION: &str = "list the files of a database";
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// An interrupted `DROP DATABASE` leaves a connection limit of -2.
+const DATABASES: &str = "FROM pg_database WHERE datconnlimit <> -2";
+/// Every valid index has at least one page.
+const RELATION_FILES: &str = "SELECT pg_relation_filepath(oid), coalesce(indisvalid AND relam < 16384, false)::int \
+    FROM pg_class LEFT JOIN pg_index ON indexrelid = oid WHERE relpersistence = 'p' AND relkind IN ('r', 'i', 'S', 't', 'm')";
+
+/// Selects the files of each database that are no relations, and the commit status from the oldest unfrozen transaction
+/// to the last checkpoint.
+fn other_files() -> String {
+    format!(
+        "SELECT CASE dattablespace WHEN 1663 THEN 'base' ELSE format('pg_tblspc/%s/PG_%s_%s', dattablespace, \
+           current_setting('server_version_num')::int / 10000, catalog_version_no) END || '/' || oid || name, 1 \
+         FROM (SELECT * {DATABASES}) d, pg_control_system(), unnest('{{/PG_VERSION,/pg_filenode.map}}'::text[]) name \
+         UNION ALL SELECT 'pg_xact/' || upper(lpad(to_hex(number % 4096), 4, '0')), 1 \
+         FROM (SELECT datfrozenxid::text::bigint AS oldest {DATABASES} ORDER BY age(datfrozenxid) DESC LIMIT 1) d, \
+           LATERAL (SELECT (split_part(next_xid, ':', 2)::bigint - 1 - oldest) & 4294967295 AS used FROM pg_control_checkpoint()) c, \
+           generate_series(oldest >> 20, (oldest + used) >> 20) number \
+         WHERE used < 2147483648 AND current_setting('block_size') = '8192'"
+    )
+}
+
+impl Backups<'_> {
+    pub(super) async fn required_files(self) -> Result<RequiredFiles, PgError> {
+        let sessions = self.instance.sessions();
+        let session = sessions.session(&[], TIMEOUT).await?;
+        let databases = format!("SELECT datname {DATABASES} AND datallowconn");
+        let names = async || {
+            session
+                .rows(ACTION, &databases, TIMEOUT)
+                .await
+                .map(|rows| rows.concat())
+        };
+        let mut rows = session.rows(ACTION, &other_files(), TIMEOUT).await?;
+        let mut required = RequiredFiles::default();
+        for name in names().await?.into_iter().flatten() {
+            let read = async {
+                sessions
+                    .session_in(&name, TIMEOUT)
+                    .await?
+                    .rows(ACTION, RELATION_FILES, TIMEOUT)
+                    .await
+            };
+            match read.await {
+                Ok(files) => rows.extend(files),
+                Err(_) if !names().await?.contains(&Some(name.clone())) => {}
+                Err(error) => {
+                    // A missing file, or one of the codes for corruption.
+                    let is_damage = matches!(error.sqlstate(), Some("58P01" | "XX001" | "XX002"));
+                    let list = if is_damage {
+                        &mut required.damaged
+                    } else {
+                        &mut required.unchecked
+                    };
+                    list.push(format!(
+                        "could not check the files of database \"{name}\": {error}"
+                    ));
+                }
+            }
+        }
+        // The path is NULL for a relation that was dropped meanwhile.
+        let file =
+            |row: Vec<Option<String>>| Some((row.first()?.clone()?, row.get(1)?.as_deref()?.parse().ok()?));
+        required.min_bytes = rows.into_iter().filter_map(file).collect();
+        Ok(required)
+    }
+}
