@@ -55,8 +55,10 @@ pub(crate) enum CompareError {
     Redefined,
     #[error("DDL may have changed how the table's values are printed")]
     NamesChanged,
-    #[error("the sequence was set to another value during the comparison")]
+    #[error("the sequence was used or set during the comparison")]
     SequenceMoved,
+    #[error("the index has entries from several time zones: an expression is not immutable")]
+    DependsOnTimeZone,
     #[error("the time budget was used up")]
     OutOfTime,
 }

@@ -95,11 +95,36 @@ impl Checker {
         }
     }
 
+    /// Repeats the failed check of an index with expressions in other time zones. A function that is declared immutable
+    /// can depend on the zone of each session that wrote, and then the result does too.
+    async fn confirm(&self, check: &str, error: CompareError) -> Result<(), CompareError> {
+        let zones = "SELECT unnest('{UTC,Etc/GMT-14,Etc/GMT+12}'::text[]) UNION SELECT substr(setting, 10) \
+                     FROM pg_db_role_setting, unnest(setconfig) setting WHERE setting LIKE 'TimeZone=%'";
+        let mut is_confirmed = true;
+        for row in self.session.query(zones).await? {
+            let zone = pg_quote::literal(&column::<String>(&row, 0)?);
+            match self
+                .session
+                .query(&format!("SET LOCAL TimeZone = {zone}; {check}"))
+                .await
+            {
+                Ok(_) => return Ok(()),
+                Err(other) if other.is_corruption() => is_confirmed &= other.to_string() == error.to_string(),
+                Err(other) => return Err(other),
+            }
+        }
+        Err(if is_confirmed {
+            error
+        } else {
+            CompareError::DependsOnTimeZone
+        })
+    }
+
     async fn check_table(&self, table: &EqualTable, findings: &mut Findings) -> Result<(), CompareError> {
         let (oid, at) = (table.relation.oid, table.at);
         let described = table.relation.describe("table", &table.database);
         let indexes = format!(
-            "SELECT c.oid, relname, (amname = 'btree')::text FROM pg_index JOIN pg_class c ON c.oid = indexrelid \
+            "SELECT c.oid, relname, (amname = 'btree')::text, (indexprs IS NOT NULL OR indpred IS NOT NULL)::text FROM pg_index JOIN pg_class c ON c.oid = indexrelid \
              JOIN pg_am a ON a.oid = relam WHERE indisvalid AND indisready \
              AND indrelid IN ({oid}, (SELECT reltoastrelid FROM pg_class WHERE oid = {oid}))"
         );
@@ -116,8 +141,12 @@ impl Checker {
                 self.time_limit()?
             );
             let text = |error| format!("index \"{name}\" of {described}: {error}");
-            match self.session.query(&check).await {
-                Ok(_) => findings.indexes += 1,
+            let result = match self.session.query(&check).await {
+                Err(error) if error.is_corruption() && column(&row, 3)? => self.confirm(&check, error).await,
+                result => result.map(drop),
+            };
+            match result {
+                Ok(()) => findings.indexes += 1,
                 Err(error) if error.is_corruption() => findings.differences.push((at, text(error))),
                 Err(error) => findings.not_compared.push((at, text(error))),
             }

@@ -15,7 +15,7 @@
 //!
 //! Three things escape a snapshot. DDL can rewrite a table, and a rename can change how values are printed; both leave
 //! a recent `xmax` in the catalog rows that S sees ([`tables`]). Sequences are read on the primary before and after the
-//! replica's position ([`replica`]). Whatever is in doubt is "not compared", which never counts as proved.
+//! replica's position, and differ only if they then stay unused ([`replica`]). Whatever is in doubt is "not compared", which never counts as proved.
 //!
 //! # Why production does not wait
 //!
@@ -28,6 +28,7 @@ pub(crate) mod primary;
 pub(crate) mod remote;
 pub(crate) mod replica;
 pub(crate) mod report;
+mod role;
 pub(crate) mod server;
 mod snapshot;
 pub(crate) mod standby;

@@ -1,9 +1,9 @@
 //! The primary's part of a comparison: takes the snapshots, and reads tables until the time budget is used up.
 
-use super::CompareError;
 use super::server::{MAINTENANCE_DATABASE, Reader, Server, Session, column, first};
 use super::snapshot::Snapshot;
 use super::tables::{Blocks, Digest, Relation, SEQUENCES, TABLES, Table};
+use super::{CompareError, role};
 use crate::Archive;
 use agent_core::cluster::TablePosition;
 use pg_formats::{Lsn, TimelineId};
@@ -66,6 +66,9 @@ pub(crate) enum Reading {
         relation: Relation,
         before: i128,
         after: Option<i128>,
+        /// The value last returned at the time of `before`. Absent from agents of 0.4.0.
+        #[serde(default)]
+        last_value: Option<i128>,
     },
     Range {
         table: Table,
@@ -86,7 +89,7 @@ pub(crate) enum Reading {
 /// A database in which a snapshot is about to be taken.
 struct Opened {
     session: Session,
-    sequences: Vec<(Relation, Result<i128, CompareError>)>,
+    sequences: Vec<(Relation, Result<(i128, i128), CompareError>)>,
 }
 
 /// Sends the readings for `request` until they end or the receiver is dropped.
@@ -135,14 +138,18 @@ impl Run<'_> {
         if control.value("SELECT pg_is_in_recovery()::text").await? {
             return Err(CompareError::PrimaryInRecovery);
         }
+        if self.server.major >= role::SINCE_MAJOR {
+            role::ensure(&control).await?;
+        }
         let (opened, mut next) = self.open_databases(&control).await?;
         if purpose == Purpose::Sequences {
             for (relation, before) in opened.into_iter().flat_map(|(_, _, it)| it.sequences) {
-                if let Ok(before) = before {
+                if let Ok((before, last_value)) = before {
                     self.send(Reading::Sequence {
                         relation,
                         before,
                         after: None,
+                        last_value: Some(last_value),
                     })
                     .await;
                 }
@@ -157,7 +164,7 @@ impl Run<'_> {
         let pin = open_pin(&pin_session, &control).await?;
         let mut readers = Vec::new();
         for (oid, name, Opened { session, sequences }) in opened {
-            match session.into_reader().await {
+            match session.into_reader(self.server).await {
                 Ok(reader) => readers.push((oid, name, reader, sequences)),
                 Err(why) => self.skip(oid, 0, format!("database \"{name}\""), &why).await,
             }
@@ -179,13 +186,13 @@ impl Run<'_> {
             let mut readings = Vec::new();
             for (relation, before) in sequences {
                 let after = match purpose {
-                    Purpose::Drill => {
-                        logged_value(reader.query(&relation.logged_value_query()).await).map(Some)
-                    }
+                    Purpose::Drill => logged_value(reader.query(&relation.logged_value_query()).await)
+                        .map(|(value, _)| Some(value)),
                     Purpose::Standby | Purpose::Sequences => Ok(None),
                 };
                 match (before, after) {
-                    (Ok(before), Ok(after)) => readings.push(Reading::Sequence {
+                    (Ok((before, last_value)), Ok(after)) => readings.push(Reading::Sequence {
+                        last_value: Some(last_value),
                         relation,
                         before,
                         after,
@@ -266,7 +273,7 @@ impl Run<'_> {
     }
 
     async fn open(&self, database: &str) -> Result<Opened, CompareError> {
-        let session = self.server.connect(database).await?;
+        let session = self.server.connect_to_read(database).await?;
         let mut sequences = Vec::new();
         for relation in Relation::list(&session.query(SEQUENCES).await?)? {
             let value = logged_value(session.query(&relation.logged_value_query()).await);
@@ -368,10 +375,12 @@ fn start_of(database: u32) -> TablePosition {
 }
 
 /// Parses the result of [`Relation::logged_value_query`], which is empty if the sequence was replaced or restarted.
-pub(super) fn logged_value(result: Result<pg_client::Rows, CompareError>) -> Result<i128, CompareError> {
+pub(super) fn logged_value(
+    result: Result<pg_client::Rows, CompareError>,
+) -> Result<(i128, i128), CompareError> {
     match result? {
         rows if rows.is_empty() => Err(CompareError::Redefined),
-        rows => first(&rows, 0),
+        rows => Ok((first(&rows, 0)?, first(&rows, 1)?)),
     }
 }
 

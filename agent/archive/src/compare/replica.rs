@@ -2,12 +2,19 @@
 
 use super::CompareError;
 use super::indexes::{self, Extensions};
-use super::primary::{Reading, logged_value};
+use super::primary::{Purpose, Reading, Request, logged_value};
+use super::remote::Readings;
 use super::report::Findings;
 use super::server::{Reader, Server};
 use super::tables::{Blocks, Digest, Relation, Table};
+use crate::Archive;
 use agent_core::cluster::TablePosition;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// A sequence that cycles or is reset can have one value before and after another. So it differs only if the primary's
+/// stays unused in this many further readings.
+const SEQUENCE_READINGS: u32 = 8;
+const SEQUENCE_INTERVAL: Duration = Duration::from_millis(230);
 
 /// The result for one object, unless it could not be compared.
 #[derive(Debug, PartialEq, Eq)]
@@ -32,13 +39,15 @@ impl Database {
     }
 }
 
-/// A sequence whose value on the replica is known, but not yet the primary's later value.
+/// A sequence whose value on the replica is not known to be right.
 struct OpenSequence {
     at: TablePosition,
     object: String,
-    /// A restart of the sequence changes this.
-    filenode: Option<u32>,
+    relation: Relation,
     before: i128,
+    /// The primary's value at the replica's position, if the replica has stopped there.
+    after: Option<i128>,
+    last_value: Option<i128>,
     found: i128,
 }
 
@@ -74,7 +83,10 @@ impl Replica {
     }
 
     /// Repeats a reading. The server must have replayed to the primary's position.
-    pub(crate) async fn compare(&mut self, reading: Reading) {
+    pub(crate) async fn compare(&mut self, archive: &Archive, reading: Reading) {
+        if !matches!(reading, Reading::Sequence { .. }) {
+            self.settle_sequences(archive).await;
+        }
         match reading {
             Reading::Position(position) => self.findings.lsn = Some(position.lsn),
             Reading::Database {
@@ -101,7 +113,8 @@ impl Replica {
                 relation,
                 before,
                 after,
-            } => self.compare_sequence(&relation, before, after).await,
+                last_value,
+            } => self.compare_sequence(relation, before, after, last_value).await,
             Reading::Range {
                 table,
                 blocks,
@@ -153,55 +166,71 @@ impl Replica {
         }
     }
 
-    async fn compare_sequence(&mut self, relation: &Relation, before: i128, after: Option<i128>) {
+    async fn compare_sequence(
+        &mut self,
+        relation: Relation,
+        before: i128,
+        after: Option<i128>,
+        last_value: Option<i128>,
+    ) {
         let Some(database) = &self.database else {
             return;
         };
         let (at, object) = (
-            database.position(relation, 0),
+            database.position(&relation, 0),
             relation.describe("sequence", &database.name),
         );
         let found = logged_value(database.reader.query(&relation.logged_value_query()).await);
-        let result = match (relation.is_redefined(&database.reader).await, found, after) {
-            (Ok(true), ..) => Err(CompareError::Redefined),
-            (Err(why), ..) => Err(why),
-            (_, Err(error), _) => judge_error(error),
-            (_, Ok(found), None) if found != before => {
-                self.open_sequences.push(OpenSequence {
-                    at,
-                    object,
-                    filenode: relation.filenode,
-                    before,
-                    found,
-                });
-                return;
-            }
-            (_, Ok(found), after) => judge_sequence(before, found, after.unwrap_or(before)),
+        let result = match (relation.is_redefined(&database.reader).await, found) {
+            (Ok(true), _) => Err(CompareError::Redefined),
+            (Err(why), _) => Err(why),
+            (_, Err(error)) => judge_error(error),
+            (_, Ok((found, _))) => match judge_sequence(before, found, after.unwrap_or(before)) {
+                Ok(Verdict::Different(_)) => {
+                    return self.open_sequences.push(OpenSequence {
+                        at,
+                        object,
+                        relation,
+                        before,
+                        after,
+                        last_value,
+                        found,
+                    });
+                }
+                result => result,
+            },
         };
         let is_equal = self.record(at, &object, result);
         self.findings.sequences += u64::from(is_equal);
     }
 
-    /// Returns the database whose sequences must be read again on the primary, for [`Replica::settle_sequences`].
-    pub(super) fn unsettled_database(&self) -> Option<u32> {
-        self.open_sequences.first().map(|sequence| sequence.at.database)
-    }
-
-    pub(super) fn settle_sequences(&mut self, later: &[Reading]) {
-        for open in std::mem::take(&mut self.open_sequences) {
-            let after = later.iter().find_map(|reading| match reading {
-                Reading::Sequence { relation, before, .. }
-                    if (relation.oid, relation.filenode) == (open.at.table, open.filenode) =>
+    /// Reads the open sequences on the primary until each is right, has been used, or is confirmed to differ.
+    async fn settle_sequences(&mut self, archive: &Archive) {
+        for readings_left in (0..SEQUENCE_READINGS).rev() {
+            let Some(from) = self.open_sequences.first().map(|open| open.at) else {
+                return;
+            };
+            let request = Request {
+                purpose: Purpose::Sequences,
+                from,
+                budget: Duration::ZERO,
+            };
+            let later = async { Readings::request(archive, request).await?.collect().await }.await;
+            for open in std::mem::take(&mut self.open_sequences) {
+                match later
+                    .as_deref()
+                    .map_or(Err(CompareError::NoReply), |later| open.judge(later))
                 {
-                    Some(*before)
+                    Ok(Verdict::Different(_)) if readings_left > 0 => self.open_sequences.push(open),
+                    result => {
+                        let is_equal = self.record(open.at, &open.object, result);
+                        self.findings.sequences += u64::from(is_equal);
+                    }
                 }
-                _ => None,
-            });
-            let result = after
-                .ok_or(CompareError::Redefined)
-                .and_then(|after| judge_sequence(open.before, open.found, after));
-            let is_equal = self.record(open.at, &open.object, result);
-            self.findings.sequences += u64::from(is_equal);
+            }
+            if !self.open_sequences.is_empty() {
+                tokio::time::sleep(SEQUENCE_INTERVAL).await;
+            }
         }
     }
 
@@ -224,6 +253,28 @@ impl Replica {
         )
         .await;
         self.findings
+    }
+}
+
+impl OpenSequence {
+    /// Judges the sequence by the primary's `later` readings.
+    fn judge(&self, later: &[Reading]) -> Result<Verdict, CompareError> {
+        let reading = later.iter().find_map(|reading| match reading {
+            Reading::Sequence {
+                relation,
+                before,
+                last_value,
+                ..
+            } if *relation == self.relation => Some((*before, *last_value)),
+            _ => None,
+        });
+        let (logged, last_value) = reading.ok_or(CompareError::Redefined)?;
+        match judge_sequence(self.before, self.found, self.after.unwrap_or(logged))? {
+            Verdict::Different(_) if (logged, last_value) != (self.before, self.last_value) => {
+                Err(CompareError::SequenceMoved)
+            }
+            verdict => Ok(verdict),
+        }
     }
 }
 

@@ -1,9 +1,10 @@
 //! The sessions of one comparison on one server, and the watchdog that makes them yield to everything else.
 
-use super::CompareError;
 use super::snapshot::Snapshot;
+use super::{CompareError, role};
 use crate::Archive;
 use crate::error::FileError;
+use agent_core::cluster::COMPARE_ROLE;
 use pg_client::{Client, Rows, Target};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -17,20 +18,23 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// also read after this many intervals without any waiter.
 const INTERVALS_PER_LOCK_CHECK: u32 = 25;
 
-/// Overrides whatever a database or role sets: how values are printed, timeouts, and the planner's choices.
-const SETTINGS: [&str; 22] = [
-    "role=none",
+/// How a reader prints values. Index checks do without these, because an index expression can depend on them.
+const READER_SETTINGS: [&str; 7] = [
     "DateStyle=ISO,YMD",
     "IntervalStyle=postgres",
     "TimeZone=UTC",
     "extra_float_digits=3",
     "bytea_output=hex",
     "lc_monetary=C",
-    "lc_messages=C",
+    "default_transaction_read_only=on",
+];
+
+/// Overrides whatever a database or role sets for timeouts and the planner's choices.
+const SETTINGS: [&str; 14] = [
+    "role=none",
     "quote_all_identifiers=off",
     "row_security=off",
     "default_transaction_isolation=read committed",
-    "default_transaction_read_only=off",
     "synchronous_commit=off",
     "lock_timeout=250ms",
     "statement_timeout=0",
@@ -53,13 +57,16 @@ const NEWER_SETTINGS: &str = "SELECT current_setting('server_version_num'), coun
 pub(crate) struct Server {
     target: Target,
     data_dir: PathBuf,
+    pub(super) major: u32,
     /// The `application_name`, by which the watchdog finds the sessions.
     name: String,
 }
 
 impl Server {
     /// The server ends a snapshot that is unused for `idle_limit`, in case this agent hangs.
-    pub(crate) fn new(target: Target, data_dir: &Path, idle_limit: Duration) -> Server {
+    pub(crate) fn new(target: Target, data_dir: &Path, idle_limit: Duration) -> Result<Server, CompareError> {
+        let path = data_dir.join("PG_VERSION");
+        let major = os_account::read_to_string(&path).map_err(FileError::at(&path))?;
         let name = format!("pgctl-compare-{:08x}", rand::random::<u32>());
         let idle_limit = format!("idle_in_transaction_session_timeout={}", idle_limit.as_millis());
         let target = target
@@ -67,11 +74,12 @@ impl Server {
             .with("connect_timeout", "30")
             .with_settings(&SETTINGS)
             .with_settings(&[&idle_limit]);
-        Server {
+        Ok(Server {
             target,
             data_dir: data_dir.to_owned(),
+            major: major.trim().parse().map_err(|_| CompareError::UnexpectedResult)?,
             name,
-        }
+        })
     }
 
     /// Returns the node's own server. The archive's socket is next to the server's, with the port as its extension.
@@ -80,12 +88,29 @@ impl Server {
         let port = socket.extension().and_then(|port| port.to_str()?.parse().ok());
         let (dir, port) = socket.parent().zip(port).ok_or(CompareError::NoSocket)?;
         let target = Target::socket(dir, port, archive.source.superuser());
-        Ok(Server::new(target, &archive.config.data_dir, idle_limit))
+        Server::new(target, &archive.config.data_dir, idle_limit)
     }
 
+    /// Opens a superuser's session, which must not read a user's table.
     pub(super) async fn connect(&self, database: &str) -> Result<Session, CompareError> {
+        let mut settings = vec!["lc_messages=C", "default_transaction_read_only=off"];
+        settings.extend((self.major >= 17).then_some("event_triggers=off"));
+        self.open(self.target.clone().with_settings(&settings), database)
+            .await
+    }
+
+    pub(super) async fn connect_to_read(&self, database: &str) -> Result<Session, CompareError> {
+        let target = self.target.clone().with_settings(&READER_SETTINGS);
+        let target = match self.major >= role::SINCE_MAJOR {
+            true => target.with("user", COMPARE_ROLE),
+            false => target.with_settings(&["lc_messages=C"]),
+        };
+        self.open(target, database).await
+    }
+
+    async fn open(&self, target: Target, database: &str) -> Result<Session, CompareError> {
         let failed = |error| CompareError::Connect(Box::new(error));
-        let target = self.target.clone().with("dbname", database);
+        let target = target.with("dbname", database);
         let connection = Box::pin(target.connect()).await;
         let connection = connection.map_err(|error| failed(error.last))?;
         let client = Client::new(connection).await.map_err(failed)?;
@@ -100,8 +125,11 @@ impl Server {
         snapshot: &Snapshot,
         pin: u32,
     ) -> Result<Reader, CompareError> {
-        let (anchor, session) = (self.connect(database).await?, self.connect(database).await?);
-        let (anchor_id, anchor_file) = anchor.export().await?;
+        let (anchor, session) = (
+            self.connect(database).await?,
+            self.connect_to_read(database).await?,
+        );
+        let (anchor_id, anchor_file) = anchor.export(self).await?;
         let id = format!("{anchor_id}-C");
         let path = self.data_dir.join("pg_snapshots").join(&id);
         os_account::write(&path, snapshot.file_for(&anchor_file, pin)?).map_err(FileError::at(&path))?;
@@ -137,7 +165,7 @@ async fn watch(session: Session, name: String, mut ended: oneshot::Receiver<()>)
     const CONFLICTS: &str = "'RecoveryConflictSnapshot', 'RecoveryConflictTablespace'";
     let ours = format!(
         "SELECT pid, datid, backend_xmin, query FROM pg_stat_activity WHERE application_name = {} \
-         AND usename = session_user AND pid <> pg_backend_pid()",
+         AND usename IN (session_user, '{COMPARE_ROLE}') AND pid <> pg_backend_pid()",
         pg_quote::literal(&name)
     );
     // Reading `pg_locks` briefly stops the lock manager, so it is done only if some process waits.
@@ -179,7 +207,7 @@ async fn watch(session: Session, name: String, mut ended: oneshot::Receiver<()>)
     drop(session.query(&terminate).await);
 }
 
-/// A superuser session whose `search_path` is `pg_catalog`.
+/// A session whose `search_path` is `pg_catalog`.
 pub(super) struct Session {
     client: Client,
     /// The value of `server_version_num`.
@@ -196,16 +224,18 @@ impl Session {
     }
 
     /// Begins a transaction, and returns the ID and the file of its snapshot.
-    async fn export(&self) -> Result<(String, String), CompareError> {
-        let export = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; \
-                      SELECT id, pg_read_file('pg_snapshots/' || id) FROM pg_export_snapshot() AS id; \
-                      SAVEPOINT unlocked";
-        let rows = self.query(export).await?;
-        Ok((first(&rows, 0)?, first(&rows, 1)?))
+    async fn export(&self, server: &Server) -> Result<(String, String), CompareError> {
+        let export = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SELECT pg_export_snapshot(); SAVEPOINT unlocked";
+        let id: String = self.value(export).await?;
+        let path = server.data_dir.join("pg_snapshots").join(&id);
+        Ok((
+            id,
+            os_account::read_to_string(&path).map_err(FileError::at(&path))?,
+        ))
     }
 
-    pub(super) async fn into_reader(self) -> Result<Reader, CompareError> {
-        let snapshot = Snapshot::parse(&self.export().await?.1)?;
+    pub(super) async fn into_reader(self, server: &Server) -> Result<Reader, CompareError> {
+        let snapshot = Snapshot::parse(&self.export(server).await?.1)?;
         Ok(Reader {
             session: self,
             snapshot,

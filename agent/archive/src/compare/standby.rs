@@ -7,7 +7,6 @@ use super::replica::Replica;
 use super::report::{Findings, Subject};
 use super::server::{MAINTENANCE_DATABASE, Server};
 use crate::Archive;
-use agent_core::cluster::TablePosition;
 use agent_ports::Consensus;
 use pg_formats::Lsn;
 use proto::archive::Comparison;
@@ -61,18 +60,8 @@ async fn rotate(
             if let Reading::Position(position) = &reading {
                 wait_for_replay(server, position.lsn).await?;
             }
-            if !matches!(reading, Reading::Sequence { .. })
-                && let Some(database) = replica.unsettled_database()
-            {
-                let again = Request {
-                    purpose: Purpose::Sequences,
-                    from: TablePosition { database, ..from },
-                    ..request
-                };
-                replica.settle_sequences(&Readings::request(archive, again).await?.collect().await?);
-            }
             is_finished = matches!(reading, Reading::Finished { .. });
-            replica.compare(reading).await;
+            replica.compare(archive, reading).await;
         }
         // The primary still holds its snapshot, which keeps these queries from conflicting with replay.
         replica.check_standby_indexes(deadline + STANDBY_GRACE).await;

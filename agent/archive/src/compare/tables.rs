@@ -87,15 +87,15 @@ impl Relation {
         )
     }
 
-    /// Returns a query for the last value of this sequence that the WAL covers. The primary logs `log_cnt` values in
-    /// advance, so this is the same on every server. A restart gives the sequence a new file, and can bring an earlier
+    /// Returns a query for the last value of this sequence that the WAL covers, and its `last_value`. The primary
+    /// logs `log_cnt` values in advance, so the former is the same on every server. A restart gives the sequence a new file, and can bring an earlier
     /// value back, so the query then returns no row.
     pub(super) fn logged_value_query(&self) -> String {
         let same_file = self
             .filenode
             .map(|file| format!(" AND pg_relation_filenode(s.tableoid) = {file}"));
         format!(
-            "SELECT last_value + (log_cnt - (NOT is_called)::int)::numeric * seqincrement \
+            "SELECT last_value + (log_cnt - (NOT is_called)::int)::numeric * seqincrement, last_value \
              FROM {} s JOIN pg_sequence ON seqrelid = s.tableoid WHERE s.tableoid = {}{}",
             self.sql_name(),
             self.oid,
@@ -158,7 +158,7 @@ impl Table {
     /// Returns the table's definition in the reader's snapshot, and its current number of blocks.
     pub(super) async fn load(reader: &Reader, relation: Relation) -> Result<(Table, u32), CompareError> {
         let oid = relation.oid;
-        // The planner evaluates the constant parts of a table's index and statistics expressions, as the superuser.
+        // The planner evaluates the constant parts of a table's index and statistics expressions, as the reading role.
         let facts = format!(
             "SELECT (relam = (SELECT oid FROM pg_am WHERE amname = 'heap'))::text, \
              EXISTS (SELECT FROM (SELECT 'pg_class'::regclass::oid, indexrelid FROM pg_index WHERE indrelid = {oid} \

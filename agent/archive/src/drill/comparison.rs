@@ -11,7 +11,6 @@ use crate::compare::replica::Replica;
 use crate::compare::report::Findings;
 use crate::compare::server::Server;
 use agent_core::cluster::{ClusterState, TablePosition};
-use agent_ports::BackupSource;
 use pg_formats::Lsn;
 use repository::{Inventory, RecoverySetup, RecoveryTarget, RestorePlan, backups, inventory, plan};
 use std::time::{Duration, Instant};
@@ -78,12 +77,12 @@ pub(super) async fn read_primary(
 /// `reference`. Returns a session on the promoted server, the findings, and the time that the comparison took.
 pub(super) async fn recover_and_compare(
     temp_server: &mut TempServer,
-    source: &dyn BackupSource,
+    archive: &Archive,
     reference: Reference,
     start: Findings,
     on_phase: impl Fn(&str),
 ) -> Result<(TempServerClient, Findings, Duration), DrillError> {
-    let Some(paused) = wait_for_pause(temp_server, source, reference.lsn).await? else {
+    let Some(paused) = wait_for_pause(temp_server, archive.source.as_ref(), reference.lsn).await? else {
         let findings = start.failed(&CompareError::NotReplayed(reference.lsn));
         return Ok((wait_for_recovery(temp_server).await?, findings, Duration::ZERO));
     };
@@ -91,9 +90,9 @@ pub(super) async fn recover_and_compare(
     let begun = Instant::now();
     let target = pg_client::Target::socket(temp_server.sockets(), PORT, &temp_server.superuser);
     // Nothing waits for this server, so its snapshots need no time limit.
-    let mut replica = Replica::new(Server::new(target, &temp_server.data(), Duration::ZERO), start);
+    let mut replica = Replica::new(Server::new(target, &temp_server.data(), Duration::ZERO)?, start);
     for reading in reference.readings {
-        replica.compare(reading).await;
+        replica.compare(archive, reading).await;
     }
     paused.rows("SELECT pg_wal_replay_resume()").await?;
     let server = wait_for_recovery(temp_server).await?;

@@ -46,6 +46,8 @@ pub(crate) enum DrillError {
     #[error("{program}: {}", .output.trim())]
     Check { program: &'static str, output: String },
     #[error(transparent)]
+    Compare(#[from] crate::compare::CompareError),
+    #[error(transparent)]
     Query(#[from] QueryError),
     /// The operator's own check, the setting `drill_sql`, failed.
     #[error("drill_sql: {0}")]

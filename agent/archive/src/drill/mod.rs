@@ -112,7 +112,7 @@ pub(super) async fn run_scheduled(
     id: &str,
     rotation: Vec<String>,
 ) -> Result<(String, Vec<DrilledBackup>), FailedDrill> {
-    // The owner of a table could abuse the comparison's superuser session, so unattended ones must be enabled.
+    // A comparison holds back VACUUM on the primary, so unattended ones must be enabled.
     let scope = DrillScope {
         which: DrillTarget::Newest,
         compares: consensus.state().settings.drill_compare_ms > 0,
@@ -372,7 +372,10 @@ async fn execute(
     // Configure the recovery. `trust` is safe, because only the server's account can reach the socket directory.
     os_account::write(setup.data.join(HBA_FILE), "local all all trust\n")
         .map_err(FileError::at(Path::new(HBA_FILE)))?;
-    setup.configure(&pgctl, None, settings(&temp_server, &setup.plan.target, pauses))?;
+    let mut settings = settings(&temp_server, &setup.plan.target, pauses);
+    // A login trigger could reject the drill's sessions.
+    settings.extend((entry.server_version >= 170_000).then(|| ("event_triggers", "off".to_owned())));
+    setup.configure(&pgctl, None, settings)?;
     on_phase("recovering");
     let begun = Instant::now();
     // Give the recovering server access to the WAL that it needs.
@@ -380,14 +383,9 @@ async fn execute(
     temp_server.start(archive.source.as_ref())?;
     let (server, findings, comparing) = match reference {
         Some(Ok(reference)) => {
-            let (server, findings, took) = comparison::recover_and_compare(
-                &mut temp_server,
-                archive.source.as_ref(),
-                reference,
-                start,
-                &on_phase,
-            )
-            .await?;
+            let (server, findings, took) =
+                comparison::recover_and_compare(&mut temp_server, archive, reference, start, &on_phase)
+                    .await?;
             (server, Some(findings), took)
         }
         other => {

@@ -76,10 +76,29 @@ pub(crate) async fn wait_for_recovery(temp_server: &mut TempServer) -> Result<Te
                 .await
                 .is_ok_and(|value| value == "f")
         {
+            disable_event_triggers(temp_server, &server).await?;
             return Ok(server);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// The checks install extensions, which would fire the application's event triggers.
+async fn disable_event_triggers(
+    temp_server: &TempServer,
+    server: &TempServerClient,
+) -> Result<(), QueryError> {
+    for database in server
+        .rows("SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2")
+        .await?
+    {
+        let session = TempServerClient::connect(temp_server, &database).await?;
+        session.rows("SET default_transaction_read_only = off").await?;
+        session
+            .rows("UPDATE pg_event_trigger SET evtenabled = 'D'")
+            .await?;
+    }
+    Ok(())
 }
 
 /// Waits until recovery has paused after `lsn`, and connects to the server. Returns `None` if recovery has ended

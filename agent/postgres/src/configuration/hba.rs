@@ -4,6 +4,7 @@
 use crate::Credentials;
 use crate::configuration::conf_text::quote_name;
 use crate::configuration::owned_settings::SLOT_SYNC_DATABASE;
+use agent_core::cluster::COMPARE_ROLE;
 use std::fmt::Write;
 
 const BLOCK_BEGIN: &str =
@@ -64,6 +65,7 @@ pub fn hba_entries(
     let mut block = format!(
         "local all {agent_role} peer map=pgctl\n\
          local replication {agent_role} peer map=pgctl\n\
+         local all {COMPARE_ROLE} peer map=pgctl\n\
          host replication {replication} all scram-sha-256\n\
          host all {rewind} all scram-sha-256\n\
          host all {UPGRADE_ROLE} all scram-sha-256\n\
@@ -86,7 +88,7 @@ pub fn hba_entries(
 }
 
 /// Returns the agent's block for `pg_ident.conf`. It maps root and the OS users of the server and the agent to the
-/// superuser and the rollout role, which executes schema changes. The operator's entries follow.
+/// superuser, the rollout role, which executes schema changes, and the role of comparisons. The operator's entries follow.
 pub fn ident_entries(
     server_user: &str,
     superuser: &str,
@@ -105,7 +107,11 @@ pub fn ident_entries(
     let mut agent_lines = users.iter().fold(String::new(), |mut lines, user| {
         // Writing to a string cannot fail.
         let _ = writeln!(lines, "pgctl {} {}", quote_name(user), format_role(superuser));
-        if let Some(role) = rollout_role.filter(|role| *role != superuser) {
+        for role in rollout_role
+            .filter(|role| *role != superuser)
+            .into_iter()
+            .chain([COMPARE_ROLE])
+        {
             let _ = writeln!(lines, "pgctl {} {}", quote_name(user), quote_name(role));
         }
         lines

@@ -12,6 +12,9 @@ use serde::{Deserialize, Serialize};
 /// The feature level from which comparisons are recorded, and `drill_compare_ms` can be changed.
 pub const COMPARISON_LEVEL: u64 = 4;
 
+/// The database role that reads the tables.
+pub const COMPARE_ROLE: &str = "pgctl_compare";
+
 /// A place in the order of a rotation. The default is its start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TablePosition {

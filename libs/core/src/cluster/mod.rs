@@ -65,7 +65,9 @@ pub use access::{CredentialChange, CredentialRegistry, IssuedCredential};
 pub use catch_up::CatchUp;
 pub use client_admission::ClientAdmission;
 pub use command::{Cause, Command, EpochChange, Release, UNKNOWN_LOSS};
-pub use comparisons::{COMPARISON_LEVEL, ComparisonRecord, DataDifference, Rotation, TablePosition};
+pub use comparisons::{
+    COMPARE_ROLE, COMPARISON_LEVEL, ComparisonRecord, DataDifference, Rotation, TablePosition,
+};
 pub use failover_risk::{FailoverRisk, failover_risk};
 pub use feature_level::{FEATURE_LEVEL, GateDecision};
 pub use fencing::self_fencing_proof;
