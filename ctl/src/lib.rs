@@ -9,6 +9,7 @@ mod cli;
 mod commands;
 mod context;
 mod credentials;
+mod database_replacement;
 mod escape;
 mod failure;
 mod foreign_syntax;

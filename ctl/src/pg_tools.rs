@@ -1,9 +1,12 @@
 //! Finds and runs the PostgreSQL binaries that restores need.
 //!
-//! Under sudo, pgctl runs as root on behalf of the server's operating system account. It then takes care not to run, as
-//! root, a program or script that this account could have modified.
+//! Under sudo, no such program runs as root. The server's account may be able to modify it, and a script from a dump can
+//! run shell commands.
 
+use crate::failure::Failure;
+use nix::unistd::{Uid, User};
 use serde::Deserialize;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -60,15 +63,15 @@ impl PostgresSection {
         candidates.find(|directory| major_version(directory) == Some(major))
     }
 
-    /// Returns the environment variable that makes a client log in as the superuser, if root cannot log in otherwise.
-    /// Under sudo, libpq defaults to the role "root", which rarely exists. A user in `dbname` takes precedence.
+    /// Returns the environment variable that makes a client log in as the superuser, if it cannot log in otherwise.
+    /// Under sudo, libpq defaults to the name of the server's account, which need not be a role. A user in `dbname` takes precedence.
     pub fn default_role(&self, psql: &Path, dbname: &str) -> Option<(&'static str, String)> {
-        if !nix::unistd::Uid::effective().is_root() || std::env::var_os("PGUSER").is_some() {
+        if !Uid::effective().is_root() || std::env::var_os("PGUSER").is_some() {
             return None;
         }
         // Test the login with `psql` itself, because the default socket and GSSAPI support depend on how its libpq was
         // built.
-        let login = script_runner(psql)
+        let login = command(psql)
             .args(["-X", "--no-password", "--command=SELECT 1"])
             .arg(format!("--dbname={dbname}"))
             .stdin(Stdio::null())
@@ -78,40 +81,37 @@ impl PostgresSection {
     }
 }
 
-/// Returns a command for `program`. If pgctl runs as root for the server's account and a non-root user can modify the
-/// program, the command runs as that account instead of root.
+/// The user and group ID of `nobody`.
+const NOBODY: u32 = 65_534;
+
+/// Returns the account under which root runs client programs: the server's, or `nobody` on a machine without a server.
+pub fn client_account(configured: Option<&str>) -> Result<User, Failure> {
+    let users = [configured.unwrap_or("postgres"), "nobody"].map(|name| User::from_name(name).ok().flatten());
+    let own = User::from_uid(Uid::effective()).ok().flatten();
+    let account = users
+        .into_iter()
+        .chain([own])
+        .flatten()
+        .find(|user| !user.uid.is_root());
+    account.ok_or_else(|| Failure::local("cannot run a client program as root; run pgctl as another user"))
+}
+
+/// Returns a command for `program`. Under root, it runs as the registered account, or else as `nobody`.
 pub fn command(program: &Path) -> Command {
-    // A bare name is found in the caller's own PATH.
-    let has_directory = program.components().count() > 1;
-    if !has_account() || !has_directory || os_account::only_root_can_modify(program) {
+    if !Uid::effective().is_root() {
         return Command::new(program);
     }
-    as_account(program)
-}
-
-/// Like [`command`], for a `psql` that reads a script from `pg_dump` or `pg_restore`. The server's account controls
-/// that script, which can run shell commands unless those programs are recent enough to write `\restrict`.
-pub fn script_runner(psql: &Path) -> Command {
-    let supports_restrict = || {
-        let help = command(&psql.with_file_name("pg_restore")).arg("--help").output();
-        help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains("--restrict-key"))
-    };
-    if has_account() && !supports_restrict() {
-        return as_account(psql);
-    }
-    command(psql)
-}
-
-/// Returns whether pgctl runs as root on behalf of the server's account.
-fn has_account() -> bool {
-    os_account::uid() != nix::unistd::Uid::effective().as_raw()
-}
-
-fn as_account(program: &Path) -> Command {
-    os_account::command(program, |command| {
+    // A bare name is found in PATH.
+    let absolute = std::path::absolute(program)
+        .ok()
+        .filter(|_| program.components().count() > 1);
+    os_account::command(absolute.as_deref().unwrap_or(program), |command| {
         // Pass on libpq's environment variables. Otherwise the client could connect to a different server than the
         // caller intended.
         command.envs(std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_libpq_variable)));
+        if os_account::uid() == 0 {
+            command.uid(NOBODY).gid(NOBODY);
+        }
     })
 }
 

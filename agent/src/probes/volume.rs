@@ -21,11 +21,17 @@ pub(super) struct Volume {
 
 impl Volume {
     pub(super) fn containing(dir: &Path) -> Result<Volume, Error> {
+        // The server's account can point a link such as `pg_wal` anywhere, so root must not create files there.
+        let is_link = dir.is_symlink() && dir.ends_with("pg_wal");
         let dir = dir.canonicalize()?;
         let device = std::fs::metadata(&dir)?.dev();
-        let parent_on_volume = dir
-            .parent()
-            .filter(|parent| std::fs::metadata(parent).is_ok_and(|parent| parent.dev() == device));
+        let parent_on_volume = dir.parent().filter(|parent| {
+            std::fs::metadata(parent)
+                .is_ok_and(|parent| parent.dev() == device && (!is_link || parent.uid() == os_account::uid()))
+        });
+        if is_link && std::fs::metadata(&dir)?.uid() != os_account::uid() {
+            return Err(ErrorKind::PermissionDenied.into());
+        }
         let stem = match (parent_on_volume, dir.file_name()) {
             (Some(parent), Some(name)) => parent.join(name),
             // A base backup excludes files with this prefix.

@@ -5,6 +5,7 @@ use super::dsn::{self, DsnOptions};
 use crate::failure::Failure;
 use crate::local_node::LocalServer;
 use crate::output;
+use nix::unistd::Uid;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
@@ -36,7 +37,17 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     match LocalServer::for_root()
         .filter(|_| !user_specified && args.wanted.tls.is_none() && args.wanted.is_primary())
     {
-        None => drop(psql.arg(dsn::connection_string(ctx, &args.wanted).await?)),
+        None => {
+            psql.arg(dsn::connection_string(ctx, &args.wanted).await?);
+            if Uid::effective().is_root() {
+                // The user who ran sudo has the password file and the scripts.
+                let caller = std::env::var("SUDO_USER").ok().filter(|name| name != "root");
+                let account = crate::pg_tools::client_account(caller.as_deref())?;
+                psql.env("HOME", account.dir)
+                    .uid(account.uid.as_raw())
+                    .gid(account.gid.as_raw());
+            }
+        }
         Some(local) => {
             let cluster = ctx.session.cluster().await?;
             if cluster.name != local.cluster

@@ -96,7 +96,7 @@ pub struct Args {
     /// Output file for pg_restore, which must not exist
     #[arg(long = "file", alias = "dump", value_name = "FILE", requires = "scratch")]
     dump: Option<PathBuf>,
-    /// Drop existing objects before recreating them
+    /// Replace the database, completely or not at all. With --table, drop those tables first
     #[arg(long, requires = "dbname")]
     clean: bool,
     /// Directory containing the PostgreSQL binaries

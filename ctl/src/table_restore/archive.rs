@@ -38,7 +38,7 @@ impl Archive {
 
     /// An archive in directory format, in a private directory.
     pub fn in_directory(directory: &Path, pg_restore: PathBuf) -> Result<Archive, Failure> {
-        let file = File::open(directory.join("toc.dat")).map_err(unreadable)?;
+        let file = os_account::open(directory.join("toc.dat")).map_err(unreadable)?;
         Ok(Archive {
             toc: Toc::read(BufReader::new(file)).map_err(unreadable)?,
             location: Location::Directory(directory.to_owned()),

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use std::process::{Child, ChildStdin, Stdio};
 
 /// The `psql` program and the connection string of the database that tables are restored into.
+#[derive(Clone)]
 pub struct Psql {
     pub program: PathBuf,
     pub connection: String,
@@ -19,10 +20,26 @@ pub struct Psql {
 }
 
 impl Psql {
+    /// Returns the same connection to another database, whose name needs no quoting. In libpq, the last value counts.
+    pub fn in_database(&self, name: &str) -> Psql {
+        let given = &self.connection;
+        let is_uri = given.starts_with("postgresql://") || given.starts_with("postgres://");
+        let connection = match (is_uri, given.contains(if is_uri { '?' } else { '=' })) {
+            (true, true) => format!("{given}&dbname={name}"),
+            (true, false) => format!("{given}?dbname={name}"),
+            (false, true) => format!("{given} dbname={name}"),
+            (false, false) => name.to_owned(),
+        };
+        Psql {
+            connection,
+            ..self.clone()
+        }
+    }
+
     /// Starts a session that stops at the first error.
     pub(super) fn start(&self, output: Stdio) -> Result<(Child, ChildStdin), Failure> {
         let failed = |error: std::io::Error| could_not_run("psql", &error);
-        let mut child = pg_tools::script_runner(&self.program)
+        let mut child = pg_tools::command(&self.program)
             // Print bare rows without headers or messages, and ignore `.psqlrc`.
             .args(["-AtXq", "--no-password", "--set=ON_ERROR_STOP=1", "--file=-"])
             .arg(format!("--dbname={}", self.connection))

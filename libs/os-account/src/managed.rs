@@ -17,30 +17,9 @@ use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 const LOST_AND_FOUND: &str = "lost+found";
-/// Directories in which root creates nothing for the account, because root's programs read configuration or code from
-/// new directories there.
-const SYSTEM_DIRECTORIES: [&str; 17] = [
-    "/bin",
-    "/boot",
-    "/dev",
-    "/etc",
-    "/lib",
-    "/lib64",
-    "/proc",
-    "/root",
-    "/run",
-    "/sbin",
-    "/sys",
-    "/usr",
-    "/var/lib/cloud",
-    "/var/lib/dpkg",
-    "/var/lib/polkit-1",
-    "/var/lib/systemd",
-    "/var/spool",
-];
 
 /// Refers to one inode, even if its name is replaced.
 struct Handle(File);
@@ -215,30 +194,17 @@ pub fn provide_dir(path: &Path) -> io::Result<()> {
 }
 
 /// Runs `work`, which creates directories at a `location` that the server chose, such as a tablespace's. `work` gets
-/// only the account's rights in system directories and hidden directories, and if `location` is shared like `/tmp` or
-/// belongs to another user.
-pub fn at_untrusted_location<T>(location: &Path, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    // Resolve the links in the longest part of the path that exists, to see where the directory would really be.
-    let existing_ancestor = location
-        .ancestors()
-        .find_map(|path| Some((path, path.canonicalize().ok()?)));
-    let is_outside_restricted_dirs = existing_ancestor.is_some_and(|(path, resolved)| {
-        let missing = location.strip_prefix(path).unwrap_or(location);
-        let target = resolved.join(missing);
-        let is_hidden = |part: Component<'_>| part.as_os_str().as_encoded_bytes().starts_with(b".");
-        location.is_absolute()
-            && !location.components().any(is_hidden)
-            && !SYSTEM_DIRECTORIES.iter().any(|system| target.starts_with(system))
-    });
-    // The sticky bit (`S_ISVTX`) marks a shared directory such as `/tmp`.
-    let is_shared_or_foreign = location.metadata().is_ok_and(|metadata| {
-        metadata.mode() & libc::S_ISVTX != 0 || ![0, crate::uid()].contains(&metadata.uid())
-    });
-    if is_outside_restricted_dirs && !is_shared_or_foreign {
-        work()
-    } else {
-        scope(work)
-    }
+/// only the account's rights. If they do not suffice, the error has the command for the administrator.
+pub fn at_untrusted_location(location: &Path, work: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    scope(work).map_err(|error| {
+        if error.kind() != ErrorKind::PermissionDenied {
+            return error;
+        }
+        let (uid, location) = (crate::uid(), pg_quote::shell_word(&location.to_string_lossy()));
+        denied(&format!(
+            "if the server should use this location, run: sudo install -d -m 700 -o {uid} {location}"
+        ))
+    })
 }
 
 /// Transfers root's files in a data directory to the account. Skips symbolic links and files with several hard links.

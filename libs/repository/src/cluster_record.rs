@@ -47,6 +47,7 @@ pub async fn latest_record(
                 }
             }
             Err(Error::Damaged { .. } | Error::Missing { .. }) => {}
+            Err(error) if error.is_unencrypted() => {}
             Err(error) => return Err(error),
         }
         latest.newer_is_damaged = true;

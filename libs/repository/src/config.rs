@@ -39,6 +39,9 @@ pub struct RepositoryConfig {
     /// A command, with its arguments, that prints the repository key.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub key_command: Vec<String>,
+    /// The unencrypted objects that a reader with a key accepts. Each name is a component of their paths.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub accept_unencrypted: Vec<String>,
     /// The policy for `pgctl backup expire`. Without one, nothing is deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention: Option<RetentionPolicy>,
@@ -77,6 +80,7 @@ impl RepositoryConfig {
             key_file: None,
             key_variable: None,
             key_command: Vec::new(),
+            accept_unencrypted: Vec::new(),
             retention: None,
             inherit_permissions: false,
         }

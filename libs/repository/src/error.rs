@@ -117,6 +117,16 @@ pub enum Error {
 }
 
 impl Error {
+    pub(crate) fn is_unencrypted(&self) -> bool {
+        matches!(
+            self,
+            Error::Key {
+                why: KeyError::Unencrypted { .. },
+                ..
+            }
+        )
+    }
+
     /// Returns whether the same attempt can succeed later without an operator's action. If in doubt, returns `true`.
     /// [`Error::is_outage`] is narrower: it covers only an unavailable store.
     #[must_use]

@@ -60,6 +60,8 @@ pub struct Repository {
     /// The compression, and the data key if any, with which this handle writes.
     pub(crate) encoding: Encoding,
     repository_key: Option<Secret>,
+    /// The names of the unencrypted objects that may be read although there is a key. `None` accepts all.
+    pub(crate) accepted_unencrypted: Option<Arc<[String]>>,
     id: Arc<str>,
     /// The IDs of the lost repositories that this one replaces.
     replaces: Arc<[String]>,
@@ -180,6 +182,9 @@ impl Repository {
                 level: config.compression_level,
                 key: None,
             },
+            accepted_unencrypted: repository_key
+                .as_ref()
+                .map(|_| config.accept_unencrypted.as_slice().into()),
             repository_key,
             id: marker.id.into(),
             replaces: marker.in_place_of.into(),
@@ -391,10 +396,7 @@ impl Repository {
             return Err(self.missing_error(key).await);
         };
         let (header, _) = envelope::header(&object).map_err(|why| self.damaged(key, why))?;
-        let data_key = match &header.cipher {
-            None => None,
-            Some(cipher) => Some(self.data_key(key, &cipher.key).await?),
-        };
+        let data_key = self.decryption_key(key, &header).await?;
         let decoding_task = tokio::task::spawn_blocking(move || envelope::open(&object, data_key.as_ref()));
         let decoded = decoding_task.await.map_err(|error| self.damaged(key, error))?;
         decoded.map_err(|why| self.damaged(key, why))
@@ -457,7 +459,7 @@ impl Repository {
         serde_json::from_slice(&json).map_err(|error| self.damaged(key, error.to_string()))
     }
 
-    /// Reads every JSON object under a prefix, with its key. Skips objects that are deleted meanwhile.
+    /// Reads every JSON object under a prefix, with its key. Skips deleted and untrusted objects.
     pub(crate) async fn read_all<T: DeserializeOwned>(
         &self,
         prefix: &str,
@@ -472,7 +474,7 @@ impl Repository {
         while let Some((key, read)) = reads.next().await {
             match read {
                 Ok(value) => found.push((key, value)),
-                Err(error) if error.is_missing() => {}
+                Err(error) if error.is_missing() || error.is_unencrypted() => {}
                 Err(error) => return Err(error),
             }
         }

@@ -7,8 +7,8 @@
 
 use pg_formats::{TimelineHistory, TimelineId};
 use repository::{
-    BackupMetadata, Error, IncarnationKey, Inventory, Repository, Unreliable, backups, chain,
-    deletion_due_times, inventory_for, unreliable,
+    BackupMetadata, Error, IncarnationKey, Inventory, Repository, Unreliable, chain, deletion_due_times,
+    inventory_for, readable_backups, unreliable,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -68,7 +68,7 @@ pub(crate) async fn find_parent_chain(
     for repository in repositories {
         listings.push((
             repository,
-            backups(repository, incarnation).await?,
+            readable_backups(repository, incarnation).await?.0,
             deletion_due_times(repository, incarnation).await?,
         ));
     }

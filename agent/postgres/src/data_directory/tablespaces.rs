@@ -255,15 +255,13 @@ impl Tablespaces<'_> {
             true => Ok(()),
             false => os_account::managed::provide_dir(location_dir),
         };
-        // A mapped location comes from this node's configuration. An unmapped one comes from the source, and is not
-        // trusted: `at_untrusted_location` drops to the rights of the server's OS user in sensitive places, such as
-        // system directories.
-        let provided = if self.config.tablespace_map.contains_key(&location) {
-            ensure_location_exists()
-        } else {
-            os_account::managed::at_untrusted_location(location_dir, ensure_location_exists)
+        // A mapped location comes from this node's configuration. An unmapped one comes from the source.
+        let is_mapped = self.config.tablespace_map.contains_key(&location);
+        let provide = |create: &dyn Fn() -> std::io::Result<()>| match is_mapped {
+            true => create(),
+            false => os_account::managed::at_untrusted_location(location_dir, create),
         };
-        provided.map_err(PgError::file("create", location_dir))?;
+        provide(&ensure_location_exists).map_err(PgError::file("create", location_dir))?;
         // Check a path inside the location, so that the location itself counts as an ancestor.
         if let Some(why) = crate::data_directory::data_dir::inaccessible_ancestor(
             &location_dir.join(LINKS_DIR),
@@ -279,10 +277,8 @@ impl Tablespaces<'_> {
             return Ok(staged_dir);
         }
         remove_tree(&staged_dir)?;
-        os_account::managed::at_untrusted_location(&staged_dir, || {
-            os_account::managed::create_dir(&staged_dir, 0o700)
-        })
-        .map_err(PgError::file("create", &staged_dir))?;
+        provide(&|| os_account::managed::create_dir(&staged_dir, 0o700))
+            .map_err(PgError::file("create", &staged_dir))?;
         Ok(staged_dir)
     }
 

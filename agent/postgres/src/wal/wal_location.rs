@@ -63,7 +63,7 @@ impl WalFiles<'_> {
         // is not, because the server's OS user can change that link.
         let created = match self.config.wal_dir {
             Some(_) => create(),
-            None => os_account::managed::at_untrusted_location(&wal_path, create),
+            None => os_account::managed::at_untrusted_location(&location, create),
         };
         created.map_err(PgError::file("create", &wal_path))?;
         Self::copy_dir_durably(&wal, &wal_path)?;

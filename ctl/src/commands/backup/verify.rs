@@ -22,9 +22,13 @@ pub struct Args {
     /// Verify a sample that rotates daily; 5% covers the repository in 20 days
     #[arg(long, value_name = "PERCENT", value_parser = percent, conflicts_with = "id")]
     share: Option<f64>,
-    /// Repair damaged or missing objects from another configured repository, and encrypt unencrypted ones
+    /// Repair damaged or missing objects from another configured repository
     #[arg(long)]
     repair: bool,
+    /// Trust and encrypt the unencrypted objects that have this name in their path: a backup or dump ID, a file name,
+    /// `wal`, or the cluster name for all (repeatable)
+    #[arg(long, value_name = "NAME", requires = "repair")]
+    accept_unencrypted: Vec<String>,
     #[command(flatten)]
     which: RepositoryArgs,
 }
@@ -84,7 +88,7 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
             .await
             .map_err(repository_failure)?;
             encrypt_in_place(
-                &target.repository,
+                &target.repository.accepting_unencrypted(&args.accept_unencrypted),
                 &target.incarnation_key,
                 &mut verified.findings,
             )
@@ -122,7 +126,8 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
         return Err(Failure::Refused {
             id: "unencrypted".to_owned(),
             message: format!("{unencrypted} objects in an encrypted repository are readable without the key"),
-            hint: "Configure the key on every node, then encrypt the objects with `pgctl backup verify --repair`."
+            hint: "Configure the key on every node. Delete the objects that the cluster did not write. Encrypt the others with \
+                   `pgctl backup verify --repair --accept-unencrypted NAME`; the cluster name stands for all."
                 .to_owned(),
         });
     }

@@ -6,16 +6,17 @@
 //! A dump whose `database` is empty holds the global objects, such as roles, as plain SQL for `psql`.
 
 use super::globals;
+use crate::database_replacement::{IN_PLACE, Replacement, in_place_failure};
 use crate::failure::Failure;
 use crate::new_file::NewFile;
 use crate::output::{self, Format};
+use crate::pg_tools;
 use crate::repositories::{RepositoryArgs, repository_failure};
 use crate::table_restore::{self, Archive, Entry, Psql, Report, Rows, Selection, Toc};
 use clap::ArgGroup;
 use repository::{Dump, DumpFormat, Repository, dumps, extract_directory_dump, read_dump};
 use serde::Serialize;
 use std::io::Write;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 
@@ -37,7 +38,7 @@ pub struct Args {
     /// Restore only this schema (repeatable)
     #[arg(long, value_name = "SCHEMA", requires = "dbname")]
     schema: Vec<String>,
-    /// Drop existing objects before recreating them
+    /// Replace the database, completely or not at all. With --table or --schema, drop those objects first
     #[arg(long, requires = "dbname")]
     clean: bool,
     /// Directory containing pg_restore and psql, of the dumped server's version or later [default: search PATH]
@@ -88,7 +89,6 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
             ),
         )
     })?;
-    let is_directory_format = dump.format == DumpFormat::Directory;
     let is_partial = !args.table.is_empty() || !args.schema.is_empty();
     if is_partial && dump.database.is_empty() {
         return Err(Failure::usage(
@@ -98,8 +98,8 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     // Warn about the risks of letting `pg_restore --clean` replace existing objects.
     if args.clean && args.table.is_empty() && !dump.database.is_empty() {
         eprintln!("warning: if the dump was taken on a standby, any unlogged tables will be empty");
-        if args.jobs > 1 {
-            eprintln!("warning: with --jobs, a failure leaves the database partly restored");
+        if args.jobs > 1 && is_partial {
+            eprintln!("warning: with --jobs, a failure leaves the schema partly restored");
         }
     }
     // Write to a file, load through a temporary directory, or stream into the database.
@@ -112,13 +112,38 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
             load_globals(&opened.repository, &dump, &psql(args, dbname)?).await?;
             report_loaded(format, &dump, Report::default())
         }
-        (None, Some(dbname)) if args.jobs > 1 || is_directory_format || is_partial => {
-            let report = load_from_work_dir(format, &opened.repository, &dump, dbname, args).await?;
-            report_loaded(format, &dump, report)
-        }
         (None, Some(dbname)) => {
-            load(format, &opened.repository, &dump, dbname, args).await?;
-            report_loaded(format, &dump, Report::default())
+            let target = psql(args, dbname)?;
+            let load = async |target: &Psql, options: &[&str], jobs| {
+                let mut command = pg_tools::command(&program(args, "pg_restore"));
+                command.args(["--exit-on-error", "--no-password"]).args(options);
+                command
+                    .arg(format!("--dbname={}", target.connection))
+                    .envs(target.default_role.clone());
+                // With `-o json`, standard output must stay valid JSON.
+                if format == Format::Json {
+                    command.stdout(std::io::stderr());
+                }
+                if jobs > 1 || dump.format == DumpFormat::Directory || is_partial {
+                    command.arg(format!("--jobs={jobs}"));
+                    return load_from_work_dir(command, &opened.repository, &dump, target, args).await;
+                }
+                load(command, &opened.repository, &dump)
+                    .await
+                    .map(|()| Report::default())
+            };
+            let report = if !args.clean {
+                load(&target, &[], args.jobs).await?
+            } else if is_partial {
+                // Parallel jobs cannot share a transaction.
+                load(&target, &IN_PLACE[..if args.jobs > 1 { 2 } else { 3 }], args.jobs).await?
+            } else if let Some(replacement) = Replacement::begin(&target)? {
+                let report = load(&replacement.new, &[], args.jobs).await?;
+                replacement.finish().map(|()| report)?
+            } else {
+                load(&target, &IN_PLACE, 1).await.map_err(in_place_failure)?
+            };
+            report_loaded(format, &dump, report)
         }
         (None, None) => Err(Failure::usage("either --file or --connection is required")),
     }
@@ -182,7 +207,8 @@ struct WorkDir(PathBuf);
 impl WorkDir {
     fn create_in(dir: &Path, id: &str) -> Result<WorkDir, Failure> {
         let path = dir.join(format!("pgctl-{id}-{}", std::process::id()));
-        let created = std::fs::DirBuilder::new().mode(0o700).create(&path);
+        let path = std::path::absolute(&path).unwrap_or(path);
+        let created = os_account::managed::create_dir(&path, 0o700);
         created.map_err(|error| {
             Failure::local(format!(
                 "could not create directory \"{}\": {error}; choose another --scratch",
@@ -195,7 +221,7 @@ impl WorkDir {
 
 impl Drop for WorkDir {
     fn drop(&mut self) {
-        if let Err(error) = std::fs::remove_dir_all(&self.0) {
+        if let Err(error) = os_account::managed::remove_dir_all(&self.0) {
             eprintln!(
                 "could not remove directory \"{}\": {error}; remove it manually",
                 self.0.display()
@@ -207,10 +233,10 @@ impl Drop for WorkDir {
 /// Writes the dump to a temporary directory and loads it from there, because parallel jobs and partial restores need
 /// seekable files.
 async fn load_from_work_dir(
-    format: Format,
+    mut command: Command,
     repository: &Repository,
     dump: &Dump,
-    dbname: &str,
+    target: &Psql,
     args: &Args,
 ) -> Result<Report, Failure> {
     let work = WorkDir::create_in(&args.work_dir, &dump.id)?;
@@ -221,17 +247,20 @@ async fn load_from_work_dir(
             .map_err(repository_failure)?;
     } else {
         source.push("dump");
-        write(repository, dump, &source).await?;
+        let file = os_account::create(&source);
+        let mut file =
+            file.map_err(|error| Failure::local(format!("could not create the dump's file: {error}")))?;
+        read_dump(repository, dump, |chunk| file.write_all(chunk))
+            .await
+            .map_err(repository_failure)?;
     }
-    let target = psql(args, dbname)?;
     // For a partial restore, select entries from the archive's table of contents.
-    let mut command = pg_restore_command(dbname, args);
     let mut report = Report::default();
     if !args.table.is_empty() || !args.schema.is_empty() {
         let archive = if dump.format == DumpFormat::Directory {
             Archive::in_directory(&source, program(args, "pg_restore"))?
         } else {
-            let file = std::fs::File::open(&source);
+            let file = os_account::open(&source);
             let file = file.map_err(|error| Failure::local(format!("could not open the dump: {error}")))?;
             Archive::in_file(file, program(args, "pg_restore"), &work.0)?
         };
@@ -239,23 +268,23 @@ async fn load_from_work_dir(
         // list of entries to `pg_restore`.
         let selection = Selection::of(&archive.toc, requested_entries(&archive.toc, args)?);
         if !args.table.is_empty() {
-            return table_restore::load(&archive, selection, Rows::Archive, &target, args.clean);
+            return table_restore::load(&archive, selection, Rows::Archive, target, args.clean);
         }
         for warning in selection.not_restored() {
             report.warn(warning);
         }
         command.arg(archive.use_list(&selection.entries().collect::<Vec<_>>())?);
     }
-    command.envs(target.default_role);
-    redirect_stdout_for_json(format, &mut command);
-    let exit_status = command.arg(format!("--jobs={}", args.jobs)).arg(&source).status();
+    let exit_status = command.arg(&source).status();
     check_exit_status(&command, dump, exit_status).map(|()| report)
 }
 
 fn psql(args: &Args, dbname: &str) -> Result<Psql, Failure> {
-    let program = program(args, "psql");
+    let (program, postgres) = (program(args, "psql"), args.which.postgres()?);
+    os_account::register(&pg_tools::client_account(postgres.os_user.as_deref())?)
+        .map_err(|error| Failure::local(error.to_string()))?;
     Ok(Psql {
-        default_role: args.which.postgres()?.default_role(&program, dbname),
+        default_role: postgres.default_role(&program, dbname),
         connection: dbname.to_owned(),
         program,
     })
@@ -317,33 +346,12 @@ fn requested_entries<'a>(toc: &'a Toc, args: &Args) -> Result<Vec<&'a Entry>, Fa
     Ok(tables)
 }
 
-/// With `-o json`, sends the program's output to standard error, so that standard output stays valid JSON.
-fn redirect_stdout_for_json(format: Format, command: &mut Command) {
-    if format == Format::Json {
-        command.stdout(std::io::stderr());
-    }
-}
-
 /// Returns the path of the PostgreSQL program `name`: in `--bin-dir`, or else to be searched in `PATH`.
 fn program(args: &Args, name: &str) -> PathBuf {
     match &args.bin_dir {
         Some(dir) => dir.join(name),
         None => PathBuf::from(name),
     }
-}
-
-fn pg_restore_command(dbname: &str, args: &Args) -> Command {
-    let mut command = Command::new(program(args, "pg_restore"));
-    command.args(["--exit-on-error", "--no-password"]);
-    if args.clean {
-        command.args(["--clean", "--if-exists"]);
-        // A failure must not leave tables dropped or empty. Parallel jobs cannot share a transaction.
-        if args.jobs == 1 {
-            command.arg("--single-transaction");
-        }
-    }
-    command.arg(format!("--dbname={dbname}"));
-    command
 }
 
 fn check_exit_status(
@@ -365,16 +373,7 @@ fn check_exit_status(
 }
 
 /// Streams the dump into `pg_restore`.
-async fn load(
-    format: Format,
-    repository: &Repository,
-    dump: &Dump,
-    dbname: &str,
-    args: &Args,
-) -> Result<(), Failure> {
-    let mut command = pg_restore_command(dbname, args);
-    command.envs(psql(args, dbname)?.default_role);
-    redirect_stdout_for_json(format, &mut command);
+async fn load(mut command: Command, repository: &Repository, dump: &Dump) -> Result<(), Failure> {
     let mut child = match command.stdin(Stdio::piped()).spawn() {
         Ok(child) => child,
         Err(error) => return check_exit_status(&command, dump, Err(error)),

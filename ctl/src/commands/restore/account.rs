@@ -5,6 +5,7 @@ use crate::failure::Failure;
 use nix::unistd::{Uid, User};
 use os_account::managed;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
 
@@ -87,7 +88,11 @@ impl Account {
         let absolute = std::path::absolute(path).map_err(to_failure)?;
         let provide = || managed::provide_dir(&absolute);
         let provided = if from_backup {
-            managed::at_untrusted_location(&absolute, provide)
+            let is_own = |()| match absolute.metadata()?.uid() == self.0.uid.as_raw() {
+                true => Ok(()),
+                false => Err(io::ErrorKind::PermissionDenied.into()),
+            };
+            managed::at_untrusted_location(&absolute, || provide().and_then(is_own))
         } else {
             provide()
         };

@@ -9,6 +9,7 @@
 
 use super::Args;
 use super::temp_server::RestoredServer;
+use crate::database_replacement::{self, IN_PLACE, Replacement, in_place_failure};
 use crate::failure::Failure;
 use crate::new_file::NewFile;
 use crate::output::{self, Format};
@@ -22,21 +23,6 @@ use std::fs::File;
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-
-/// Selects the statements that restore the settings and privileges of the database itself. `pg_restore` applies those
-/// only to a database that it creates.
-const DATABASE_PROPERTIES_SQL: &str = "\
-    SELECT format('ALTER %s SET %s = %s', \
-      CASE setrole WHEN 0 THEN '' ELSE format('ROLE %s IN ', setrole::regrole) END || format('DATABASE %I', datname), \
-      name, CASE WHEN name ~ '^(search_path|temp_tablespaces|.*_libraries)$' THEN value ELSE quote_literal(value) END) \
-    FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) setting, \
-      split_part(setting, '=', 1) name, substr(setting, length(name) + 2) value WHERE datname = current_database() \
-    UNION ALL SELECT format('REVOKE ALL ON DATABASE %I FROM PUBLIC', datname) \
-    FROM pg_database WHERE datname = current_database() AND datacl IS NOT NULL \
-    UNION ALL SELECT format('GRANT %s ON DATABASE %I TO %s%s', privilege_type, datname, \
-      CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END, \
-      CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END) \
-    FROM pg_database, aclexplode(datacl) WHERE datname = current_database() AND grantee <> datdba;";
 
 #[derive(Serialize)]
 struct ExtractOutput {
@@ -61,7 +47,10 @@ pub(super) async fn run(format: Format, args: &Args, parent_dir: &Path) -> Resul
     let mut report = Report::default();
     if tables.is_empty() {
         output::warn_unlogged("the restore");
-        for statement in source.psql.lines(DATABASE_PROPERTIES_SQL)? {
+        for statement in source
+            .psql
+            .lines(&database_replacement::properties("datname = current_database()"))?
+        {
             let statement = redact::sql(&statement);
             report.warn(format!(
                 "a property of the database is not loaded; to restore it, run: {statement}"
@@ -72,7 +61,7 @@ pub(super) async fn run(format: Format, args: &Args, parent_dir: &Path) -> Resul
     // path of the written file, or empty.
     let file = match (&args.dbname, file) {
         (Some(target), _) if tables.is_empty() => {
-            load(&temp_server, source.custom_format_dump_command(&[]), target, args)?;
+            source.load_database(&source.target(target), args.clean)?;
             String::new()
         }
         (Some(target), _) => {
@@ -210,16 +199,42 @@ impl<'a> Source<'a> {
         Ok(Selection::of(&schema_dump.toc, matched_relations))
     }
 
+    fn target(&self, connection: &str) -> Psql {
+        Psql {
+            program: self.psql.program.clone(),
+            connection: connection.to_owned(),
+            default_role: self
+                .temp_server
+                .postgres
+                .default_role(&self.psql.program, connection),
+        }
+    }
+
+    /// Loads the whole database into `target`, completely or not at all. With `clean`, it replaces that database.
+    fn load_database(&self, target: &Psql, clean: bool) -> Result<(), Failure> {
+        let load = |target, options| {
+            load(
+                self.temp_server,
+                self.custom_format_dump_command(&[]),
+                target,
+                options,
+            )
+        };
+        if !clean {
+            return load(target, &["--single-transaction"]);
+        }
+        let Some(replacement) = Replacement::begin(target)? else {
+            return load(target, &IN_PLACE).map_err(in_place_failure);
+        };
+        load(&replacement.new, &[])?;
+        replacement.finish()
+    }
+
     /// Loads the tables that match `patterns` into the database with the connection string `target`. With `clean`,
     /// existing objects are dropped first.
     fn load_tables(&self, patterns: &[String], target: &str, clean: bool) -> Result<Report, Failure> {
         let schema_dump = self.dump_definitions("definitions.dump", &[])?;
-        // `default_role` makes the client log in as the superuser if root could not log in otherwise.
-        let target = Psql {
-            program: self.psql.program.clone(),
-            connection: target.to_owned(),
-            default_role: self.temp_server.postgres.default_role(&self.psql.program, target),
-        };
+        let target = self.target(target);
         // The definitions come from `schema_dump`, and the rows from the temporary server.
         let rows = Rows::Server {
             psql: &self.psql,
@@ -363,8 +378,13 @@ fn split_database_name(table: &str) -> Option<(String, &str)> {
     }
 }
 
-/// Pipes the output of `dump` into `pg_restore`, which loads it into `target` in one transaction.
-fn load(temp_server: &RestoredServer, mut dump: Command, target: &str, args: &Args) -> Result<(), Failure> {
+/// Pipes the output of `dump` into `pg_restore`, which loads it into `target`.
+fn load(
+    temp_server: &RestoredServer,
+    mut dump: Command,
+    target: &Psql,
+    options: &[&str],
+) -> Result<(), Failure> {
     let failed = |program: &'static str| {
         move |error: std::io::Error| Failure::local(format!("could not run {program}: {error}"))
     };
@@ -374,17 +394,13 @@ fn load(temp_server: &RestoredServer, mut dump: Command, target: &str, args: &Ar
         .take()
         .ok_or_else(|| Failure::local("could not open a pipe from pg_dump"))?;
     let mut load = pg_tools::command(&temp_server.program("pg_restore"));
-    load.args(["--exit-on-error", "--single-transaction", "--no-password"]);
-    // Log in as the superuser if root could not log in otherwise.
-    load.envs(
-        temp_server
-            .postgres
-            .default_role(&temp_server.program("psql"), target),
-    );
-    if args.clean {
-        load.args(["--clean", "--if-exists"]);
-    }
-    let loaded = load.arg(format!("--dbname={target}")).stdin(dump_output).status();
+    load.args(["--exit-on-error", "--no-password"])
+        .args(options)
+        .envs(target.default_role.clone());
+    let loaded = load
+        .arg(format!("--dbname={}", target.connection))
+        .stdin(dump_output)
+        .status();
     // The command still holds the pipe open, which would block pg_dump after a failure of pg_restore.
     drop(load);
     let dumped = dump_process.wait();

@@ -154,6 +154,7 @@ pub async fn readable_backups(
             // The backup is unfinished or is being deleted.
             Err(error) if error.is_missing() => {}
             Err(error @ Error::Damaged { .. }) => damaged.push(error),
+            Err(error) if error.is_unencrypted() => damaged.push(error),
             Err(error) => return Err(error),
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! The writer stores all content in every repository before it writes any metadata, so only the metadata needs copying.
 
-use crate::backup::backup_metadata::{BackupMetadata, backups};
+use crate::backup::backup_metadata::{BackupMetadata, readable_backups};
 use crate::error::Error;
 use crate::format::envelope::Kind;
 use crate::format::layout::IncarnationKey;
@@ -24,7 +24,7 @@ pub async fn finish_backup(
 ) -> Result<Option<BackupMetadata>, Error> {
     let mut found: Vec<BackupMetadata> = Vec::new();
     for repository in repositories {
-        let listed = backups(repository, incarnation).await?.into_iter();
+        let listed = readable_backups(repository, incarnation).await?.0.into_iter();
         let candidates = listed.filter(|entry| ids.contains(&entry.id));
         for entry in candidates {
             if found.iter().all(|known| known.id != entry.id) {

@@ -67,10 +67,7 @@ pub(crate) async fn fetch(
         let reads: Vec<_> = reads.collect();
         stream::iter(reads).buffered(CONCURRENCY).try_collect().await?
     };
-    let data_key = match &header.cipher {
-        Some(cipher) => Some(repository.data_key(key, &cipher.key).await?),
-        None => None,
-    };
+    let data_key = repository.decryption_key(key, &header).await?;
     Ok(FetchedPart {
         header,
         header_line: object.slice(..payload_start),

@@ -95,11 +95,13 @@ impl Visitor for FileExtractor {
             return Err(ArchiveError::UnexpectedDumpEntry(entry.path.clone()));
         }
         let path = self.into.join(&entry.path);
-        let file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&path);
+        let file = os_account::scope(|| {
+            OpenOptions::new()
+                .write(true)
+                .create_new(true)
+                .mode(0o600)
+                .open(&path)
+        });
         self.file = Some(file.map_err(FileError::at(&path))?);
         Ok(())
     }

@@ -30,6 +30,12 @@ pub enum KeyError {
     Malformed,
     #[error("object \"{object}\" is encrypted; provide the key with key_file, key_variable or key_command")]
     NotConfigured { object: String },
+    #[error(
+        "object \"{object}\" is not encrypted, so anyone with write access to the store could have made it. If it is from \
+         before the repository was encrypted, run \"pgctl backup verify --repair --accept-unencrypted NAME\" with a part \
+         of its path, such as its ID. Otherwise delete it."
+    )]
+    Unencrypted { object: String },
     #[error("no encryption key is configured; set the new key in the configuration")]
     NoNewKey,
     /// The object's path names no incarnation (cluster name and system identifier), under which data keys are stored.
@@ -72,6 +78,7 @@ impl KeyError {
             Self::VariableUnset(_)
             | Self::Malformed
             | Self::NotConfigured { .. }
+            | Self::Unencrypted { .. }
             | Self::NoNewKey
             | Self::NoIncarnation { .. }
             | Self::DataKeyMissing(_)

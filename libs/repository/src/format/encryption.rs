@@ -11,7 +11,8 @@
 //! Each incarnation has its own record, because clusters can share a repository and rotate their keys independently.
 //! Versions up to 0.3.0 wrote no record, so the existence of data keys also proves encryption.
 
-use crate::error::{EncodeError, Error, KeyProblem};
+use crate::error::{EncodeError, Error, KeyError, KeyProblem};
+use crate::format::cipher::Secret;
 use crate::format::envelope::{self, Encoding, Kind};
 use crate::format::keys::WrappedKey;
 use crate::format::layout::IncarnationKey;
@@ -85,7 +86,66 @@ pub(crate) fn seal_record(key_id: &str) -> Result<Bytes, Error> {
     sealed.map(Bytes::from).map_err(to_error)
 }
 
+/// Returns whether the object at this path holds data, as opposed to a pin, marker or data key. Its header must not
+/// decide that, because any writer can choose the header.
+pub(crate) fn holds_data(key: &str) -> bool {
+    const DIRECTORIES: [&str; 9] = [
+        "wal",
+        "history",
+        "labels",
+        "partial",
+        "diverged",
+        "backups",
+        "dumps",
+        "drills",
+        "configuration",
+    ];
+    key.split('/')
+        .nth(2)
+        .is_some_and(|directory| DIRECTORIES.contains(&directory))
+}
+
 impl Repository {
+    /// Returns the data key of an object, if it is encrypted. Only encryption shows that the writer had the repository
+    /// key, so a reader with a key rejects any other data that the operator has not named.
+    pub(crate) async fn decryption_key(
+        &self,
+        key: &str,
+        header: &envelope::Header,
+    ) -> Result<Option<Secret>, Error> {
+        let is_named = |names: &[String]| key.split('/').any(|part| names.iter().any(|name| name == part));
+        match &header.cipher {
+            Some(cipher) => self.data_key(key, &cipher.key).await.map(Some),
+            None if holds_data(key) && !self.accepted_unencrypted.as_deref().is_none_or(is_named) => {
+                Err(Error::key(
+                    self.name(),
+                    KeyError::Unencrypted {
+                        object: key.to_owned(),
+                    },
+                ))
+            }
+            None => Ok(None),
+        }
+    }
+
+    /// Returns a handle that also trusts the unencrypted objects with one of these names in their path.
+    #[must_use]
+    pub fn accepting_unencrypted(&self, names: &[String]) -> Repository {
+        let mut handle = self.clone();
+        handle.accepted_unencrypted = self
+            .accepted_unencrypted
+            .as_deref()
+            .map(|own| [own, names].concat().into());
+        handle
+    }
+
+    /// Returns a handle that also reads unencrypted objects. What it reads must not reach a server or a program.
+    pub(crate) fn for_inspection(&self) -> Repository {
+        let mut handle = self.clone();
+        handle.accepted_unencrypted = None;
+        handle
+    }
+
     /// Checks that the configured key, or the lack of one, permits writing to `incarnation`. Changes nothing.
     ///
     /// # Errors

@@ -143,6 +143,7 @@ pub async fn verify(
     backup: Option<&str>,
     progress: impl FnMut(u64, u64),
 ) -> Result<VerifyReport, Error> {
+    let repository = &repository.for_inspection();
     // First find the missing objects, which needs only the listing and the metadata.
     let all_objects = repository.list(&incarnation.to_string()).await?;
     let mut findings = Findings::default();

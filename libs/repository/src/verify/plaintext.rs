@@ -5,6 +5,7 @@
 use super::repair::writer_for;
 use super::{DefectKind, Finding};
 use crate::error::Error;
+use crate::format::encryption::holds_data;
 use crate::format::envelope::{self, Kind};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
@@ -62,6 +63,7 @@ async fn is_plaintext(
     let header = repository.header(key).await?;
     match header.kind {
         _ if header.cipher.is_some() => Ok(false),
+        _ if holds_data(key) => Ok(true),
         // A quarantine object wraps a damaged object as it was stored, so check the inner object.
         Kind::Mark if key.starts_with(&format!("{}/", incarnation.quarantines())) => {
             let (_, damaged) = repository.read(key).await?;
@@ -74,6 +76,7 @@ async fn is_plaintext(
 }
 
 /// Replaces each unencrypted object among `findings` atomically with an encrypted one, and marks it as repaired.
+/// That makes it trusted, so only the objects that `accept_unencrypted` names are encrypted.
 ///
 /// # Errors
 /// Fails if the current key is not configured, or the store fails.
@@ -93,11 +96,11 @@ pub async fn encrypt_in_place(
             [_, _, "backups" | "dumps" | "drills", id, ..] => *id,
             _ => "wal",
         };
-        let writer = writer_for(repository, incarnation, data_key_name, &mut writers).await?;
         let (header, content) = match repository.read(key).await {
-            Err(error) if error.is_missing() => continue,
+            Err(error) if error.is_missing() || error.is_unencrypted() => continue,
             read => read?,
         };
+        let writer = writer_for(repository, incarnation, data_key_name, &mut writers).await?;
         // Do not bring back an object that retention is deleting.
         if repository
             .exists(&incarnation.deletion_marker(data_key_name))

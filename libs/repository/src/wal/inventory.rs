@@ -166,6 +166,7 @@ pub(crate) async fn without_segments(
         let name = listed.key.rsplit('/').next().unwrap_or_default();
         if let Some(WalName::History(timeline)) = WalName::parse(name) {
             let fetched = repository
+                .for_inspection()
                 .get_wal(incarnation, WalName::History(timeline))
                 .await?;
             let text = String::from_utf8_lossy(&fetched.content);

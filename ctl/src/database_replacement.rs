@@ -1,0 +1,179 @@
+//! Replaces a whole database, for `--clean`. The data is loaded into a new database, and one transaction then exchanges
+//! the names. Until it commits, the old database is unchanged.
+
+use crate::failure::Failure;
+use crate::output::escape_control;
+use crate::table_restore::Psql;
+use std::collections::BTreeSet;
+
+/// The options with which `pg_restore` replaces objects within a database that cannot be exchanged.
+pub const IN_PLACE: [&str; 3] = ["--clean", "--if-exists", "--single-transaction"];
+
+/// Selects the OID of the current database, and why it cannot be exchanged.
+const OBSTACLE: &str = "SELECT d.oid, CASE \
+    WHEN datname = 'postgres' OR datistemplate THEN 'it is a maintenance or template database' \
+    WHEN NOT (rolsuper OR rolcreatedb) OR NOT pg_has_role(datdba, 'USAGE') THEN 'the role must own it and have CREATEDB' \
+    WHEN EXISTS (SELECT FROM pg_replication_slots WHERE datoid = d.oid) THEN 'it has a replication slot' \
+    WHEN EXISTS (SELECT FROM pg_subscription WHERE subdbid = d.oid) THEN 'it has a subscription' END \
+    FROM pg_database d, pg_roles WHERE datname = current_database() AND rolname = current_user;";
+
+/// Lists the objects that users have created.
+const OBJECTS: &str = "SELECT DISTINCT o::text FROM pg_depend, pg_identify_object(classid, objid, 0) o \
+    WHERE objid >= 16384 AND deptype = 'n' AND coalesce(o.schema, '') !~ '^pg_(toast|temp)' \
+    UNION ALL SELECT 'large object ' || oid FROM pg_largeobject_metadata;";
+
+/// Selects the statements that restore the settings and privileges of the database for which `condition` holds.
+/// `pg_restore` applies those only to a database that it creates.
+pub fn properties(condition: &str) -> String {
+    format!(
+        "SELECT format('ALTER %s SET %s = %s', \
+           CASE setrole WHEN 0 THEN '' ELSE format('ROLE %s IN ', setrole::regrole) END || format('DATABASE %I', datname), \
+           name, CASE WHEN name ~ '^(search_path|temp_tablespaces|.*_libraries)$' THEN value ELSE quote_literal(value) END) \
+         FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) setting, \
+           split_part(setting, '=', 1) name, substr(setting, length(name) + 2) value WHERE {condition} \
+         UNION ALL SELECT format('REVOKE ALL ON DATABASE %I FROM PUBLIC', datname) \
+         FROM pg_database d WHERE {condition} AND datacl IS NOT NULL \
+         UNION ALL SELECT format('GRANT %s ON DATABASE %I TO %s%s', privilege_type, datname, \
+           CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END, \
+           CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END) \
+         FROM pg_database d, aclexplode(datacl) WHERE {condition} AND grantee <> datdba"
+    )
+}
+
+/// Adds the remedy to the failure of a load with [`IN_PLACE`].
+pub fn in_place_failure(failure: Failure) -> Failure {
+    Failure::Refused {
+        id: "local".to_owned(),
+        message: failure.message().to_string(),
+        hint: "The database was not changed. If an object cannot be dropped, load into a new database without --clean."
+            .to_owned(),
+    }
+}
+
+/// An empty database that is to replace another. It is dropped unless [`Replacement::finish`] succeeds.
+pub struct Replacement {
+    old: Psql,
+    old_oid: u32,
+    pub new: Psql,
+    new_name: String,
+    maintenance: Psql,
+}
+
+impl Replacement {
+    /// Creates the new database with the owner, locale and tablespace of `old`. Returns `None`, with a warning, if that
+    /// one cannot be exchanged.
+    pub fn begin(old: &Psql) -> Result<Option<Replacement>, Failure> {
+        let in_place = |why: &str| {
+            eprintln!(
+                "warning: cannot exchange the database, because {why}; objects that the source lacks will remain"
+            );
+            Ok(None)
+        };
+        let row = old.lines(OBSTACLE)?.concat();
+        let parsed = row
+            .split_once('|')
+            .and_then(|(oid, why)| Some((oid.parse::<u32>().ok()?, why)));
+        let old_oid = match parsed {
+            Some((oid, "")) => oid,
+            Some((_, why)) => return in_place(why),
+            None => return Err(Failure::local(format!("unexpected output from psql: {row:?}"))),
+        };
+        // An interrupted attempt has left the same name.
+        let new_name = format!("pgctl_restore_{old_oid}");
+        let create = format!(
+            "SET default_transaction_read_only = off; DROP DATABASE IF EXISTS {new_name}; \
+             SELECT format('CREATE DATABASE {new_name} TEMPLATE template0 OWNER %s ENCODING %s LC_COLLATE %L LC_CTYPE %L', \
+               datdba::regrole, encoding, datcollate, datctype) \
+               || CASE j ->> 'datlocprovider' WHEN 'c' THEN ' LOCALE_PROVIDER libc' \
+                  WHEN 'i' THEN ' LOCALE_PROVIDER icu ICU_LOCALE ' || quote_literal(coalesce(j ->> 'datlocale', j ->> 'daticulocale')) \
+                  WHEN 'b' THEN ' LOCALE_PROVIDER builtin BUILTIN_LOCALE ' || quote_literal(j ->> 'datlocale') ELSE '' END \
+               || coalesce(' ICU_RULES ' || quote_literal(j ->> 'daticurules'), '') \
+               || coalesce(' TABLESPACE ' || quote_ident(nullif(spcname, 'pg_default')), ''), \
+               CASE WHEN datacl IS NOT NULL THEN 'REVOKE ALL ON DATABASE {new_name} FROM PUBLIC' END \
+             FROM pg_database d JOIN pg_tablespace t ON t.oid = dattablespace, to_jsonb(d) j WHERE d.oid = {old_oid} \\gexec"
+        );
+        let maintenance = old.in_database("postgres");
+        if maintenance.lines(&create).is_err() {
+            return in_place("no other database could be created");
+        }
+        let replacement = Replacement {
+            old: old.clone(),
+            old_oid,
+            new: old.in_database(&new_name),
+            new_name,
+            maintenance,
+        };
+        if replacement.new.lines("").is_err() {
+            return in_place("the role cannot connect to a new database");
+        }
+        eprintln!("loading into the new database \"{}\"", replacement.new_name);
+        Ok(Some(replacement))
+    }
+
+    /// Terminates the sessions of the old database, and gives the new one its name and properties. Drops the old one,
+    /// unless it has objects that the new one lacks.
+    pub fn finish(self) -> Result<(), Failure> {
+        let restored = BTreeSet::from_iter(self.new.lines(OBJECTS)?);
+        let other_object = self
+            .old
+            .lines(OBJECTS)?
+            .into_iter()
+            .find(|it| !restored.contains(it));
+        let (oid, new) = (self.old_oid, &self.new_name);
+        let aside = format!("pgctl_replaced_{oid}");
+        // A client can connect between the termination and the lock that the renaming takes.
+        let exchange = format!(
+            "SET default_transaction_read_only = off; \
+             DO $do$ DECLARE old record; statement text; statements text[] := ARRAY({}); BEGIN \
+               SELECT *, shobj_description(oid, 'pg_database') AS comment INTO STRICT old FROM pg_database WHERE oid = {oid}; \
+               FOR attempt IN 1..5 LOOP BEGIN \
+                 PERFORM pg_stat_clear_snapshot(); \
+                 PERFORM pg_terminate_backend(pid) FROM pg_stat_activity WHERE datid = {oid} AND usesysid IS NOT NULL; \
+                 EXECUTE format('ALTER DATABASE %I RENAME TO {aside}', old.datname); EXIT; \
+               EXCEPTION WHEN object_in_use THEN IF attempt = 5 THEN RAISE; END IF; END; END LOOP; \
+               EXECUTE format('ALTER DATABASE {new} RENAME TO %I', old.datname); \
+               EXECUTE format('ALTER DATABASE %I CONNECTION LIMIT %s', old.datname, old.datconnlimit); \
+               EXECUTE format('COMMENT ON DATABASE %I IS %L', old.datname, old.comment); \
+               FOREACH statement IN ARRAY statements LOOP EXECUTE statement; END LOOP; \
+             END $do$;",
+            properties(&format!("d.oid = {oid}"))
+        );
+        self.maintenance
+            .lines(&exchange)
+            .map_err(|failure| Failure::Refused {
+                id: "local".to_owned(),
+                message: format!("could not exchange the databases: {}", failure.message()),
+                hint: format!("The database was not changed, unless a database \"{aside}\" exists now."),
+            })?;
+        let kept = match other_object {
+            Some(object) => Some(format!(
+                "the source lacks some of its objects, such as {}",
+                escape_control(&object)
+            )),
+            None => self
+                .drop_database(&aside)
+                .err()
+                .map(|_| "it could not be dropped".to_owned()),
+        };
+        if let Some(why) = kept {
+            eprintln!(
+                "warning: the old database is kept, because {why}. To remove it, run: DROP DATABASE {aside}"
+            );
+        }
+        Ok(())
+    }
+
+    fn drop_database(&self, name: &str) -> Result<Vec<String>, Failure> {
+        let drop =
+            format!("SET default_transaction_read_only = off; DROP DATABASE IF EXISTS {name} WITH (FORCE);");
+        self.maintenance.lines(&drop)
+    }
+}
+
+impl Drop for Replacement {
+    fn drop(&mut self) {
+        if self.drop_database(&self.new_name).is_err() {
+            eprintln!("warning: could not drop database \"{}\"", self.new_name);
+        }
+    }
+}
