@@ -92,11 +92,11 @@ pub fn server_cas(request_state: &RequestState) -> Result<wire::ServerAuthoritie
 }
 
 /// Returns the cluster secret to an invited node. An invitation for a named node is single-use, which
-/// `redeem_invitation` enforces.
+/// `redeem_invitation` enforces. A token with a limit stands for that many invitations.
 pub async fn join<F: Future<Output = Result<(), Status>>>(
     request_state: &RequestState,
     client: Option<&ClientIdentity>,
-    redeem_invitation: impl FnOnce(String, WallTime) -> F,
+    redeem_invitation: impl Fn(String, WallTime) -> F,
 ) -> Result<wire::Secret, Status> {
     let missing_secret = || {
         refuse(
@@ -111,9 +111,24 @@ pub async fn join<F: Future<Output = Result<(), Status>>>(
         .ok_or_else(missing_secret)?;
     let file = request_state.secret_file().ok_or_else(missing_secret)?;
     let name = caller.name.ok_or_else(missing_secret)?;
-    if name != join_token::ANY_NODE && !join_token::is_name(&name) {
-        redeem_invitation(name, WallTime(caller.granted_ms)).await?;
+    let invitations = match (
+        name == join_token::ANY_NODE || join_token::is_name(&name),
+        join_token::uses(&name),
+    ) {
+        (false, _) => vec![name],
+        (true, uses) => Vec::from_iter((1..=uses.unwrap_or(0)).map(|number| format!("{name}/{number}"))),
+    };
+    let mut redeemed = Ok(());
+    for invitation in invitations {
+        redeemed = redeem_invitation(invitation, WallTime(caller.granted_ms)).await;
+        if !redeemed
+            .as_ref()
+            .is_err_and(|status| status.code() == Code::FailedPrecondition)
+        {
+            break;
+        }
     }
+    redeemed?;
     let secret = trust::first_secret(file).map_err(|error| {
         refuse(
             Code::Internal,

@@ -6,7 +6,10 @@
 
 use super::Archive;
 use super::repositories::OpenRepository;
-use agent_core::cluster::{ClusterRecord, ClusterState, Command, KnownRepository, RECORD_LEVEL, RecordId};
+use agent_core::cluster::{
+    ClusterRecord, ClusterState, Command, KnownRepository, RECORD_LEVEL, RecordId, STORED_SECRET_LEVEL,
+    StoredSecret,
+};
 use agent_ports::Consensus;
 use repository::{IncarnationKey, has_record, store_record};
 use std::collections::BTreeMap;
@@ -43,8 +46,6 @@ enum StoreError {
     Repository(#[from] repository::Error),
     #[error("timed out")]
     Timeout(#[from] tokio::time::error::Elapsed),
-    #[error(transparent)]
-    Task(#[from] tokio::task::JoinError),
 }
 
 /// Runs until the archive is dropped.
@@ -74,6 +75,16 @@ pub(super) async fn run(
     }
 }
 
+/// Identifies the set of secrets in a secret file.
+fn fingerprint(file: &str) -> String {
+    let secrets = file
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let secrets = String::from_iter(std::collections::BTreeSet::from_iter(secrets));
+    blake3::hash(secrets.as_bytes()).to_hex().to_string()
+}
+
 impl Recorder {
     /// Returns whether every step has succeeded.
     async fn run_round(&mut self, archive: &Archive) -> bool {
@@ -86,6 +97,32 @@ impl Recorder {
         };
         let incarnation = IncarnationKey::new(&archive.config.cluster, system_id);
         let (usable, open_error) = archive.repository_set.usable(&incarnation).await;
+        let (state, source) = (self.consensus.state(), self.source.clone());
+        let records = tokio::task::spawn_blocking({
+            let state = state.clone();
+            move || [false, true].map(|encrypted| source.for_repository(&state, encrypted))
+        });
+        let Ok([without_secrets, with_secrets]) = records.await else {
+            return false;
+        };
+        let fingerprint = with_secrets
+            .secret
+            .as_ref()
+            .map(|secret| fingerprint(secret.expose()));
+        // Each record has the keys of the other repositories too, so one outdated key withholds the secrets from all.
+        let withholds_secrets = archive.config.repositories.iter().any(|config| {
+            let stored = state
+                .repositories
+                .get(&config.name)
+                .and_then(|it| it.stored_secret.as_ref());
+            let opened = usable.iter().find(|it| it.plain.name() == config.name);
+            stored
+                .zip(fingerprint.as_ref())
+                .is_some_and(|(stored, fingerprint)| {
+                    stored.fingerprint != *fingerprint
+                        && opened.is_none_or(|it| it.wal.key_id().as_ref() == Some(&stored.key))
+                })
+        });
         let mut record_error = None;
         for opened in &usable {
             let name = opened.plain.name();
@@ -99,8 +136,13 @@ impl Recorder {
                 self.stored.remove(opened.plain.id());
             }
             if !view.defers_to_primary {
-                let stored = self.store(opened, &incarnation).await;
-                self.announce(opened, stored.as_ref().ok()).await;
+                let record = match opened.wal.has_key() && !withholds_secrets {
+                    true => &with_secrets,
+                    false => &without_secrets,
+                };
+                let stored = self.store(opened, &incarnation, record.clone()).await;
+                self.announce(opened, stored.as_ref().ok(), fingerprint.clone())
+                    .await;
                 record_error = stored
                     .err()
                     .map(|error| format!("repository \"{name}\": {error}"))
@@ -108,9 +150,10 @@ impl Recorder {
             }
         }
         let is_complete = open_error.is_none() && record_error.is_none();
-        archive
-            .reports
-            .send_modify(|report| report.record_error = record_error);
+        archive.reports.send_modify(|report| {
+            report.record_error = record_error;
+            report.withholds_secrets = withholds_secrets && !view.defers_to_primary;
+        });
         is_complete
     }
 
@@ -146,10 +189,22 @@ impl Recorder {
     }
 
     /// Records the repository in the replicated state, unless the cluster knows another one under its name.
-    async fn announce(&self, opened: &OpenRepository, latest_record: Option<&RecordId>) {
+    async fn announce(
+        &self,
+        opened: &OpenRepository,
+        latest_record: Option<&RecordId>,
+        fingerprint: Option<String>,
+    ) {
         let (state, name) = (self.consensus.state(), opened.plain.name());
         let known = state.repositories.get(name);
+        let key = opened.wal.key_id().filter(|_| state.level >= STORED_SECRET_LEVEL);
+        let previous = known.and_then(|known| known.stored_secret.clone());
+        let first = key
+            .clone()
+            .zip(fingerprint)
+            .map(|(key, fingerprint)| StoredSecret { key, fingerprint });
         let repository = KnownRepository {
+            stored_secret: previous.filter(|it| Some(&it.key) == key.as_ref()).or(first),
             id: opened.plain.id().to_owned(),
             encrypted: opened.plain.has_key(),
             latest_record: latest_record.cloned(),
@@ -172,9 +227,8 @@ impl Recorder {
         &mut self,
         opened: &OpenRepository,
         incarnation: &IncarnationKey,
+        record: ClusterRecord,
     ) -> Result<RecordId, StoreError> {
-        let (state, source, encrypted) = (self.consensus.state(), self.source.clone(), opened.wal.has_key());
-        let record = tokio::task::spawn_blocking(move || source.for_repository(&state, encrypted)).await?;
         // Remove the entry first, because a write can take effect although it reports a failure.
         let id = match self.stored.remove(opened.wal.id()) {
             Some((stored, id)) if stored.has_content_of(&record) => id,

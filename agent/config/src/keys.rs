@@ -401,7 +401,7 @@ const KEYS: &[(&str, Scope, &str, &str, &str)] = &[
         "archive.repositories",
         Scope::Shared(SharedBy::DataNodes),
         "a list of { name, one of path, s3, gcs and azure, compression, compression_level, at most one of key_file, key_variable, \
-         key_command, and retention = { last, within, daily, weekly, monthly, yearly, grace, aside, evidence } }",
+         key_command, accept_unencrypted, and retention = { last, within, daily, weekly, monthly, yearly, grace, aside, evidence } }",
         "[]",
         "Repositories for archived WAL and base backups; see [Backups](backup.md). Every file is \
          written to each repository. Use the same list on every node. If the list is empty, pgctl does \

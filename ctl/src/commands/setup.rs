@@ -54,6 +54,9 @@ pub struct InitArgs {
     /// Name of the cluster [default: main; with --from-repository, the source's name, or NAME-clone]
     #[arg(long, value_name = "NAME")]
     cluster_name: Option<String>,
+    /// Number of times that the printed join token can fetch the cluster secret [default: no limit]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..))]
+    token_uses: Option<u8>,
     #[command(flatten)]
     options: Options,
     #[command(flatten)]
@@ -193,7 +196,7 @@ pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
     let command = format!(
         "pgctl join {} --token {}",
         file.peer()?,
-        token::issue(&session, &file.secret_file()).await?
+        token::issue(&session, &file.secret_file(), args.token_uses).await?
     );
     if file.could_bootstrap_alone()? {
         eprintln!(

@@ -408,6 +408,9 @@ pub struct ArchiveReport {
     /// The error of each repository that the node cannot open, or that is not the cluster's.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub repository_errors: Vec<String>,
+    /// The cluster secret has changed, and a repository key has not, so the cluster record has no secrets.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub withholds_secrets: bool,
     /// Why the primary's agent could not store the current cluster record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub record_error: Option<String>,

@@ -68,13 +68,13 @@ fn parents_and_leftovers_owned_by_root_keep_working() -> io::Result<()> {
         std::os::unix::fs::symlink(root, root.join("alias"))?;
         managed::rename(data, root.join("alias/aside"))?;
         managed::remove_dir_all(root.join("aside"))?;
-        // Root creates a directory that the server chose, unless its path is hidden.
-        for (name, allowed) in [("volume/space", true), (".hidden/space", false)] {
-            let path = root.join(name);
-            let created = managed::at_untrusted_location(&path, || managed::provide_dir(&path));
-            assert_eq!(created.is_ok(), allowed, "{name}");
-        }
-        assert_eq!(root.join("volume/space").metadata()?.uid(), os_account::uid());
+        // Root creates no directory that the server chose, but says how.
+        let path = root.join("volume/space");
+        let provide = || managed::at_untrusted_location(&path, || managed::provide_dir(&path));
+        assert!(provide().is_err_and(|error| error.to_string().contains("install -d")));
+        assert!(!root.join("volume").exists());
+        managed::provide_dir(&path)?;
+        provide()?;
         Ok(())
     })
 }

@@ -235,7 +235,9 @@ impl Repository {
         crate::format::rekey::all_incarnations(&self.store).await
     }
 
-    pub(crate) fn key_id(&self) -> Option<String> {
+    /// Returns the ID of the configured key.
+    #[must_use]
+    pub fn key_id(&self) -> Option<String> {
         self.repository_key.as_ref().map(Secret::id)
     }
 

@@ -105,7 +105,7 @@ impl Credentials {
     }
 
     /// Reloads the files if they have changed, and returns whether they had. After an error, the previous credentials
-    /// remain in use. Existing connections are unaffected.
+    /// remain in use.
     ///
     /// # Errors
     /// As [`Credentials::open`].
@@ -150,7 +150,7 @@ impl Credentials {
     }
 
     /// Repeats the handshake's verification for a connected user, with the current CAs and the given time.
-    /// Agents are exempt: their connections must survive certificate renewal and secret rotation.
+    /// An agent's connection verifies itself.
     ///
     /// # Errors
     /// The user could no longer open a new connection.
@@ -158,12 +158,23 @@ impl Credentials {
         if caller.role == Role::Agent {
             return Ok(());
         }
-        let (leaf, intermediates) = caller.chain.split_first().ok_or(TrustError::Untrusted)?;
+        self.verify_chain(
+            &caller.chain,
+            UnixTime::since_unix_epoch(Duration::from_millis(unix_ms)),
+        )
+    }
+
+    pub(crate) fn is_agent(&self) -> bool {
+        self.principal == Principal::Agent
+    }
+
+    /// An agent presents the same certificate as a client and as a server.
+    pub(crate) fn verify_chain(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), TrustError> {
+        let (leaf, intermediates) = chain.split_first().ok_or(TrustError::Untrusted)?;
         let verifier =
             WebPkiClientVerifier::builder_with_provider(self.loaded().roots, Arc::new(default_provider()))
                 .build()
                 .map_err(|_| TrustError::Untrusted)?;
-        let now = UnixTime::since_unix_epoch(Duration::from_millis(unix_ms));
         match verifier.verify_client_cert(leaf, intermediates, now) {
             Ok(_) => Ok(()),
             Err(rustls::Error::InvalidCertificate(

@@ -1,4 +1,4 @@
-//! The token of `pgctl join`: a credential with which any number of nodes can fetch the cluster secret until it
+//! The token of `pgctl join`: a credential with which nodes can fetch the cluster secret until it
 //! expires. Its text is the base64 bodies of the credential's PEM blocks, joined with dots.
 
 use crate::user_credential::UserCredential;
@@ -10,19 +10,28 @@ pub const ANY_NODE: &str = "any-node";
 /// The validity period of a token.
 pub const VALID_FOR_MS: u64 = 3_600_000;
 
-/// Returns the name of a token. `id` is random, so that each token can be revoked separately.
+/// Returns the name of a token. `id` is random, so that each token can be revoked separately. The name is signed, so it
+/// also carries the limit on the uses. Releases up to 0.4.0 accept a limited token once.
 #[must_use]
-pub fn name(id: u32) -> String {
-    format!("{ANY_NODE}-{id:08x}")
+pub fn name(id: u32, uses: Option<u8>) -> String {
+    let limit = uses.map(|uses| format!("-x{uses}"));
+    format!("{ANY_NODE}-{id:08x}{}", limit.unwrap_or_default())
+}
+
+/// Returns how often the token of this name can be used, if that is limited.
+#[must_use]
+pub fn uses(name: &str) -> Option<u8> {
+    name.rsplit_once("-x")?.1.parse().ok()
 }
 
 /// Whether `text` is a result of [`name`].
 #[must_use]
 pub fn is_name(text: &str) -> bool {
     let id = text
-        .rsplit_once('-')
-        .and_then(|(_, id)| u32::from_str_radix(id, 16).ok());
-    id.is_some_and(|id| name(id) == text)
+        .split('-')
+        .nth(2)
+        .and_then(|id| u32::from_str_radix(id, 16).ok());
+    id.is_some_and(|id| name(id, uses(text)) == text)
 }
 
 /// Converts the content of a credential file into a token.

@@ -1,16 +1,62 @@
 //! A TCP stream with or without TLS.
 
+use crate::Credentials;
+use rustls::pki_types::UnixTime;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use tokio_rustls::TlsStream;
 
 /// A mutually authenticated TLS connection, or an unauthenticated plaintext one.
 pub enum Stream {
     Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
+    Tls(Box<TlsConnection>),
+}
+
+/// How often another agent's certificate is verified again.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A connection between two agents ends when the peer's certificate has expired or its CA is no longer trusted. A user's
+/// certificate is checked for each request instead, which gives a better error.
+pub struct TlsConnection {
+    stream: TlsStream<TcpStream>,
+    verifier: Option<(Arc<Credentials>, Interval)>,
+}
+
+impl Stream {
+    pub(crate) fn tls(
+        stream: impl Into<TlsStream<TcpStream>>,
+        credentials: &Arc<Credentials>,
+        links_agents: bool,
+    ) -> Stream {
+        let verifier = links_agents.then(|| {
+            let mut interval = interval_at(Instant::now() + VERIFY_INTERVAL, VERIFY_INTERVAL);
+            interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            (Arc::clone(credentials), interval)
+        });
+        Stream::Tls(Box::new(TlsConnection {
+            stream: stream.into(),
+            verifier,
+        }))
+    }
+}
+
+impl TlsConnection {
+    fn verify_if_due(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        while let Some((credentials, interval)) = &mut self.verifier
+            && interval.poll_tick(cx).is_ready()
+        {
+            let chain = self.stream.get_ref().1.peer_certificates().unwrap_or_default();
+            let verified = credentials.verify_chain(chain, UnixTime::now());
+            verified.map_err(|error| io::Error::new(io::ErrorKind::PermissionDenied, error))?;
+        }
+        Ok(())
+    }
 }
 
 /// Evaluates an expression with the pinned inner stream, whichever variant holds it.
@@ -22,7 +68,7 @@ macro_rules! either {
                 $done
             }
             Stream::Tls(stream) => {
-                let $inner = Pin::new(stream.as_mut());
+                let $inner = Pin::new(&mut stream.stream);
                 $done
             }
         }
@@ -31,10 +77,13 @@ macro_rules! either {
 
 impl AsyncRead for Stream {
     fn poll_read(
-        self: Pin<&mut Self>,
+        mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if let Stream::Tls(connection) = &mut *self {
+            connection.verify_if_due(cx)?;
+        }
         either!(self, stream => stream.poll_read(cx, buffer))
     }
 }
@@ -63,7 +112,7 @@ impl AsyncWrite for Stream {
     fn is_write_vectored(&self) -> bool {
         match self {
             Stream::Plain(stream) => stream.is_write_vectored(),
-            Stream::Tls(stream) => stream.is_write_vectored(),
+            Stream::Tls(connection) => connection.stream.is_write_vectored(),
         }
     }
 }

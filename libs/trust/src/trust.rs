@@ -1,6 +1,6 @@
 //! The policy for outgoing and incoming connections: mutual TLS, plaintext or both.
 
-use crate::{Caller, Credentials, Stream};
+use crate::{Caller, Credentials, Role, Stream};
 use std::error::Error;
 use std::io;
 use std::sync::Arc;
@@ -42,7 +42,7 @@ impl Trust {
             return Ok(Stream::Plain(stream));
         };
         match credentials.connect(stream).await {
-            Ok(stream) => Ok(Stream::Tls(Box::new(stream.into()))),
+            Ok(stream) => Ok(Stream::tls(stream, credentials, credentials.is_agent())),
             // Never fall back to plaintext with an agent that has a different secret.
             Err(error) if self.plaintext && error.kind() != io::ErrorKind::PermissionDenied => {
                 dial().await.map(Stream::Plain)
@@ -66,7 +66,10 @@ impl Trust {
             match has_data {
                 true if first[0] == HANDSHAKE => {
                     let (stream, caller) = credentials.accept(stream).await?;
-                    Ok((Stream::Tls(Box::new(stream.into())), caller))
+                    Ok((
+                        Stream::tls(stream, credentials, caller.role == Role::Agent),
+                        caller,
+                    ))
                 }
                 true if self.plaintext => Ok((Stream::Plain(stream), Caller::unauthenticated())),
                 true => {

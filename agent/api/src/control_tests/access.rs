@@ -107,16 +107,16 @@ fn token_revocation_does_not_depend_on_clocks() {
     let register = |registry: &mut CredentialRegistry, id, now| {
         let grant = IssuedCredential {
             role: "joiner".to_owned(),
-            at: revocation::change_time(registry, &name(id), WallTime(now)),
+            at: revocation::change_time(registry, &name(id, None), WallTime(now)),
             until: WallTime(9_999),
         };
-        registry.granted.insert(name(id), grant);
+        registry.granted.insert(name(id, None), grant);
     };
     let revoked_tokens = |registry: &CredentialRegistry| {
         [1, 2, 3, 4].map(|id| {
             let token = Caller {
                 role: Role::Joiner,
-                name: Some(name(id)),
+                name: Some(name(id, None)),
                 granted_ms: 5_000,
                 ..ann(None)
             };
@@ -126,7 +126,7 @@ fn token_revocation_does_not_depend_on_clocks() {
     // An agent whose clock is ahead registers token 2. Tokens 1 and 3 are never registered.
     let mut registry = CredentialRegistry::default();
     register(&mut registry, 2, 5_000);
-    registry.revoked.insert(name(1), WallTime(7));
+    registry.revoked.insert(name(1, None), WallTime(7));
     assert_eq!(revoked_tokens(&registry), [true, false, false, false]);
     let revoked_at = revocation::change_time(&registry, ANY_NODE, WallTime(8));
     registry.revoked.insert(ANY_NODE.to_owned(), revoked_at);

@@ -78,6 +78,7 @@ fn a_delayed_command_does_not_replace_the_recorded_repository() {
         let command = Command::RecordRepository {
             name: "main".to_owned(),
             repository: KnownRepository {
+                stored_secret: None,
                 id: id.to_owned(),
                 encrypted: true,
                 latest_record: None,

@@ -458,6 +458,12 @@ fn backups(evidence: &Evidence<'_>) -> Vec<Problem> {
                     .with_cause(cause),
             );
         }
+        if archive.withholds_secrets {
+            let summary =
+                "the repositories lack the new cluster secret, because the old one gave access to their keys";
+            let remedy = "Remove the old secret on all nodes. Then replace each repository key with \"pgctl repo rekey\".";
+            problems.push(Problem::new("repository-key-outdated", summary, remedy));
+        }
         for (node, member) in &evidence.state.members {
             let name = &member.name;
             let remedy = format!(

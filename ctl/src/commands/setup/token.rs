@@ -51,8 +51,12 @@ impl TokenArgs {
 
 /// Issues a token from the cluster secret in `secret_file`, and registers it. If the cluster is unavailable, the local
 /// agent registers it later.
-pub(super) async fn issue(session: &Session, secret_file: &Path) -> Result<String, Failure> {
-    let name = join_token::name(uuid::Uuid::new_v4().as_fields().0);
+pub(super) async fn issue(
+    session: &Session,
+    secret_file: &Path,
+    uses: Option<u8>,
+) -> Result<String, Failure> {
+    let name = join_token::name(uuid::Uuid::new_v4().as_fields().0, uses);
     let until_ms = crate::wall_time::now_ms().unsigned_abs() + VALID_FOR_MS;
     let until = UNIX_EPOCH + Duration::from_millis(until_ms);
     let credential = trust::issue_credential(secret_file, &name, Role::Joiner, until);

@@ -77,7 +77,10 @@ pub use outcome::{Applied, Rejected};
 pub use pooler_pause::{POOLER_PAUSE_LEVEL, PoolerDatabases, PoolerPause};
 pub use procedure::*;
 pub use quorum::{Pledged, Quorum, Replica};
-pub use record::{ClusterRecord, InitialState, KnownRepository, PortableState, RECORD_LEVEL, RecordId};
+pub use record::{
+    ClusterRecord, InitialState, KnownRepository, PortableState, RECORD_LEVEL, RecordId, STORED_SECRET_LEVEL,
+    StoredSecret,
+};
 pub use redaction::{RedactedSettings, UnknownSecret, redact_record};
 pub use removal::{Membership, RemovalStep};
 pub use restarts::{RESTART_IN_EPOCH_LEVEL, RestartCommand, RestartOutcome, RollingRestart};

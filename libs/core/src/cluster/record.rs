@@ -16,6 +16,9 @@ use std::collections::BTreeMap;
 /// The feature level from which the cluster knows its repositories, and can import another cluster's state.
 pub const RECORD_LEVEL: u64 = 4;
 
+/// The feature level from which the cluster knows which secret each repository key can read.
+pub const STORED_SECRET_LEVEL: u64 = 5;
+
 /// A cluster's configuration at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -64,6 +67,19 @@ pub struct KnownRepository {
     /// which has the same ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latest_record: Option<RecordId>,
+    /// The only cluster secret that may be stored under the repository's key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored_secret: Option<StoredSecret>,
+}
+
+/// A cluster secret gives access to the repository key, and that key to the records. So whoever had a replaced secret
+/// could read its successor, unless the key is replaced too.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredSecret {
+    /// The ID of the repository key.
+    pub key: String,
+    /// A hash of the secrets.
+    pub fingerprint: String,
 }
 
 /// Identifies a stored cluster record.

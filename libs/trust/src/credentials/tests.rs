@@ -350,3 +350,34 @@ async fn expiry_and_secret_removal_affect_connected_users_only() {
     assert!(matches!(rotated.verify(&ann, end_ms), Err(TrustError::Untrusted)));
     assert!(rotated.verify(&peer, end_ms).is_ok());
 }
+
+#[tokio::test]
+async fn a_connection_between_agents_ends_with_its_secret_on_either_side() {
+    for replaced in ["client", "server"] {
+        let files = Files::new();
+        let (old, new) = (secret().to_line(), secret().to_line());
+        let trusts = ["client", "server"].map(|name| crate::Trust {
+            credentials: Some(Arc::new(agent(&files.write(name, &old)))),
+            plaintext: false,
+        });
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let address = listener.local_addr().expect("the socket should have an address");
+        let accept = async { trusts[1].accept(listener.accept().await?.0).await };
+        let (client, server) = tokio::join!(trusts[0].connect(|| TcpStream::connect(address)), accept);
+        let mut streams = [client.expect("a connection"), server.expect("a connection").0];
+        let side = usize::from(replaced == "server");
+        for (content, is_open) in [(format!("{new}\n{old}"), true), (new.clone(), false)] {
+            files.write(replaced, &content);
+            let credentials = trusts[side].credentials.as_ref().expect("credentials");
+            assert!(credentials.refresh().expect("the file should load"));
+            let wait = Duration::from_secs(if is_open { 3 } else { 60 });
+            let read = tokio::time::timeout(wait, streams[side].read(&mut [0])).await;
+            let kind = read.ok().and_then(|read| Some(read.err()?.kind()));
+            assert_eq!(
+                kind,
+                (!is_open).then_some(io::ErrorKind::PermissionDenied),
+                "{replaced}"
+            );
+        }
+    }
+}

@@ -118,3 +118,18 @@ pub async fn wait_for_explanation(
     )
     .await
 }
+
+/// Waits until `pgctl status` has the problem `id`, or no longer has it.
+pub async fn wait_for_problem(cluster: &Cluster, id: &str, expected: bool) -> Result<()> {
+    lab::wait_until(
+        &format!("problem {id} is {expected}"),
+        crate::fixture::RECOVERY_TIMEOUT,
+        || async {
+            let problems = json(cluster, &["status"]).await?["safety"]["problems"].take();
+            let has_it = problems.as_array().into_iter().flatten().any(|it| it["id"] == id);
+            ensure!(has_it == expected, "{problems}");
+            Ok(())
+        },
+    )
+    .await
+}

@@ -181,19 +181,25 @@ async fn strict_mode_survives_pause_and_failover_during_password_rotation() -> R
     let (_, primary) = start_with_goods(&mut cluster).await?;
     cluster.pgctl_ok(&["config", "set", "sync_mode=strict"]).await?;
     cluster.pgctl_ok(&["pause", "--reason", "maintenance"]).await?;
-    // Create a logical slot while automation is paused. `pgctl explain` must report the pause and the slot, and the
-    // session `reader` on a standby must stay open.
+    // Create a logical slot while automation is paused. The standby gets no copy, and its session `reader` must stay
+    // open.
     let reader = connect(cluster.node("n2").pg_address()?, "postgres", "postgres").await?;
     sql::query(
         primary,
         "SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')",
     )
     .await?;
-    wait_for_explanation(
-        &cluster,
-        "n2",
-        &["automation-is-on", "logical-slots-are-kept"],
+    wait_until(
+        "the slot is reported as unprotected",
         RECOVERY_TIMEOUT,
+        || async {
+            let slots = crate::cli_helpers::json(&cluster, &["status"]).await?["safety"]["slots"].take();
+            ensure!(
+                slots[0]["name"] == "cdc" && slots[0]["protected"] == false,
+                "{slots}"
+            );
+            Ok(())
+        },
     )
     .await?;
     reader.batch_execute(COUNT_GOODS).await?;

@@ -304,15 +304,30 @@ async fn lost_writes_are_named_until_they_are_repaired() -> Result<()> {
     })
     .await?;
 
-    it.cluster
-        .pgctl_ok(&["backup", "create", "--node", &it.primary])
-        .await?;
+    // The wrong backup is the only one. It must seed no standby, even once no node differs any more.
+    let config = it.cluster.config_path(&it.primary);
+    for _ in 0..2 {
+        it.cluster.pgctl_ok(&["reinit", &it.standby, "--yes"]).await?;
+        it.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+        wait_for_value(it.cluster.node(&it.standby).pg_address()?, price, "2").await?;
+        it.compare_standby().await?;
+        it.wait_for_problems(&["backup-differs"]).await?;
+    }
+    let next = json(
+        &it.cluster,
+        &["backup", "create", "--incremental", "--node", &it.primary],
+    )
+    .await?;
+    let listed = json(&it.cluster, &["backup", "list", "--config", &config]).await?;
+    ensure!(
+        listed[0]["warning"].is_string() && listed[1]["id"] == next["id"],
+        "{listed}"
+    );
+    ensure!(
+        listed[1]["warning"].is_null() && listed[1]["parent"].is_null(),
+        "{listed}"
+    );
     it.drill().await?;
-    it.wait_for_problems(&["standby-differs"]).await?;
-    it.cluster.pgctl_ok(&["reinit", &it.standby, "--yes"]).await?;
-    it.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    wait_for_value(it.cluster.node(&it.standby).pg_address()?, price, "2").await?;
-    it.compare_standby().await?;
     let status = it.wait_for_problems(&[]).await?;
     ensure!(status.matches("every table was equal").count() == 2, "{status}");
     let on_primary = ["backup", "drill", "--standby", &it.primary];
@@ -435,4 +450,70 @@ async fn a_small_budget_takes_tables_and_their_parts_in_rotation() -> Result<()>
         "{status}"
     );
     Ok(())
+}
+
+/// Indexes whose expressions depend on the time zone, an event trigger that needs a search path, and a closed database.
+const PECULIAR: &str = "
+CREATE EXTENSION amcheck;
+REVOKE CONNECT ON DATABASE postgres FROM PUBLIC;
+CREATE FUNCTION day_of(timestamptz) RETURNS date LANGUAGE sql IMMUTABLE AS 'SELECT $1::date';
+CREATE TABLE local AS SELECT timestamptz '2026-01-01' + g * interval '7 min' AS at FROM generate_series(1, 2000) g;
+CREATE INDEX ON local (day_of(at));
+CREATE TABLE mixed AS TABLE local;
+CREATE INDEX ON mixed (day_of(at));
+SET TimeZone = 'Asia/Tokyo';
+INSERT INTO mixed TABLE local;
+CREATE SEQUENCE wheel MAXVALUE 50 CYCLE;
+CREATE SEQUENCE reset;
+CREATE TABLE ddl_log (tag text);
+CREATE FUNCTION log_ddl() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO ddl_log VALUES (tg_tag); END';
+CREATE EVENT TRIGGER log_ddl ON ddl_command_end EXECUTE FUNCTION log_ddl();
+ALTER EVENT TRIGGER log_ddl ENABLE ALWAYS";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_healthy_database_passes_whatever_its_zones_triggers_and_sequences() -> Result<()> {
+    let lab = Lab::new()?;
+    let builder = Cluster::builder(&lab, "peculiar").data_nodes(2);
+    let it = Compared::start(&lab, builder.parameter("timezone", "Europe/Berlin")).await?;
+    it.run(&[PECULIAR]).await?;
+    it.cluster.pgctl_ok(&["backup", "create"]).await?;
+    let session = sql::connect(it.address).await?;
+    let churn = async {
+        for round in 0_u32.. {
+            let reset = if round % 20 == 0 {
+                "setval('reset', 1)"
+            } else {
+                "nextval('reset')"
+            };
+            session
+                .batch_execute(&format!("SELECT nextval('wheel'), {reset}, pg_sleep(0.002)"))
+                .await?;
+        }
+        anyhow::Ok(())
+    };
+    let compare = async {
+        for round in 0..8 {
+            let found = if round < 2 {
+                it.drill().await?
+            } else {
+                it.compare_standby().await?
+            };
+            ensure!(
+                found["outcome"] == "equal" && found["ends_rotation"] == true,
+                "{found}"
+            );
+            ensure!(
+                is_skipped(&found, "mixed_day_of_idx") && !is_skipped(&found, "local"),
+                "{found}"
+            );
+        }
+        Ok(())
+    };
+    tokio::select! {
+        result = churn => result?,
+        result = compare => result?,
+    }
+    let rights = "SELECT rolsuper OR has_table_privilege(oid, 'local', 'INSERT, UPDATE, DELETE') OR rolpassword IS NOT NULL \
+                  FROM pg_authid WHERE rolname = 'pgctl_compare'";
+    wait_for_value(it.address, rights, "f").await
 }

@@ -190,6 +190,17 @@ async fn check_invitation(cluster: &mut Cluster) -> Result<()> {
         !again.status.success() && output.contains("already been used"),
         "{output}"
     );
+    // `pgctl init --token-uses 2` issues a credential with such a name.
+    let token = cluster
+        .pgctl_ok(&["access", "invite", "any-node-0000002a-x2"])
+        .await?;
+    std::fs::write(&invitation, token)?;
+    for is_accepted in [true, true, false] {
+        assert_eq!(
+            cluster.pgctl(&["secret", "fetch", path]).await?.status.success(),
+            is_accepted
+        );
+    }
     Ok(())
 }
 

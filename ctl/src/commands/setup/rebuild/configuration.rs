@@ -318,6 +318,7 @@ impl Configuration {
 
     fn record_repository(&mut self, entry: &Value, repository: &Repository) {
         let known = KnownRepository {
+            stored_secret: None,
             id: repository.id().to_owned(),
             encrypted: repository.has_key(),
             latest_record: None,

@@ -1,0 +1,111 @@
+//! Tests that `--clean` replaces a whole database completely or not at all.
+
+use crate::archive::{create_repository_dir, wait_until_archived};
+use crate::cli_helpers::{json, run_pgctl};
+use crate::fixture::start_with_goods;
+use anyhow::{Context, Result, ensure};
+use lab::{Cluster, Lab, sql};
+use std::net::SocketAddr;
+
+const SHOP: &str = "
+CREATE TABLE orders (id int, day int, total int, PRIMARY KEY (id, day)) PARTITION BY RANGE (day);
+CREATE TABLE orders_1 PARTITION OF orders FOR VALUES FROM (0) TO (100);
+CREATE INDEX ON orders (total);
+CREATE VIEW totals AS SELECT sum(total) FROM orders;
+INSERT INTO orders SELECT g, g % 100, g FROM generate_series(1, 1000) g;
+GRANT SELECT ON orders TO clerk;
+ALTER DATABASE shop SET work_mem = '7MB';
+ALTER ROLE app IN DATABASE shop SET search_path = public, \"$user\";
+REVOKE CONNECT ON DATABASE shop FROM PUBLIC;
+COMMENT ON DATABASE shop IS 'it''s ours'";
+
+/// The rows, tables and properties of the database.
+async fn state(server: SocketAddr) -> Result<String> {
+    let query = "SELECT (TABLE totals), ARRAY(SELECT tablename FROM pg_tables WHERE schemaname = 'public' ORDER BY 1), \
+        datdba, datacl, datconnlimit, encoding, datcollate, shobj_description(oid, 'pg_database'), \
+        ARRAY(SELECT setconfig::text FROM pg_db_role_setting WHERE setdatabase = d.oid ORDER BY setrole) \
+        FROM pg_database d WHERE datname = 'shop'";
+    Ok(format!("{:?}", sql::query_in(server, "shop", query).await?))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_database_goes_back_in_time_or_stays_as_it_was() -> Result<()> {
+    let lab = Lab::new()?;
+    let builder = Cluster::builder(&lab, "back").data_nodes(1);
+    let mut cluster = builder.repository(&create_repository_dir(&lab)?).build()?;
+    let (name, server) = start_with_goods(&mut cluster).await?;
+    sql::query(server, "CREATE ROLE app; CREATE ROLE clerk").await?;
+    let create =
+        "CREATE DATABASE shop OWNER app TEMPLATE template0 ENCODING 'LATIN1' LOCALE 'C' CONNECTION LIMIT 9";
+    sql::query(server, create).await?;
+    sql::query_in(server, "shop", SHOP).await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    let dump = json(&cluster, &["dump", "create", "--database", "shop"]).await?;
+    sql::query(server, "SELECT pg_create_restore_point('good')").await?;
+    let good = state(server).await?;
+    wait_until_archived(&cluster, &name).await?;
+
+    let postgres = cluster.node(&name).config.postgres.clone().context("a server")?;
+    let (bin_dir, scratch) = (
+        postgres.bin_dir.display().to_string(),
+        lab.dir().display().to_string(),
+    );
+    let (config, target) = (
+        cluster.config_path(&name),
+        format!("postgresql://postgres@{server}/shop"),
+    );
+    let options = [
+        "--clean",
+        "--connection",
+        &target,
+        "--bin-dir",
+        &bin_dir,
+        "--config",
+        &config,
+        "--scratch",
+        &scratch,
+    ];
+    let from_backup = [
+        &["restore", "--database", "shop", "--to-name", "good"],
+        &options[..],
+    ]
+    .concat();
+    let from_dump = [
+        &["dump", "restore", dump[0]["id"].as_str().context("no dump")?],
+        &options[..],
+    ]
+    .concat();
+    let in_parallel = [&from_dump[..], &["--jobs", "2"]].concat();
+    let others = "SELECT count(*) FROM pg_database WHERE datname LIKE 'pgctl%'";
+    for command in [&from_backup, &from_dump, &in_parallel] {
+        // The load fails at its end, because a role is missing.
+        sql::query_in(
+            server,
+            "shop",
+            "UPDATE orders SET total = 0; ALTER ROLE clerk RENAME TO gone",
+        )
+        .await?;
+        let bad = state(server).await?;
+        ensure!(run_pgctl(&cluster, command).await?.code == 1);
+        ensure!(state(server).await? == bad, "{command:?}");
+        sql::query(server, "ALTER ROLE gone RENAME TO clerk").await?;
+        cluster.pgctl_ok(command).await?;
+        assert_eq!(state(server).await?, good, "{command:?}");
+        assert_eq!(sql::value(server, others).await?, "0");
+    }
+
+    // A later table is not lost, and an open session does not prevent the exchange.
+    let later = "CREATE TABLE notes (id int, day int, FOREIGN KEY (id, day) REFERENCES orders); INSERT INTO notes VALUES (1, 1)";
+    sql::query_in(server, "shop", later).await?;
+    let session = sql::query_in(server, "shop", "SELECT pg_sleep(600)");
+    let (session, replaced) = tokio::join!(session, run_pgctl(&cluster, &from_dump));
+    ensure!(session.is_err() && replaced?.stderr.contains("the old database is kept"));
+    assert_eq!(state(server).await?, good);
+    let kept = sql::value(
+        server,
+        "SELECT datname FROM pg_database WHERE datname LIKE 'pgctl%'",
+    )
+    .await?;
+    ensure!(sql::query_in(server, &kept, "TABLE notes").await?.len() == 1);
+    Ok(())
+}
