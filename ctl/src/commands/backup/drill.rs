@@ -23,8 +23,7 @@ pub struct Args {
     /// Restore nothing, and compare this standby with the primary instead
     #[arg(long, value_name = "NODE", conflicts_with_all = ["which", "node"])]
     standby: Option<String>,
-    /// Do not compare the data with the primary. The comparison reads as a superuser, so use this option if you do not
-    /// trust the owners of the tables
+    /// Do not compare the data with the primary, which holds back VACUUM there
     #[arg(long, conflicts_with = "standby")]
     no_compare: bool,
     #[command(flatten)]

@@ -357,8 +357,8 @@ pub const SETTING_KEYS: &[SettingKey] = &[
         "a duration (default unit: ms), at most 1 day",
         "How long a drill may read the primary's tables, to compare them with the restored backup or a \
          standby. The next drill continues with the remaining tables. With 0, scheduled drills do not \
-         compare, and `pgctl backup drill` reads for 5 minutes. The comparison reads as a superuser, so \
-         set this only if you trust the owners of the tables.",
+         compare, and `pgctl backup drill` reads for 5 minutes. The comparison holds back VACUUM \
+         for that time.",
         drill_compare_ms
     ),
     SettingKey {
