@@ -344,9 +344,22 @@ async fn verification_reports_plaintext_and_a_repair_encrypts_it() {
     let mut findings = fixture.findings(1).await;
     let without_key = encrypt_in_place(&keyless, &incarnation(), &mut findings).await;
     assert_eq!(problem(without_key), KeyProblem::Missing);
-    encrypt_in_place(&keyed, &incarnation(), &mut findings)
+    // Encryption makes an object trusted, so the operator must name it. Nothing ever uses a quarantined object.
+    for (names, left) in [
+        (vec![], 3),
+        (vec!["d".to_owned()], 1),
+        (vec!["wal".to_owned()], 0),
+    ] {
+        encrypt_in_place(
+            &keyed.accepting_unencrypted(&names),
+            &incarnation(),
+            &mut findings,
+        )
         .await
         .expect("encrypt the plaintext objects");
+        assert_eq!(fixture.findings(1).await.len(), left, "{names:?}");
+        assert_eq!(keyed.read(&part).await.is_err(), names.is_empty());
+    }
     assert!(findings.iter().all(|it| it.mended_from.is_some()));
     assert_eq!(fixture.findings(1).await, []);
     assert_eq!(fixture.plaintext_object_count().await, 0);

@@ -117,7 +117,7 @@ pub struct VerifyReport {
     /// those not read.
     pub all_objects: u64,
     pub all_stored_bytes: u64,
-    /// The number of backups whose archive was parsed.
+    /// The number of backups that were read completely and are intact.
     pub backups: u64,
     /// The number of external tablespaces in those backups.
     pub tablespaces: u64,

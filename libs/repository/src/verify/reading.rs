@@ -236,7 +236,6 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
             return;
         }
         // All parts were read, so check the backup as a whole.
-        self.report.backups += 1;
         let mut problems = Vec::new();
         let is_tar_archive = !backup.is_packed();
         let truncation_error = parser.finish().err().filter(|_| is_tar_archive);
@@ -270,6 +269,7 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
             }
         }
         problems.extend(backup.damage.iter().cloned());
+        self.report.backups += u64::from(problems.is_empty());
         if !problems.is_empty() {
             let key = incarnation.backup(&backup.id);
             self.found.add(&key, DefectKind::Unsound, problems.join("; "));

@@ -106,7 +106,11 @@ async fn each_kind_of_damage_is_named_and_the_intact_backup_stays_in_use() -> Re
             "--config",
             &config,
         ];
-        expect_failure(&cluster, &verify, 1, &[]).await?;
+        let verified = run_pgctl(&cluster, &verify).await?;
+        ensure!(
+            verified.code == 1 && verified.stdout.contains(" 0 backups intact"),
+            "{verified:?}"
+        );
         if aside.exists() {
             fs::rename(&aside, &path)?;
         }

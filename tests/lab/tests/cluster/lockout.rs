@@ -88,6 +88,7 @@ async fn an_unencrypted_dump_needs_to_be_named_and_never_reaches_root() -> Resul
     let builder = Cluster::builder(&lab, "plant").data_nodes(1).repository(&plain);
     let mut cluster = builder.encrypted_repository("far", &encrypted, &key).build()?;
     let (name, primary) = start_with_goods(&mut cluster).await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
     let dump = json(&cluster, &["dump", "create", "--database", "postgres"]).await?;
     let id = dump[0]["id"].as_str().context("no dump")?;
     let directory = |repository| anyhow::Ok(incarnations(repository)?.remove(0).join("dumps").join(id));
@@ -137,7 +138,11 @@ async fn an_unencrypted_dump_needs_to_be_named_and_never_reaches_root() -> Resul
     .concat();
     let repair = [&["backup", "verify", "--repair"], &far[..]].concat();
     expect_failure(&cluster, &restore, 1, &["is not encrypted"]).await?;
-    expect_failure(&cluster, &repair, 1, &["--accept-unencrypted"]).await?;
+    let unnamed = crate::cli_helpers::run_pgctl(&cluster, &repair).await?;
+    ensure!(
+        unnamed.code == 1 && unnamed.stderr.contains("--accept-unencrypted"),
+        "{unnamed:?}"
+    );
     expect_failure(&cluster, &restore, 1, &["is not encrypted"]).await?;
     cluster
         .pgctl_ok(&[&repair[..], &["--accept-unencrypted", id]].concat())

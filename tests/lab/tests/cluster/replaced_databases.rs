@@ -22,7 +22,7 @@ COMMENT ON DATABASE shop IS 'it''s ours'";
 /// The rows, tables and properties of the database.
 async fn state(server: SocketAddr) -> Result<String> {
     let query = "SELECT (TABLE totals), ARRAY(SELECT tablename FROM pg_tables WHERE schemaname = 'public' ORDER BY 1), \
-        datdba, datacl, datconnlimit, encoding, datcollate, shobj_description(oid, 'pg_database'), \
+        datdba, ARRAY(SELECT unnest(datacl)::text ORDER BY 1), datconnlimit, encoding, datcollate, shobj_description(oid, 'pg_database'), \
         ARRAY(SELECT setconfig::text FROM pg_db_role_setting WHERE setdatabase = d.oid ORDER BY setrole) \
         FROM pg_database d WHERE datname = 'shop'";
     Ok(format!("{:?}", sql::query_in(server, "shop", query).await?))

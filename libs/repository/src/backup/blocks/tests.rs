@@ -289,7 +289,6 @@ async fn ignores_hint_bit_differences_only_when_safe() {
     set_page(&mut stored, 1, &page(1, START));
     set_page(&mut stored, 2, &page(2, 0));
     stored.insert(format!("{TABLE}_vm"), page(50, 16));
-    fixture.back_up_with_defaults("full", None, &stored).await;
     // Another node has the same pages with the same LSNs, but one bit differs in each of the first four.
     let mut other = stored.clone();
     for number in 0..4 {
@@ -305,22 +304,30 @@ async fn ignores_hint_bit_differences_only_when_safe() {
         ..BlockReuse::default()
     };
 
+    for (id, checksums) in [("full", true), ("unchecked", false)] {
+        fixture
+            .back_up(id, "n1", None, reuse_options(true, checksums), &stored)
+            .await;
+    }
+
     // Only page 0 is reused: 1 may be torn, 2 has no LSN, 3 became all-visible, and the `_vm` changes without an LSN.
     let next = fixture
-        .back_up("a", "n2", Some("full"), reuse_options(true, false), &other)
+        .back_up("a", "n2", Some("full"), reuse_options(true, true), &other)
         .await;
     let mut expected = other.clone();
     set_page(&mut expected, 0, &stored[TABLE][..PAGE]);
     fixture.assert_restores_to(&next, &expected).await;
 
-    // LSNs are not trusted for the same node, for a diverged history, or if the checksum setting has changed.
+    // LSNs are not trusted for the same node, for a diverged history, or unless both servers have checksums.
     let exact_copy_cases = [
-        ("b", "n1", reuse_options(true, false)),
-        ("c", "n2", reuse_options(false, false)),
-        ("d", "n2", reuse_options(true, true)),
+        ("b", "n1", "full", reuse_options(true, true)),
+        ("c", "n2", "full", reuse_options(false, true)),
+        ("d", "n2", "full", reuse_options(true, false)),
+        ("e", "n2", "unchecked", reuse_options(true, true)),
+        ("f", "n2", "unchecked", reuse_options(true, false)),
     ];
-    for (id, node, reuse) in exact_copy_cases {
-        let next = fixture.back_up(id, node, Some("full"), reuse, &other).await;
+    for (id, node, parent, reuse) in exact_copy_cases {
+        let next = fixture.back_up(id, node, Some(parent), reuse, &other).await;
         fixture.assert_restores_to(&next, &other).await;
     }
 }
