@@ -12,18 +12,24 @@ const DATABASES: &str = "FROM pg_database WHERE datconnlimit <> -2";
 const RELATION_FILES: &str = "SELECT pg_relation_filepath(oid), coalesce(indisvalid AND relam < 16384, false)::int \
     FROM pg_class LEFT JOIN pg_index ON indexrelid = oid WHERE relpersistence = 'p' AND relkind IN ('r', 'i', 'S', 't', 'm')";
 
-/// Selects the files of each database that are no relations, and the commit status from the oldest unfrozen transaction
-/// to the last checkpoint.
+/// Selects the files of each database that are no relations, and those with the status of the unfrozen transactions and
+/// multixacts up to the last checkpoint. Only the newest file of multixact members is known. PostgreSQL 19 has other sizes.
 fn other_files() -> String {
     format!(
         "SELECT CASE dattablespace WHEN 1663 THEN 'base' ELSE format('pg_tblspc/%s/PG_%s_%s', dattablespace, \
            current_setting('server_version_num')::int / 10000, catalog_version_no) END || '/' || oid || name, 1 \
          FROM (SELECT * {DATABASES}) d, pg_control_system(), unnest('{{/PG_VERSION,/pg_filenode.map}}'::text[]) name \
-         UNION ALL SELECT 'pg_xact/' || upper(lpad(to_hex(number % 4096), 4, '0')), 1 \
-         FROM (SELECT datfrozenxid::text::bigint AS oldest {DATABASES} ORDER BY age(datfrozenxid) DESC LIMIT 1) d, \
-           LATERAL (SELECT (split_part(next_xid, ':', 2)::bigint - 1 - oldest) & 4294967295 AS used FROM pg_control_checkpoint()) c, \
-           generate_series(oldest >> 20, (oldest + used) >> 20) number \
-         WHERE used < 2147483648 AND current_setting('block_size') = '8192'"
+         UNION ALL SELECT directory || upper(lpad(to_hex(number % modulus), greatest(4, length(to_hex(number % modulus))), '0')), 1 \
+         FROM pg_control_checkpoint(), \
+           (SELECT datfrozenxid::text::bigint AS xid {DATABASES} ORDER BY age(datfrozenxid) DESC LIMIT 1) x, \
+           (SELECT datminmxid::text::bigint AS mxid {DATABASES} ORDER BY mxid_age(datminmxid) DESC LIMIT 1) m, \
+           LATERAL (SELECT next_multixact_id::text::bigint AS next_mxid, next_multi_offset::text::bigint AS next_member) n, \
+           LATERAL (VALUES ('pg_xact/', xid, split_part(next_xid, ':', 2)::bigint, 1048576, 4096), \
+             ('pg_multixact/offsets/', mxid, next_mxid, 65536, 65536), \
+             ('pg_multixact/members/', next_member - (mxid < next_mxid AND next_member > 1)::int, next_member, 52352, 82041) \
+           ) slru (directory, oldest, next, per_file, modulus), LATERAL (SELECT (next - 1 - oldest) & 4294967295 AS used) u, \
+           generate_series(oldest / per_file, CASE WHEN used < 2147483648 THEN (oldest + used) / per_file END) number \
+         WHERE current_setting('block_size') = '8192' AND (directory = 'pg_xact/' OR current_setting('server_version_num') < '19')"
     )
 }
 

@@ -22,7 +22,7 @@ pub(super) async fn plan_restore(args: &Args, opened: &OpenedRepository) -> Resu
         (None, RecoveryTarget::Lsn(lsn)) => entry.stop <= *lsn,
         (None, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_)) => false,
     });
-    if let Some(likely_backup) = likely_backup
+    if let Some(likely_backup) = likely_backup.filter(|it| repository::unreliable(&backups, &it.id).is_none())
         && let Ok(wal_inventory) =
             inventory_from(&opened.repository, &opened.incarnation_key, likely_backup).await
         && let Ok(planned) = plan_from_inventory(args, opened, &target, &backups, wal_inventory).await

@@ -29,7 +29,7 @@ const FILE_MAP: &str =
     "SELECT 'base/' || oid || '/pg_filenode.map' FROM pg_database WHERE datname = 'template0'";
 
 /// The query for a file's path, its damage, and what the backup must say.
-const KINDS: [(&str, Damage, &str); 10] = [
+const KINDS: [(&str, Damage, &str); 12] = [
     (
         TABLE,
         |file| in_page(file, |page| page[7000] ^= 1),
@@ -64,6 +64,8 @@ const KINDS: [(&str, Damage, &str); 10] = [
     (TABLE, |_| None, "is missing"),
     (INDEX, |_| Some(Vec::new()), "is too short"),
     (FILE_MAP, |_| None, "is missing"),
+    ("SELECT 'pg_multixact/members/0000'", |_| None, "is missing"),
+    ("SELECT 'pg_multixact/offsets/0000'", |_| Some(Vec::new()), "is too short"),
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -81,6 +83,8 @@ async fn each_kind_of_damage_is_named_and_the_intact_backup_stays_in_use() -> Re
     )
     .await?;
     sql::query(primary, "VACUUM FREEZE cold").await?;
+    // Two locks on one row make a multixact.
+    sql::query(primary, "BEGIN; SELECT FROM goods FOR SHARE; SAVEPOINT s; SELECT FROM goods FOR UPDATE; COMMIT").await?;
     let intact = json(&cluster, &["backup", "create"]).await?;
     let config = cluster.config_path(&name);
     for (query, damage, expected) in KINDS {
