@@ -28,7 +28,8 @@ pub fn properties(condition: &str) -> String {
     format!(
         "SELECT format('ALTER %s SET %s = %s', \
            CASE setrole WHEN 0 THEN '' ELSE format('ROLE %s IN ', setrole::regrole) END || format('DATABASE %I', datname), \
-           name, CASE WHEN name ~ '^(search_path|temp_tablespaces|.*_libraries)$' THEN value ELSE quote_literal(value) END) \
+           name, CASE WHEN name !~ '^(search_path|temp_tablespaces|.*_libraries)$' THEN quote_literal(value) \
+             WHEN value IN ('', '\"\"') THEN quote_literal('') ELSE value END) \
          FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) setting, \
            split_part(setting, '=', 1) name, substr(setting, length(name) + 2) value WHERE {condition} \
          UNION ALL SELECT format('REVOKE ALL ON DATABASE %I FROM PUBLIC', datname) \
@@ -103,7 +104,8 @@ impl Replacement {
             new_name,
             maintenance,
         };
-        if replacement.new.lines("").is_err() {
+        let reached = replacement.new.lines("SELECT current_database()");
+        if !reached.is_ok_and(|name| name.concat() == replacement.new_name) {
             return in_place("the role cannot connect to a new database");
         }
         eprintln!("loading into the new database \"{}\"", replacement.new_name);

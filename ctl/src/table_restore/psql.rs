@@ -27,6 +27,15 @@ impl Psql {
         let connection = match (is_uri, given.contains(if is_uri { '?' } else { '=' })) {
             (true, true) => format!("{given}&dbname={name}"),
             (true, false) => format!("{given}?dbname={name}"),
+            // libpq would take the addition for the missing value.
+            (false, true)
+                if given
+                    .split_whitespace()
+                    .last()
+                    .is_some_and(|it| it.find('=') == Some(it.len() - 1)) =>
+            {
+                format!("{given}'' dbname={name}")
+            }
             (false, true) => format!("{given} dbname={name}"),
             (false, false) => name.to_owned(),
         };

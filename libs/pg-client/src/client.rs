@@ -61,12 +61,14 @@ impl Client {
     }
 }
 
-/// Extracts the rows from the response to a simple query.
+/// Extracts the rows from the response to a simple query. A value that is not UTF-8, which shared catalogs can hold,
+/// becomes the replacement character.
 #[must_use]
 pub fn text_rows(messages: Vec<SimpleQueryMessage>) -> Rows {
     let rows = messages.into_iter().filter_map(|message| match message {
         SimpleQueryMessage::Row(row) => {
-            Some((0..row.len()).map(|at| row.get(at).map(str::to_owned)).collect())
+            let value = |at| row.try_get(at).unwrap_or(Some("\u{fffd}")).map(str::to_owned);
+            Some((0..row.len()).map(value).collect())
         }
         _ => None,
     });

@@ -47,7 +47,7 @@ impl BackupJob {
         let locations = locate_databases().await??;
         let session = source.start_backup().await?;
         let started = session.started();
-        let (check, required) = (started.page_check, source.required_files().await?);
+        let (check, mut required) = (started.page_check, source.required_files().await?);
         let options = CopyOptions {
             data_dir: config.data_dir.clone(),
             tablespace_dir: started.tablespace_dir.clone(),
@@ -79,8 +79,14 @@ impl BackupJob {
         }
 
         // Damage does not fail the backup, because the rest of the data may be needed.
-        let damage =
-            source_damage::find(source, &config.data_dir, &required, (&copied, check), &stopped).await?;
+        let damage = source_damage::find(
+            source,
+            &config.data_dir,
+            &mut required,
+            (&copied, check),
+            &stopped,
+        )
+        .await?;
         warnings.extend(
             damage
                 .iter()

@@ -57,18 +57,19 @@ fn suspects<'a>(
 }
 
 /// Describes the damage, with the names of the relations. `required` was read after the start of the backup and before
-/// the copy, which has used `check`.
+/// the copy, which has used `check`. It gains the errors of a second reading.
 pub(crate) async fn find(
     source: &dyn BackupSource,
     data_dir: &Path,
-    required: &RequiredFiles,
+    required: &mut RequiredFiles,
     (copied, check): (&CopiedFiles, PageCheck),
     stopped: &BackupStopped,
 ) -> Result<Vec<String>, PortError> {
     let mut found = Vec::new();
     let mut suspects = suspects(required, &copied.sizes().collect(), check);
+    let mut again = RequiredFiles::default();
     if !suspects.is_empty() {
-        let still_required = source.required_files().await?.min_bytes;
+        again = source.required_files().await?;
         let size = |path: &str| {
             os_account::scope(|| data_dir.join(path).metadata())
                 .ok()
@@ -76,7 +77,7 @@ pub(crate) async fn find(
         };
         // A relation that has grown or was truncated meanwhile has other sizes by now.
         suspects.retain(|it| {
-            still_required.get(it.required) == required.min_bytes.get(it.required)
+            again.min_bytes.get(it.required) == required.min_bytes.get(it.required)
                 && it.next.is_none_or(|next| {
                     size(next) > Some(0) && size(&it.path) == it.bytes && size(next) > Some(0)
                 })
@@ -104,6 +105,13 @@ pub(crate) async fn find(
         let text =
             format!("block {block} of file \"{path}\" has LSN {lsn}, which is after the end of the WAL");
         found.push((text, path.clone()));
+    }
+    for (known, later) in [
+        (&mut required.damaged, again.damaged),
+        (&mut required.unchecked, again.unchecked),
+    ] {
+        let new = Vec::from_iter(later.into_iter().filter(|it| !known.contains(it)));
+        known.extend(new);
     }
     let mut described = required.damaged.clone();
     for (text, path) in found.into_iter().take(MAX_FINDINGS) {

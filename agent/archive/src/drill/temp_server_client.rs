@@ -92,7 +92,10 @@ async fn disable_event_triggers(
         .rows("SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2")
         .await?
     {
-        let session = TempServerClient::connect(temp_server, &database).await?;
+        // The checks report a database that they cannot connect to.
+        let Ok(session) = TempServerClient::connect(temp_server, &database).await else {
+            continue;
+        };
         session.rows("SET default_transaction_read_only = off").await?;
         session
             .rows("UPDATE pg_event_trigger SET evtenabled = 'D'")

@@ -65,7 +65,11 @@ const KINDS: [(&str, Damage, &str); 12] = [
     (INDEX, |_| Some(Vec::new()), "is too short"),
     (FILE_MAP, |_| None, "is missing"),
     ("SELECT 'pg_multixact/members/0000'", |_| None, "is missing"),
-    ("SELECT 'pg_multixact/offsets/0000'", |_| Some(Vec::new()), "is too short"),
+    (
+        "SELECT 'pg_multixact/offsets/0000'",
+        |_| Some(Vec::new()),
+        "is too short",
+    ),
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -84,7 +88,11 @@ async fn each_kind_of_damage_is_named_and_the_intact_backup_stays_in_use() -> Re
     .await?;
     sql::query(primary, "VACUUM FREEZE cold").await?;
     // Two locks on one row make a multixact.
-    sql::query(primary, "BEGIN; SELECT FROM goods FOR SHARE; SAVEPOINT s; SELECT FROM goods FOR UPDATE; COMMIT").await?;
+    sql::query(
+        primary,
+        "BEGIN; SELECT FROM goods FOR SHARE; SAVEPOINT s; SELECT FROM goods FOR UPDATE; COMMIT",
+    )
+    .await?;
     let intact = json(&cluster, &["backup", "create"]).await?;
     let config = cluster.config_path(&name);
     for (query, damage, expected) in KINDS {
@@ -148,7 +156,36 @@ async fn each_kind_of_damage_is_named_and_the_intact_backup_stays_in_use() -> Re
     let next = json(&cluster, &["backup", "create", "--incremental"]).await?;
     ensure!(next["parent"].as_str().is_none_or(str::is_empty), "{next}");
     wait_for_problem(&cluster, "data-damaged", false).await?;
-    wait_for_problem(&cluster, "backup-unreliable", false).await
+    wait_for_problem(&cluster, "backup-unreliable", false).await?;
+
+    // A database that takes no connections, and one whose name is not UTF-8, are backed up without the check.
+    sql::query(primary, "CREATE DATABASE closed ALLOW_CONNECTIONS false").await?;
+    sql::query(
+        primary,
+        "CREATE DATABASE latin TEMPLATE template0 ENCODING 'LATIN1' LOCALE 'C'",
+    )
+    .await?;
+    sql::query_in(primary, "latin", "CREATE DATABASE \"bücher\"").await?;
+    let backup = run_pgctl(&cluster, &["backup", "create"]).await?;
+    let unchecked = backup.stderr.matches("could not check the files").count();
+    ensure!(backup.code == 0 && unchecked == 2, "{backup:?}");
+    cluster.pgctl_ok(&["backup", "drill"]).await?;
+
+    // A connection to this one would make the server panic.
+    sql::query(primary, "CREATE DATABASE wiped TEMPLATE template0").await?;
+    sql::query(primary, "CHECKPOINT").await?;
+    let pg_class = "SELECT 'base/' || oid || '/1259' FROM pg_database WHERE datname = 'wiped'";
+    let path = cluster
+        .node(&name)
+        .data_dir()?
+        .join(sql::value(primary, pg_class).await?);
+    fs::write(&path, vec![0; fs::read(&path)?.len()])?;
+    let backup = run_pgctl(&cluster, &["backup", "create"]).await?;
+    ensure!(
+        backup.code == 0 && backup.stderr.contains("pg_class has empty pages"),
+        "{backup:?}"
+    );
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -15,6 +15,7 @@ CREATE VIEW totals AS SELECT sum(total) FROM orders;
 INSERT INTO orders SELECT g, g % 100, g FROM generate_series(1, 1000) g;
 GRANT SELECT ON orders TO clerk;
 ALTER DATABASE shop SET work_mem = '7MB';
+ALTER DATABASE shop SET temp_tablespaces = '';
 ALTER ROLE app IN DATABASE shop SET search_path = public, \"$user\";
 REVOKE CONNECT ON DATABASE shop FROM PUBLIC;
 COMMENT ON DATABASE shop IS 'it''s ours'";
@@ -54,6 +55,8 @@ async fn a_database_goes_back_in_time_or_stays_as_it_was() -> Result<()> {
         cluster.config_path(&name),
         format!("postgresql://postgres@{server}/shop"),
     );
+    let (host, port) = (server.ip(), server.port());
+    let empty_value = format!("host={host} port={port} user=postgres dbname=shop password=");
     let options = [
         "--clean",
         "--connection",
@@ -75,7 +78,8 @@ async fn a_database_goes_back_in_time_or_stays_as_it_was() -> Result<()> {
         &options[..],
     ]
     .concat();
-    let in_parallel = [&from_dump[..], &["--jobs", "2"]].concat();
+    let in_parallel = [&from_dump[..], &["--jobs", "2"]].concat().into_iter();
+    let in_parallel = Vec::from_iter(in_parallel.map(|it| if it == target { &empty_value } else { it }));
     let others = "SELECT count(*) FROM pg_database WHERE datname LIKE 'pgctl%'";
     for command in [&from_backup, &from_dump, &in_parallel] {
         // The load fails at its end, because a role is missing.
