@@ -82,7 +82,7 @@ impl Replacement {
         // An interrupted attempt has left the same name.
         let new_name = format!("pgctl_restore_{old_oid}");
         let create = format!(
-            "SET default_transaction_read_only = off; DROP DATABASE IF EXISTS {new_name}; \
+            "DROP DATABASE IF EXISTS {new_name}; \
              SELECT format('CREATE DATABASE {new_name} TEMPLATE template0 OWNER %s ENCODING %s LC_COLLATE %L LC_CTYPE %L', \
                datdba::regrole, encoding, datcollate, datctype) \
                || CASE j ->> 'datlocprovider' WHEN 'c' THEN ' LOCALE_PROVIDER libc' \
@@ -125,8 +125,7 @@ impl Replacement {
         let aside = format!("pgctl_replaced_{oid}");
         // A client can connect between the termination and the lock that the renaming takes.
         let exchange = format!(
-            "SET default_transaction_read_only = off; \
-             DO $do$ DECLARE old record; statement text; statements text[] := ARRAY({}); BEGIN \
+            "DO $do$ DECLARE old record; statement text; statements text[] := ARRAY({}); BEGIN \
                SELECT *, shobj_description(oid, 'pg_database') AS comment INTO STRICT old FROM pg_database WHERE oid = {oid}; \
                FOR attempt IN 1..5 LOOP BEGIN \
                  PERFORM pg_stat_clear_snapshot(); \
@@ -166,8 +165,7 @@ impl Replacement {
     }
 
     fn drop_database(&self, name: &str) -> Result<Vec<String>, Failure> {
-        let drop =
-            format!("SET default_transaction_read_only = off; DROP DATABASE IF EXISTS {name} WITH (FORCE);");
+        let drop = format!("DROP DATABASE IF EXISTS {name} WITH (FORCE);");
         self.maintenance.lines(&drop)
     }
 }

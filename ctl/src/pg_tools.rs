@@ -4,11 +4,13 @@
 //! run shell commands.
 
 use crate::failure::Failure;
+use crate::table_restore::Psql;
 use nix::unistd::{Uid, User};
+use pg_client::settings::{Group, OLDEST_MAJOR, options, overrides};
 use serde::Deserialize;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 /// The keys of `[postgres]` in `node.toml` that matter to a restore.
 #[derive(Default, Deserialize)]
@@ -63,21 +65,50 @@ impl PostgresSection {
         candidates.find(|directory| major_version(directory) == Some(major))
     }
 
-    /// Returns the environment variable that makes a client log in as the superuser, if it cannot log in otherwise.
-    /// Under sudo, libpq defaults to the name of the server's account, which need not be a role. A user in `dbname` takes precedence.
-    pub fn default_role(&self, psql: &Path, dbname: &str) -> Option<(&'static str, String)> {
-        if !Uid::effective().is_root() || std::env::var_os("PGUSER").is_some() {
-            return None;
+    /// Returns a `psql` for `connection`, with the environment that all client programs need there: the overrides and,
+    /// under sudo, the superuser's name if the default role cannot log in. A user in `connection` takes precedence.
+    pub fn connect(&self, program: PathBuf, connection: &str) -> Psql {
+        const SERVER: &str = "SELECT pg_catalog.current_setting('server_version_num'), pg_catalog.current_setting('is_superuser'), \
+            pg_catalog.getdatabaseencoding()";
+        let own_options = std::env::var("PGOPTIONS").unwrap_or_default();
+        let options = |settings: Vec<&str>| ("PGOPTIONS", format!("{} {own_options}", options(&settings)));
+        let mut psql = Psql {
+            program,
+            connection: connection.to_owned(),
+            environment: Vec::new(),
+        };
+        let has_fallback = Uid::effective().is_root() && std::env::var_os("PGUSER").is_none();
+        let users = [
+            None,
+            has_fallback.then(|| ("PGUSER", self.superuser().to_owned())),
+        ];
+        // Test each login with `psql` itself, because the default socket and GSSAPI support depend on its libpq.
+        for (user, is_pooled) in users.iter().flat_map(|user| [(user, false), (user, true)]) {
+            psql.environment = Vec::from_iter(user.clone());
+            let first =
+                (!is_pooled).then(|| options(overrides(OLDEST_MAJOR, &[Group::Output, Group::Privileged])));
+            let login = psql.command().args(["--command", SERVER]).envs(first).output();
+            let answer = String::from_utf8(login.map(|it| it.stdout).unwrap_or_default()).unwrap_or_default();
+            let Some(major) = answer.get(..2).and_then(|major| major.parse().ok()) else {
+                continue;
+            };
+            let keep = &[Group::Output, Group::Privileged][..if answer.contains("|on") { 1 } else { 2 }];
+            // The database's own encoding can represent all of its text.
+            let encoding = format!(
+                "client_encoding={}",
+                answer.trim().rsplit('|').next().unwrap_or_default()
+            );
+            match is_pooled {
+                true => eprintln!(
+                    "warning: the server or its pooler rejects startup options, so its own settings apply"
+                ),
+                false => psql
+                    .environment
+                    .push(options([overrides(major, keep), vec![&encoding]].concat())),
+            }
+            break;
         }
-        // Test the login with `psql` itself, because the default socket and GSSAPI support depend on how its libpq was
-        // built.
-        let login = command(psql)
-            .args(["-X", "--no-password", "--command=SELECT 1"])
-            .arg(format!("--dbname={dbname}"))
-            .stdin(Stdio::null())
-            .output()
-            .ok()?;
-        (!login.status.success()).then(|| ("PGUSER", self.superuser().to_owned()))
+        psql
     }
 }
 

@@ -16,7 +16,7 @@ pub fn target(given: &Options) -> Result<Target, ConninfoError> {
     Ok(target
         .with_default("fallback_application_name", "pgctl")
         .with_warnings(|warning| eprintln!("pgctl: {warning}"))
-        .with_user_search_path())
+        .for_pooler())
 }
 
 /// The servers that a connection string specifies. The second field is set when root connects to this node's server

@@ -27,7 +27,7 @@ pub(super) fn parse(text: &str) -> Result<Target, InvalidPooler> {
         return Err(InvalidPooler::Ineffective(name));
     }
     // The admin console accepts no settings.
-    Ok(target.with_default("dbname", "pgbouncer").with_user_search_path())
+    Ok(target.with_default("dbname", "pgbouncer").for_pooler())
 }
 
 /// Parses libpq connection options. pgctl 0.2.0 used the syntax of `tokio-postgres`, so its differences from libpq

@@ -57,7 +57,7 @@ pub use server::{Checkpoints, Clients, Lifecycle, Promotion, Standby};
 pub use sql::health_probe::{CommitProbe, ProbeOutcome, SessionProbe};
 pub use sql::login_probe::LoginProbe;
 pub use sql::roles::upgrade_role_sql;
-pub use sql::session::{DEFAULT_DATABASE, NO_TIMEOUT, Session, neutral_settings};
+pub use sql::session::{DEFAULT_DATABASE, NO_TIMEOUT, Session};
 pub use sql::{HealthProbes, Observer, Roles, Sessions};
 pub use wal::wal_backlog::Backlog;
 pub use wal::wal_location::recorded_wal_location;

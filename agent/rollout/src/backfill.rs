@@ -242,13 +242,23 @@ async fn begin(
         spec.table,
         key.descending_order_sql()
     );
+    let bound = super::sql::first_value(worker.run(&format!("BEGIN; {}", exactly(&bound_sql))).await?);
     let sql = format!(
-        "BEGIN; {}; UPDATE pgctl.rollout_steps SET bound = ({bound_sql}) WHERE {}; COMMIT",
+        "{}; UPDATE pgctl.rollout_steps SET bound = {} WHERE {}; COMMIT",
         ledger::mark_started_sql(job, number),
+        bound
+            .as_deref()
+            .map_or_else(|| "NULL".to_owned(), super::sql::literal),
         ledger::row_condition(job, number)
     );
     worker.run(&sql).await?;
     Ok(ledger::entry(worker, job, number).await?.unwrap_or_default())
+}
+
+/// Runs a query with output formats that lose nothing and that any session reads alike, then restores the user's.
+fn exactly(query: &str) -> String {
+    let formats = pg_client::settings::set_local(&[pg_client::settings::Group::Output]);
+    format!("SAVEPOINT pgctl_key; {formats}{query}; ROLLBACK TO pgctl_key; RELEASE pgctl_key")
 }
 
 enum BatchOutcome {
@@ -300,7 +310,7 @@ async fn run_batch(
             key.descending_order_sql(),
             list = key.column_list()
         );
-        let Some(end) = worker.query_text(&end).await? else {
+        let Some(end) = worker.query_text(&exactly(&end)).await? else {
             worker.rows(&ledger::mark_complete_sql(job, number)).await?;
             worker.run("COMMIT").await?;
             return Ok((BatchOutcome::Finished, String::new()));

@@ -15,8 +15,7 @@ use agent_core::cluster::{RolloutCommand, StepClass, StepReport};
 pub(super) async fn clean_up(job: &Job, number: u32) -> Result<(), StepFailure> {
     let mut agent = job.agent_session().await?;
     job.terminate_stale_sessions(&agent).await?;
-    let role = job.server.rollout_role().unwrap_or_default().to_owned();
-    ledger::prepare(&agent, &role).await?;
+    ledger::prepare(&agent, job.server.as_ref(), &job.rollout.plan.database).await?;
     let step = job.step(number)?;
     let mut remaining_changes = String::new();
     if let Some(entry) = ledger::entry(&agent, job, number).await? {

@@ -154,8 +154,7 @@ async fn execute_move(job: &Job, action: RolloutAction) -> Result<(), StepFailur
 async fn execute_step(job: &Job, number: u32) -> Result<StepReport, StepFailure> {
     let agent_session = job.agent_session().await?;
     job.terminate_stale_sessions(&agent_session).await?;
-    let role = job.server.rollout_role().unwrap_or_default().to_owned();
-    ledger::prepare(&agent_session, &role).await?;
+    ledger::prepare(&agent_session, job.server.as_ref(), &job.rollout.plan.database).await?;
     let ledger_entry = ledger::entry(&agent_session, job, number).await?;
     if let Some(entry) = ledger_entry.as_ref().filter(|entry| entry.complete) {
         return Ok(StepReport {

@@ -10,6 +10,7 @@
 use super::job::{Job, StepFailure};
 use super::sql::{Db, field, literal, name};
 use agent_core::ids::Epoch;
+use agent_ports::SchemaServer;
 
 /// Creates the ledger, and `pgctl.versions`, which lists the schema versions of expand-and-contract migrations. The
 /// column `epoch`, a number that increases with each change of primary, shows which primary wrote a row.
@@ -48,14 +49,13 @@ pub(super) struct Entry {
     pub rows: u64,
 }
 
-/// Creates the ledger if necessary and grants `role` access to it.
-pub(super) async fn prepare(agent: &Db, role: &str) -> Result<(), StepFailure> {
-    let role_text = literal(role);
-    let has_access_sql = format!(
-        "SELECT coalesce(has_schema_privilege({role_text}, to_regnamespace('pgctl')::oid, 'USAGE') AND \
-         has_table_privilege({role_text}, to_regclass('pgctl.rollout_steps')::oid, 'INSERT') AND \
-         has_table_privilege({role_text}, to_regclass('pgctl.versions')::oid, 'INSERT'), false)"
-    );
+/// Creates the ledger if necessary. Grants access to the rollout role and to the role with which its sessions start,
+/// and returns both.
+pub(super) async fn prepare(
+    agent: &Db,
+    server: &dyn SchemaServer,
+    database: &str,
+) -> Result<[String; 2], StepFailure> {
     if !agent
         .query_bool("SELECT to_regclass('pgctl.rollout_steps') IS NOT NULL AND to_regclass('pgctl.versions') IS NOT NULL")
         .await?
@@ -68,15 +68,23 @@ pub(super) async fn prepare(agent: &Db, role: &str) -> Result<(), StepFailure> {
             "schema \"pgctl\" or one of its tables is not owned by a superuser; rename the schema".to_owned(),
         ));
     }
-    if !agent.query_bool(&has_access_sql).await? {
-        let role = name(role);
-        let grants = format!(
-            "GRANT USAGE ON SCHEMA pgctl TO {role}; \
-             GRANT SELECT, INSERT, UPDATE, DELETE ON pgctl.rollout_steps, pgctl.versions TO {role}"
+    let login = server.rollout_role().unwrap_or_default().to_owned();
+    let roles = [login, super::schema::session_defaults(server, database).await?.0];
+    for role in &roles {
+        let has_access = format!(
+            "SELECT has_schema_privilege({0}, 'pgctl', 'USAGE') AND has_table_privilege({0}, 'pgctl.rollout_steps', 'INSERT') \
+             AND has_table_privilege({0}, 'pgctl.versions', 'INSERT')",
+            literal(role)
         );
-        agent.rows(&grants).await?;
+        let grants = format!(
+            "GRANT USAGE ON SCHEMA pgctl TO {0}; GRANT SELECT, INSERT, UPDATE, DELETE ON pgctl.rollout_steps, pgctl.versions TO {0}",
+            name(role)
+        );
+        if !agent.query_bool(&has_access).await? {
+            agent.rows(&grants).await?;
+        }
     }
-    Ok(())
+    Ok(roles)
 }
 
 /// Reads a step's row.

@@ -32,26 +32,27 @@ pub(super) fn is_changing(before: &ClusterState, after: &ClusterState) -> bool {
 /// Creates the history if necessary, and lets the rollout role write it.
 pub(super) async fn prepare(server: &dyn SchemaServer, database: &str) -> Result<(), StepFailure> {
     let agent = Db::open(server, database, SqlRole::Agent, &[]).await?;
-    let role = server.rollout_role().unwrap_or_default();
     // Two clients may ask concurrently. The lock ends with the session.
     agent
         .rows("SELECT pg_advisory_lock(hashtextextended('pgctl.migrations', 0))")
         .await?;
-    ledger::prepare(&agent, role).await?;
+    let roles = ledger::prepare(&agent, server, database).await?;
     if !agent.query_bool(HAS_HISTORY).await? {
         agent.rows(CREATE).await?;
     }
-    let has_access = format!(
-        "SELECT has_function_privilege({}, 'pgctl.record_migrations(jsonb)', 'EXECUTE')",
-        literal(role)
-    );
-    if !agent.query_bool(&has_access).await? {
-        let grants = format!(
-            "GRANT EXECUTE ON FUNCTION pgctl.record_migrations(jsonb), pgctl.migration_history() TO {0}; \
-             GRANT SELECT ON pgctl.migrations TO {0}",
-            name(role)
+    for role in &roles {
+        let has_access = format!(
+            "SELECT has_function_privilege({}, 'pgctl.record_migrations(jsonb)', 'EXECUTE')",
+            literal(role)
         );
-        agent.rows(&grants).await?;
+        if !agent.query_bool(&has_access).await? {
+            let grants = format!(
+                "GRANT EXECUTE ON FUNCTION pgctl.record_migrations(jsonb), pgctl.migration_history() TO {0}; \
+             GRANT SELECT ON pgctl.migrations TO {0}",
+                name(role)
+            );
+            agent.rows(&grants).await?;
+        }
     }
     Ok(())
 }

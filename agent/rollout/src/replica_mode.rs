@@ -33,7 +33,12 @@ pub(super) async fn allow(job: &Job, worker: &Db) -> Result<(), StepFailure> {
          REVOKE ALL ON FUNCTION {FUNCTION} FROM PUBLIC; GRANT EXECUTE ON FUNCTION {FUNCTION} TO {}",
         session("pg_backend_pid()"),
         literal(&allowed.unwrap_or_default()),
-        name(job.server.rollout_role().unwrap_or_default())
+        name(
+            &worker
+                .query_text("SELECT current_user")
+                .await?
+                .unwrap_or_default()
+        )
     );
     agent.rows(&sql).await?;
     Ok(())

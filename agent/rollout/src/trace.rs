@@ -48,13 +48,15 @@ pub(super) async fn trace_steps(
     let loader = temp_server
         .open(SqlRole::Agent, &["check_function_bodies=off"])
         .await?;
-    load_schema(loader.as_ref(), &dump, &privileges.all_roles).await?;
+    load_schema(loader.as_ref(), &dump, &privileges).await?;
     create_rollout_role(loader.as_ref(), role, &privileges).await?;
-    let (_, search_path) = super::schema::session_defaults(server, database).await?;
+    let (current_role, search_path) = super::schema::session_defaults(server, database).await?;
     let set_path = format!(
-        "SELECT pg_catalog.set_config('search_path', {}, false); ALTER ROLE {} SET search_path FROM CURRENT",
+        "SELECT pg_catalog.set_config('search_path', {0}, false); ALTER ROLE {1} SET search_path FROM CURRENT; \
+         ALTER ROLE {1} SET role = {2}; GRANT ALL ON DATABASE postgres TO {2}",
         literal(&search_path),
-        name(role)
+        name(role),
+        name(&current_role)
     );
     loader.rows(&set_path).await?;
     let mut traced: Vec<wire::Traced> = Vec::new();
@@ -95,6 +97,7 @@ struct RolePrivileges {
     memberships: Vec<String>,
     /// The cluster's roles, any of which the schema or a script may name.
     all_roles: Vec<String>,
+    tablespaces: Vec<String>,
 }
 
 async fn read_privileges(
@@ -114,7 +117,11 @@ async fn read_privileges(
     );
     let memberships = agent.rows(&sql).await?;
     let all_roles = agent.rows("SELECT rolname FROM pg_roles").await?;
+    let tablespaces = agent
+        .rows("SELECT spcname FROM pg_tablespace WHERE oid >= 16384")
+        .await?;
     Ok(RolePrivileges {
+        tablespaces: tablespaces.into_iter().flatten().flatten().collect(),
         all_roles: all_roles.iter().map(|row| field(row, 0).to_owned()).collect(),
         superuser,
         memberships: memberships.iter().map(|row| field(row, 0).to_owned()).collect(),
@@ -149,10 +156,21 @@ fn create_role_sql(role: &str) -> String {
     )) + ";"
 }
 
-/// Loads a schema dump. The roles are created first, without privileges, so that they can own objects.
-async fn load_schema(session: &dyn SqlSession, dump: &str, roles: &[String]) -> Result<(), TraceError> {
+/// Loads a schema dump. The tablespaces and roles are created first, the latter without privileges.
+async fn load_schema(
+    session: &dyn SqlSession,
+    dump: &str,
+    cluster: &RolePrivileges,
+) -> Result<(), TraceError> {
     let mut script = String::new();
-    for role in roles {
+    for tablespace in cluster.tablespaces.iter().map(|it| name(it)) {
+        session.rows("SET allow_in_place_tablespaces = on").await?;
+        session
+            .rows(&format!("CREATE TABLESPACE {tablespace} LOCATION ''"))
+            .await?;
+        script += &format!("GRANT CREATE ON TABLESPACE {tablespace} TO PUBLIC;");
+    }
+    for role in &cluster.all_roles {
         script.push_str(&create_role_sql(role));
     }
     // Newer versions of `pg_dump` wrap their output in psql meta-commands.

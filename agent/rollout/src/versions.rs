@@ -24,9 +24,9 @@ pub(super) async fn collect(
     tables: &[String],
     node: String,
 ) -> Result<wire::VersionsReply, SqlError> {
-    let agent = Db::open(server, database, SqlRole::Agent, &["jit=off"]).await?;
+    let agent = Db::open(server, database, SqlRole::Agent, &[]).await?;
     let names: Vec<String> = tables.iter().map(|table| literal(table)).collect();
-    let role = literal(server.rollout_role().unwrap_or_default());
+    let role = literal(&super::schema::session_defaults(server, database).await?.0);
     let facts = FACTS
         .replace(":role", &role)
         .replace(":tables", &format!("ARRAY[{}]::text[]", names.join(", ")));

@@ -9,8 +9,9 @@ use agent_core::ids::NodeId;
 use agent_core::service::CommitProgress;
 use agent_core::view::{ClusterView, NodeReport, REPORT_MAX_AGE};
 use agent_decide::observer::{Observer, Response, control, subject};
-use agent_postgres::{DEFAULT_DATABASE, neutral_settings};
+use agent_postgres::DEFAULT_DATABASE;
 use parking_lot::Mutex;
+use pg_client::settings::Group;
 use pg_client::tls::Tls;
 use pg_client::{Connection, Error, Target};
 use std::sync::Arc;
@@ -216,7 +217,7 @@ async fn log_in(node: &Node, member: NodeId) -> Result<Connection, Error> {
         .with("keepalives_interval", "1")
         .with("tcp_user_timeout", "5000")
         .with_settings(&SESSION_SETTINGS)
-        .with_settings(&neutral_settings(pg.version_num / 10_000));
+        .keeping(pg.version_num / 10_000, &[Group::ReadOnly, Group::Privileged]);
     // A server that does not answer its agent reports no certificate. It probably has the same kind as the others.
     let others = view
         .reports

@@ -15,6 +15,7 @@ use redact::Secret;
 use agent_ports::{SqlRows, SqlSession};
 use agent_postgres::{PgError, Session, UPGRADE_ROLE, write_conninfo};
 use futures::future::join_all;
+use pg_client::settings::{Group, OLDEST_MAJOR};
 use proto::control::control_client::ControlClient;
 use proto::control::{Cluster, GetClusterRequest};
 use std::collections::BTreeMap;
@@ -26,9 +27,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a statement may run without being seen to use the CPU or perform I/O.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1_800);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(30);
-/// Session settings. Statement logging is off, because a subscription's definition contains a password.
-const SESSION_OPTIONS: &str = "-c statement_timeout=0 -c lock_timeout=5000 -c default_transaction_read_only=off \
-    -c synchronous_commit=on -c log_statement=none -c log_min_duration_statement=-1 -c log_min_error_statement=panic";
+/// Failed statements are not logged, because a subscription's definition contains a password.
+const SESSION_SETTINGS: [&str; 3] = [
+    "lock_timeout=5000",
+    "synchronous_commit=on",
+    "log_min_error_statement=panic",
+];
 /// Sessions with this name are not terminated with those of clients; see `postgres::clients`.
 const APPLICATION_NAME: &str = "pgctl-upgrade";
 
@@ -161,7 +165,9 @@ impl Primary {
             .with("password", self.password.expose())
             .with("dbname", database)
             .with("application_name", APPLICATION_NAME)
-            .with("options", SESSION_OPTIONS)
+            // The role has the overrides of newer versions.
+            .keeping(OLDEST_MAJOR, &[Group::Output])
+            .with_settings(&SESSION_SETTINGS)
     }
 
     async fn open_target(&self, target: pg_client::Target, database: &str) -> Result<Session, UpgradeError> {

@@ -5,7 +5,7 @@
 //! nothing but the row itself. `changed` holds the relations that the update or other sessions may change.
 
 use crate::catalog::functions::{FunctionKind, function_kind};
-use crate::catalog::{Catalog, UnsafeTrigger};
+use crate::catalog::{Catalog, Function, UnsafeTrigger};
 use crate::model::{Constraint, ConstraintKind, Name};
 use crate::parse::{SqlTokenKind, UpdateParts, pin_current_time, update_parts, with_tokens};
 use std::collections::BTreeSet;
@@ -76,6 +76,8 @@ pub enum Unbatchable {
     UnknownFunction(String),
     #[error("{0} may return a different time in each batch")]
     RelativeTime(&'static str),
+    #[error("{function}() uses {word}, which may differ between batches")]
+    Unsteady { function: String, word: String },
     #[error("a subquery would be evaluated again for each batch")]
     Subquery,
     #[error("{0} is converted in place, so other sessions could mix converted and unconverted values")]
@@ -119,6 +121,7 @@ pub fn split_update(sql: &str, table: &Name, catalog: &Catalog) -> Result<Update
                 relation,
             });
         }
+        check_body(function, catalog, &mut BTreeSet::new())?;
     }
     if parts.has_subquery {
         return Err(Unbatchable::Subquery);
@@ -145,39 +148,72 @@ pub fn split_update(sql: &str, table: &Name, catalog: &Catalog) -> Result<Update
 fn check_calls(names: &[String], changed: &BTreeSet<String>, catalog: &Catalog) -> Result<(), Unbatchable> {
     for call in names {
         let name = call.rsplit('.').next().unwrap_or_default();
-        // `function_kind` knows only built-in functions and those of common extensions. For a user-defined function,
-        // inspect its body.
-        let user_function = catalog
-            .functions
-            .get(name)
-            .filter(|_| function_kind(call).is_none());
-        if let Some(function) = user_function {
+        // An overload of a built-in function counts too.
+        if let Some(function) = catalog.functions.get(name) {
             if let Some(relation) = catalog.find_dependency(&function.body, changed) {
                 return Err(Unbatchable::CallReadsChanges {
                     function: name.to_owned(),
                     relation,
                 });
             }
-            continue;
-        }
-        // The `pg_`, `txid_` and `lo_` functions may depend on server state. `st_` is the prefix of PostGIS functions.
-        let is_safe = match function_kind(call) {
-            Some(FunctionKind::Keyword) => true,
-            Some(_) if name == "pg_sleep" => true,
-            Some(FunctionKind::NonVolatile | FunctionKind::Volatile) => {
-                !UNSAFE_BUILTINS.contains(&name)
-                    && !["pg_", "txid_", "lo_"]
-                        .iter()
-                        .any(|prefix| name.starts_with(prefix))
-                    && !name.contains("_to_xml")
-            }
-            None => SAFE_EXTENSION_FUNCTIONS.contains(&name) || name.starts_with("st_"),
-        };
-        if !is_safe {
+            check_body(name, catalog, &mut BTreeSet::new())?;
+        } else if !is_safe_builtin(call) {
             return Err(Unbatchable::UnknownFunction(name.to_owned()));
         }
     }
     Ok(())
+}
+
+/// Returns whether a built-in function, or one of a common extension, reads nothing that a batch changes.
+fn is_safe_builtin(call: &str) -> bool {
+    let name = call.rsplit('.').next().unwrap_or_default();
+    // The `pg_`, `txid_` and `lo_` functions may depend on server state. `st_` is the prefix of PostGIS functions.
+    let reads_state = ["pg_", "txid_", "lo_"]
+        .iter()
+        .any(|prefix| name.starts_with(prefix))
+        && name != "pg_sleep";
+    match function_kind(call) {
+        Some(FunctionKind::Keyword) => true,
+        Some(_) => !UNSAFE_BUILTINS.contains(&name) && !reads_state && !name.contains("_to_xml"),
+        None => SAFE_EXTENSION_FUNCTIONS.contains(&name) || name.starts_with("st_"),
+    }
+}
+
+/// Rejects a user's function unless it calls only what is known to be safe. The time that it reads cannot be replaced.
+fn check_body<'a>(
+    function: &'a str,
+    catalog: &'a Catalog,
+    visited: &mut BTreeSet<&'a str>,
+) -> Result<(), Unbatchable> {
+    const UNSTEADY: &str = "now today tomorrow yesterday transaction_timestamp statement_timestamp current_timestamp \
+                            localtimestamp current_date current_time localtime current_setting show";
+    const PLPGSQL: [&str; 7] = ["assert", "elseif", "elsif", "if", "loop", "return", "while"];
+    let Some(Function { body, .. }) = catalog
+        .functions
+        .get(function)
+        .filter(|_| visited.insert(function))
+    else {
+        return Ok(());
+    };
+    let is_unsteady = |word: &&String| {
+        let is_unknown_call = body.calls.contains(*word)
+            && !catalog.functions.contains_key(*word)
+            && !PLPGSQL.contains(&word.as_str())
+            && !is_safe_builtin(word);
+        let is_catalog =
+            word.starts_with("pg_") && !["pg_catalog", "pg_sleep", "pg_temp"].contains(&word.as_str());
+        is_unknown_call || is_catalog || UNSTEADY.split(' ').any(|it| it == *word)
+    };
+    match body.words.iter().find(is_unsteady).cloned() {
+        Some(word) => Err(Unbatchable::Unsteady {
+            function: function.to_owned(),
+            word,
+        }),
+        None => body
+            .calls
+            .iter()
+            .try_for_each(|call| check_body(call, catalog, visited)),
+    }
 }
 
 /// Rejects assignments that read an assigned column, such as `balance = balance * 100`. A transfer between an updated

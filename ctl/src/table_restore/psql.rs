@@ -8,15 +8,15 @@ use crate::pg_tools;
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::PathBuf;
-use std::process::{Child, ChildStdin, Stdio};
+use std::process::{Child, ChildStdin, Command, Stdio};
 
 /// The `psql` program and the connection string of the database that tables are restored into.
 #[derive(Clone)]
 pub struct Psql {
     pub program: PathBuf,
     pub connection: String,
-    /// The environment variable (`PGUSER`) and value to set if root cannot log in otherwise.
-    pub default_role: Option<(&'static str, String)>,
+    /// The environment of every client program that uses `connection`.
+    pub environment: Vec<(&'static str, String)>,
 }
 
 impl Psql {
@@ -45,14 +45,29 @@ impl Psql {
         }
     }
 
+    /// Returns a command for `program`, which is next to `psql`, on this connection.
+    pub fn client(&self, program: &str) -> Command {
+        let mut command = pg_tools::command(&self.program.with_file_name(program));
+        command
+            .arg("--no-password")
+            .arg(format!("--dbname={}", self.connection));
+        command.envs(self.environment.clone());
+        command
+    }
+
+    /// Returns a `psql` that prints bare rows without headers or messages, and ignores `.psqlrc`.
+    pub fn command(&self) -> Command {
+        let mut command = self.client("psql");
+        command.args(["-AtXq", "--set=ON_ERROR_STOP=1"]);
+        command
+    }
+
     /// Starts a session that stops at the first error.
     pub(super) fn start(&self, output: Stdio) -> Result<(Child, ChildStdin), Failure> {
         let failed = |error: std::io::Error| could_not_run("psql", &error);
-        let mut child = pg_tools::command(&self.program)
-            // Print bare rows without headers or messages, and ignore `.psqlrc`.
-            .args(["-AtXq", "--no-password", "--set=ON_ERROR_STOP=1", "--file=-"])
-            .arg(format!("--dbname={}", self.connection))
-            .envs(self.default_role.clone())
+        let mut child = self
+            .command()
+            .arg("--file=-")
             .stdin(Stdio::piped())
             .stdout(output)
             .spawn()

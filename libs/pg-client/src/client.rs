@@ -1,5 +1,6 @@
 //! Runs SQL through `tokio-postgres`, on a connection that is already authenticated.
 
+use crate::settings::{Group, set_local};
 use crate::{Connection, Error, Rows, Stream};
 use std::io;
 use std::pin::Pin;
@@ -27,7 +28,7 @@ impl Connection {
     }
 }
 
-/// An SQL session that sets a safe `search_path` for each query, instead of once per session.
+/// An SQL session that overrides `search_path` and other settings for each query, instead of once per session.
 ///
 /// PgBouncer rejects the setting in a startup packet. With transaction pooling, a plain `SET` would not reach the next
 /// query, and would leak into the sessions of applications.
@@ -45,7 +46,8 @@ impl Client {
 
     /// Runs pgctl's own SQL in a transaction block, where unqualified names refer only to the system catalog.
     pub async fn rows(&self, sql: &str) -> Result<Rows, tokio_postgres::Error> {
-        let pinned = format!("SET LOCAL search_path = pg_catalog, pg_temp; {sql}");
+        let overrides = set_local(&[Group::Timeouts, Group::Input, Group::Output]);
+        let pinned = format!("{overrides}SET LOCAL search_path = pg_catalog, pg_temp; {sql}");
         self.rows_with_user_path(&pinned).await
     }
 

@@ -1,6 +1,7 @@
 //! Describes a connection target: the servers to try, and the options for logging in.
 
 use crate::conninfo::{self, ConninfoError, Environment, Host, HostLocation, Options, keyword};
+use crate::settings;
 use crate::tls::{Tls, TlsError, TlsOptions};
 use bytes::BytesMut;
 use parking_lot::Mutex;
@@ -21,15 +22,14 @@ pub struct Target {
     /// The preloaded TLS configuration, or the error from loading it. If set, no TLS file is read during a connection
     /// attempt.
     tls: Option<Result<Tls, TlsError>>,
-    /// Whether the startup packet sets `search_path` to `pg_catalog`, so that unqualified names refer only to the
-    /// system catalog.
-    pins_search_path: bool,
+    /// The rows of [`settings`] that the startup packet has, before those in `options`.
+    overrides: Vec<&'static str>,
     /// Receives warnings, such as the one about an insecure password file.
     pub(crate) warn: fn(&str),
 }
 
 impl Target {
-    /// One server over TCP, with `sslmode=prefer` and `search_path` set to `pg_catalog`.
+    /// One server over TCP, with `sslmode=prefer` and the overrides that any role can make on any version.
     pub fn tcp(host: &str, port: u16, user: &str) -> Target {
         let (name, host_location) = (host.to_owned(), HostLocation::Address(host.to_owned()));
         Target::new(vec![Host {
@@ -40,7 +40,7 @@ impl Target {
         .with("user", user)
     }
 
-    /// One server over its Unix-domain socket, with `search_path` set to `pg_catalog`.
+    /// One server over its Unix-domain socket, with the same overrides.
     pub fn socket(directory: impl AsRef<Path>, port: u16, user: &str) -> Target {
         let directory = directory.as_ref();
         let (name, host_location) = (
@@ -61,7 +61,7 @@ impl Target {
             options: BTreeMap::new(),
             home: None,
             tls: None,
-            pins_search_path: true,
+            overrides: settings::overrides(settings::OLDEST_MAJOR, &[settings::Group::Privileged]),
             warn: log_once,
         }
     }
@@ -135,26 +135,35 @@ impl Target {
         }
     }
 
-    /// Adds server settings of the form `name=value` to the startup packet. They go into `options`, which the server
-    /// splits at whitespace, so whitespace and backslashes are escaped.
-    pub fn with_settings(mut self, settings: &[&str]) -> Target {
-        let options = self.options.entry("options").or_default();
-        for setting in settings {
-            options.push_str(" -c ");
-            for c in setting.chars() {
-                if matches!(c, '\\' | ' ' | '\t'..='\r') {
-                    options.push('\\');
-                }
-                options.push(c);
-            }
-        }
+    /// Adds server settings of the form `name=value` to the startup packet.
+    pub fn with_settings(mut self, added: &[&str]) -> Target {
+        self.options
+            .entry("options")
+            .or_default()
+            .push_str(&settings::options(added));
         self
     }
 
-    /// Omits `search_path` from the startup packet: for the user's SQL, for PgBouncer, and for a [`crate::Client`].
-    pub fn with_user_search_path(mut self) -> Target {
-        self.pins_search_path = false;
+    /// Overrides every parameter of [`settings`] that version `major` has, except the groups in `keep`.
+    pub fn keeping(mut self, major: u32, keep: &[settings::Group]) -> Target {
+        self.overrides = settings::overrides(major, keep);
         self
+    }
+
+    /// Omits all overrides from the startup packet, because PgBouncer rejects them. A [`crate::Client`] sets them later.
+    pub fn for_pooler(self) -> Target {
+        self.keeping(0, &[])
+    }
+
+    /// Returns libpq's `options` with the overrides, for a client program.
+    #[must_use]
+    pub fn all_options(&self) -> String {
+        let all = format!(
+            "{} {}",
+            settings::options(&self.overrides),
+            self.get("options").unwrap_or_default()
+        );
+        all.trim_start().to_owned()
     }
 
     /// Requires TLS, and verifies the server with `tls` instead of files.
@@ -258,10 +267,10 @@ impl Target {
     pub(crate) fn startup_packet(&self) -> io::Result<BytesMut> {
         // A physical replication connection has no database, so it runs no SQL and converts no text.
         let has_database = self.get("replication") != Some("true");
-        let mut options = self.get("options").unwrap_or_default().to_owned();
-        if self.pins_search_path && has_database {
-            options.insert_str(0, "-c search_path=pg_catalog ");
-        }
+        let options = match has_database {
+            true => self.all_options(),
+            false => self.get("options").unwrap_or_default().to_owned(),
+        };
         let application = self
             .get("application_name")
             .or(self.get("fallback_application_name"));

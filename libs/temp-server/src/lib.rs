@@ -27,6 +27,34 @@ use std::process::{Child, Command, Stdio};
 /// The port of a server that does not listen on TCP. It appears only in the socket's name.
 pub const PORT: u16 = 5432;
 
+/// The settings of every temporary server. They keep it from being reachable, running jobs, or using the files and
+/// memory of the real one.
+pub const ISOLATION: [(&str, &str); 14] = [
+    ("listen_addresses", ""),
+    ("unix_socket_permissions", "0700"),
+    ("unix_socket_group", ""),
+    ("ssl", "off"),
+    ("logging_collector", "off"),
+    ("log_destination", "stderr"),
+    ("lc_messages", "C"),
+    ("autovacuum", "off"),
+    ("max_logical_replication_workers", "0"),
+    ("synchronous_standby_names", ""),
+    ("archive_cleanup_command", ""),
+    ("recovery_end_command", ""),
+    ("huge_pages", "off"),
+    ("shared_buffers", "64MB"),
+];
+
+/// Returns the settings of a temporary server whose data is deleted afterward.
+pub fn disposable() -> impl Iterator<Item = (&'static str, &'static str)> {
+    ISOLATION.into_iter().chain([
+        ("fsync", "off"),
+        ("full_page_writes", "off"),
+        ("archive_mode", "off"),
+    ])
+}
+
 /// Reports that a directory could not be removed on drop.
 pub type ReportLeftover = fn(&Path, &io::Error);
 

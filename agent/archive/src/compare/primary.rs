@@ -86,10 +86,12 @@ pub(crate) enum Reading {
     },
 }
 
+type SequenceReading = (Relation, Result<(i128, i128), CompareError>);
+
 /// A database in which a snapshot is about to be taken.
 struct Opened {
     session: Session,
-    sequences: Vec<(Relation, Result<(i128, i128), CompareError>)>,
+    sequences: Vec<SequenceReading>,
 }
 
 /// Sends the readings for `request` until they end or the receiver is dropped.

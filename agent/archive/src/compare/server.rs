@@ -5,6 +5,7 @@ use super::{CompareError, role};
 use crate::Archive;
 use crate::error::FileError;
 use agent_core::cluster::COMPARE_ROLE;
+use pg_client::settings::Group;
 use pg_client::{Client, Rows, Target};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -18,28 +19,11 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// also read after this many intervals without any waiter.
 const INTERVALS_PER_LOCK_CHECK: u32 = 25;
 
-/// How a reader prints values. Index checks do without these, because an index expression can depend on them.
-const READER_SETTINGS: [&str; 7] = [
-    "DateStyle=ISO,YMD",
-    "IntervalStyle=postgres",
-    "TimeZone=UTC",
-    "extra_float_digits=3",
-    "bytea_output=hex",
-    "lc_monetary=C",
-    "default_transaction_read_only=on",
-];
-
-/// Overrides whatever a database or role sets for timeouts and the planner's choices.
-const SETTINGS: [&str; 14] = [
-    "role=none",
-    "quote_all_identifiers=off",
+/// The settings of all sessions, besides the usual overrides.
+const SETTINGS: [&str; 8] = [
     "row_security=off",
-    "default_transaction_isolation=read committed",
     "synchronous_commit=off",
     "lock_timeout=250ms",
-    "statement_timeout=0",
-    "exit_on_error=off",
-    "jit=off",
     "max_parallel_workers_per_gather=0",
     "constraint_exclusion=off",
     "enable_tidscan=on",
@@ -47,10 +31,9 @@ const SETTINGS: [&str; 14] = [
     "client_min_messages=error",
 ];
 
-/// Applies the settings that only some versions have, and returns the version.
-const NEWER_SETTINGS: &str = "SELECT current_setting('server_version_num'), count(set_config(name, wanted, false)) \
-     FROM pg_settings JOIN (VALUES ('transaction_timeout', '0'), ('idle_session_timeout', '0'), \
-     ('restrict_nonsystem_relation_kind', 'view, foreign-table')) AS newer (name, wanted) USING (name)";
+/// Applies a setting that only newer minor versions have, and returns the version.
+const NEWER_SETTINGS: &str = "SELECT current_setting('server_version_num'), count(set_config(name, 'view, foreign-table', false)) \
+     FROM pg_settings WHERE name = 'restrict_nonsystem_relation_kind'";
 
 /// A server on this machine.
 #[derive(Clone)]
@@ -93,14 +76,15 @@ impl Server {
 
     /// Opens a superuser's session, which must not read a user's table.
     pub(super) async fn connect(&self, database: &str) -> Result<Session, CompareError> {
-        let mut settings = vec!["lc_messages=C", "default_transaction_read_only=off"];
-        settings.extend((self.major >= 17).then_some("event_triggers=off"));
-        self.open(self.target.clone().with_settings(&settings), database)
+        // An index expression can depend on the database's output formats.
+        let target = self.target.clone().keeping(self.major, &[Group::Output]);
+        self.open(target.with_settings(&["lc_messages=C"]), database)
             .await
     }
 
     pub(super) async fn connect_to_read(&self, database: &str) -> Result<Session, CompareError> {
-        let target = self.target.clone().with_settings(&READER_SETTINGS);
+        let target = self.target.clone().keeping(self.major, &[Group::Privileged]);
+        let target = target.with_settings(&["lc_monetary=C", "default_transaction_read_only=on"]);
         let target = match self.major >= role::SINCE_MAJOR {
             true => target.with("user", COMPARE_ROLE),
             false => target.with_settings(&["lc_messages=C"]),

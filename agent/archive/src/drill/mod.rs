@@ -313,7 +313,12 @@ async fn execute(
     result.warnings.extend(verdict.map(|it| it.to_string()));
     result.set_plan(&plan, required_lsn);
     // Prepare the temporary directory, and check that the restored data will fit.
-    let mut temp_server = TempServer::create(&archive.config, archive.source.superuser(), lock)?;
+    let mut temp_server = TempServer::create(
+        &archive.config,
+        archive.source.superuser(),
+        entry.server_version / 10_000,
+        lock,
+    )?;
     let backup_chain = chain(&all_backups, &entry.id).ok_or(DrillError::ParentMissing)?;
     let estimated_data_bytes = backup_chain
         .iter()
@@ -372,10 +377,7 @@ async fn execute(
     // Configure the recovery. `trust` is safe, because only the server's account can reach the socket directory.
     os_account::write(setup.data.join(HBA_FILE), "local all all trust\n")
         .map_err(FileError::at(Path::new(HBA_FILE)))?;
-    let mut settings = settings(&temp_server, &setup.plan.target, pauses);
-    // A login trigger could reject the drill's sessions.
-    settings.extend((entry.server_version >= 170_000).then(|| ("event_triggers", "off".to_owned())));
-    setup.configure(&pgctl, None, settings)?;
+    setup.configure(&pgctl, None, settings(&temp_server, &setup.plan.target, pauses))?;
     on_phase("recovering");
     let begun = Instant::now();
     // Give the recovering server access to the WAL that it needs.
@@ -419,7 +421,7 @@ async fn execute(
     }
     check_epoch(archive, &server, lsn, result).await?;
     find_newest_commit(&server, result).await?;
-    result.amcheck = amcheck(archive, &temp_server, entry.server_version).await?;
+    result.amcheck = amcheck(archive, &temp_server).await?;
     // Run the operator's own check, if one is configured.
     let query = (archive.view)().drill_sql;
     if !query.is_empty() {
@@ -494,23 +496,9 @@ async fn verify(archive: &Archive, data: &Path) -> Result<String, DrillError> {
 
 /// Checks the restored databases for corruption with `pg_amcheck`. A missing program or extension is reported, but is
 /// not an error.
-async fn amcheck(
-    archive: &Archive,
-    temp_server: &TempServer,
-    server_version: u32,
-) -> Result<String, DrillError> {
+async fn amcheck(archive: &Archive, temp_server: &TempServer) -> Result<String, DrillError> {
     let mut command = archive.source.low_priority_command("pg_amcheck");
-    let mut options = "--statement_timeout=0 --lock_timeout=0 --default_transaction_read_only=off".to_owned();
-    for (timeout, since) in [
-        ("idle_session_timeout", 140_000),
-        ("transaction_timeout", 170_000),
-    ] {
-        if server_version >= since {
-            options.extend([" --", timeout, "=0"]);
-        }
-    }
     command
-        .env("PGOPTIONS", options)
         .args(["--all", "--install-missing", "--no-password"])
         .arg(format!("--username={}", temp_server.superuser))
         .arg(format!("--host={}", temp_server.sockets().display()))

@@ -24,6 +24,7 @@ pub(crate) use pg_temp_server::PORT;
 pub(crate) struct TempServer {
     dir: PathBuf,
     pub(crate) superuser: String,
+    pub(crate) major: u32,
     server: pg_temp_server::TempServer,
     /// The limits with which the server was last started.
     limits: Vec<String>,
@@ -36,6 +37,7 @@ impl TempServer {
     pub(crate) fn create(
         config: &ArchiveConfig,
         superuser: &str,
+        major: u32,
         lock: OwnedMutexGuard<()>,
     ) -> Result<TempServer, TempServerError> {
         let dir = temp_dir_path(config);
@@ -44,6 +46,7 @@ impl TempServer {
             server: pg_temp_server::TempServer::in_dir(&dir),
             dir,
             superuser: superuser.to_owned(),
+            major,
             limits: Vec::new(),
             lock: Some(lock),
         };
@@ -170,7 +173,6 @@ pub(super) fn settings(
     let text = str::to_owned;
     let mut all = vec![
         ("cluster_name", text("drill")),
-        ("listen_addresses", String::new()),
         ("port", PORT.to_string()),
         (
             "unix_socket_directories",
@@ -180,20 +182,12 @@ pub(super) fn settings(
             "hba_file",
             temp_server.data().join(HBA_FILE).display().to_string(),
         ),
-        ("ssl", text("off")),
-        ("logging_collector", text("off")),
-        ("log_destination", text("stderr")),
-        // Preloaded libraries and subscriptions could otherwise run their jobs on this copy too.
+        // Preloaded libraries could otherwise run their jobs on this copy too.
         ("shared_preload_libraries", String::new()),
         ("session_preload_libraries", String::new()),
-        ("max_logical_replication_workers", text("0")),
-        ("autovacuum", text("off")),
-        ("shared_buffers", text("32MB")),
-        ("huge_pages", text("off")),
         ("max_wal_size", text("1GB")),
-        ("fsync", text("off")),
-        ("full_page_writes", text("off")),
     ];
+    all.extend(pg_temp_server::disposable().map(|(name, value)| (name, text(value))));
     if pauses {
         all.extend([
             ("hot_standby", text("on")),

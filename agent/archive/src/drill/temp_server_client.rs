@@ -3,15 +3,13 @@
 use crate::drill::error::{DrillError, QueryError};
 use crate::drill::temp_server::{PORT, TempServer};
 use agent_ports::BackupSource;
+use pg_client::settings::Group;
 use pg_client::{Client, Rows, Target};
 use pg_formats::Lsn;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The restored configuration has the timeouts that the operator chose for applications.
-const DISABLE_TIMEOUTS: &str = "SELECT set_config(name, '0', false) FROM pg_settings WHERE name IN ('statement_timeout', \
-    'lock_timeout', 'idle_in_transaction_session_timeout', 'idle_session_timeout', 'transaction_timeout')";
 
 /// A session on the temporary server.
 pub(crate) struct TempServerClient(Client);
@@ -24,14 +22,17 @@ impl TempServerClient {
         let target = Target::socket(temp_server.sockets(), PORT, &temp_server.superuser)
             .with("dbname", database)
             .with("connect_timeout", QUERY_TIMEOUT.as_secs().to_string())
-            .with_user_search_path();
+            // `drill_sql` is the user's.
+            .keeping(
+                temp_server.major,
+                &[Group::SearchPath, Group::Input, Group::Output],
+            );
         let connection = target
             .connect()
             .await
             .map_err(|error| QueryError::Connect(Box::new(error.last)))?;
         let client = Client::new(connection).await;
         let client = client.map_err(|error| QueryError::Connect(Box::new(error)))?;
-        client.rows(DISABLE_TIMEOUTS).await?;
         Ok(TempServerClient(client))
     }
 
@@ -96,7 +97,6 @@ async fn disable_event_triggers(
         let Ok(session) = TempServerClient::connect(temp_server, &database).await else {
             continue;
         };
-        session.rows("SET default_transaction_read_only = off").await?;
         session
             .rows("UPDATE pg_event_trigger SET evtenabled = 'D'")
             .await?;

@@ -1,6 +1,8 @@
 //! Builds the command lines of the PostgreSQL client programs that a dump runs against the local server.
 
 use crate::Archive;
+use crate::dump::error::DumpError;
+use crate::program::run_to_completion;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -19,6 +21,21 @@ pub(crate) fn client_command(archive: &Archive, program: &str) -> Command {
         command.arg(format!("--port={port}"));
     }
     command
+}
+
+/// Builds a `pg_dump` command that writes the database's own encoding, whatever `client_encoding` is set to.
+pub(crate) async fn pg_dump_command(archive: &Archive, database: &str) -> Result<Command, DumpError> {
+    let dbname = format!("--dbname={}", conninfo(database));
+    let mut query = client_command(archive, "psql");
+    query.args(["-AtX", "-c", "SHOW server_encoding", &dbname]);
+    let mut command = client_command(archive, "pg_dump");
+    // The repository compresses the dump.
+    command.args([&dbname, "--compress=0"]);
+    // `pg_dump` reports a failure to connect.
+    if let Some((true, encoding)) = run_to_completion(query).await? {
+        command.arg(format!("--encoding={}", encoding.trim()));
+    }
+    Ok(command)
 }
 
 /// Returns a connection string for a database, whatever characters its name contains.

@@ -2,7 +2,7 @@
 //! is then uploaded to the repositories.
 
 use crate::disk_space::free_bytes;
-use crate::dump::client::{client_command, conninfo};
+use crate::dump::client::{client_command, conninfo, pg_dump_command};
 use crate::dump::error::DumpError;
 use crate::error::FileError;
 use crate::program::run_to_completion;
@@ -88,12 +88,10 @@ pub(crate) async fn dump_in_parallel(
     check_free_space(archive, parent_dir, &metadata.database).await?;
     let temp_dir = TempDumpDir::create(&archive.config)?;
     let output_dir = temp_dir.0.join("dump");
-    let mut command = client_command(archive, "pg_dump");
-    // The repository compresses the dump.
-    command.args(["--format=directory", "--compress=0"]);
+    let mut command = pg_dump_command(archive, &metadata.database).await?;
+    command.arg("--format=directory");
     command.arg(format!("--jobs={jobs}"));
     command.arg(format!("--file={}", output_dir.display()));
-    command.arg(format!("--dbname={}", conninfo(&metadata.database)));
     command
         .stdin(Stdio::null())
         .stdout(Stdio::null())

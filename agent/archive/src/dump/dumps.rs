@@ -2,7 +2,7 @@
 //!
 //! An `incarnation` is the part of a repository that belongs to one cluster name and system identifier.
 
-use crate::dump::client::{client_command, conninfo};
+use crate::dump::client::{client_command, pg_dump_command};
 use crate::dump::error::DumpError;
 use crate::program::run_to_completion;
 use crate::{Archive, dump::directory_dump};
@@ -200,10 +200,8 @@ async fn dump_one(
         command.arg("--globals-only");
         command
     } else {
-        let mut command = client_command(archive, "pg_dump");
-        // The repository compresses the dump.
-        command.args(["--format=custom", "--compress=0"]);
-        command.arg(format!("--dbname={}", conninfo(&metadata.database)));
+        let mut command = pg_dump_command(archive, &metadata.database).await?;
+        command.arg("--format=custom");
         command
     };
     command
@@ -217,10 +215,10 @@ async fn dump_one(
         return Err(DumpError::NoOutput);
     };
     let stderr_text = tokio::spawn(async move {
-        let mut stderr_text = String::new();
+        let mut stderr_text = Vec::new();
         // A read error only loses part of the error message.
-        let _ = stderr_pipe.read_to_string(&mut stderr_text).await;
-        stderr_text
+        let _ = stderr_pipe.read_to_end(&mut stderr_text).await;
+        String::from_utf8_lossy(&stderr_text).into_owned()
     });
     let mut writer = DumpWriter::begin(repositories, incarnation, metadata).await?;
     let (mut buffer, mut bytes) = (vec![0; READ_BYTES], 0);

@@ -183,7 +183,7 @@ impl BackupSource for Instance {
     #[allow(unsafe_code)]
     fn low_priority_command(&self, program: &str) -> std::process::Command {
         let path = self.binaries().program(program);
-        let mut command = self.account().command(Path::new("nice"), |command| {
+        let mut command = self.programs().launch(Path::new("nice"), &path, |command| {
             // SAFETY: between fork and exec this makes system calls on constants, and allocates nothing.
             unsafe {
                 command.pre_exec(|| {
@@ -198,7 +198,7 @@ impl BackupSource for Instance {
         if Path::new(IONICE).exists() {
             command.args([IONICE, "-c", "3"]);
         }
-        command.arg(path).env("LC_ALL", "C");
+        command.arg(path);
         command
     }
 

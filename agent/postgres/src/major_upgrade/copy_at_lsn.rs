@@ -59,11 +59,12 @@ impl PgUpgrade<'_> {
         ]);
         // The copy runs briefly on the primary's host, and only the agent may connect.
         let settings = format!(
-            "listen_addresses = ''\nunix_socket_directories = {}\nunix_socket_permissions = 0700\nport = {port}\n\
-             shared_buffers = '128MB'\nhuge_pages = off\nlogging_collector = off\nssl = off\narchive_mode = off\n\
-             synchronous_standby_names = ''\nrestore_command = ''\nprimary_slot_name = '{}'\n\
+            "{}unix_socket_directories = {}\nport = {port}\narchive_mode = off\nrestore_command = ''\nprimary_slot_name = '{}'\n\
              primary_conninfo = {}\n\
              recovery_target_lsn = '{end}'\nrecovery_target_inclusive = off\nrecovery_target_action = promote\n",
+            pg_temp_server::ISOLATION
+                .map(|(name, value)| format!("{name} = '{value}'\n"))
+                .concat(),
             pg_quote::setting(&copy.to_string_lossy()),
             copy_slot_name(),
             pg_quote::setting(&upstream),

@@ -14,12 +14,14 @@ pub struct LocalServer {
     socket_dir: PathBuf,
     port: u16,
     user: String,
-    settings: Vec<&'static str>,
+    /// The older of the upgrade's major versions.
+    major: u32,
 }
 
 impl LocalServer {
     fn target(&self) -> Target {
-        Target::socket(&self.socket_dir, self.port, &self.user).with_settings(&self.settings)
+        Target::socket(&self.socket_dir, self.port, &self.user)
+            .keeping(self.major, &[pg_client::settings::Group::Output])
     }
 
     /// Opens a session in `database`.
@@ -42,7 +44,7 @@ impl LocalServer {
             ("user", &self.user),
             ("dbname", database),
             ("application_name", APPLICATION_NAME),
-            ("options", self.target().get("options").unwrap_or_default()),
+            ("options", &self.target().all_options()),
         ])
     }
 }
@@ -61,13 +63,11 @@ impl PgUpgrade<'_> {
     }
 
     pub(super) fn server_at(self, socket_dir: &Path, port: u16) -> LocalServer {
-        let mut settings = self.instance.sessions().neutral_settings();
-        settings.extend(["role=none", "default_transaction_read_only=off"]);
         LocalServer {
             socket_dir: socket_dir.to_owned(),
             port,
             user: self.config.superuser.clone(),
-            settings,
+            major: self.instance.major(),
         }
     }
 }

@@ -440,13 +440,9 @@ impl PgUpgrade<'_> {
             true => format!("{limits} -c wal_level=logical -c max_replication_slots={MAX_SLOTS}"),
             false => limits,
         };
-        let settings = self.instance.sessions().neutral_settings().into_iter();
-        let no_timeouts: Vec<&str> = settings.filter(|it| it.ends_with("_timeout=0")).collect();
         let mut program = Program::new("pg_upgrade")
             .with_bin_dir(&successor.bin_dir)
             .with_working_dir(new_dir)
-            // A timeout that is set for a database or role would cancel the checks.
-            .env("PGOPTIONS", format!("-c {}", no_timeouts.join(" -c ")))
             .arg("--old-bindir")
             .arg(self.instance.binaries().dir())
             .arg("--new-bindir")

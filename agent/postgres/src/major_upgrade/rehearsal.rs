@@ -18,26 +18,8 @@ use std::path::Path;
 use std::time::Duration;
 
 const KILL_TIMEOUT: Duration = Duration::from_secs(15);
-/// The settings that keep the temporary server from being reachable, archiving, running jobs, or competing for the
-/// memory of the real one.
-const ISOLATION_SETTINGS: [(&str, &str); 16] = [
-    ("max_worker_processes", "0"),
-    ("max_logical_replication_workers", "0"),
-    ("autovacuum", "off"),
-    ("jit", "off"),
-    ("listen_addresses", ""),
-    ("port", "5432"),
-    ("unix_socket_permissions", "0700"),
-    ("archive_mode", "off"),
-    ("synchronous_standby_names", ""),
-    ("logging_collector", "off"),
-    ("log_destination", "stderr"),
-    ("lc_messages", "C"),
-    ("shared_buffers", "64MB"),
-    ("huge_pages", "off"),
-    ("fsync", "off"),
-    ("default_transaction_read_only", "off"),
-];
+/// Overrides the real server's settings, in addition to those of every temporary server.
+const OWN_SETTINGS: [(&str, &str); 2] = [("max_worker_processes", "0"), ("port", "5432")];
 
 /// The parameters that would lead the temporary server to the real one's files.
 const FILE_LOCATIONS: [&str; 4] = ["data_directory", "hba_file", "ident_file", "external_pid_file"];
@@ -188,7 +170,7 @@ impl PgUpgrade<'_> {
             write_operator_file(data_dir, temp_dir, &name, &content)?;
         }
         // Merge the settings. Each source overrides the earlier ones: `postgresql.conf`, the operator's parameters,
-        // `postgresql.auto.conf`, the minimums, and finally `ISOLATION_SETTINGS`.
+        // `postgresql.auto.conf`, the minimums, and finally the overrides.
         let main_conf_path = data_dir.join("postgresql.conf");
         let mut settings = portable_settings(&main_conf_path);
         let operator_parameters = self
@@ -211,7 +193,11 @@ impl PgUpgrade<'_> {
         // A name with a dot belongs to an extension, so `--describe-config` does not list it.
         settings.retain(|name, _| known_parameters.contains(name) || name.contains('.'));
         settings.retain(|name, _| !FILE_LOCATIONS.contains(&name.as_str()));
-        settings.extend(ISOLATION_SETTINGS.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        settings.extend(
+            pg_temp_server::disposable()
+                .chain(OWN_SETTINGS)
+                .map(|(name, value)| (name.to_owned(), value.to_owned())),
+        );
         let socket_dir = quote_setting(&temp_dir.display().to_string());
         let text = format!(
             "{}unix_socket_directories = {socket_dir}\n",

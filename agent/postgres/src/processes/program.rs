@@ -2,6 +2,7 @@
 
 use crate::error::{DISK_FULL_MESSAGE, reports_disk_full};
 use crate::{PgError, Programs};
+use pg_client::settings::{Group, options, overrides};
 use std::ffi::OsString;
 use std::io::Write;
 use std::os::fd::OwnedFd;
@@ -90,12 +91,11 @@ impl Programs<'_> {
         let log = self.transcript_path(program.name);
         let mut transcript = std::fs::File::create(&log).map_err(PgError::file("create", &log))?;
         let (reader, writer) = std::io::pipe().map_err(process_error("open a pipe for"))?;
-        let mut command = self.account.command(&path, |_| {});
+        let mut command = self.program_command(&path);
         command
             .args(&program.args)
             // pg_rewind runs restore_command.
             .envs(self.account.environment.variables())
-            .env("LC_ALL", "C")
             .envs(program.env.iter().map(|(k, v)| (k, v)));
         command
             .stdin(Stdio::null())
@@ -237,10 +237,38 @@ fn advice(output: &str) -> &'static str {
 }
 
 impl Programs<'_> {
-    /// Returns a command that runs `path` as the server's user.
+    /// Returns a command that runs `path` as the server's user, with untranslated messages. A client program that works in
+    /// the databases gets the overrides for a superuser. The others connect as other roles, or start a server, whose WAL
+    /// receiver would inherit them.
     #[must_use]
     pub fn program_command(self, path: &Path) -> std::process::Command {
-        self.account.command(path, |_| {})
+        self.launch(path, path, |_| {})
+    }
+
+    /// Like [`Programs::program_command`], where `launcher` is to run `path`.
+    pub(crate) fn launch(
+        self,
+        launcher: &Path,
+        path: &Path,
+        before: impl FnOnce(&mut std::process::Command),
+    ) -> std::process::Command {
+        const CLIENTS: [&str; 6] = [
+            "pg_amcheck",
+            "pg_dump",
+            "pg_dumpall",
+            "pg_upgrade",
+            "psql",
+            "vacuumdb",
+        ];
+        let mut command = self.account.command(launcher, before);
+        if CLIENTS.iter().any(|name| path.ends_with(name)) {
+            command.env(
+                "PGOPTIONS",
+                options(&overrides(self.binaries.major(), &[Group::Output])),
+            );
+        }
+        command.env("LC_ALL", "C");
+        command
     }
 }
 

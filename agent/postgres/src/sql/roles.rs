@@ -8,6 +8,7 @@ use crate::configuration::hba::UPGRADE_ROLE;
 use crate::sql::control::Rows;
 use crate::sql::session::Session;
 use crate::{PgError, Roles};
+use pg_client::settings::{Group, overrides};
 use pg_formats::{RoleFault, RoleState};
 use redact::Secret;
 use std::collections::BTreeMap;
@@ -283,23 +284,17 @@ impl Roles<'_> {
 pub fn upgrade_role_sql(password: &str) -> String {
     let verifier = sql_literal(&postgres_protocol::password::scram_sha_256(password.as_bytes()));
     // Settings of a role override those of a database, in replication workers too.
-    let overrides = [
-        "default_transaction_read_only = off",
-        "default_transaction_isolation = 'read committed'",
-        "statement_timeout = 0",
-        "lock_timeout = 0",
-        "idle_in_transaction_session_timeout = 0",
-    ];
-    let overrides = overrides
-        .map(|setting| format!("; ALTER ROLE {UPGRADE_ROLE} SET {setting}"))
-        .concat();
-    // Older versions lack the timeouts in the loop.
+    let overrides = overrides(u32::MAX, &[Group::SearchPath, Group::Output]).join(";");
+    // The initial copy of a table would convert its rows from `client_encoding`, although they arrive converted.
+    // An older version lacks some parameters, and `pg_dumpall` writes an empty list of libraries as invalid SQL.
     format!(
-        "DO $do$ DECLARE timeout text; BEGIN IF NOT EXISTS (SELECT FROM pg_roles WHERE rolname = '{UPGRADE_ROLE}') THEN \
+        "DO $do$ DECLARE name text; value text; BEGIN IF NOT EXISTS (SELECT FROM pg_roles WHERE rolname = '{UPGRADE_ROLE}') THEN \
          CREATE ROLE {UPGRADE_ROLE}; END IF; \
-         FOR timeout IN SELECT name FROM pg_settings WHERE name IN ('idle_session_timeout', 'transaction_timeout') LOOP \
-         EXECUTE format('ALTER ROLE {UPGRADE_ROLE} SET %I = 0', timeout); END LOOP; END $do$; \
-         ALTER ROLE {UPGRADE_ROLE} WITH LOGIN SUPERUSER REPLICATION PASSWORD {verifier}{overrides}"
+         FOR name, value IN SELECT split_part(s, '=', 1), split_part(s, '=', 2) FROM unnest(string_to_array('{overrides}', ';')) s LOOP \
+         CONTINUE WHEN current_setting(name, true) IS NULL OR name LIKE '%libraries'; \
+         EXECUTE format('ALTER ROLE {UPGRADE_ROLE} SET %I = %L', name, value); END LOOP; END $do$; \
+         ALTER ROLE {UPGRADE_ROLE} SET client_encoding = SQL_ASCII; \
+         ALTER ROLE {UPGRADE_ROLE} WITH LOGIN SUPERUSER REPLICATION PASSWORD {verifier}"
     )
 }
 

@@ -7,6 +7,7 @@ use crate::sql::session::{Session, error_message};
 use crate::{Instance, PgError, while_program_works};
 use agent_ports::{PortError, SchemaServer, ScratchServer, SqlError, SqlRole, SqlRows, SqlSession};
 use futures::future::BoxFuture;
+use pg_client::settings::{Group, OF_USER};
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -81,14 +82,15 @@ impl SchemaServer for Instance {
         settings: &'a [&'a str],
     ) -> BoxFuture<'a, Result<Box<dyn SqlSession>, SqlError>> {
         Box::pin(async move {
-            let mut startup = self.sessions().neutral_settings();
-            startup.push("default_transaction_read_only=off");
+            let keep: &[Group] = if role == SqlRole::Agent {
+                &[Group::Output]
+            } else {
+                &OF_USER
+            };
+            let mut startup = self.sessions().overrides(keep);
             let executes_steps = role == SqlRole::Rollout;
             let (name, application) = match role {
-                SqlRole::Agent => {
-                    startup.push("search_path=pg_catalog");
-                    (self.config().superuser.as_str(), AGENT_APPLICATION)
-                }
+                SqlRole::Agent => (self.config().superuser.as_str(), AGENT_APPLICATION),
                 SqlRole::Rollout | SqlRole::RolloutReader => {
                     let role = self.rollout_role().ok_or_else(|| SqlError {
                         code: Some(SqlState::INSUFFICIENT_PRIVILEGE.code().to_owned()),
@@ -117,9 +119,14 @@ impl SchemaServer for Instance {
     fn dump<'a>(&'a self, database: &'a str) -> BoxFuture<'a, Result<String, PortError>> {
         Box::pin(async move {
             let path = self.binaries().program("pg_dump");
-            let mut command = self.account().command(&path, |_| {});
+            let mut command = self.programs().program_command(&path);
             command
-                .args(["--schema-only", "--no-password", "--exclude-schema=pgctl"])
+                .args([
+                    "--schema-only",
+                    "--no-password",
+                    "--exclude-schema=pgctl",
+                    "--encoding=UTF8",
+                ])
                 // Without a timeout, `pg_dump` would queue for a lock behind a schema change.
                 .arg("--lock-wait-timeout=5000")
                 .arg(format!("--host={}", self.config().socket_dir.display()))
@@ -129,7 +136,6 @@ impl SchemaServer for Instance {
                     "--dbname={}",
                     crate::configuration::conf_text::write_conninfo(&[("dbname", database)])
                 ))
-                .env("LC_ALL", "C")
                 .env("PGAPPNAME", AGENT_APPLICATION)
                 .stdin(Stdio::null())
                 .stdout(Stdio::piped())

@@ -5,6 +5,7 @@
 
 use crate::{PgError, ServerCause, Sessions};
 use parking_lot::Mutex;
+use pg_client::settings::Group;
 use pg_client::{Target, text_rows};
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -289,29 +290,6 @@ fn is_database_unavailable(error: &PgError) -> bool {
     matches!(error, PgError::Connect { answered: true, .. }) && error.has_sqlstate(&codes)
 }
 
-/// Returns startup options that disable settings that would terminate, delay or alter the agent's sessions. They
-/// override values set for the role, the database or the server.
-#[must_use]
-pub fn neutral_settings(major: u32) -> Vec<&'static str> {
-    let mut startup = vec![
-        "statement_timeout=0",
-        "lock_timeout=0",
-        "idle_in_transaction_session_timeout=0",
-        "jit=off",
-        // A standby rejects queries at the `serializable` level.
-        "default_transaction_isolation=read committed",
-        "default_transaction_deferrable=off",
-        "local_preload_libraries=",
-    ];
-    if major >= 14 {
-        startup.push("idle_session_timeout=0");
-    }
-    if major >= 17 {
-        startup.push("transaction_timeout=0");
-    }
-    startup
-}
-
 /// What the logins to one server share.
 #[derive(Default)]
 pub(crate) struct LoginState {
@@ -332,8 +310,9 @@ impl Sessions<'_> {
             .await
     }
 
-    pub(crate) fn neutral_settings(self) -> Vec<&'static str> {
-        neutral_settings(self.binaries.major())
+    /// Returns the overrides for this server's version, without the groups in `keep`.
+    pub(crate) fn overrides(self, keep: &[Group]) -> Vec<&'static str> {
+        pg_client::settings::overrides(self.binaries.major(), keep)
     }
 
     /// Opens a read-write superuser session over the Unix socket, with additional `settings` in its startup packet.
@@ -392,22 +371,9 @@ impl Sessions<'_> {
         .await
     }
 
-    /// Returns the startup options of the agent's own sessions: `neutral_settings`, a safe `search_path`, and no
-    /// statement logging.
+    /// Returns the startup options of the agent's own sessions. They read the server's access mode and time zone.
     fn startup_settings(self) -> Vec<&'static str> {
-        let mut startup = vec![
-            "role=none",
-            "session_preload_libraries=",
-            "search_path=pg_catalog",
-            "log_statement=none",
-            "log_min_duration_statement=-1",
-        ];
-        startup.extend(self.neutral_settings());
-        if self.binaries.major() >= 17 {
-            // A login event trigger could reject the session.
-            startup.push("event_triggers=off");
-        }
-        startup
+        self.overrides(&[Group::ReadOnly, Group::Output])
     }
 
     /// Like [`Sessions::session`], but does not override `default_transaction_read_only` or set a lock timeout.
@@ -479,11 +445,11 @@ impl Sessions<'_> {
         deadline: Duration,
     ) -> Result<Session, PgError> {
         let config = self.config;
-        // Rollouts keep their role's `search_path`. All other callers set it in `settings`.
+        // `settings` begins with the caller's choice of overrides.
         let target = Target::socket(&config.socket_dir, config.port, role)
             .with("dbname", database)
             .with("application_name", application)
-            .with_user_search_path()
+            .for_pooler()
             .with_settings(settings);
         let to = config
             .socket_dir

@@ -9,6 +9,7 @@ use crate::sql::schema_server::login_sql_error;
 use crate::sql::session::Session;
 use agent_ports::{ScratchServer, SqlError, SqlRole, SqlSession};
 use futures::future::BoxFuture;
+use pg_client::settings::{OF_USER, OLDEST_MAJOR};
 use pg_temp_server::{PORT, StopPolicy, TempServer};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -96,22 +97,11 @@ pub(crate) async fn start(instance: &Instance) -> Result<EmptyServer, ScratchErr
     let postgres = instance.binaries().program("postgres");
     let mut command = instance.account().command(&postgres, |_| {});
     command
+        .args(pg_temp_server::disposable().map(|(name, value)| format!("--{name}={value}")))
         .args([
-            "-F",
-            "-c",
-            "listen_addresses=",
-            "-c",
-            "autovacuum=off",
-            "-c",
-            "shared_buffers=16MB",
-        ])
-        .args([
-            "-c",
-            "max_connections=10",
-            "-c",
-            "wal_level=logical",
-            "-c",
-            "log_min_messages=fatal",
+            "--max_connections=10",
+            "--wal_level=logical",
+            "--log_min_messages=fatal",
         ])
         .args(["-c", &format!("port={PORT}")])
         .args(["-c", &format!("unix_socket_directories={}", dir.display())])
@@ -193,7 +183,7 @@ impl EmptyServer {
             .with("dbname", "postgres")
             .with_settings(settings);
         if role != SqlRole::Agent {
-            target = target.with_user_search_path();
+            target = target.keeping(OLDEST_MAJOR, &OF_USER);
         }
         let to = format!("the scratch server {}", self.server.pid().unwrap_or_default());
         Session::open(&target, to, CONNECT_TIMEOUT)

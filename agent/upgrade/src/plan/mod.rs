@@ -10,5 +10,6 @@ pub(super) mod port_offset;
 pub(super) mod preflight;
 pub(super) mod rehearsal;
 mod replica_identities;
+mod row_trial;
 pub(super) mod side_by_side;
 pub(super) mod transfer_mode;

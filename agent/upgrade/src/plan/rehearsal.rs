@@ -61,7 +61,15 @@ fn describe_failure(error: &UpgradeError) -> String {
     match error {
         UpgradeError::ProgramFailed { stderr, .. } => {
             let message = stderr.lines().find_map(|line| line.split_once("ERROR:  "));
-            message.map_or_else(|| error.to_string(), |(_, message)| message.to_owned())
+            // The first line of the statement names the object.
+            let statement = stderr.lines().find_map(|line| line.split_once("STATEMENT:  "));
+            let statement = statement
+                .map(|(_, line)| format!(", in: {}", redact::sql(line)))
+                .unwrap_or_default();
+            message.map_or_else(
+                || error.to_string(),
+                |(_, message)| format!("{message}{statement}"),
+            )
         }
         UpgradeError::Postgres(PgError::StartFailed { output, .. }) => {
             format!("could not start the new version: {output}")
@@ -125,6 +133,13 @@ impl Rehearsal {
             node.start_rehearsal(successor, RehearsalMode::Normal).await?;
         }
         for database in &databases {
+            if self.method != Method::Offline {
+                let (from, to) = (old.open(database).await?, new.open(database).await?);
+                let failures = super::row_trial::failures(&from, &to).await?;
+                prediction
+                    .failures
+                    .extend(failures.iter().map(|failure| format!("{database}: {failure}")));
+            }
             for difference in self.compare_database(old, new, database).await? {
                 let difference = difference.in_database(database);
                 // This statement of the schema did not load, and the schema freeze would prevent a `REVOKE` later.

@@ -34,12 +34,6 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(300);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest that writers wait for the lock, and then for replication.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(200);
-/// Values are compared as text, so both versions must format them identically.
-const OUTPUT_SETTINGS: &str = "SET datestyle = 'ISO, YMD'; SET intervalstyle = 'postgres'; SET timezone = 'UTC'; \
-    SET extra_float_digits = 3; SET bytea_output = 'hex'; SET search_path = pg_catalog";
-/// An SQL expression for the whole row of table `t`. A bare `t` would mean the column of that name, if the table has
-/// one.
-const ROW_TEXT: &str = "ROW(t.*)::text";
 
 /// The result of comparing one table.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -129,9 +123,12 @@ async fn compare_batch(
         return Ok(results);
     }
     let (from, to) = tokio::try_join!(publisher.open(&database.name), subscriber.open(&database.name))?;
+    // Values are compared as text, so both versions must format them identically.
+    let formats =
+        pg_client::settings::set_local(&[pg_client::settings::Group::Output]).replace("SET LOCAL", "SET");
     tokio::try_join!(
-        query_without_timeout(&from, OUTPUT_SETTINGS),
-        query_without_timeout(&to, OUTPUT_SETTINGS)
+        query_without_timeout(&from, &formats),
+        query_without_timeout(&to, &formats)
     )?;
     wait_for_marker(&from, &to, database, MarkerKind::Comparison, CATCH_UP_TIMEOUT).await?;
     let begun = Instant::now();
@@ -281,17 +278,27 @@ async fn compare_table(
 /// its bucket.
 async fn checksum_query(session: &Session, table: &str) -> Result<String, UpgradeError> {
     let literal = agent_postgres::sql_literal(table);
-    let key = format!(
-        "SELECT string_agg(format('t.%I::text', a.attname), ', ' ORDER BY a.attnum) FROM pg_index i \
-         JOIN pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = ANY (i.indkey) \
-         WHERE i.indrelid = {literal}::regclass AND i.indisprimary"
+    // The columns are named, because an inheritance child can have them in another order on the new cluster.
+    let columns = format!(
+        "SELECT 'ROW(' || concat(string_agg(format('t.%I', attname), ', ' ORDER BY attnum)) || ')::text', \
+           'concat_ws(''/'', ' || string_agg(format('t.%I::text', attname), ', ' ORDER BY attnum) FILTER (WHERE attnum = ANY (indkey)) || ')' \
+         FROM pg_attribute LEFT JOIN pg_index ON indrelid = attrelid AND indisprimary \
+         WHERE attrelid = {literal}::regclass AND attnum > 0 AND NOT attisdropped"
     );
-    let rows = query_without_timeout(session, &key).await?;
-    let key = rows.into_iter().next().and_then(|row| row.into_iter().next()?);
-    let key = key.map_or_else(|| ROW_TEXT.to_owned(), |key| format!("concat_ws('/', {key})"));
+    let expressions = Vec::from_iter(
+        query_without_timeout(session, &columns)
+            .await?
+            .into_iter()
+            .flatten()
+            .flatten(),
+    );
+    let (row, key) = expressions
+        .first()
+        .zip(expressions.last())
+        .ok_or(UpgradeError::UnexpectedRows("list the columns of a table"))?;
     // The first two hex digits of the key's hash select the bucket. The first 60 bits of each row's hash are summed.
     Ok(format!(
-        "SELECT substr(md5({key}), 1, 2), count(*), sum(('x' || substr(md5({ROW_TEXT}), 1, 15))::bit(60)::bigint::numeric) \
+        "SELECT substr(md5({key}), 1, 2), count(*), sum(('x' || substr(md5({row}), 1, 15))::bit(60)::bigint::numeric) \
          FROM ONLY {table} t GROUP BY 1"
     ))
 }

@@ -376,10 +376,14 @@ impl ClientPrograms<'_> {
         let mut command = self.server.programs().program_command(&path);
         command
             .args(arguments)
+            .args(
+                (program == "psql"
+                    && matches!(self.purpose, SchemaCopy::Rehearsal | SchemaCopy::BinaryRehearsal))
+                .then_some("--echo-errors"),
+            )
             .arg("--no-password")
             .arg(format!("--dbname={conninfo}"))
             .env("PGPASSWORD", password)
-            .env("LC_ALL", "C")
             .stdin(if input.is_some() {
                 Stdio::piped()
             } else {

@@ -167,6 +167,7 @@ impl Catalog {
                 entry.volatile = *volatile;
                 // Overloads share one entry, because a call could resolve to any of them.
                 entry.body.words.extend(body.words.iter().cloned());
+                entry.body.calls.extend(body.calls.iter().cloned());
                 // A body is `opaque` if it cannot be analyzed, for example because it uses dynamic SQL.
                 entry.body.opaque |= body.opaque;
             }

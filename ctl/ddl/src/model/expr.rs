@@ -9,6 +9,8 @@ use std::collections::BTreeSet;
 pub struct Body {
     /// Every word in lowercase, including those inside string literals.
     pub words: BTreeSet<String>,
+    /// The words that a parenthesis follows.
+    pub calls: BTreeSet<String>,
     /// Whether the body cannot be analyzed, because it uses dynamic SQL or a language other than SQL and PL/pgSQL.
     pub opaque: bool,
 }
@@ -23,7 +25,15 @@ impl Body {
             .filter(|word| !word.is_empty())
             .map(|word| identifier::truncate(word).to_owned())
             .collect();
+        let calls = lower.rsplit('(').skip(1).filter_map(|before| {
+            let before = before.trim_end().trim_end_matches('"');
+            before.rsplit(|c: char| !c.is_alphanumeric() && c != '_').next()
+        });
         Body {
+            calls: calls
+                .filter(|word| !word.is_empty())
+                .map(|word| identifier::truncate(word).to_owned())
+                .collect(),
             opaque: words.contains("execute") || !matches!(language, "sql" | "plpgsql"),
             words,
         }

@@ -181,6 +181,8 @@ impl Cursor<'_, '_> {
     /// Parses the text after `CREATE [OR REPLACE] FUNCTION`.
     pub fn create_function(&mut self) -> Option<StatementKind> {
         let name = self.name()?;
+        // The default of an argument can call a function too.
+        let body_text = self.text(self.rest());
         self.parens();
         let volatile = !self
             .rest()
@@ -190,7 +192,7 @@ impl Cursor<'_, '_> {
         // from which the relations that it may access are estimated.
         let language = self.rest().windows(2).find(|pair| pair[0].is("language"));
         let language = language.map_or("sql", |pair| pair[1].folded.trim_matches('\''));
-        let body = Body::new(&self.text(self.rest()), language);
+        let body = Body::new(&body_text, language);
         Some(StatementKind::CreateFunction { name, volatile, body })
     }
 

@@ -115,11 +115,8 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
         (None, Some(dbname)) => {
             let target = psql(args, dbname)?;
             let load = async |target: &Psql, options: &[&str], jobs| {
-                let mut command = pg_tools::command(&program(args, "pg_restore"));
-                command.args(["--exit-on-error", "--no-password"]).args(options);
-                command
-                    .arg(format!("--dbname={}", target.connection))
-                    .envs(target.default_role.clone());
+                let mut command = target.client("pg_restore");
+                command.arg("--exit-on-error").args(options);
                 // With `-o json`, standard output must stay valid JSON.
                 if format == Format::Json {
                     command.stdout(std::io::stderr());
@@ -283,11 +280,7 @@ fn psql(args: &Args, dbname: &str) -> Result<Psql, Failure> {
     let (program, postgres) = (program(args, "psql"), args.which.postgres()?);
     os_account::register(&pg_tools::client_account(postgres.os_user.as_deref())?)
         .map_err(|error| Failure::local(error.to_string()))?;
-    Ok(Psql {
-        default_role: postgres.default_role(&program, dbname),
-        connection: dbname.to_owned(),
-        program,
-    })
+    Ok(postgres.connect(program, dbname))
 }
 
 /// Loads the roles and tablespaces that the server lacks, and the settings and memberships of all roles.

@@ -21,15 +21,8 @@ use std::process::Command;
 use std::time::Duration;
 
 /// The settings of the server during recovery.
-const RECOVERY_SETTINGS: [&str; 12] = [
-    "listen_addresses=",
-    "ssl=off",
-    "logging_collector=off",
-    "log_destination=stderr",
-    "autovacuum=off",
+const RECOVERY_SETTINGS: [&str; 5] = [
     "max_worker_processes=0",
-    "max_logical_replication_workers=0",
-    "default_transaction_read_only=off",
     "restart_after_crash=off",
     // A hot standby would pause where the primary had raised a limit such as `max_connections`.
     "hot_standby=off",
@@ -357,7 +350,11 @@ impl RestoredCopy {
             .as_ref()
             .map_or_else(|| Command::new(&program), |it| it.command(&program));
         postgres.args(RECOVERY_SETTINGS.map(|setting| format!("--{setting}")));
-        postgres.args(["--archive_cleanup_command=", "--recovery_end_command="]);
+        // A long recovery needs the cluster's own amount of memory.
+        let isolation = pg_temp_server::ISOLATION
+            .into_iter()
+            .filter(|(name, _)| *name != "shared_buffers");
+        postgres.args(isolation.map(|(name, value)| format!("--{name}={value}")));
         postgres.arg(format!("--hba_file={}", hba_file.display()));
         pg_temp_server::set_parent_death_signal(&mut postgres);
         self.server.create_log()?;

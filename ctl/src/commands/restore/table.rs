@@ -13,7 +13,6 @@ use crate::database_replacement::{self, IN_PLACE, Replacement, in_place_failure}
 use crate::failure::Failure;
 use crate::new_file::NewFile;
 use crate::output::{self, Format};
-use crate::pg_tools;
 use crate::table_restore::{self, Archive, Entry, Psql, Report, Rows, Selection, succeeded};
 use pg_temp_server::PORT;
 use serde::Serialize;
@@ -115,20 +114,17 @@ impl<'a> Source<'a> {
             pg_quote::conninfo_value(temp_server.postgres.superuser()),
             pg_quote::conninfo_value(database)
         );
-        let psql = Psql {
-            program: temp_server.program("psql"),
-            connection,
-            default_role: None,
-        };
+        let psql = temp_server
+            .postgres
+            .connect(temp_server.program("psql"), &connection);
         Source { temp_server, psql }
     }
 
     /// Returns a `pg_dump` command for `relations`, or for the whole database if the list is empty.
     fn pg_dump(&self, relations: &[&Entry]) -> Command {
-        let mut command = pg_tools::command(&self.temp_server.program("pg_dump"));
+        let mut command = self.psql.client("pg_dump");
         command
-            .args(["--no-password", "--strict-names"])
-            .arg(format!("--dbname={}", self.psql.connection))
+            .arg("--strict-names")
             .args(relations.iter().map(|relation| table_option(relation)))
             // Names from one archive are passed to the next pg_dump in the encoding of the database.
             .env_remove("PGCLIENTENCODING")
@@ -200,26 +196,14 @@ impl<'a> Source<'a> {
     }
 
     fn target(&self, connection: &str) -> Psql {
-        Psql {
-            program: self.psql.program.clone(),
-            connection: connection.to_owned(),
-            default_role: self
-                .temp_server
-                .postgres
-                .default_role(&self.psql.program, connection),
-        }
+        self.temp_server
+            .postgres
+            .connect(self.psql.program.clone(), connection)
     }
 
     /// Loads the whole database into `target`, completely or not at all. With `clean`, it replaces that database.
     fn load_database(&self, target: &Psql, clean: bool) -> Result<(), Failure> {
-        let load = |target, options| {
-            load(
-                self.temp_server,
-                self.custom_format_dump_command(&[]),
-                target,
-                options,
-            )
-        };
+        let load = |target, options| load(self.custom_format_dump_command(&[]), target, options);
         if !clean {
             return load(target, &["--single-transaction"]);
         }
@@ -379,12 +363,7 @@ fn split_database_name(table: &str) -> Option<(String, &str)> {
 }
 
 /// Pipes the output of `dump` into `pg_restore`, which loads it into `target`.
-fn load(
-    temp_server: &RestoredServer,
-    mut dump: Command,
-    target: &Psql,
-    options: &[&str],
-) -> Result<(), Failure> {
+fn load(mut dump: Command, target: &Psql, options: &[&str]) -> Result<(), Failure> {
     let failed = |program: &'static str| {
         move |error: std::io::Error| Failure::local(format!("could not run {program}: {error}"))
     };
@@ -393,12 +372,10 @@ fn load(
         .stdout
         .take()
         .ok_or_else(|| Failure::local("could not open a pipe from pg_dump"))?;
-    let mut load = pg_tools::command(&temp_server.program("pg_restore"));
-    load.args(["--exit-on-error", "--no-password"])
-        .args(options)
-        .envs(target.default_role.clone());
+    let mut load = target.client("pg_restore");
     let loaded = load
-        .arg(format!("--dbname={}", target.connection))
+        .arg("--exit-on-error")
+        .args(options)
         .stdin(dump_output)
         .status();
     // The command still holds the pipe open, which would block pg_dump after a failure of pg_restore.

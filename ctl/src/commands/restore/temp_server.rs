@@ -20,24 +20,13 @@ const LOG_LINES: usize = 8;
 
 /// Returns settings that disable TCP and durability and use little memory.
 pub(super) fn settings(data_dir: &Path) -> Vec<(&'static str, String)> {
-    let text = str::to_owned;
-    vec![
-        ("listen_addresses", String::new()),
-        (
-            "hba_file",
-            data_dir.with_file_name(HBA_FILE).display().to_string(),
-        ),
-        ("ssl", text("off")),
-        ("logging_collector", text("off")),
-        ("log_destination", text("stderr")),
-        ("autovacuum", text("off")),
-        // A hot standby stops its recovery where the primary raised a limit such as `max_connections`.
-        ("hot_standby", text("off")),
-        ("shared_buffers", text("64MB")),
-        ("huge_pages", text("off")),
-        ("fsync", text("off")),
-        ("full_page_writes", text("off")),
-    ]
+    let hba_file = data_dir.with_file_name(HBA_FILE).display().to_string();
+    // A hot standby stops its recovery where the primary raised a limit such as `max_connections`.
+    let fixed = pg_temp_server::disposable().chain([("hot_standby", "off")]);
+    fixed
+        .map(|(name, value)| (name, value.to_owned()))
+        .chain([("hba_file", hba_file)])
+        .collect()
 }
 
 /// A temporary directory and the server that runs in it. On drop, the server is stopped and the directory is removed.

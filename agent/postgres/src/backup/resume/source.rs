@@ -79,8 +79,6 @@ fn column<T: FromStr>(row: &Row, index: usize) -> Result<T, PgError> {
 
 impl Source {
     pub async fn open(session: Session) -> Result<Source, PgError> {
-        let settings = "SET statement_timeout = 0; SET search_path = pg_catalog";
-        session.execute(ACTION, settings, SQL_TIMEOUT).await?;
         // The parameters are the path, offset, length and local digest. The query returns the chunk's length, and its
         // content unless that matches the digest. `OFFSET 0` keeps the subquery from being inlined, so that the chunk
         // is read only once. The argument `true` makes a missing file yield NULL instead of an error.

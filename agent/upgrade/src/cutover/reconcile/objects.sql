@@ -6,7 +6,7 @@ WITH candidates (classid, objid, relid, owner, acl, definition) AS (
     SELECT 'pg_class'::regclass, c.oid, coalesce(i.indrelid, c.oid), CASE WHEN i.indrelid IS NULL THEN relowner END, relacl,
         concat_ws(' ', relkind, relrowsecurity, relforcerowsecurity, CASE relkind WHEN 'r' THEN relreplident END, i.indisunique,
             CASE WHEN i.indrelid IS NULL THEN (
-                SELECT md5(string_agg(concat_ws(' ', attname, format_type(atttypid, atttypmod)), ',' ORDER BY attname))
+                SELECT md5(string_agg(concat_ws(' ', attname, format_type(atttypid, atttypmod)), ',' ORDER BY attnum))
                 FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped) END)
     FROM pg_class c LEFT JOIN pg_index i ON i.indexrelid = c.oid
     -- pg_dump leaves invalid indexes out.

@@ -1,0 +1,47 @@
+//! Applies a few real rows of each table to the rehearsal's server, as a replication worker would. That runs the input
+//! functions, constraints, index expressions and replica triggers without a search path.
+
+use crate::error::UpgradeError;
+use crate::primary::{query_pairs, query_without_timeout};
+use agent_postgres::Session;
+
+/// Selects each table's name, and a query that prints an `INSERT` for each of its first rows.
+const TABLES: &str = "SELECT c.oid::regclass, format('SELECT %L || %s || '')'' FROM ONLY %s LIMIT 3', \
+      format('INSERT INTO %s (%s) OVERRIDING SYSTEM VALUE VALUES (', c.oid::regclass, string_agg(quote_ident(attname), ', ' ORDER BY attnum)), \
+      string_agg(format('format(''%%L'', %I)', attname), ' || '', '' || ' ORDER BY attnum), c.oid::regclass) \
+    FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = '' \
+    WHERE c.oid >= 16384 AND relkind = 'r' AND relpersistence = 'p' AND relnamespace::regnamespace::text !~ '^pgctl(_upgrade)?$' \
+      AND NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid, deptype) = ('pg_class'::regclass, c.oid, 'e')) \
+    GROUP BY c.oid ORDER BY 1";
+
+/// Returns the error of each table that cannot take its rows. Changes nothing.
+pub(super) async fn failures(from: &Session, to: &Session) -> Result<Vec<String>, UpgradeError> {
+    let mut failures = Vec::new();
+    let formats = pg_client::settings::set_local(&[pg_client::settings::Group::Output]);
+    for (table, query) in query_pairs(from, TABLES).await? {
+        // A schema change can hold a lock, and the rows of an SQL_ASCII database need not be UTF-8.
+        let Ok(inserts) = query_without_timeout(from, &format!("{formats}{query}")).await else {
+            continue;
+        };
+        let inserts = Vec::from_iter(inserts.into_iter().flatten().flatten()).join("; ");
+        let trial = format!(
+            "BEGIN; SET LOCAL search_path = ''; SET LOCAL session_replication_role = replica; {inserts}"
+        );
+        let error = to.query_without_timeout(&trial).await.err();
+        // Other errors, such as a violated constraint, can be caused by the rows that this server lacks.
+        let error = error.as_ref().and_then(|it| it.as_db_error());
+        let error = error.filter(|it| {
+            ["0A", "3F", "42", "58"]
+                .iter()
+                .any(|class| it.code().code().starts_with(class))
+        });
+        failures.extend(error.map(|it| {
+            format!(
+                "a replication worker cannot write table {table}: {}",
+                it.message()
+            )
+        }));
+        query_without_timeout(to, "ROLLBACK").await?;
+    }
+    Ok(failures)
+}
