@@ -63,6 +63,7 @@ AREAS = {
     "stores": "package(repository) & (binary(stores) | test(/^store_faults::/))",
     "schema": "package(ddl) | test(/^(rollouts|expansions|ddl_differential|ddl_migrate)::/)",
     "upgrade": "package(agent-upgrade) | " + cluster("major_upgrade pg_upgrade.* runbook upgrade_.*"),
+    "environments": cluster("environments regression_database"),
     "site": cluster("site.*"),
     "security": "package(trust) | package(pg-client) | package(limits) | package(redact) | "
     + cluster("security pki redaction"),
@@ -108,6 +109,7 @@ PREREQUISITES = [
     ("PGCTL_TEST_DRIVERS", cluster("drivers"), 'scripts/client-drivers "$tools/drivers"'),
     ("PGCTL_TEST_GRPC_CLIENTS", cluster("grpc_clients"), 'scripts/grpc-clients "$tools/grpc-clients"'),
     ("PGCTL_TEST_RELEASED", " | ".join(RELEASES.values()), 'scripts/released "$tools/released" $releases'),
+    ("PGCTL_TEST_REGRESSION", cluster("regression_database"), 'scripts/regression-suite "$tools/regression"'),
     ("PGCTL_TEST_DBMATE", "test(ddl_migrate::alternates_with_dbmate)", 'scripts/dbmate "$tools/dbmate"'),
     ("PGCTL_TEST_SQLX", "test(ddl_migrate::alternates_with_sqlx)", 'scripts/sqlx "$tools/sqlx"'),
 ]

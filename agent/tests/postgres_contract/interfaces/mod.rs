@@ -2,6 +2,7 @@
 
 mod files;
 mod names;
+mod settings;
 mod source;
 
 use crate::fixture::{Fixture, Node};

@@ -44,6 +44,11 @@ CREATE TABLE faulty AS SELECT 0 AS n FROM events;
 CREATE TABLE alembic_version (version_num text PRIMARY KEY); INSERT INTO alembic_version VALUES ('a');
 CREATE TABLE writes (number int PRIMARY KEY);
 CREATE FUNCTION add_event(text) RETURNS void LANGUAGE sql AS 'INSERT INTO shop.events VALUES (length($1))';
+CREATE FUNCTION moment() RETURNS text STABLE LANGUAGE sql AS 'SELECT now()::text';
+CREATE FUNCTION wrapped() RETURNS text LANGUAGE plpgsql AS 'BEGIN RETURN shop.moment(); END';
+CREATE FUNCTION stamp() RETURNS text STABLE LANGUAGE sql AS $$ SELECT current_setting('my.stamp', true) $$;
+CREATE FUNCTION changed() RETURNS bigint STABLE LANGUAGE sql AS 'SELECT count(*) FROM shop.clock WHERE at IS NOT NULL';
+CREATE TABLE clock (id int PRIMARY KEY, at text); INSERT INTO clock SELECT generate_series(1, 1500);
 CREATE FUNCTION write(n int) RETURNS void LANGUAGE plpgsql AS $$ BEGIN
     CASE n % 5
         WHEN 0 THEN INSERT INTO people (id, mail, name) VALUES (n * 2 + 1, 'New' || n, 'New' || n);
@@ -57,8 +62,11 @@ EXCEPTION WHEN undefined_column OR not_null_violation THEN NULL;
 END $$;
 CREATE FUNCTION all_rows() RETURNS SETOF text LANGUAGE plpgsql AS $$ DECLARE t text; BEGIN
     FOR t IN SELECT schemaname || '.' || tablename FROM pg_tables WHERE schemaname IN ('extra', 'shop', 'archive') LOOP
+        CONTINUE WHEN t = 'shop.clock';
         RETURN QUERY EXECUTE format('SELECT %L || r::text || count(*) FROM ONLY %s r GROUP BY r::text', t, t);
     END LOOP;
+    -- Times differ between runs, but each run must have only one.
+    RETURN QUERY SELECT 'shop.clock ' || regexp_replace(concat(at), '.*:.*', 'time') || ' ' || count(*) FROM shop.clock GROUP BY at;
 END $$;
 ";
 
@@ -96,6 +104,10 @@ const COUPLED: &[&str] = &[
     "SAVEPOINT s; DELETE FROM events; ROLLBACK TO s",
     "PREPARE p AS INSERT INTO events VALUES (77); EXECUTE p",
     "UPDATE events SET n = n + 100",
+    "UPDATE clock SET at = moment()",
+    "UPDATE clock SET at = wrapped()",
+    "SET LOCAL my.stamp = 'set'; UPDATE clock SET at = stamp()",
+    "UPDATE clock SET at = changed()",
 ];
 /// Statements that fail until `REPAIR` has run.
 const FAILING: &[&str] = &[

@@ -139,7 +139,7 @@ fn common_and(specific: &[&str]) -> BTreeSet<String> {
 }
 
 /// Extracts the quoted names of differences from a message.
-fn names_in(message: &str) -> BTreeSet<String> {
+pub fn names_in(message: &str) -> BTreeSet<String> {
     let names = message
         .split('"')
         .filter(|part| part.contains(':') && !part.contains(' '));

@@ -1,0 +1,201 @@
+//! Runs the jobs that work in a user's database on one node, and judges them with the stock client programs.
+
+use crate::archive::create_repository_dir;
+use crate::cli_helpers::json;
+use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync};
+use anyhow::{Context, Result, ensure};
+use lab::{Cluster, Lab, wait_until};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+/// The judge's settings, which are deliberately not taken from the product.
+const JUDGE: &str = "-c statement_timeout=0 -c idle_in_transaction_session_timeout=0 -c role=none \
+    -c default_transaction_read_only=off -c default_transaction_isolation=read\\ committed -c search_path=pg_catalog \
+    -c DateStyle=ISO,MDY -c IntervalStyle=postgres -c TimeZone=UTC -c extra_float_digits=3 -c bytea_output=hex \
+    -c standard_conforming_strings=on -c array_nulls=on -c transform_null_equals=off -c xmloption=content \
+    -c quote_all_identifiers=off -c session_replication_role=origin -c client_encoding=UTF8 -c row_security=on";
+
+/// Selects a checksum for each table, which does not depend on the order of rows or columns.
+const CHECKSUMS: &str = "SELECT c.oid::regclass::text || ' ' || (xpath('/row/sum/text()', query_to_xml(format( \
+      'SELECT count(*) || md5(concat(string_agg(h, '''' ORDER BY h))) AS sum FROM (SELECT md5(ROW(%s)::text) h FROM ONLY %s) r', \
+      (SELECT string_agg(quote_ident(attname), ', ' ORDER BY attname) FROM pg_attribute \
+       WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped), c.oid::regclass), false, true, '')))[1] \
+    FROM pg_class c WHERE c.oid >= 16384 AND relkind = 'r' AND relpersistence = 'p' \
+      AND relnamespace::regnamespace::text !~ '^pgctl' ORDER BY 1";
+
+pub struct Tour {
+    pub cluster: Cluster,
+    pub server: SocketAddr,
+    bin_dir: PathBuf,
+}
+
+impl Tour {
+    /// Starts a node with a repository, whose rollouts run as `app`.
+    pub async fn start(lab: &Lab, bin_dir: &Path) -> Result<Tour> {
+        let builder = Cluster::builder(lab, "tour")
+            .postgres(bin_dir)
+            .data_nodes(1)
+            .timing("default");
+        let builder = builder.parameter("wal_level", "logical").rollout_role("app");
+        let mut cluster = builder.repository(&create_repository_dir(lab)?).build()?;
+        start_in_sync(&mut cluster).await?;
+        let server = cluster.node("n1").pg_address()?;
+        let tour = Tour {
+            cluster,
+            server,
+            bin_dir: bin_dir.to_owned(),
+        };
+        tour.sql("postgres", &["CREATE ROLE app LOGIN"]).await?;
+        Ok(tour)
+    }
+
+    fn uri(&self, database: &str) -> String {
+        format!("postgresql://postgres@{}/{database}", self.server)
+    }
+
+    async fn client(&self, program: &Path, database: &str, args: &[String]) -> Result<String> {
+        let mut command = tokio::process::Command::new(program);
+        let output = command
+            .env("PGOPTIONS", JUDGE)
+            .args(args)
+            .arg(self.uri(database))
+            .output()
+            .await?;
+        ensure!(
+            output.status.success(),
+            "{args:?}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
+    }
+
+    pub async fn sql(&self, database: &str, statements: &[&str]) -> Result<String> {
+        let mut args = vec!["-AtXq".to_owned(), "--set=ON_ERROR_STOP=1".to_owned()];
+        args.extend(statements.iter().map(|it| format!("--command={it}")));
+        self.client(&self.bin_dir.join("psql"), database, &args).await
+    }
+
+    pub async fn checksums(&self, database: &str) -> Result<String> {
+        self.sql(database, &[CHECKSUMS]).await
+    }
+
+    /// Returns the sorted lines of the schema, as the newest `pg_dump` prints it. Commas are removed, because
+    /// `pg_dump` itself reorders inherited columns.
+    pub async fn schema(&self, database: &str) -> Result<String> {
+        let args = ["--schema-only", "--exclude-schema=pgctl*", "--restrict-key=k"].map(str::to_owned);
+        let dump = self
+            .client(
+                &lab::binaries::newest_postgres()?.join("pg_dump"),
+                database,
+                &args,
+            )
+            .await?;
+        let mut lines = Vec::from_iter(
+            dump.lines()
+                .filter(|line| !line.starts_with("--"))
+                .map(|line| line.trim_end_matches(',')),
+        );
+        lines.sort_unstable();
+        Ok(lines.join("\n"))
+    }
+
+    /// Takes a backup, and drills it with a comparison.
+    pub async fn back_up(&self) -> Result<()> {
+        let cluster = &self.cluster;
+        cluster.pgctl_ok(&["backup", "create"]).await?;
+        let drill = cluster.pgctl_ok(&["backup", "drill"]).await?;
+        ensure!(drill.contains("equals the primary"), "{drill}");
+        Ok(())
+    }
+
+    /// Runs a command that loads into the new database `target`.
+    async fn load(&self, command: &[&str], target: &str) -> Result<()> {
+        let (remove, create) = (
+            format!("DROP DATABASE IF EXISTS {target}"),
+            format!("CREATE DATABASE {target}"),
+        );
+        self.sql("postgres", &[&remove, &create]).await?;
+        let cluster = &self.cluster;
+        let options = [
+            format!("--connection={}", self.uri(target)),
+            format!("--bin-dir={}", self.bin_dir.display()),
+            format!("--config={}", cluster.config_path("n1")),
+            format!("--scratch={}", cluster.lab().dir().display()),
+        ];
+        let args = Vec::from_iter(command.iter().copied().chain(options.iter().map(String::as_str)));
+        cluster.pgctl_ok(&args).await.map(drop)
+    }
+
+    pub async fn dump_and_load(&self, database: &str, target: &str) -> Result<()> {
+        let dump = json(&self.cluster, &["dump", "create", "--database", database]).await?;
+        self.load(
+            &["dump", "restore", dump[0]["id"].as_str().context("no dump")?],
+            target,
+        )
+        .await
+    }
+
+    /// Restores the newest backup of `database`, or of the tables in `options`.
+    pub async fn restore(&self, database: &str, options: &[&str], target: &str) -> Result<()> {
+        self.load(&[&["restore", "--database", database], options].concat(), target)
+            .await
+    }
+
+    /// Starts an upgrade, and waits until it can cut over.
+    pub async fn prepare_upgrade(&self, new: &Path, method: &str) -> Result<()> {
+        let to = format!("--to={}", lab::binaries::major_version(new));
+        self.cluster
+            .pgctl_ok(&[
+                "upgrade",
+                "start",
+                "--yes",
+                method,
+                &to,
+                &format!("--bin-dir={}", new.display()),
+            ])
+            .await?;
+        wait_until("the upgrade is prepared", 4 * RECOVERY_TIMEOUT, || async {
+            let status = json(&self.cluster, &["upgrade", "status"]).await?;
+            ensure!(
+                ["following", "ready"]
+                    .iter()
+                    .any(|it| status["upgrade"]["phase"] == *it),
+                "{status}"
+            );
+            Ok(())
+        })
+        .await
+    }
+
+    /// Cuts over, accepting the differences that a first attempt names.
+    pub async fn cut_over(&self) -> Result<()> {
+        let (cluster, command) = (&self.cluster, ["upgrade", "cutover", "--yes"]);
+        let first = cluster.pgctl(&command).await?;
+        if !first.status.success() {
+            let names = crate::upgrade_losses::names_in(&String::from_utf8_lossy(&first.stderr));
+            let accepted = names.iter().flat_map(|name| ["--accept", name]);
+            cluster
+                .pgctl_ok(&Vec::from_iter(command.into_iter().chain(accepted)))
+                .await?;
+        }
+        cluster.pgctl_ok(&["upgrade", "finish", "--yes"]).await.map(drop)
+    }
+}
+
+/// Compares two texts, and shows the first lines that only one of them has.
+pub fn ensure_same(what: &str, actual: &str, expected: &str) -> Result<()> {
+    fn only<'a>(one: &'a str, other: &str) -> Vec<&'a str> {
+        let other = std::collections::BTreeSet::from_iter(other.lines());
+        one.lines()
+            .filter(|line| !other.contains(line))
+            .take(12)
+            .collect()
+    }
+    ensure!(
+        actual == expected,
+        "{what}: found {:#?}, expected {:#?}",
+        only(actual, expected),
+        only(expected, actual)
+    );
+    Ok(())
+}
