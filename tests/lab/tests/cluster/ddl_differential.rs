@@ -44,11 +44,11 @@ CREATE TABLE faulty AS SELECT 0 AS n FROM events;
 CREATE TABLE alembic_version (version_num text PRIMARY KEY); INSERT INTO alembic_version VALUES ('a');
 CREATE TABLE writes (number int PRIMARY KEY);
 CREATE FUNCTION add_event(text) RETURNS void LANGUAGE sql AS 'INSERT INTO shop.events VALUES (length($1))';
+CREATE TABLE clock (id int PRIMARY KEY, at text); INSERT INTO clock SELECT generate_series(1, 1500);
 CREATE FUNCTION moment() RETURNS text STABLE LANGUAGE sql AS 'SELECT now()::text';
 CREATE FUNCTION wrapped() RETURNS text LANGUAGE plpgsql AS 'BEGIN RETURN shop.moment(); END';
 CREATE FUNCTION stamp() RETURNS text STABLE LANGUAGE sql AS $$ SELECT current_setting('my.stamp', true) $$;
 CREATE FUNCTION changed() RETURNS bigint STABLE LANGUAGE sql AS 'SELECT count(*) FROM shop.clock WHERE at IS NOT NULL';
-CREATE TABLE clock (id int PRIMARY KEY, at text); INSERT INTO clock SELECT generate_series(1, 1500);
 CREATE FUNCTION write(n int) RETURNS void LANGUAGE plpgsql AS $$ BEGIN
     CASE n % 5
         WHEN 0 THEN INSERT INTO people (id, mail, name) VALUES (n * 2 + 1, 'New' || n, 'New' || n);
