@@ -8,6 +8,21 @@ use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, binaries, sql, wait_until};
 use nix::sys::signal::Signal;
 
+/// Restores with `options`, and returns the tables that have wrong rows.
+async fn wrong_tables(host: &RestoreHost, options: &[&str], tables: &[String]) -> Result<Vec<String>> {
+    host.restore(options)?;
+    host.start().await?;
+    wait_for_value(host.address, "SELECT pg_is_in_recovery()", "f").await?;
+    let expected_sum: u64 = (1..=45_000).chain(50_001..=55_000).sum();
+    let mut wrong = Vec::new();
+    for table in tables {
+        let sum = sql::value(host.address, &format!("SELECT sum(id) FROM {table}")).await?;
+        wrong.extend((sum != expected_sum.to_string()).then(|| format!("table \"public.{table}\"")));
+    }
+    host.stop()?;
+    Ok(wrong)
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drill_finds_the_wrong_rows_of_a_released_chain() -> Result<()> {
     let Some(released) = released_bin_dir("48344fd7") else {
@@ -63,17 +78,21 @@ async fn a_drill_finds_the_wrong_rows_of_a_released_chain() -> Result<()> {
     .await?;
 
     // Find the wrong tables independently, without reading the primary. That would write its pages to the WAL.
-    let restore_host = RestoreHost::new(&lab, &cluster, "bare").await?;
-    restore_host.restore(&[])?;
-    restore_host.start().await?;
-    wait_for_value(restore_host.address, "SELECT pg_is_in_recovery()", "f").await?;
-    let expected_sum: u64 = (1..=45_000).chain(50_001..=55_000).sum();
-    let mut wrong = Vec::new();
-    for table in &tables {
-        let sum = sql::value(restore_host.address, &format!("SELECT sum(id) FROM {table}")).await?;
-        wrong.extend((sum != expected_sum.to_string()).then(|| format!("table \"public.{table}\"")));
-    }
-    restore_host.stop()?;
+    let config = cluster
+        .node("n1")
+        .host()
+        .dir()
+        .join("node.toml")
+        .display()
+        .to_string();
+    let listed = json(&cluster, &["backup", "list", "--config", &config]).await?;
+    let backups = listed.as_array().context("no list of backups")?;
+    let incremental = backups.iter().filter_map(|it| it["id"].as_str()).max();
+    let named = ["--backup", incremental.context("no backup")?];
+    let wrong = wrong_tables(&RestoreHost::new(&lab, &cluster, "named").await?, &named, &tables).await?;
+    // A restore that names no backup starts from the full one.
+    let by_default = wrong_tables(&RestoreHost::new(&lab, &cluster, "default").await?, &[], &tables).await?;
+    ensure!(by_default.is_empty(), "{by_default:?}");
     println!("wrong: {wrong:?}");
     let first = wrong
         .first()
