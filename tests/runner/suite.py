@@ -88,7 +88,7 @@ PREREQUISITES = [
     (
         "PGCTL_TEST_PG_ALL_BINDIRS",
         "test(/^(backup_files|comparison|interfaces|lifecycle|version_19|upgrade_(switchovers|to_19|twice))::/) | "
-        + cluster("agent_upgrade::logical_slots logical_slot_consumers logical_slot_copies")
+        + cluster("agent_upgrade::logical_slots environments::temp_servers logical_slot_consumers logical_slot_copies")
         + " | test(=promotion::restarting_standby_copies_missing_slots)",
         "scripts/test-servers 13 14 15 16 17 18 19",
     ),

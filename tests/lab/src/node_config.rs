@@ -96,6 +96,8 @@ pub struct PostgresSection {
     /// Whether bootstrap adopts a server that is already running.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub adopt_running: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub initdb_options: Vec<String>,
     /// Entries for `pg_hba.conf`.
     pub hba: Vec<String>,
     /// PostgreSQL parameters.

@@ -217,6 +217,7 @@ impl ClusterBuilder {
                     socket_dir,
                     wal_dir: None,
                     adopt_running: false,
+                    initdb_options: Vec::new(),
                     hba: vec!["host all all all trust".to_owned()],
                     parameters: self.parameters.clone(),
                 })

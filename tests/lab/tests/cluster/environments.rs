@@ -1,5 +1,9 @@
-//! Runs the jobs under each setting that changes a text form, an identity or a transaction mode. Settings can hide each
-//! other, so each runs by itself, at each level.
+//! Runs the jobs in environments that real sites have, and under each setting that changes a text form, an identity or a
+//! transaction mode. Such settings can hide each other, so each runs by itself, at each level.
+
+pub mod file;
+mod shop;
+mod temp_servers;
 
 use crate::cli_helpers::{expect_failure, run_pgctl};
 use crate::tour::{Tour, ensure_same};
@@ -28,20 +32,42 @@ const SETTINGS: [(&str, &str); 18] = [
     ("xmloption", "document"),
 ];
 
-/// The rows have each type whose text form depends on a setting, and so has the key.
-const SHOP: &str = r"SET ROLE owners; CREATE SCHEMA shop;
-    CREATE TABLE shop.orders AS SELECT timestamptz '2024-03-04 05:06:07.123456+00' + n / 1000 * interval '1 hour' t,
-      n / 3::float8 f, 'Grüße € \' || n k, interval '-1 day -2 hours' i, '\x00ff5c'::bytea b, 'a<b/>'::xml x,
-      ARRAY['NULL', NULL] a, 0 AS touched FROM generate_series(1, 4000) n;
-    ALTER TABLE shop.orders ADD PRIMARY KEY (t, f, k)";
+/// Creates the directory for `@DIR@`.
+fn own_dir(lab: &Lab) -> Result<std::path::PathBuf> {
+    let dir = lab.dir().join("own");
+    lab.servers_run_as().make_dir(&dir)?;
+    Ok(dir)
+}
+
+async fn tour_environment(text: &str, needs_newest: bool) -> Result<()> {
+    let (lab, (old, new)) = (Lab::new()?, two_versions()?);
+    let dir = own_dir(&lab)?;
+    if text.contains("PSQLRC") {
+        std::fs::write(dir.join("psqlrc"), "\\timing on\n\\set AUTOCOMMIT off\n\\x on\n")?;
+    }
+    let environment = file::Environment::new(text, &dir);
+    let tour = Tour::start_in(&lab, if needs_newest { &new } else { &old }, environment).await?;
+    tour.open_shop().await?;
+    tour.run_jobs(0).await
+}
+
+macro_rules! environments {
+    ($($name:ident)*) => {$(
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn $name() -> Result<()> {
+            let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/environments/values/", stringify!($name), ".txt");
+            tour_environment(&std::fs::read_to_string(path)?, stringify!($name) == "version_18").await
+        }
+    )*};
+}
+
+environments!(formats group_role hardened icu impatient legacy logging names objects paths planner read_only sessions shell
+    tablespace timeouts tuned version_18 wal);
 
 async fn open_shop(tour: &Tour) -> Result<()> {
-    tour.sql(
-        "postgres",
-        &["CREATE ROLE owners ROLE app", "CREATE DATABASE shop OWNER owners"],
-    )
-    .await?;
-    tour.sql("shop", &[SHOP]).await.map(drop)
+    tour.open_shop().await?;
+    let group = "CREATE ROLE owners ROLE app; REASSIGN OWNED BY app TO owners";
+    tour.sql("shop", &[group]).await.map(drop)
 }
 
 /// `level` has the statements that take a `SET` clause.
@@ -51,9 +77,6 @@ async fn tour_each_setting(level: &[&str]) -> Result<()> {
     let (old, new) = two_versions()?;
     let tour = Tour::start(&lab, if level == ["SYSTEM"] { &old } else { &new }).await?;
     open_shop(&tour).await?;
-    let script = lab.dir().join("change.sql");
-    std::fs::write(&script, "UPDATE shop.orders SET touched = touched + 1;")?;
-    let script = script.display().to_string();
     let alter = async |clause: String| {
         let mut statements = Vec::from_iter(level.iter().map(|start| format!("ALTER {start} {clause}")));
         statements.push("SELECT pg_reload_conf()".to_owned());
@@ -65,20 +88,9 @@ async fn tour_each_setting(level: &[&str]) -> Result<()> {
         |name| level != ["SYSTEM"] || !["role", "default_transaction_read_only"].contains(&name);
     for (done, (name, value)) in SETTINGS.into_iter().filter(|it| is_possible(it.0)).enumerate() {
         alter(format!("SET {name} = {value}")).await?;
-        let jobs = async {
-            tour.cluster
-                .pgctl_ok(&["ddl", "apply", "--yes", "--database", "shop", &script])
-                .await?;
-            let right = format!("SELECT count(*) FROM shop.orders WHERE touched = {done} + 1");
-            ensure_same("updated rows", &tour.sql("shop", &[&right]).await?, "4000")?;
-            let expected = tour.checksums("shop").await?;
-            tour.back_up().await?;
-            tour.restore("shop", &["--table", "shop.orders"], "copy").await?;
-            ensure_same("restored table", &tour.checksums("copy").await?, &expected)?;
-            tour.dump_and_load("shop", "copy").await?;
-            ensure_same("loaded dump", &tour.checksums("copy").await?, &expected)
-        };
-        jobs.await.with_context(|| format!("with {name} = {value}"))?;
+        tour.run_jobs(done)
+            .await
+            .with_context(|| format!("with {name} = {value}"))?;
         alter(format!("RESET {name}")).await?;
     }
     Ok(())
@@ -135,7 +147,7 @@ async fn a_row_copy_names_what_it_cannot_keep_and_ignores_the_settings() -> Resu
     tour.prepare_upgrade(&new, "--copy-rows").await?;
     tour.sql(
         "shop",
-        &["INSERT INTO shop.orders SELECT t, f, k || '+', i, b, x, a, 1 FROM shop.orders"],
+        &["INSERT INTO shop.orders SELECT t, f, k || '+', i, b, x, a, m FROM shop.orders"],
     )
     .await?;
     cluster.pgctl_ok(&["upgrade", "compare"]).await?;

@@ -67,3 +67,115 @@ async fn survives_a_backup_a_drill_a_restore_and_a_dump() -> Result<()> {
     }
     Ok(())
 }
+
+/// PostgreSQL's own test of `pg_upgrade` also removes these, which a newer version rejects.
+const OBSOLETE: &str = "ALTER TABLE public.tab_core_types DROP COLUMN aclitem; \
+    DROP TABLE IF EXISTS public.gtest_normal_child, public.gtest_normal_child2, public.gtest22b, public.gtest23p CASCADE";
+
+/// Adds a key to each table without a replica identity, and drops the few that cannot have one.
+const ADD_KEYS: &str = "DO $$ DECLARE t regclass; root regclass; BEGIN
+    FOR t IN SELECT oid FROM pg_class c WHERE oid >= 16384 AND relkind = 'r' AND relpersistence = 'p'
+        AND relnamespace::regnamespace::text !~ '^pgctl' AND relreplident IN ('d', 'n')
+        AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary AND indimmediate) ORDER BY oid LOOP
+      BEGIN
+        root := t;
+        WHILE EXISTS (SELECT FROM pg_inherits WHERE inhrelid = root) LOOP
+          root := (SELECT min(inhparent) FROM pg_inherits WHERE inhrelid = root);
+        END LOOP;
+        EXECUTE format('ALTER TABLE %s ADD IF NOT EXISTS added_key uuid NOT NULL DEFAULT gen_random_uuid()', root);
+        EXECUTE format('ALTER TABLE %s ADD PRIMARY KEY (added_key), REPLICA IDENTITY DEFAULT', t);
+      EXCEPTION WHEN others THEN EXECUTE format('DROP TABLE IF EXISTS %s CASCADE', t);
+      END;
+    END LOOP; END $$";
+
+/// Updates two rows of each table, and deletes one.
+const WRITE: &str = "SET session_replication_role = replica; SET search_path = public; DO $$ DECLARE t record; BEGIN
+    FOR t IN SELECT c.oid::regclass AS name, min(attname::text) AS col FROM pg_class c JOIN pg_attribute ON attrelid = c.oid
+        WHERE c.oid >= 16384 AND relkind = 'r' AND relnamespace::regnamespace::text !~ '^pgctl' AND attnum > 0
+          AND NOT attisdropped AND attgenerated = '' AND attidentity = '' GROUP BY c.oid LOOP
+      BEGIN
+        EXECUTE format('UPDATE ONLY %1$s SET %2$I = %2$I WHERE ctid = ANY (ARRAY(SELECT ctid FROM ONLY %1$s LIMIT 2))', t.name, t.col);
+        EXECUTE format('DELETE FROM ONLY %1$s WHERE ctid = (SELECT ctid FROM ONLY %1$s LIMIT 1)', t.name);
+      -- Some rows violate a constraint that is not valid. An error about a replica identity still fails the test.
+      EXCEPTION WHEN integrity_constraint_violation THEN
+      END;
+    END LOOP; END $$";
+
+/// Follows the advice of `upgrade plan` until it passes.
+async fn follow_plan(tour: &Tour, new: &std::path::Path, method: &str) -> Result<()> {
+    for _ in 0..3 {
+        let Err(plan) = tour
+            .plan_upgrade(new, method)
+            .await
+            .map_err(|error| error.to_string())
+        else {
+            return Ok(());
+        };
+        let printed = Vec::from_iter(plan.lines().filter(|line| line.starts_with("  psql -d ")));
+        let mut shell = tokio::process::Command::new("sh");
+        shell.args(["-ec", &printed.join("\n")]).env("PGUSER", "postgres");
+        shell
+            .env("PGHOST", tour.server.ip().to_string())
+            .env("PGPORT", tour.server.port().to_string());
+        let output = shell.output().await?;
+        ensure!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        for line in plan.lines().filter(|line| line.contains("without its schema")) {
+            let function = line
+                .split_once(": function ")
+                .and_then(|(_, rest)| rest.split_once(')'));
+            let change = format!(
+                "ALTER FUNCTION {}) SET search_path = public",
+                function.context(line.to_owned())?.0
+            );
+            tour.sql(DATABASE, &["SET search_path = public", &change]).await?;
+        }
+        if method != "--pg-upgrade" {
+            tour.sql(DATABASE, &["SET search_path = public", ADD_KEYS])
+                .await?;
+        }
+    }
+    tour.plan_upgrade(new, method).await.map(drop)
+}
+
+async fn upgrade(method: &str) -> Result<()> {
+    let (lab, new) = (Lab::with_hosts()?, lab::binaries::newest_postgres()?);
+    let tour = start(&lab).await?;
+    tour.sql(DATABASE, &[OBSOLETE]).await?;
+    follow_plan(&tour, &new, method).await?;
+    let definitions = tour.dump_schema(DATABASE).await?;
+    tour.prepare_upgrade(&new, method).await?;
+    tour.sql(DATABASE, &[WRITE]).await?;
+    if method != "--pg-upgrade" {
+        tour.pgctl(&["upgrade", "compare"]).await?;
+    }
+    let rows = tour.checksums(DATABASE).await?;
+    ensure!(rows.lines().count() > 400, "too many tables were dropped");
+    tour.cut_over().await?;
+    ensure_same("rows", &tour.checksums(DATABASE).await?, &rows)?;
+    // Each version prints definitions in its own way, so let the new one print the old schema too.
+    tour.load_schema("reference", &definitions).await?;
+    ensure_same(
+        "schema",
+        &tour.schema(DATABASE).await?,
+        &tour.schema("reference").await?,
+    )
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn survives_an_upgrade_by_row_copy() -> Result<()> {
+    upgrade("--copy-rows").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn survives_an_upgrade_by_file_copy() -> Result<()> {
+    upgrade("--copy-files").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn survives_an_upgrade_by_pg_upgrade() -> Result<()> {
+    upgrade("--pg-upgrade").await
+}

@@ -1,7 +1,7 @@
 //! Runs the jobs that work in a user's database on one node, and judges them with the stock client programs.
 
-use crate::archive::create_repository_dir;
 use crate::cli_helpers::json;
+use crate::environments::file::Environment;
 use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, wait_until};
@@ -13,7 +13,8 @@ const JUDGE: &str = "-c statement_timeout=0 -c idle_in_transaction_session_timeo
     -c default_transaction_read_only=off -c default_transaction_isolation=read\\ committed -c search_path=pg_catalog \
     -c DateStyle=ISO,MDY -c IntervalStyle=postgres -c TimeZone=UTC -c extra_float_digits=3 -c bytea_output=hex \
     -c standard_conforming_strings=on -c array_nulls=on -c transform_null_equals=off -c xmloption=content \
-    -c quote_all_identifiers=off -c session_replication_role=origin -c client_encoding=UTF8 -c row_security=on";
+    -c quote_all_identifiers=off -c session_replication_role=origin -c client_encoding=UTF8 -c row_security=on \
+    -c lock_timeout=0 -c temp_file_limit=-1 -c default_tablespace= -c client_min_messages=error";
 
 /// Selects a checksum for each table, which does not depend on the order of rows or columns.
 const CHECKSUMS: &str = "SELECT c.oid::regclass::text || ' ' || (xpath('/row/sum/text()', query_to_xml(format( \
@@ -26,31 +27,81 @@ const CHECKSUMS: &str = "SELECT c.oid::regclass::text || ' ' || (xpath('/row/sum
 pub struct Tour {
     pub cluster: Cluster,
     pub server: SocketAddr,
+    pub environment: Environment,
     bin_dir: PathBuf,
 }
 
 impl Tour {
     /// Starts a node with a repository, whose rollouts run as `app`.
     pub async fn start(lab: &Lab, bin_dir: &Path) -> Result<Tour> {
+        Tour::start_in(lab, bin_dir, Environment::default()).await
+    }
+
+    pub async fn start_in(lab: &Lab, bin_dir: &Path, environment: Environment) -> Result<Tour> {
+        let [repository, scratch] =
+            ["repository", "scratch"].map(|key| lab.dir().join(environment.name(key)));
+        std::fs::create_dir(&repository)?;
+        std::fs::create_dir(scratch)?;
         let builder = Cluster::builder(lab, "tour")
             .postgres(bin_dir)
             .data_nodes(1)
             .timing("default");
-        let builder = builder.parameter("wal_level", "logical").rollout_role("app");
-        let mut cluster = builder.repository(&create_repository_dir(lab)?).build()?;
-        start_in_sync(&mut cluster).await?;
-        let server = cluster.node("n1").pg_address()?;
+        let builder = builder
+            .parameter("wal_level", "logical")
+            .rollout_role(environment.name("owner"));
+        let mut cluster = builder.repository(&repository).build()?;
+        let node = cluster.node_mut("n1");
+        node.agent_env.extend(environment.pairs("env"));
+        let dir = node.host().dir().to_owned();
+        let postgres = node.config.postgres.as_mut().context("no server")?;
+        postgres.parameters.extend(environment.pairs("conf"));
+        postgres
+            .initdb_options
+            .extend(environment.values("initdb").into_iter().map(str::to_owned));
+        postgres.data_dir = dir.join(environment.name("data_dir"));
+        postgres.socket_dir = dir.join(environment.name("socket_dir"));
+        postgres.wal_dir = Some(environment.name("wal_dir"))
+            .filter(|it| !it.is_empty())
+            .map(|it| dir.join(it));
+        for dir in postgres
+            .wal_dir
+            .iter()
+            .chain([&postgres.socket_dir])
+            .filter(|it| !it.exists())
+        {
+            lab.servers_run_as().make_dir(dir)?;
+        }
+        let (_, server) = start_in_sync(&mut cluster).await?;
         let tour = Tour {
             cluster,
             server,
+            environment,
             bin_dir: bin_dir.to_owned(),
         };
-        tour.sql("postgres", &["CREATE ROLE app LOGIN"]).await?;
+        tour.sql(
+            "postgres",
+            &[&tour.environment.sql(r#"CREATE ROLE :"owner" LOGIN"#)],
+        )
+        .await?;
         Ok(tour)
     }
 
     fn uri(&self, database: &str) -> String {
-        format!("postgresql://postgres@{}/{database}", self.server)
+        let escaped = Vec::from_iter(database.bytes().map(|byte| format!("%{byte:02x}")));
+        format!("postgresql://postgres@{}/{}", self.server, escaped.concat())
+    }
+
+    /// Runs `pgctl` in the environment, and returns its output if it succeeds.
+    pub async fn pgctl(&self, args: &[&str]) -> Result<String> {
+        let mut command = tokio::process::Command::from(self.cluster.pgctl_command()?);
+        let output = command
+            .args(args)
+            .envs(self.environment.pairs("env"))
+            .output()
+            .await?;
+        let [stdout, stderr] = [&output.stdout, &output.stderr].map(|it| String::from_utf8_lossy(it));
+        ensure!(output.status.success(), "pgctl {args:?}: {stderr}{stdout}");
+        Ok(stdout.into_owned())
     }
 
     async fn client(&self, program: &Path, database: &str, args: &[String]) -> Result<String> {
@@ -79,17 +130,39 @@ impl Tour {
         self.sql(database, &[CHECKSUMS]).await
     }
 
-    /// Returns the sorted lines of the schema, as the newest `pg_dump` prints it. Commas are removed, because
-    /// `pg_dump` itself reorders inherited columns.
-    pub async fn schema(&self, database: &str) -> Result<String> {
+    /// Returns the schema, as the newest `pg_dump` prints it.
+    pub async fn dump_schema(&self, database: &str) -> Result<String> {
         let args = ["--schema-only", "--exclude-schema=pgctl*", "--restrict-key=k"].map(str::to_owned);
-        let dump = self
-            .client(
-                &lab::binaries::newest_postgres()?.join("pg_dump"),
-                database,
-                &args,
-            )
-            .await?;
+        self.client(
+            &lab::binaries::newest_postgres()?.join("pg_dump"),
+            database,
+            &args,
+        )
+        .await
+    }
+
+    /// Creates a database from the result of `dump_schema`.
+    pub async fn load_schema(&self, database: &str, dump: &str) -> Result<()> {
+        let file = self.cluster.lab().dir().join("schema.sql");
+        std::fs::write(&file, dump)?;
+        self.sql(
+            "postgres",
+            &[&format!("CREATE DATABASE {database} TEMPLATE template0")],
+        )
+        .await?;
+        let args = [
+            "-Xq".to_owned(),
+            "--set=ON_ERROR_STOP=1".to_owned(),
+            format!("--file={}", file.display()),
+        ];
+        self.client(&lab::binaries::newest_postgres()?.join("psql"), database, &args)
+            .await
+            .map(drop)
+    }
+
+    /// Returns the sorted lines of the schema. Commas are removed, because `pg_dump` itself reorders inherited columns.
+    pub async fn schema(&self, database: &str) -> Result<String> {
+        let dump = self.dump_schema(database).await?;
         let mut lines = Vec::from_iter(
             dump.lines()
                 .filter(|line| !line.starts_with("--"))
@@ -101,9 +174,8 @@ impl Tour {
 
     /// Takes a backup, and drills it with a comparison.
     pub async fn back_up(&self) -> Result<()> {
-        let cluster = &self.cluster;
-        cluster.pgctl_ok(&["backup", "create"]).await?;
-        let drill = cluster.pgctl_ok(&["backup", "drill"]).await?;
+        self.pgctl(&["backup", "create"]).await?;
+        let drill = self.pgctl(&["backup", "drill"]).await?;
         ensure!(drill.contains("equals the primary"), "{drill}");
         Ok(())
     }
@@ -112,7 +184,7 @@ impl Tour {
     async fn load(&self, command: &[&str], target: &str) -> Result<()> {
         let (remove, create) = (
             format!("DROP DATABASE IF EXISTS {target}"),
-            format!("CREATE DATABASE {target}"),
+            format!("CREATE DATABASE {target} TEMPLATE template0"),
         );
         self.sql("postgres", &[&remove, &create]).await?;
         let cluster = &self.cluster;
@@ -120,10 +192,17 @@ impl Tour {
             format!("--connection={}", self.uri(target)),
             format!("--bin-dir={}", self.bin_dir.display()),
             format!("--config={}", cluster.config_path("n1")),
-            format!("--scratch={}", cluster.lab().dir().display()),
+            format!(
+                "--scratch={}",
+                cluster
+                    .lab()
+                    .dir()
+                    .join(self.environment.name("scratch"))
+                    .display()
+            ),
         ];
         let args = Vec::from_iter(command.iter().copied().chain(options.iter().map(String::as_str)));
-        cluster.pgctl_ok(&args).await.map(drop)
+        self.pgctl(&args).await.map(drop)
     }
 
     pub async fn dump_and_load(&self, database: &str, target: &str) -> Result<()> {
@@ -139,6 +218,18 @@ impl Tour {
     pub async fn restore(&self, database: &str, options: &[&str], target: &str) -> Result<()> {
         self.load(&[&["restore", "--database", database], options].concat(), target)
             .await
+    }
+
+    pub async fn plan_upgrade(&self, new: &Path, method: &str) -> Result<String> {
+        let to = format!("--to={}", lab::binaries::major_version(new));
+        self.pgctl(&[
+            "upgrade",
+            "plan",
+            method,
+            &to,
+            &format!("--bin-dir={}", new.display()),
+        ])
+        .await
     }
 
     /// Starts an upgrade, and waits until it can cut over.
@@ -180,6 +271,10 @@ impl Tour {
         }
         cluster.pgctl_ok(&["upgrade", "finish", "--yes"]).await.map(drop)
     }
+}
+
+pub fn quoted(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 /// Compares two texts, and shows the first lines that only one of them has.

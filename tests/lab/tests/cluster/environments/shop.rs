@@ -1,0 +1,100 @@
+//! An application's database, and the jobs that work in it.
+
+use crate::tour::{Tour, ensure_same};
+use anyhow::{Result, ensure};
+
+/// The rows have each type whose text form depends on a setting, and so has the key.
+const SHOP: &str = r#"SET ROLE :"owner"; CREATE SCHEMA :"schema";
+    CREATE TABLE :"schema".:"table" AS SELECT timestamptz '2024-03-04 05:06:07.123456+00' + n / 1000 * interval '1 hour' t,
+      n / 3::float8 f, CASE getdatabaseencoding() WHEN 'UTF8' THEN convert_from('\xe282ac', 'UTF8') ELSE '' END || 'Grüße \' || n k,
+      interval '-1 day -2 hours' i, '\x00ff5c'::bytea b, 'a<b/>'::xml x, ARRAY['NULL', NULL] a, 1234::money m
+    FROM generate_series(1, 4000) n;
+    ALTER TABLE :"schema".:"table" ADD PRIMARY KEY (t, f, k)"#;
+
+impl Tour {
+    /// Creates the database, and runs the environment's SQL.
+    pub async fn open_shop(&self) -> Result<()> {
+        let environment = &self.environment;
+        let run = async |database, statements: &[&str]| {
+            let statements = Vec::from_iter(statements.iter().map(|it| environment.sql(it)));
+            let mut statements = Vec::from_iter(statements.iter().map(String::as_str));
+            statements.push("RESET ROLE; SELECT pg_reload_conf()");
+            self.sql(database, &statements).await
+        };
+        let shop = environment.name("db");
+        run("postgres", &environment.values("before")).await?;
+        run("postgres", &[r#"CREATE DATABASE :"db" OWNER :"owner""#]).await?;
+        run(shop, &[SHOP]).await?;
+        run(shop, &environment.values("after")).await?;
+        for database in ["postgres", "template1", shop] {
+            run(database, &environment.values("everywhere")).await?;
+        }
+        run(shop, &environment.values("last")).await.map(drop)
+    }
+
+    /// Runs a `ddl` command with the script `sql`.
+    pub async fn ddl(&self, command: &[&str], sql: &str) -> Result<String> {
+        let script = self.cluster.lab().dir().join("change.sql");
+        std::fs::write(&script, self.environment.sql(sql))?;
+        let rest = [
+            "--database",
+            self.environment.name("db"),
+            &script.to_string_lossy(),
+        ];
+        self.pgctl(&[&["ddl"], command, &rest].concat()).await
+    }
+
+    async fn ensure_each_row(&self, condition: &str) -> Result<()> {
+        let count = self.environment.sql(&format!(
+            r#"SELECT count(*) FROM :"schema".:"table" WHERE {condition}"#
+        ));
+        ensure_same(
+            condition,
+            &self.sql(self.environment.name("db"), &[&count]).await?,
+            "4000",
+        )
+    }
+
+    /// Runs each job once. `round` must differ between calls.
+    pub async fn run_jobs(&self, round: usize) -> Result<()> {
+        let (shop, table) = (
+            self.environment.name("db"),
+            self.environment.sql(r#":"schema".:"table""#),
+        );
+        let (column, version) = (format!("c{round}"), format!("--version=v{round}"));
+        let change =
+            format!("ALTER TABLE {table} ADD {column} int; UPDATE {table} SET {column} = round(f * 3);");
+        let plan = self.ddl(&["plan"], &change).await?;
+        ensure!(plan.contains("traced on"), "{plan}");
+        self.ddl(&["apply", "--yes"], &change).await?;
+        self.ensure_each_row(&format!("{column} = round(f * 3)")).await?;
+        let change = format!(
+            "-- pgctl:down {column} = round({column} * 100)\n\
+             ALTER TABLE {table} ALTER {column} TYPE numeric(12,2) USING {column} / 100.0;"
+        );
+        self.ddl(&["expand", "--yes", &version], &change).await?;
+        self.pgctl(&[
+            "ddl",
+            "contract",
+            "--yes",
+            &version,
+            "--unused-for=1",
+            "--database",
+            shop,
+        ])
+        .await?;
+        self.ensure_each_row(&format!("{column} * 100 = round(f * 3)"))
+            .await?;
+
+        let expected = self.checksums(shop).await?;
+        self.back_up().await?;
+        self.restore(shop, &["--table", &table], "copy").await?;
+        let restored = self.checksums("copy").await?;
+        ensure!(
+            expected.lines().any(|line| line == restored),
+            "restored {restored}, expected {expected}"
+        );
+        self.dump_and_load(shop, "copy").await?;
+        ensure_same("loaded dump", &self.checksums("copy").await?, &expected)
+    }
+}
