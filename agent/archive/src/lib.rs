@@ -177,7 +177,7 @@ impl Archive {
         runtime.spawn_blocking(move || {
             let _guard = startup_lock.blocking_lock();
             // Clean up after an agent that was killed during a drill.
-            if let Err(error) = drill::temp_server::stop_and_remove(&drill_dir) {
+            if let Err(error) = pg_temp_server::stop_and_remove(&drill_dir) {
                 tracing::warn!(
                     %error,
                     "could not remove the temporary directory of an earlier restore drill"

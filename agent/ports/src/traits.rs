@@ -359,8 +359,8 @@ pub trait SchemaServer: Send + Sync + 'static {
     ) -> BoxFuture<'a, Result<Box<dyn SqlSession>, SqlError>>;
     /// Returns the schema of a database, as written by `pg_dump --schema-only`.
     fn dump<'a>(&'a self, database: &'a str) -> BoxFuture<'a, Result<String, PortError>>;
-    /// Starts an empty, private server of the same version, which runs until it is dropped.
-    fn scratch(&self) -> BoxFuture<'_, Result<Box<dyn ScratchServer>, PortError>>;
+    /// Starts a private server of the same version with the schema of a database, which runs until it is dropped.
+    fn scratch<'a>(&'a self, database: &'a str) -> BoxFuture<'a, Result<Box<dyn ScratchServer>, PortError>>;
     /// Returns `server_version_num`, such as 150018.
     fn server_version(&self) -> u32;
     /// Returns the role that executes schema changes, or `None` if none is configured.
@@ -374,10 +374,10 @@ pub trait SchemaServer: Send + Sync + 'static {
 
 /// A temporary server for trial runs. Dropping it stops the server and removes its files.
 pub trait ScratchServer: Send + Sync {
-    /// Opens a session as the superuser, or as the rollout role, which must have been created first.
+    /// Opens a session as the rollout role.
     fn open<'a>(
         &'a self,
-        role: SqlRole,
+        database: &'a str,
         settings: &'a [&'a str],
     ) -> BoxFuture<'a, Result<Box<dyn SqlSession>, SqlError>>;
 }

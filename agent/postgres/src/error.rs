@@ -81,6 +81,10 @@ pub enum PgError {
     /// The server exited during startup.
     #[error("could not start the server: {output}; see the log in {log}")]
     StartFailed { output: String, log: PathBuf },
+    #[error(transparent)]
+    TempServer(#[from] pg_temp_server::TempServerError),
+    #[error(transparent)]
+    Client(#[from] crate::ClientError),
     /// The operation needs a running server.
     #[error("could not {action}: no server is running on this data directory; start it first")]
     NotRunning { action: &'static str },
@@ -229,6 +233,8 @@ impl PgError {
             | PgError::ControlFile { .. }
             | PgError::Process { .. }
             | PgError::StartFailed { .. }
+            | PgError::TempServer(_)
+            | PgError::Client(_)
             | PgError::NotRunning { .. }
             | PgError::StillRunning { .. }
             | PgError::Connect { .. }

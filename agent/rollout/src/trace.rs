@@ -4,10 +4,10 @@
 //! The trace shows which locks a statement takes, which tables it rewrites and which it scans. None of this depends on
 //! the number of rows. The *rollout role* is the database role that executes schema changes.
 
-use super::sql::{Db, field, literal, name};
+use super::sql::field;
 use agent_core::cluster::{RolloutStep, StepClass};
 use agent_core::rollout::lock_strength;
-use agent_ports::{PortError, SchemaServer, SqlError, SqlRole, SqlRows, SqlSession};
+use agent_ports::{PortError, SchemaServer, SqlError, SqlRows, SqlSession};
 use proto::rollout as wire;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,10 +15,9 @@ use units::HumanDuration;
 
 /// No statement should take this long on an empty schema.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
-/// The load timeout per MiB of the schema dump. No other session can hold a lock on the temporary server.
-const LOAD_TIMEOUT_PER_MIB: Duration = Duration::from_secs(120);
 const NEEDS_ROWS: &str =
     "the trace stopped at a statement that references rows, which the copy of the schema lacks";
+const NEEDS_CONNECTION: &str = "the trace stopped at a statement that connects to another server";
 
 /// Why the temporary server could not be prepared for a trace.
 #[derive(Debug, thiserror::Error)]
@@ -28,10 +27,6 @@ pub(super) enum TraceError {
     Server(#[from] PortError),
     #[error(transparent)]
     Sql(#[from] SqlError),
-    #[error("could not load the schema within {}", HumanDuration(*.0))]
-    LoadTimeout(Duration),
-    #[error("could not load the schema into a temporary server: {0}")]
-    Load(#[source] SqlError),
 }
 
 /// Traces the steps in order. Each step sees the effects of the previous ones.
@@ -40,44 +35,34 @@ pub(super) async fn trace_steps(
     database: &str,
     steps: &[RolloutStep],
 ) -> Result<Vec<wire::Traced>, TraceError> {
-    let dump = server.dump(database).await?;
-    let role = server.rollout_role().unwrap_or_default();
-    let privileges = read_privileges(server, database, role).await?;
-    // Start an empty temporary server, and load the schema into it as the superuser.
-    let temp_server = server.scratch().await?;
-    let loader = temp_server
-        .open(SqlRole::Agent, &["check_function_bodies=off"])
-        .await?;
-    load_schema(loader.as_ref(), &dump, &privileges).await?;
-    create_rollout_role(loader.as_ref(), role, &privileges).await?;
-    let (current_role, search_path) = super::schema::session_defaults(server, database).await?;
-    let set_path = format!(
-        "SELECT pg_catalog.set_config('search_path', {0}, false); ALTER ROLE {1} SET search_path FROM CURRENT; \
-         ALTER ROLE {1} SET role = {2}; GRANT ALL ON DATABASE postgres TO {2}",
-        literal(&search_path),
-        name(role),
-        name(&current_role)
-    );
-    loader.rows(&set_path).await?;
+    let temp_server = server.scratch(database).await?;
     let mut traced: Vec<wire::Traced> = Vec::new();
     for step in steps {
-        if let Some(last) = traced.last().filter(|last| last.not_traced == NEEDS_ROWS) {
+        if let Some(last) = traced
+            .last()
+            .filter(|last| [NEEDS_ROWS, NEEDS_CONNECTION].contains(&last.not_traced.as_str()))
+        {
             traced.push(last.clone());
             continue;
         }
         // As in the cluster, each step has a new session of the rollout role. At the level `debug1`, the server sends
         // notices about rewrites and scans.
         let mut session = temp_server
-            .open(SqlRole::Rollout, &["client_min_messages=debug1"])
+            .open(database, &["client_min_messages=debug1"])
             .await?;
         let mut trace = wire::Traced::default();
         match trace_step(session.as_mut(), step, &mut trace).await {
             Ok(()) => {}
             Err(error) if lacks_rows(&error) => NEEDS_ROWS.clone_into(&mut trace.not_traced),
+            Err(error) if error.code.as_deref() == Some("08001") => {
+                NEEDS_CONNECTION.clone_into(&mut trace.not_traced)
+            }
             Err(error) => trace.error = error.message,
         }
         traced.push(trace);
     }
+    // Removing the server blocks.
+    let _ = tokio::task::spawn_blocking(|| drop(temp_server)).await;
     Ok(traced)
 }
 
@@ -88,106 +73,6 @@ fn lacks_rows(error: &SqlError) -> bool {
         Some("0A000" | "55000") => error.message.contains("populated"),
         _ => false,
     }
-}
-
-/// The rollout role's privileges in the cluster.
-struct RolePrivileges {
-    superuser: bool,
-    /// The roles that the rollout role is a member of.
-    memberships: Vec<String>,
-    /// The cluster's roles, any of which the schema or a script may name.
-    all_roles: Vec<String>,
-    tablespaces: Vec<String>,
-}
-
-async fn read_privileges(
-    server: &dyn SchemaServer,
-    database: &str,
-    role: &str,
-) -> Result<RolePrivileges, SqlError> {
-    let agent = Db::open(server, database, SqlRole::Agent, &[]).await?;
-    let role = literal(role);
-    let superuser = agent
-        .query_bool(&format!("SELECT rolsuper FROM pg_roles WHERE rolname = {role}"))
-        .await?;
-    let sql = format!(
-        "SELECT r.rolname FROM pg_roles r JOIN pg_roles own ON own.rolname = {role} \
-         WHERE pg_has_role(own.oid, r.oid, 'MEMBER') AND r.oid <> own.oid AND NOT r.rolsuper AND NOT own.rolsuper \
-         AND r.rolname <> 'pg_database_owner'"
-    );
-    let memberships = agent.rows(&sql).await?;
-    let all_roles = agent.rows("SELECT rolname FROM pg_roles").await?;
-    let tablespaces = agent
-        .rows("SELECT spcname FROM pg_tablespace WHERE oid >= 16384")
-        .await?;
-    Ok(RolePrivileges {
-        tablespaces: tablespaces.into_iter().flatten().flatten().collect(),
-        all_roles: all_roles.iter().map(|row| field(row, 0).to_owned()).collect(),
-        superuser,
-        memberships: memberships.iter().map(|row| field(row, 0).to_owned()).collect(),
-    })
-}
-
-/// Creates `role` on the temporary server, with the privileges that it has in the cluster.
-async fn create_rollout_role(
-    session: &dyn SqlSession,
-    role: &str,
-    privileges: &RolePrivileges,
-) -> Result<(), SqlError> {
-    let quoted = name(role);
-    let mut script = format!(
-        "{} ALTER ROLE {quoted} LOGIN; ALTER DATABASE postgres OWNER TO {quoted};",
-        create_role_sql(role)
-    );
-    if privileges.superuser {
-        script.push_str(&format!(" ALTER ROLE {quoted} SUPERUSER;"));
-    }
-    for membership in &privileges.memberships {
-        script.push_str(&format!(" GRANT {} TO {quoted};", name(membership)));
-    }
-    session.rows(&script).await.map(drop)
-}
-
-fn create_role_sql(role: &str) -> String {
-    pg_quote::do_block(&format!(
-        "BEGIN IF NOT EXISTS (SELECT FROM pg_roles WHERE rolname = {0}) THEN \
-         EXECUTE format('CREATE ROLE %I', {0}); END IF; END",
-        literal(role)
-    )) + ";"
-}
-
-/// Loads a schema dump. The tablespaces and roles are created first, the latter without privileges.
-async fn load_schema(
-    session: &dyn SqlSession,
-    dump: &str,
-    cluster: &RolePrivileges,
-) -> Result<(), TraceError> {
-    let mut script = String::new();
-    for tablespace in cluster.tablespaces.iter().map(|it| name(it)) {
-        session.rows("SET allow_in_place_tablespaces = on").await?;
-        session
-            .rows(&format!("CREATE TABLESPACE {tablespace} LOCATION ''"))
-            .await?;
-        script += &format!("GRANT CREATE ON TABLESPACE {tablespace} TO PUBLIC;");
-    }
-    for role in &cluster.all_roles {
-        script.push_str(&create_role_sql(role));
-    }
-    // Newer versions of `pg_dump` wrap their output in psql meta-commands.
-    for line in dump
-        .lines()
-        .filter(|line| !line.starts_with("\\restrict") && !line.starts_with("\\unrestrict"))
-    {
-        script.push_str(line);
-        script.push('\n');
-    }
-    // Allow one timeout for each MiB of the script, rounded up.
-    let timeout = LOAD_TIMEOUT_PER_MIB * u32::try_from(1 + (script.len() >> 20)).unwrap_or(u32::MAX);
-    let loaded = tokio::time::timeout(timeout, session.rows(&script)).await;
-    loaded
-        .map_err(|_| TraceError::LoadTimeout(timeout))?
-        .map(drop)
-        .map_err(TraceError::Load)
 }
 
 /// Runs one step, and records its effects in `traced`.

@@ -2,7 +2,7 @@
 
 use super::error::UpgradeError;
 use super::primary::{Primary, query_without_timeout};
-use agent_postgres::{LocalServer, Session};
+use agent_postgres::{LocalServer, Login, Session};
 
 #[derive(Clone, Copy)]
 pub(super) enum Endpoint<'a> {
@@ -20,11 +20,11 @@ impl<'a> Endpoint<'a> {
         }
     }
 
-    /// See [`Primary::program_conninfo`].
-    pub fn program_conninfo(self, database: &str, owner: &str) -> (String, &'a str) {
+    /// See [`Primary::login`].
+    pub fn login(self, database: &str, owner: &str) -> Login<'a> {
         match self {
-            Endpoint::Primary(primary) => primary.program_conninfo(database, owner),
-            Endpoint::Local(server) => (server.conninfo(database), ""),
+            Endpoint::Primary(primary) => primary.login(database, owner),
+            Endpoint::Local(server) => server.login(database),
         }
     }
 

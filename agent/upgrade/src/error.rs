@@ -9,8 +9,6 @@ use agent_core::cluster::{ErrorClass, StepError};
 use agent_ports::{ProposeError, SqlError};
 use agent_postgres::{PgError, sql_literal};
 use std::io;
-use std::path::PathBuf;
-use std::process::ExitStatus;
 use std::time::Duration;
 use tokio::task::JoinError;
 use tokio_postgres::error::SqlState;
@@ -125,24 +123,8 @@ pub(super) enum UpgradeError {
     // The copy of the schema.
     #[error("cannot replicate table {table}. {hint}")]
     NoReplicaIdentity { table: String, hint: &'static str },
-    #[error("could not start {}: {source}", path.display())]
-    ProgramNotStarted { path: PathBuf, source: io::Error },
-    #[error("{program}: {source}")]
-    ProgramIo {
-        program: &'static str,
-        source: io::Error,
-    },
-    #[error("{program} made no progress for {}", HumanDuration(*after))]
-    ProgramStalled { program: &'static str, after: Duration },
-    #[error("{program} failed for database \"{database}\": {status}: {stderr}")]
-    ProgramFailed {
-        program: &'static str,
-        database: String,
-        status: ExitStatus,
-        stderr: String,
-    },
-    #[error("could not create a role or tablespace on the new cluster: {detail}")]
-    GlobalsRejected { detail: String },
+    #[error(transparent)]
+    Client(#[from] agent_postgres::ClientError),
     #[error("the output of pg_dump contains no \\connect command")]
     DumpWithoutConnect,
 
@@ -269,13 +251,13 @@ impl UpgradeError {
             | NotInProgress | Aborted | Ended | Gap(_) | OldClusterLostCommits | SlotMissingOrAhead { .. }
             | NewAgentNotStarted | NoServer | NotInNewCluster | ConversionInterrupted | NewDataMissing
             // These conditions can end without an operator.
-            | CopyIncomplete | StatementStalled { .. } | ProgramStalled { .. } | MarkerTimeout { .. }
+            | CopyIncomplete | StatementStalled { .. } | MarkerTimeout { .. }
             | SlotActive { .. } | SlotSyncTimeout(_) | RolloutInProgress { .. } | StandbysNotInSync
             | LagTooHigh { .. } | PreparedTransaction { .. } | ConsumerLagging { .. } | PauseTooLong(_)
             | NoStandbyForSwap | LastWalNotReplicated
             // The cause is unknown. If it lasts, the step's deadline calls an operator.
             | Io(_) | Json(_) | Task(_) | NoValue | NoBackendPid | UnexpectedRows(_) | MissingParameter(_)
-            | ProgramNotStarted { .. } | ProgramIo { .. } | ProgramFailed { .. } | GlobalsRejected { .. }
+            | Client(_)
             | DatabaseReplication { .. } | WorkerRestarting { .. } | PublicationMissing(_)
             | SlotWithoutPosition { .. } | LeftoverObject { .. } | ConsumerSlotNotCreated { .. }
             | ConsumerSlotWithoutPosition { .. } => ErrorClass::Retry,

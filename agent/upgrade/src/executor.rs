@@ -18,7 +18,7 @@ use super::error::{Gap, UpgradeError};
 use super::primary::{Primary, connect, fetch_new_cluster, query_without_timeout};
 
 use super::replication::database::Database;
-use super::replication::schema::{self, ClientPrograms, SchemaCopy};
+use super::replication::schema::{self, SchemaCopy};
 use super::replication::{self, ReplicationLink, ReplicationStatus, SubscriptionStart};
 use super::service::set_new_cluster_admission;
 use super::{
@@ -131,10 +131,10 @@ impl UpgradeExecutor<'_> {
             .await?
             .system_id;
         let bin_dir = find_bin_dir(self.upgrade.bin_dir.as_deref(), self.upgrade.to).await?;
-        let programs = ClientPrograms {
+        let programs = SchemaCopy {
             server: self.server,
             bin_dir: &bin_dir,
-            purpose: SchemaCopy::Subscriber,
+            is_rehearsal: false,
         };
         let databases = self.databases(&old).await?;
         if self.upgrade.copies_files {
@@ -166,7 +166,7 @@ impl UpgradeExecutor<'_> {
     /// Copies each schema, publishes the tables on both clusters, and subscribes. Starts over if a link has a gap.
     async fn subscribe_to_rows(
         &self,
-        programs: &ClientPrograms<'_>,
+        programs: &SchemaCopy<'_>,
         (old, new): (&Primary, &Primary),
         databases: &[Database],
         system_id: &str,

@@ -193,9 +193,8 @@ impl Primary {
         }
     }
 
-    /// Returns a connection string for PostgreSQL's client programs, and the password to pass in their environment.
-    /// Objects that they create belong to `owner`.
-    pub fn program_conninfo(&self, database: &str, owner: &str) -> (String, &str) {
+    /// Returns the login for PostgreSQL's client programs. Objects that they create belong to `owner`.
+    pub fn login(&self, database: &str, owner: &str) -> agent_postgres::Login<'_> {
         let target = pg_client::Target::tcp(&self.address.host, self.address.port, UPGRADE_ROLE)
             .with_settings(&[format!("role={owner}").as_str()]);
         let port = self.address.port.to_string();
@@ -208,7 +207,11 @@ impl Primary {
             ("options", target.get("options").unwrap_or_default()),
             ("connect_timeout", "5"),
         ]);
-        (conninfo, self.password.expose())
+        agent_postgres::Login {
+            database: database.to_owned(),
+            conninfo,
+            password: self.password.expose(),
+        }
     }
 
     /// Runs a statement whose duration grows with the data. It times out only if its backend stops making progress.

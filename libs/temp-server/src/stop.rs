@@ -11,53 +11,31 @@ use std::time::{Duration, Instant};
 
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What to do after the request for an immediate shutdown.
-#[derive(Clone, Copy, Debug)]
-pub enum StopPolicy {
-    /// Wait for the exit without a time limit.
-    Wait,
-    /// Kill the server after this time, and then wait for the exit without a time limit.
-    KillAndWait(Duration),
-    /// Kill the server after this time, and continue even if it does not exit.
-    KillAndContinue(Duration),
-}
+/// How long a server may take to stop before it is killed. It kills its own children after 5 seconds.
+const STOP_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// Stops a server that is a child of this process, as `policy` specifies.
-pub(crate) fn stop_child(child: &mut Child, policy: StopPolicy) {
-    let pid = i32::try_from(child.id()).unwrap_or(0);
+/// Stops a server that is a child of this process.
+pub(crate) fn stop_child(child: &mut Child) {
+    let pid = child.id().cast_signed();
     let mut has_exited = || !matches!(child.try_wait(), Ok(None));
     // Once the child has been reaped, its process ID may belong to another process.
-    if has_exited() {
-        return;
-    }
-    match policy {
-        StopPolicy::Wait => {
-            if !signal(pid, Signal::SIGQUIT) {
-                let _ = child.kill();
-            }
-            let _ = child.wait();
-        }
-        StopPolicy::KillAndWait(timeout) => {
-            stop_process(pid, timeout, has_exited);
-            let _ = child.wait();
-        }
-        StopPolicy::KillAndContinue(timeout) => stop_process(pid, timeout, has_exited),
+    if !has_exited() {
+        stop_process(pid, has_exited);
     }
 }
 
 /// Stops any process that still runs in a directory with the layout of
-/// [`TempServer::in_dir`](crate::TempServer::in_dir), and removes the directory if it exists. A process is killed if it
-/// has not exited after `timeout`.
+/// [`TempServer::in_dir`](crate::TempServer::in_dir), and removes the directory if it exists.
 ///
 /// # Errors
 /// Returns [`TempServerError::Remove`].
-pub fn stop_and_remove(dir: &Path, timeout: Duration) -> Result<(), TempServerError> {
-    if !dir.exists() {
+pub fn stop_and_remove(dir: &Path) -> Result<(), TempServerError> {
+    if dir.symlink_metadata().is_err() {
         return Ok(());
     }
     let data = crate::data_dir_in(dir);
     for pid in processes_in(&data) {
-        stop_process(pid, timeout, || !processes_in(&data).contains(&pid));
+        stop_process(pid, || !processes_in(&data).contains(&pid));
     }
     let mut tries = 0;
     loop {
@@ -90,12 +68,12 @@ pub(crate) fn processes_in(data: &Path) -> Vec<i32> {
     .collect()
 }
 
-/// Requests an immediate shutdown, and kills the process if it has not exited after `timeout`.
-fn stop_process(pid: i32, timeout: Duration, mut is_gone: impl FnMut() -> bool) {
+/// Requests an immediate shutdown, and kills the process if it has not exited in time.
+fn stop_process(pid: i32, mut is_gone: impl FnMut() -> bool) {
     // The process may already have exited.
     signal(pid, Signal::SIGQUIT);
     let begun = Instant::now();
-    while !is_gone() && begun.elapsed() < timeout {
+    while !is_gone() && begun.elapsed() < STOP_TIMEOUT {
         std::thread::sleep(POLL_INTERVAL);
     }
     if !is_gone() {
@@ -107,6 +85,6 @@ fn stop_process(pid: i32, timeout: Duration, mut is_gone: impl FnMut() -> bool) 
 }
 
 /// Returns whether the signal was sent. Never signals a process group or the init process.
-fn signal(pid: i32, signal: Signal) -> bool {
+pub(crate) fn signal(pid: i32, signal: Signal) -> bool {
     pid > 1 && kill(Pid::from_raw(pid), signal).is_ok()
 }

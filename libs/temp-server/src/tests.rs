@@ -1,18 +1,16 @@
 //! Tests with shell scripts in place of `postgres`.
 
 use crate::stop::{POLL_INTERVAL, processes_in};
-use crate::{StopPolicy, TempServer, TempServerError, check_socket_dir, stop_and_remove};
+use crate::{TempServer, TempServerError, check_socket_dir, stop_and_remove};
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-fn start(dir: &Path, script: &str, policy: StopPolicy) -> TempServer {
-    std::fs::create_dir(dir).expect("create the directory");
-    let mut server = TempServer::owning_dir(dir, |dir, error| panic!("{}: {error}", dir.display()));
-    server.create_log().expect("create the log");
+fn start(dir: &Path, script: &str) -> TempServer {
+    let mut server = TempServer::create(dir, |error| panic!("{error}")).expect("create the directory");
     let mut command = Command::new("sh");
     command.args(["-c", script, "postgres"]);
-    server.spawn(command, policy).expect("spawn sh");
+    server.spawn(command).expect("spawn sh");
     server
 }
 
@@ -31,25 +29,29 @@ fn wait_for<T>(mut poll: impl FnMut() -> Option<T>) -> T {
 fn exit_error_has_the_status_and_the_log_tail() {
     let parent = tempfile::tempdir().expect("create a temporary directory");
     let script = "echo first; echo second; echo 'FATAL:  no WAL' >&2; exit 3";
-    let mut server = start(&parent.path().join("server"), script, StopPolicy::Wait);
-    let error = wait_for(|| server.exit_error(2));
+    let mut server = start(&parent.path().join("server"), script);
+    let error = wait_for(|| server.exit_error());
     let TempServerError::Exited { status, log_tail } = error else {
         panic!("unexpected error: {error}");
     };
     assert_eq!(status.code(), Some(3));
-    assert_eq!(log_tail, ["second", "FATAL:  no WAL"]);
-    assert_eq!(server.last_fatal_message().as_deref(), Some("no WAL"));
+    assert_eq!(log_tail, ["first", "second", "FATAL:  no WAL"]);
 }
 
 #[test]
 fn drop_kills_an_unresponsive_server_and_removes_its_directory() {
     let parent = tempfile::tempdir().expect("create a temporary directory");
     let dir = parent.path().join("server");
-    let script = "trap '' QUIT; echo ready; exec sleep 600";
-    let mut server = start(&dir, script, StopPolicy::KillAndWait(POLL_INTERVAL));
-    wait_for(|| server.log_tail(1).pop());
-    assert!(server.exit_error(1).is_none());
-    let pid = server.pid().expect("a process ID");
+    let script = "trap '' QUIT; echo $$; exec sleep 600";
+    let mut server = start(&dir, script);
+    let pid = wait_for(|| {
+        std::fs::read_to_string(server.log_path())
+            .ok()?
+            .trim()
+            .parse::<u32>()
+            .ok()
+    });
+    assert!(server.exit_error().is_none());
     drop(server);
     assert!(!Path::new(&format!("/proc/{pid}")).exists());
     assert!(!dir.exists());
@@ -83,7 +85,7 @@ fn removes_leftovers_and_stops_their_process() {
         );
         std::thread::sleep(POLL_INTERVAL);
     }
-    stop_and_remove(&dir, Duration::from_secs(5)).expect("remove the leftovers");
+    stop_and_remove(&dir).expect("remove the leftovers");
     assert!(!dir.exists());
     assert!(
         waiting
@@ -91,5 +93,5 @@ fn removes_leftovers_and_stops_their_process() {
             .expect("the waiting thread should not panic")
             .is_ok_and(|status| !status.success())
     );
-    stop_and_remove(&dir, Duration::from_secs(5)).expect("removing a missing directory should succeed");
+    stop_and_remove(&dir).expect("removing a missing directory should succeed");
 }

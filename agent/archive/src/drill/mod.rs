@@ -16,7 +16,6 @@ pub(super) mod temp_server_client;
 
 use super::compare::report::{DIFFERENT, Findings, Subject};
 use super::disk_space::free_bytes;
-use super::error::FileError;
 use super::program::run_to_completion;
 use super::{Archive, wal::command};
 use agent_core::cluster::{ClusterState, DrilledBackup, JobKind};
@@ -35,7 +34,7 @@ use serde::Serialize;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use temp_server::{HBA_FILE, PORT, TempServer, settings};
+use temp_server::{PORT, TempServer, settings};
 use temp_server_client::{TempServerClient, wait_for_recovery};
 use tokio::sync::OwnedMutexGuard;
 use units::{HumanDuration, Size};
@@ -374,10 +373,8 @@ async fn execute(
         check_free_space(&setup, 0)?;
     }
     let pauses = matches!(reference, Some(Ok(_)));
-    // Configure the recovery. `trust` is safe, because only the server's account can reach the socket directory.
-    os_account::write(setup.data.join(HBA_FILE), "local all all trust\n")
-        .map_err(FileError::at(Path::new(HBA_FILE)))?;
-    setup.configure(&pgctl, None, settings(&temp_server, &setup.plan.target, pauses))?;
+    temp_server.configure()?;
+    setup.configure(&pgctl, None, settings(&setup.plan.target, pauses))?;
     on_phase("recovering");
     let begun = Instant::now();
     // Give the recovering server access to the WAL that it needs.

@@ -6,23 +6,15 @@
 use crate::ArchiveConfig;
 use agent_ports::BackupSource;
 use pg_formats::layout::ControlLayout;
-use pg_temp_server::{StopPolicy, TempServerError};
+use pg_temp_server::{Purpose, TempServerError};
 use repository::{RecoveryTarget, Tablespace, TablespaceError, TablespaceMapping, TablespaceRemap};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 
-/// How long the server may take to stop before it is killed.
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// The number of log lines in the error for a server that has exited.
-const LOG_LINES: usize = 6;
-/// The name of the `pg_hba.conf` replacement for the temporary server.
-pub(super) const HBA_FILE: &str = "pgctl-drill-hba.conf";
 pub(crate) use pg_temp_server::PORT;
 
 /// The temporary directory, and the server in it once it is started.
 pub(crate) struct TempServer {
-    dir: PathBuf,
     pub(crate) superuser: String,
     pub(crate) major: u32,
     server: pg_temp_server::TempServer,
@@ -40,23 +32,17 @@ impl TempServer {
         major: u32,
         lock: OwnedMutexGuard<()>,
     ) -> Result<TempServer, TempServerError> {
-        let dir = temp_dir_path(config);
-        stop_and_remove(&dir)?;
+        let report = |error: &TempServerError| {
+            tracing::warn!(%error, "could not remove temporary directory; will retry at the next agent start");
+        };
         let temp_server = TempServer {
-            server: pg_temp_server::TempServer::in_dir(&dir),
-            dir,
+            server: pg_temp_server::TempServer::create(&temp_dir_path(config), report)?,
             superuser: superuser.to_owned(),
             major,
             limits: Vec::new(),
             lock: Some(lock),
         };
-        pg_temp_server::check_socket_dir(&temp_server.sockets())?;
-        for dir in [
-            temp_server.dir.clone(),
-            temp_server.data(),
-            temp_server.sockets(),
-            temp_server.tablespaces(),
-        ] {
+        for dir in [temp_server.data(), temp_server.tablespaces()] {
             os_account::managed::create_dir(&dir, 0o700)
                 .map_err(|source| TempServerError::Create { path: dir, source })?;
         }
@@ -68,7 +54,7 @@ impl TempServer {
     }
 
     pub(crate) fn tablespaces(&self) -> PathBuf {
-        self.dir.join("tablespaces")
+        self.sockets().join("tablespaces")
     }
 
     /// Maps the tablespaces into the temporary directory.
@@ -86,23 +72,22 @@ impl TempServer {
         repository::map_tablespaces(tablespaces, &remaps)
     }
 
-    /// Returns the directory for the server's socket and for the socket that serves its WAL. Its name is short because
-    /// the length of a socket path is limited.
-    pub(crate) fn sockets(&self) -> PathBuf {
-        self.dir.join("s")
+    pub(crate) fn sockets(&self) -> &Path {
+        self.server.dir()
+    }
+
+    /// Replaces the restored configuration.
+    pub(super) fn configure(&mut self) -> Result<(), TempServerError> {
+        let production = pg_temp_server::file_settings(self.server.data_dir());
+        self.server
+            .configure(Purpose::Reading, &production, &[("cluster_name", "drill")])
     }
 
     pub(crate) fn start(&mut self, source: &dyn BackupSource) -> Result<(), TempServerError> {
         let mut postgres = source.low_priority_command("postgres");
         self.limits = self.recorded_limits().unwrap_or_default();
         postgres.args(&self.limits);
-        let path = self.server.log_path().to_owned();
-        self.server
-            .create_log()
-            .map_err(|source| TempServerError::Create { path, source })?;
-        self.server
-            .spawn(postgres, StopPolicy::KillAndContinue(STOP_TIMEOUT))
-            .map_err(TempServerError::Spawn)
+        self.server.spawn(postgres)
     }
 
     /// Returns whether recovery has passed a change of the limits since the server was started. A hot standby exits if
@@ -129,25 +114,16 @@ impl TempServer {
 
     /// If the server has exited, returns an error with the end of its log.
     pub(crate) fn exit_error(&mut self) -> Option<TempServerError> {
-        self.server.exit_error(LOG_LINES)
+        self.server.exit_error()
     }
 }
 
 impl Drop for TempServer {
     fn drop(&mut self) {
-        let server = std::mem::replace(&mut self.server, pg_temp_server::TempServer::in_dir(&self.dir));
-        let (dir, lock) = (self.dir.clone(), self.lock.take());
+        let placeholder = pg_temp_server::TempServer::in_dir(Path::new(""));
+        let parts = (std::mem::replace(&mut self.server, placeholder), self.lock.take());
         // Stopping a server blocks, and this may run on an async thread.
-        std::thread::spawn(move || {
-            drop(server);
-            if let Err(error) = stop_and_remove(&dir) {
-                tracing::warn!(
-                    %error,
-                    "could not remove temporary directory; will retry at the next agent start"
-                );
-            }
-            drop(lock);
-        });
+        std::thread::spawn(move || drop(parts));
     }
 }
 
@@ -158,47 +134,15 @@ pub(crate) fn temp_dir_path(config: &ArchiveConfig) -> PathBuf {
     config.data_dir.with_file_name(name)
 }
 
-/// Stops any server that still runs in `dir`, and removes the directory.
-pub(crate) fn stop_and_remove(dir: &Path) -> Result<(), TempServerError> {
-    pg_temp_server::stop_and_remove(dir, STOP_TIMEOUT)
-}
-
-/// Returns settings that override the restored configuration: no network, no background work, little memory and no
-/// durability. With `pauses`, the server waits in hot standby at its recovery target.
-pub(super) fn settings(
-    temp_server: &TempServer,
-    target: &RecoveryTarget,
-    pauses: bool,
-) -> Vec<(&'static str, String)> {
+/// Returns the settings for the end of recovery. With `pauses`, the server waits in hot standby at its target.
+pub(super) fn settings(target: &RecoveryTarget, pauses: bool) -> Vec<(&'static str, String)> {
     let text = str::to_owned;
-    let mut all = vec![
-        ("cluster_name", text("drill")),
-        ("port", PORT.to_string()),
-        (
-            "unix_socket_directories",
-            temp_server.sockets().display().to_string(),
-        ),
-        (
-            "hba_file",
-            temp_server.data().join(HBA_FILE).display().to_string(),
-        ),
-        // Preloaded libraries could otherwise run their jobs on this copy too.
-        ("shared_preload_libraries", String::new()),
-        ("session_preload_libraries", String::new()),
-        ("max_wal_size", text("1GB")),
-    ];
-    all.extend(pg_temp_server::disposable().map(|(name, value)| (name, text(value))));
-    if pauses {
-        all.extend([
+    match (pauses, target) {
+        (true, _) => vec![
             ("hot_standby", text("on")),
             ("recovery_target_action", text("pause")),
-        ]);
-    } else {
-        // A hot standby stops its recovery where the primary raised a limit such as `max_connections`.
-        all.push(("hot_standby", text("off")));
-        if *target != RecoveryTarget::Latest {
-            all.push(("recovery_target_action", text("promote")));
-        }
+        ],
+        (false, RecoveryTarget::Latest) => Vec::new(),
+        (false, _) => vec![("recovery_target_action", text("promote"))],
     }
-    all
 }

@@ -66,7 +66,7 @@ impl CertificateFiles<'_> {
                 name: "security.secret_file".to_owned(),
                 why: error.to_string(),
             })?;
-            Ok(LoadedCertificate { certificate, tls })
+            Ok::<_, PgError>(LoadedCertificate { certificate, tls })
         });
         *self.certificates.0.lock() = loaded.transpose()?;
         self.conf_state.set_confirmed(None);

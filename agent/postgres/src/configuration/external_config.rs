@@ -3,11 +3,12 @@
 //! Debian's packages keep `postgresql.conf`, `pg_hba.conf` and `pg_ident.conf` in `/etc/postgresql/VERSION/NAME`. The
 //! agent needs them in the data directory, which is copied as a whole to other nodes.
 
-use crate::configuration::conf::{CLIENTS_FILE, INCLUDE_FILE, SettingLine, setting_lines};
+use crate::configuration::conf::{CLIENTS_FILE, INCLUDE_FILE};
 use crate::configuration::conf_text::quote_setting;
 use crate::configuration::operator_files::{operator_files, write_operator_file};
 use crate::processes::proc_table::find_postmaster;
 use crate::{ConfigFiles, PgError, data_directory::durable_file};
+use pg_conf_files::{SettingLine, setting_lines};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 

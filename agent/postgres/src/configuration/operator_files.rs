@@ -2,7 +2,6 @@
 //! such as certificates and scripts. A major upgrade uses this to carry them over to the new data directory.
 
 use crate::PgError;
-use crate::configuration::conf::setting_lines;
 use crate::data_directory::durable_file;
 use std::collections::{BTreeMap, VecDeque};
 use std::os::unix::fs::PermissionsExt;
@@ -41,11 +40,8 @@ pub(crate) fn operator_files(data_dir: &Path) -> Result<Files, PgError> {
     let mut files = Files::new();
     // Breadth first, so that a directory with many files cannot displace those at the top.
     let mut directories = VecDeque::from([PathBuf::new()]);
-    let settings =
-        ["postgresql.conf", "postgresql.auto.conf"].map(|name| setting_lines(&data_dir.join(name)));
-    let log_dirs = settings
-        .iter()
-        .flatten()
+    let log_dirs = pg_conf_files::server_lines(data_dir)
+        .into_iter()
         .filter(|line| line.name == "log_directory");
     let log_dirs: Vec<PathBuf> = log_dirs.map(|line| data_dir.join(&line.value)).collect();
     while let Some(directory) = directories.pop_front() {

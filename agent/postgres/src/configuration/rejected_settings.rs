@@ -5,7 +5,7 @@
 //! value or `pg_hba.conf` entry prevents a start. So after a failed reload or start, `postgres` is run to list the
 //! errors, and those settings are disabled. They had no effect anyway.
 
-use crate::configuration::conf::{INCLUDE_FILE, setting_lines};
+use crate::configuration::conf::INCLUDE_FILE;
 use crate::configuration::config_errors::{ConfigProblem, parse_problems};
 use crate::{PgError, ServerConf, UserSettings, configuration::hba, data_directory::durable_file};
 use agent_ports::suggest::closest_match;
@@ -168,10 +168,7 @@ impl UserSettings<'_> {
     fn last_line_that_sets(self, setting: &str) -> Option<(PathBuf, usize)> {
         let data_dir = &self.config.data_dir;
         // `postgresql.auto.conf` is read after all other files.
-        let files = ["postgresql.conf", "postgresql.auto.conf"];
-        let mut lines = files
-            .into_iter()
-            .flat_map(|name| setting_lines(&data_dir.join(name)));
+        let mut lines = pg_conf_files::server_lines(data_dir).into_iter();
         let last = lines.rfind(|line| line.name.eq_ignore_ascii_case(setting))?;
         Some((last.file, last.number))
     }

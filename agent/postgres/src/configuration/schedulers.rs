@@ -6,10 +6,6 @@
 /// Configuration lines for a server that rejects clients. `pg_cron` has its parameter from version 1.6.
 pub(crate) const STOP_JOBS: &str = "cron.launch_active_jobs = off\npg_partman_bgw.dbname = ''\n";
 
-/// Configuration lines for a temporary copy of a server. They work for every version of `pg_cron`, which finds no jobs
-/// in `template1`, but take effect only at a start.
-pub(crate) const START_WITHOUT_JOBS: &str = "cron.database_name = 'template1'\npg_partman_bgw.dbname = ''\n";
-
 /// The titles of background workers that can be missing from `pg_stat_activity`, and are no clients. The postmaster
 /// does not restart them after a SIGTERM.
 pub(crate) const LAUNCHERS: [&str; 3] = ["pg_cron launcher", "pg_partman master", "autoprewarm"];

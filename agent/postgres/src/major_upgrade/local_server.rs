@@ -1,6 +1,6 @@
 //! Superuser connections to the servers of a major upgrade on this node, through their Unix sockets.
 
-use crate::{PgError, PgUpgrade, Session, write_conninfo};
+use crate::{Login, PgError, PgUpgrade, Session, write_conninfo};
 use pg_client::Target;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,10 +10,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const APPLICATION_NAME: &str = "pgctl-upgrade";
 
 /// The old server, the new server, or the temporary server of a rehearsal.
+#[derive(Clone)]
 pub struct LocalServer {
-    socket_dir: PathBuf,
+    pub(crate) socket_dir: PathBuf,
     port: u16,
-    user: String,
+    pub(crate) user: String,
+    pub(crate) application: &'static str,
     /// The older of the upgrade's major versions.
     major: u32,
 }
@@ -30,9 +32,18 @@ impl LocalServer {
             .target()
             .with_settings(&["lock_timeout=5s"])
             .with("dbname", database)
-            .with("application_name", APPLICATION_NAME);
+            .with("application_name", self.application);
         let description = format!("{database} at {}", self.socket_dir.display());
         Session::open(&target, description, CONNECT_TIMEOUT).await
+    }
+
+    #[must_use]
+    pub fn login(&self, database: &str) -> Login<'static> {
+        Login {
+            database: database.to_owned(),
+            conninfo: self.conninfo(database),
+            password: "",
+        }
     }
 
     /// Returns a connection string for PostgreSQL's client programs.
@@ -43,7 +54,7 @@ impl LocalServer {
             ("port", &self.port.to_string()),
             ("user", &self.user),
             ("dbname", database),
-            ("application_name", APPLICATION_NAME),
+            ("application_name", self.application),
             ("options", &self.target().all_options()),
         ])
     }
@@ -62,11 +73,12 @@ impl PgUpgrade<'_> {
         self.server_at(&self.config.socket_dir, port)
     }
 
-    pub(super) fn server_at(self, socket_dir: &Path, port: u16) -> LocalServer {
+    pub(crate) fn server_at(self, socket_dir: &Path, port: u16) -> LocalServer {
         LocalServer {
             socket_dir: socket_dir.to_owned(),
             port,
             user: self.config.superuser.clone(),
+            application: APPLICATION_NAME,
             major: self.instance.major(),
         }
     }

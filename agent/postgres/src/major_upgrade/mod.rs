@@ -5,7 +5,6 @@
 
 pub(crate) mod converted_tablespaces;
 pub(crate) mod copy_at_lsn;
-mod deny_connections;
 pub(crate) mod extensions;
 mod failure_report;
 pub(crate) mod inherit_config;

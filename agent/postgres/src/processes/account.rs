@@ -15,8 +15,8 @@ pub struct Account {
     pub name: String,
     pub uid: Uid,
     pub gid: Gid,
-    /// The variables of `postgres.environment_file`. `Account::command` does not apply them, because temporary servers
-    /// must not get the archive's credentials.
+    /// The variables of `postgres.environment_file`. `Account::command` does not apply them, because a restored copy must not
+    /// get the archive's credentials.
     pub environment: Environment,
     groups: Vec<Gid>,
     pub home: PathBuf,

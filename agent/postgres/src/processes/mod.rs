@@ -8,6 +8,7 @@ pub(crate) mod account;
 pub(crate) mod binaries;
 pub(crate) mod binary_updates;
 pub(crate) mod cgroup;
+pub(crate) mod client_programs;
 mod exit_evidence;
 mod freeze;
 pub(crate) mod identity;

@@ -245,6 +245,13 @@ impl Programs<'_> {
         self.launch(path, path, |_| {})
     }
 
+    /// Returns the command of a temporary server.
+    pub(crate) fn postgres(self, bin_dir: &Path) -> std::process::Command {
+        let mut command = self.program_command(&bin_dir.join("postgres"));
+        command.envs(self.account.environment.variables());
+        command
+    }
+
     /// Like [`Programs::program_command`], where `launcher` is to run `path`.
     pub(crate) fn launch(
         self,

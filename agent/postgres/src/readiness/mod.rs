@@ -26,7 +26,6 @@ pub use primary_facts::primary_facts;
 pub use replay::ReplayMonitor;
 
 use crate::Instance;
-use crate::configuration::conf::setting_lines;
 use crate::configuration::node_files::referenced_paths;
 use crate::configuration::owned_settings::same_value;
 use crate::configuration::user_settings::OperatorSettings;
@@ -60,12 +59,8 @@ struct Settings {
 
 impl Settings {
     fn read(data_dir: &Path) -> Settings {
-        let files = ["postgresql.conf", "postgresql.auto.conf"];
-        let lines = files
-            .into_iter()
-            .flat_map(|name| setting_lines(&data_dir.join(name)));
         Settings {
-            values: lines.map(|line| (line.name, line.value)).collect(),
+            values: pg_conf_files::file_settings(data_dir),
             withheld: BTreeMap::new(),
         }
     }

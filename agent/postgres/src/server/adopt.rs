@@ -1,8 +1,9 @@
 //! Supports adopting a server that pgctl did not start, without restarting it.
 
-use crate::configuration::conf::{INCLUDE_FILE, setting_lines};
+use crate::configuration::conf::INCLUDE_FILE;
 use crate::server::lifecycle::STANDBY_SIGNAL;
 use crate::{Lifecycle, PgError, ServerConf};
+use pg_conf_files::setting_lines;
 use std::path::Path;
 
 /// Returns whether a tool other than pgctl, such as Patroni or `pg_basebackup -R`, set this data directory up as a

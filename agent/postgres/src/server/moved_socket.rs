@@ -3,9 +3,10 @@
 //! The agent cannot reach such a server, the other nodes are given an address at which it does not listen, and the
 //! kernel lease filters the wrong port. The node loop starts it again with the new settings.
 
-use crate::configuration::conf::{INCLUDE_FILE, setting_lines};
+use crate::configuration::conf::INCLUDE_FILE;
 use crate::{Lifecycle, PgError};
 use nix::sys::signal::Signal;
+use pg_conf_files::setting_lines;
 use std::path::Path;
 
 /// The index of the line in `postmaster.pid` that has the port. The first socket directory follows it.

@@ -1,39 +1,27 @@
 //! Gives the executor of *rollouts* (schema changes that run in resumable steps) access to the local PostgreSQL server.
 //!
-//! It implements the `SchemaServer` trait for `Instance`: SQL sessions, schema dumps, an empty *scratch* server on
+//! It implements the `SchemaServer` trait for `Instance`: SQL sessions, schema dumps, a temporary server on
 //! which statements can be tried, and the archive backlog and free disk space, by which a rollout paces itself.
 
 use crate::sql::session::{Session, error_message};
-use crate::{Instance, PgError, while_program_works};
+use crate::{ClientPrograms, Instance, PgError, TrialServer};
 use agent_ports::{PortError, SchemaServer, ScratchServer, SqlError, SqlRole, SqlRows, SqlSession};
 use futures::future::BoxFuture;
 use pg_client::settings::{Group, OF_USER};
-use std::path::PathBuf;
-use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
-use units::HumanDuration;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The `application_name` of rollout sessions. It identifies them again after their agent has died.
 pub const ROLLOUT_APPLICATION: &str = "pgctl-rollout";
 /// The `application_name` of the agent's monitoring sessions.
-const AGENT_APPLICATION: &str = "pgctl-agent";
-/// How long `pg_dump` may wait for one response.
-const DUMP_STALL_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const AGENT_APPLICATION: &str = "pgctl-agent";
+/// How long a dump or a load of the schema may go without progress.
+pub(super) const DUMP_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Why a schema could not be dumped.
 #[derive(Debug, thiserror::Error)]
-enum DumpError {
-    #[error("could not run {}: {source}", .path.display())]
-    Run { path: PathBuf, source: std::io::Error },
-    #[error("pg_dump made no progress for {}", HumanDuration(DUMP_STALL_TIMEOUT))]
-    Stalled,
-    #[error("pg_dump failed ({status}): {output}")]
-    Failed { status: ExitStatus, output: String },
-    #[error("the dump is not UTF-8: {0}")]
-    NotUtf8(#[source] std::string::FromUtf8Error),
-}
+#[error("could not load the schema into a temporary server: {0}")]
+struct LoadError(String);
 
 impl SqlSession for Session {
     fn rows<'a>(&'a self, sql: &'a str) -> BoxFuture<'a, Result<SqlRows, SqlError>> {
@@ -118,57 +106,34 @@ impl SchemaServer for Instance {
 
     fn dump<'a>(&'a self, database: &'a str) -> BoxFuture<'a, Result<String, PortError>> {
         Box::pin(async move {
-            let path = self.binaries().program("pg_dump");
-            let mut command = self.programs().program_command(&path);
-            command
-                .args([
-                    "--schema-only",
-                    "--no-password",
-                    "--exclude-schema=pgctl",
-                    "--encoding=UTF8",
-                ])
-                // Without a timeout, `pg_dump` would queue for a lock behind a schema change.
-                .arg("--lock-wait-timeout=5000")
-                .arg(format!("--host={}", self.config().socket_dir.display()))
-                .arg(format!("--port={}", self.config().port))
-                .arg(format!("--username={}", self.config().superuser))
-                .arg(format!(
-                    "--dbname={}",
-                    crate::configuration::conf_text::write_conninfo(&[("dbname", database)])
-                ))
-                .env("PGAPPNAME", AGENT_APPLICATION)
-                .stdin(Stdio::null())
-                .stdout(Stdio::piped())
-                .stderr(Stdio::piped());
-            let mut command = tokio::process::Command::from(command);
-            let failed = |source| {
-                PortError::retry(DumpError::Run {
-                    path: path.clone(),
-                    source,
-                })
+            let programs = ClientPrograms {
+                server: self,
+                bin_dir: self.binaries().dir(),
+                stall_timeout: DUMP_STALL_TIMEOUT,
             };
-            let child = command.kill_on_drop(true).spawn().map_err(failed)?;
-            let dump_output = while_program_works(child.id(), DUMP_STALL_TIMEOUT, child.wait_with_output())
-                .await
-                .ok_or_else(|| PortError::retry(DumpError::Stalled))?
-                .map_err(failed)?;
-            if !dump_output.status.success() {
-                let stderr = String::from_utf8_lossy(&dump_output.stderr);
-                return Err(PortError::retry(DumpError::Failed {
-                    status: dump_output.status,
-                    output: stderr.trim().to_owned(),
-                }));
-            }
-            String::from_utf8(dump_output.stdout).map_err(|error| PortError::retry(DumpError::NotUtf8(error)))
+            let mut server = self.pg_upgrade().own_server();
+            server.application = AGENT_APPLICATION;
+            // Without a timeout, `pg_dump` would queue for a lock behind a schema change.
+            let arguments = [
+                "--schema-only",
+                "--exclude-schema=pgctl",
+                "--encoding=UTF8",
+                "--lock-wait-timeout=5000",
+            ];
+            let dump = programs
+                .run("pg_dump", &arguments, server.login(database), b"")
+                .await;
+            String::from_utf8(dump.map_err(PortError::retry)?.stdout).map_err(PortError::retry)
         })
     }
 
-    fn scratch(&self) -> BoxFuture<'_, Result<Box<dyn ScratchServer>, PortError>> {
+    fn scratch<'a>(&'a self, database: &'a str) -> BoxFuture<'a, Result<Box<dyn ScratchServer>, PortError>> {
         Box::pin(async move {
-            let server = crate::sql::temp_server::start(self)
-                .await
-                .map_err(PortError::retry)?;
-            Ok(Box::new(server) as Box<dyn ScratchServer>)
+            match TrialServer::with_schema(self, database).await {
+                Ok(server) => Ok(Box::new(server) as Box<dyn ScratchServer>),
+                Err(PgError::Client(error)) => Err(PortError::retry(LoadError(error.summary()))),
+                Err(error) => Err(PortError::retry(error)),
+            }
         })
     }
 

@@ -1,206 +1,177 @@
-//! Starts a *scratch server*: a temporary, empty PostgreSQL server of the same version as the real one. The statements
-//! of a schema change can be tried on it without touching real data.
-//!
-//! It listens only on a socket in its own directory. Dropping it stops the server and removes the directory.
+//! A temporary server that gets the real one's roles, tablespaces, libraries and schema, but no rows. Schema changes
+//! and major upgrades are tried on it.
 
-use crate::Instance;
-use crate::configuration::hba::SUPERUSER;
-use crate::sql::schema_server::login_sql_error;
-use crate::sql::session::Session;
-use agent_ports::{ScratchServer, SqlError, SqlRole, SqlSession};
+use crate::processes::program::Program;
+use crate::sql::schema_server::{AGENT_APPLICATION, DUMP_STALL_TIMEOUT, login_sql_error};
+use crate::sql::session::{DEFAULT_DATABASE, Session, TEMPLATE_DATABASE};
+use crate::{ClientPrograms, Instance, LocalServer, PgError};
+use agent_ports::ScratchServer;
+use agent_ports::{SqlError, SqlSession};
 use futures::future::BoxFuture;
-use pg_client::settings::{OF_USER, OLDEST_MAJOR};
-use pg_temp_server::{PORT, StopPolicy, TempServer};
-use std::io;
+use pg_client::settings::OF_USER;
+use pg_temp_server::{PORT, Purpose, TempServer};
 use std::path::{Path, PathBuf};
-use std::process::{ExitStatus, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const SQL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An error from starting the scratch server.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum ScratchError {
-    #[error("could not {action} \"{path}\": {source}")]
-    Directory {
-        action: &'static str,
-        path: PathBuf,
-        source: io::Error,
-    },
-    #[error("could not {action} {path}: {source}")]
-    File {
-        action: &'static str,
-        path: PathBuf,
-        source: io::Error,
-    },
-    #[error("initdb failed for the scratch server ({status}): {stderr}")]
-    Initdb { status: ExitStatus, stderr: String },
-    #[error("could not start the scratch server: {0}")]
-    NotReady(SqlError),
-    #[error(transparent)]
-    Task(#[from] tokio::task::JoinError),
-}
+/// Selects the statements that create each tablespace in the directory `$DIR` and its OID.
+const TABLESPACES: &str = "SELECT format('CREATE TABLESPACE %I OWNER %s LOCATION %L;', spcname, spcowner::regrole, $DIR || oid) \
+      || concat((SELECT string_agg(format('GRANT CREATE ON TABLESPACE %I TO %s;', spcname, \
+        CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END), '') FROM aclexplode(spcacl))) \
+    FROM pg_tablespace WHERE oid >= 16384";
 
-impl ScratchError {
-    fn file(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> ScratchError {
-        let path = path.to_owned();
-        move |source| ScratchError::File { action, path, source }
-    }
-}
-
-/// A running scratch server.
-pub(crate) struct EmptyServer {
+/// Dropping it stops the server and removes its files.
+pub struct TrialServer {
+    instance: Instance,
     server: TempServer,
-    socket_dir: PathBuf,
-    /// The role that executes schema changes (rollouts), if one is configured.
-    rollout_role: Option<String>,
+    bin_dir: PathBuf,
+    pub local: LocalServer,
+    /// The server that it imitates.
+    real: LocalServer,
 }
 
-/// Initializes and starts a temporary server.
-pub(crate) async fn start(instance: &Instance) -> Result<EmptyServer, ScratchError> {
-    // The path must be short enough for a socket.
-    let dir = std::env::temp_dir().join(format!("pgctl-scratch-{}", instance.config().port));
-    let server = tokio::task::spawn_blocking({
-        let dir = dir.clone();
-        move || create_server_dir(&dir)
-    });
-    let mut server = server.await??;
-    let data = server.data_dir().to_owned();
-    let initdb = instance.binaries().program("initdb");
-    let mut command = instance.account().command(&initdb, |_| {});
-    command
-        .args([
-            "--username",
-            SUPERUSER,
-            "--auth=peer",
+/// Creates the directory of a temporary server.
+pub(crate) async fn create(instance: &Instance, dir: PathBuf) -> Result<TempServer, PgError> {
+    let report = |error: &_| tracing::warn!(%error, "could not remove a temporary server");
+    instance
+        .run_blocking(move |_| Ok(TempServer::create(&dir, report)?))
+        .await
+}
+
+impl TrialServer {
+    pub(crate) fn new(instance: &Instance, server: TempServer, bin_dir: &Path) -> TrialServer {
+        TrialServer {
+            instance: instance.clone(),
+            local: instance.pg_upgrade().server_at(server.dir(), PORT),
+            real: instance.pg_upgrade().own_server(),
+            server,
+            bin_dir: bin_dir.to_owned(),
+        }
+    }
+
+    /// Starts or restarts the server with the `arguments` of `postgres`.
+    pub async fn start(&mut self, arguments: &[&str]) -> Result<(), PgError> {
+        self.server.shut_down().await?;
+        let mut postgres = self.instance.programs().postgres(&self.bin_dir);
+        postgres.args(arguments);
+        Ok(self.server.start(postgres).await?)
+    }
+
+    fn programs(&self) -> ClientPrograms<'_> {
+        ClientPrograms {
+            server: &self.instance,
+            bin_dir: &self.bin_dir,
+            stall_timeout: DUMP_STALL_TIMEOUT,
+        }
+    }
+
+    /// Copies the roles with the `options` of `pg_dumpall`. Unless those omit tablespaces, creates them in the server's
+    /// own directory, because their real locations are in use.
+    pub async fn copy_globals(&self, options: &[&str]) -> Result<(), PgError> {
+        let (programs, real) = (self.programs(), || self.real.login(DEFAULT_DATABASE));
+        let arguments = [&["--globals-only", "--no-tablespaces"], options].concat();
+        let mut script = programs.run("pg_dumpall", &arguments, real(), b"").await?.stdout;
+        if !options.contains(&"--no-tablespaces") {
+            let entries = std::fs::read_dir(self.instance.data_dir().join("pg_tblspc"));
+            for entry in entries.into_iter().flatten().flatten() {
+                let dir = self.server.dir().join(entry.file_name());
+                os_account::create_dir_all(&dir).map_err(PgError::file("create", &dir))?;
+            }
+            let prefix = pg_quote::literal(&format!("{}/", self.server.dir().display()));
+            let query = TABLESPACES.replace("$DIR", &prefix);
+            script.extend(
+                programs
+                    .run("psql", &["-At", "-c", &query], real(), b"")
+                    .await?
+                    .stdout,
+            );
+        }
+        Ok(programs
+            .load_globals(self.local.login(DEFAULT_DATABASE), &script)
+            .await?)
+    }
+
+    /// Copies a database and its schema with the `options` of `pg_dump`, in place of one that `initdb` has created.
+    pub async fn copy_database(&self, database: &str, options: &[&str]) -> Result<(), PgError> {
+        let fixed = ["--schema-only", "--create", "--clean", "--if-exists"];
+        let (programs, arguments) = (self.programs(), [&fixed, options].concat());
+        let dump = programs
+            .run("pg_dump", &arguments, self.real.login(database), b"")
+            .await?;
+        let other = if database == DEFAULT_DATABASE {
+            TEMPLATE_DATABASE
+        } else {
+            DEFAULT_DATABASE
+        };
+        let arguments = ["--set=ON_ERROR_STOP=1", "--echo-errors"];
+        programs
+            .run("psql", &arguments, self.local.login(other), &dump.stdout)
+            .await?;
+        Ok(())
+    }
+
+    /// Starts a server of the same version with the schema of `database`.
+    pub(crate) async fn with_schema(instance: &Instance, database: &str) -> Result<TrialServer, PgError> {
+        // The path must be short enough for a socket.
+        let dir = std::env::temp_dir().join(format!("pgctl-scratch-{}", instance.config().port));
+        let mut server = create(instance, dir).await?;
+        // From version 16 on, a dump can name the first superuser as the grantor of any role.
+        let session = instance.sessions().session(&[], SQL_TIMEOUT).await?;
+        let first = session
+            .text(
+                "read the first superuser",
+                "SELECT pg_get_userbyid(10)",
+                SQL_TIMEOUT,
+            )
+            .await?;
+        let first = first.unwrap_or_else(|| instance.superuser().to_owned());
+        let initdb = [
             "--no-sync",
             "--encoding=UTF8",
             "--locale=C",
-        ])
-        .arg(format!("--pgdata={}", data.display()))
-        .current_dir(&dir)
-        .stdin(Stdio::null());
-    let output = tokio::process::Command::from(command)
-        .kill_on_drop(true)
-        .output()
-        .await
-        .map_err(ScratchError::file("start", &initdb))?;
-    if !output.status.success() {
-        return Err(ScratchError::Initdb {
-            status: output.status,
-            stderr: String::from_utf8_lossy(&output.stderr).trim().to_owned(),
-        });
-    }
-    write_hba_files(instance, &data)?;
-    let postgres = instance.binaries().program("postgres");
-    let mut command = instance.account().command(&postgres, |_| {});
-    command
-        .args(pg_temp_server::disposable().map(|(name, value)| format!("--{name}={value}")))
-        .args([
-            "--max_connections=10",
-            "--wal_level=logical",
-            "--log_min_messages=fatal",
-        ])
-        .args(["-c", &format!("port={PORT}")])
-        .args(["-c", &format!("unix_socket_directories={}", dir.display())])
-        .current_dir(&dir);
-    // Nothing else would stop the server if the agent dies.
-    pg_temp_server::set_parent_death_signal(&mut command);
-    server
-        .spawn(command, StopPolicy::Wait)
-        .map_err(ScratchError::file("start", &postgres))?;
-    let scratch = EmptyServer {
-        server,
-        socket_dir: dir,
-        rollout_role: instance.config().rollout_role.clone(),
-    };
-    scratch.wait_until_ready().await?;
-    Ok(scratch)
-}
-
-/// Creates a directory owned by the server's user, which the result removes on drop. Removes any leftover of an agent
-/// that died.
-fn create_server_dir(dir: &Path) -> Result<TempServer, ScratchError> {
-    let failed = |action| {
-        move |source| ScratchError::Directory {
-            action,
-            path: dir.to_owned(),
-            source,
-        }
-    };
-    if dir.symlink_metadata().is_ok() {
-        os_account::managed::remove_dir_all(dir).map_err(failed("remove existing directory"))?;
-    }
-    os_account::managed::create_dir(dir, 0o700).map_err(failed("create directory"))?;
-    Ok(TempServer::owning_dir(dir, |dir, error| {
-        tracing::warn!(folder = %dir.display(), %error, "could not remove the scratch server's directory");
-    }))
-}
-
-/// Writes a `pg_hba.conf` and a `pg_ident.conf` that accept only the agent, root and the server's own user.
-fn write_hba_files(instance: &Instance, data: &Path) -> Result<(), ScratchError> {
-    let name = &instance.account().name;
-    for (file, text) in [
-        ("pg_hba.conf", "local all all peer map=pgctl\n".to_owned()),
-        (
-            "pg_ident.conf",
-            crate::configuration::hba::ident_entries(
-                name,
-                SUPERUSER,
-                instance.config().rollout_role.as_deref(),
-                &[],
-            ),
-        ),
-    ] {
-        let path = data.join(file);
-        os_account::write(&path, text).map_err(ScratchError::file("write", &path))?;
-    }
-    Ok(())
-}
-
-impl EmptyServer {
-    async fn wait_until_ready(&self) -> Result<(), ScratchError> {
-        let begun = Instant::now();
-        loop {
-            match self.connect(SqlRole::Agent, &[]).await {
-                Ok(_) => return Ok(()),
-                Err(error) if begun.elapsed() > STARTUP_TIMEOUT => {
-                    return Err(ScratchError::NotReady(error));
-                }
-                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
-            }
-        }
-    }
-
-    async fn connect(&self, role: SqlRole, settings: &[&str]) -> Result<Session, SqlError> {
-        let user = match (role, &self.rollout_role) {
-            (SqlRole::Rollout | SqlRole::RolloutReader, Some(user)) => user.as_str(),
-            _ => SUPERUSER,
-        };
-        let mut target = pg_client::Target::socket(&self.socket_dir, PORT, user)
-            .with("dbname", "postgres")
-            .with_settings(settings);
-        if role != SqlRole::Agent {
-            target = target.keeping(OLDEST_MAJOR, &OF_USER);
-        }
-        let to = format!("the scratch server {}", self.server.pid().unwrap_or_default());
-        Session::open(&target, to, CONNECT_TIMEOUT)
-            .await
-            .map_err(|error| login_sql_error(&error))
+            "--username",
+            &first,
+            "--pgdata",
+        ];
+        let initdb = initdb.into_iter().fold(Program::new("initdb"), Program::arg);
+        instance
+            .programs()
+            .run(initdb.arg(server.data_dir()), |_| false)
+            .await?;
+        server.configure(
+            Purpose::Trial,
+            &pg_conf_files::file_settings(instance.data_dir()),
+            &[],
+        )?;
+        let mut trial = TrialServer::new(instance, server, instance.binaries().dir());
+        trial.real.application = AGENT_APPLICATION;
+        trial.start(&[]).await?;
+        let superuser = std::mem::replace(&mut trial.local.user, first);
+        trial.copy_globals(&["--no-role-passwords"]).await?;
+        trial.local.user = superuser;
+        // Without a timeout, `pg_dump` would queue for a lock behind a schema change.
+        trial
+            .copy_database(database, &["--exclude-schema=pgctl", "--lock-wait-timeout=5000"])
+            .await?;
+        Ok(trial)
     }
 }
 
-impl ScratchServer for EmptyServer {
+impl ScratchServer for TrialServer {
     fn open<'a>(
         &'a self,
-        role: SqlRole,
+        database: &'a str,
         settings: &'a [&'a str],
     ) -> BoxFuture<'a, Result<Box<dyn SqlSession>, SqlError>> {
         Box::pin(async move {
-            let session = self.connect(role, settings).await?;
-            Ok(Box::new(session) as Box<dyn SqlSession>)
+            let role = self.instance.config().rollout_role.as_deref().unwrap_or_default();
+            let target = pg_client::Target::socket(self.server.dir(), PORT, role)
+                .with("dbname", database)
+                .with_settings(settings)
+                .keeping(self.instance.major(), &OF_USER);
+            let session = Session::open(&target, "the temporary server".to_owned(), SQL_TIMEOUT).await;
+            Ok(Box::new(session.map_err(|error| login_sql_error(&error))?) as Box<dyn SqlSession>)
         })
     }
 }

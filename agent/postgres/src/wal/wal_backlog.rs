@@ -4,13 +4,12 @@
 //! These segments are the *backlog*. The *fork* is the position at which the new primary's timeline branched off. WAL
 //! after it is not part of the cluster's history, and must not reach the archive.
 
-use crate::configuration::conf::setting_lines;
 use crate::server::lifecycle::STANDBY_SIGNAL;
 use crate::{PgError, WalArchiver, wal::wal_files};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
+use pg_conf_files::file_settings;
 use pg_formats::{Lsn, TimelineHistory, TimelineId};
-use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -111,15 +110,6 @@ pub(crate) fn segments(data_dir: &Path, suffix: &str, segment_size: u64) -> Resu
         })
     });
     Ok(found.collect())
-}
-
-/// The settings in the server's configuration files.
-pub(crate) fn file_settings(data_dir: &Path) -> BTreeMap<String, String> {
-    ["postgresql.conf", "postgresql.auto.conf"]
-        .into_iter()
-        .flat_map(|name| setting_lines(&data_dir.join(name)))
-        .map(|line| (line.name, line.value))
-        .collect()
 }
 
 /// Whether a restartpoint could recycle a segment that the agent is archiving. Unless `archive_mode` is `always`, a

@@ -5,10 +5,11 @@
 
 use crate::configuration::owned_settings::{RESTORE_COMMAND_RELOAD_VERSION, same_value};
 use crate::replication::logical_slots::restart_lsn;
-use crate::wal::wal_backlog::{file_names, file_settings, segments};
+use crate::wal::wal_backlog::{file_names, segments};
 use crate::{
     PgError, WalArchiver, data_directory::control_file, data_directory::durable_file, wal::wal_files,
 };
+use pg_conf_files::file_settings;
 use pg_formats::{ControlFile, Lsn};
 use std::collections::BTreeMap;
 

@@ -167,8 +167,8 @@ impl SchemaServer for CrashingServer {
         self.server.dump(database)
     }
 
-    fn scratch(&self) -> BoxFuture<'_, Result<Box<dyn ScratchServer>, PortError>> {
-        self.server.scratch()
+    fn scratch<'a>(&'a self, database: &'a str) -> BoxFuture<'a, Result<Box<dyn ScratchServer>, PortError>> {
+        self.server.scratch(database)
     }
 
     fn server_version(&self) -> u32 {

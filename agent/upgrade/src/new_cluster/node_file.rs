@@ -235,6 +235,8 @@ impl NodeFile {
 /// Returns the new server's parameters, raised as needed for logical replication in both directions.
 fn replication_parameters(postgres: &Postgres, upgrade: &Upgrade) -> BTreeMap<String, String> {
     let mut parameters = postgres.parameters.clone();
+    // The file belongs to the old server.
+    parameters.remove("external_pid_file");
     // Two clusters must not write to one WAL archive, so remove the archive parameters. An upgrade that an earlier
     // release started (empty `options`) keeps them.
     if !upgrade.options.is_empty() {

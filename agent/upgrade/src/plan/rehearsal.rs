@@ -10,10 +10,10 @@ use crate::cutover::reconcile::{
 use crate::endpoint::Endpoint;
 use crate::error::UpgradeError;
 use crate::plan::findings::{Severity, check_result};
-use crate::replication::schema::{self, ClientPrograms, SchemaCopy};
+use crate::replication::schema::{self, REHEARSAL_LOCK_TIMEOUT, SchemaCopy};
 use crate::{Upgrades, find_bin_dir};
 use agent_core::cluster::TransferMode;
-use agent_postgres::{Instance, PgError, RehearsalMode, Successor};
+use agent_postgres::{Instance, PgError, Successor, TrialServer};
 use proto::upgrade::Check;
 use std::collections::BTreeMap;
 
@@ -59,20 +59,9 @@ impl From<UpgradeError> for Prediction {
 /// Omits the warnings that precede a program's error, and references to the temporary directory's log.
 fn describe_failure(error: &UpgradeError) -> String {
     match error {
-        UpgradeError::ProgramFailed { stderr, .. } => {
-            let message = stderr.lines().find_map(|line| line.split_once("ERROR:  "));
-            // The first line of the statement names the object.
-            let statement = stderr.lines().find_map(|line| line.split_once("STATEMENT:  "));
-            let statement = statement
-                .map(|(_, line)| format!(", in: {}", redact::sql(line)))
-                .unwrap_or_default();
-            message.map_or_else(
-                || error.to_string(),
-                |(_, message)| format!("{message}{statement}"),
-            )
-        }
-        UpgradeError::Postgres(PgError::StartFailed { output, .. }) => {
-            format!("could not start the new version: {output}")
+        UpgradeError::Client(error) | UpgradeError::Postgres(PgError::Client(error)) => error.summary(),
+        UpgradeError::Postgres(PgError::TempServer(error)) => {
+            format!("could not start the new version: {error}")
         }
         UpgradeError::Postgres(PgError::Program { program, output, .. }) => format!("{program}: {output}"),
         _ => error.to_string(),
@@ -81,56 +70,61 @@ fn describe_failure(error: &UpgradeError) -> String {
 
 impl Rehearsal {
     pub async fn run(self) -> Prediction {
-        // Use a separate task, so that the temporary server is removed even if the caller is canceled.
+        // Use a separate task, so that a canceled caller does not remove the server on an async thread.
         let task = tokio::spawn(async move {
             let _rehearsal_guard = ONE_AT_A_TIME.lock().await;
-            let prediction = Box::pin(self.rehearse()).await;
-            self.server.pg_upgrade().end_rehearsal(&self.successor).await?;
+            let node = self.server.pg_upgrade();
+            let mut trial = node
+                .create_rehearsal(&self.successor, &self.minimums, self.checks_compatibility)
+                .await?;
+            let prediction = Box::pin(self.rehearse(&mut trial)).await;
+            tokio::task::spawn_blocking(|| drop(trial)).await?;
             prediction
         });
         let prediction = task.await.unwrap_or_else(|error| Err(error.into()));
         prediction.unwrap_or_else(Prediction::from)
     }
 
-    fn programs(&self) -> ClientPrograms<'_> {
-        ClientPrograms {
+    fn programs(&self) -> SchemaCopy<'_> {
+        SchemaCopy {
             server: &self.server,
             bin_dir: &self.successor.bin_dir,
-            purpose: match self.method {
-                Method::CopyRows => SchemaCopy::Rehearsal,
-                Method::CopyFiles | Method::Offline => SchemaCopy::BinaryRehearsal,
-            },
+            is_rehearsal: true,
         }
     }
 
-    async fn rehearse(&self) -> Result<Prediction, UpgradeError> {
-        let (node, successor) = (self.server.pg_upgrade(), &self.successor);
-        node.init_rehearsal(successor).await?;
-        if self.checks_compatibility {
-            node.check_rehearsal(successor).await?;
+    async fn rehearse(&self, trial: &mut TrialServer) -> Result<Prediction, UpgradeError> {
+        // `pg_upgrade` loads an unedited dump in binary upgrade mode, which keeps extensions at their old versions.
+        let is_binary = self.method != Method::CopyRows;
+        let mut options = vec![REHEARSAL_LOCK_TIMEOUT];
+        if is_binary {
+            options.extend(["--binary-upgrade", "--quote-all-identifiers", "--no-tablespaces"]);
         }
-        node.configure_rehearsal(successor, &self.minimums).await?;
-        let mode = match self.method {
-            Method::CopyRows => RehearsalMode::Normal,
-            Method::CopyFiles | Method::Offline => RehearsalMode::BinaryUpgrade,
-        };
-        let (old, new) = (node.own_server(), node.start_rehearsal(successor, mode).await?);
+        trial.start(if is_binary { &["-b"] } else { &[] }).await?;
+        trial.copy_globals(&options).await?;
+        options.extend(["--no-subscriptions", "--no-blobs"]);
+        let (old, new) = (self.server.pg_upgrade().own_server(), trial.local.clone());
         let (old, new) = (Endpoint::Local(&old), Endpoint::Local(&new));
         let databases = self.databases(old).await?;
         let mut prediction = Prediction::default();
-        self.programs().copy_globals(old, new).await?;
         for database in &databases {
-            if let Err(error) = self.programs().load_schema(old, new, database, "").await {
-                prediction
-                    .failures
-                    .push(format!("{database}: {}", describe_failure(&error)));
-            }
+            let loaded = match is_binary {
+                true => trial
+                    .copy_database(database, &options)
+                    .await
+                    .map_err(UpgradeError::from),
+                false => self.programs().load_schema(old, new, database, "").await,
+            };
+            let failure = loaded.err().map(|error| describe_failure(&error));
+            prediction
+                .failures
+                .extend(failure.map(|it| format!("{database}: {it}")));
         }
         if !prediction.failures.is_empty() {
             return Ok(prediction);
         }
-        if mode == RehearsalMode::BinaryUpgrade {
-            node.start_rehearsal(successor, RehearsalMode::Normal).await?;
+        if is_binary {
+            trial.start(&[]).await?;
         }
         for database in &databases {
             if self.method != Method::Offline {

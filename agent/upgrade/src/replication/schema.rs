@@ -1,7 +1,7 @@
 //! Copies roles, databases and schemas to the new cluster of a major upgrade with the new version's `pg_dump`,
 //! `pg_dumpall` and `psql`. Also creates the upgrade's own objects in each database.
 //!
-//! `prepare` creates those objects on the old cluster, and thereby blocks schema changes. `ClientPrograms::copy_schema`
+//! `prepare` creates those objects on the old cluster, and thereby blocks schema changes. `SchemaCopy::copy_schema`
 //! then dumps the schema, edits the dump's text with `dump_text`, and loads it into the new cluster.
 //! `old` and `new` always refer to the two clusters.
 
@@ -18,17 +18,15 @@ use dump_text::{
     without_upgrade_objects,
 };
 
-use agent_postgres::{Instance, Session, sql_literal, while_program_works};
+use agent_postgres::{ClientPrograms, Instance, Session, sql_literal};
 use std::path::Path;
-use std::process::Stdio;
 use std::time::Duration;
-use tokio::io::AsyncWriteExt;
 
 const SQL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a dump or a load may go without progress.
 const PROGRAM_STALL_TIMEOUT: Duration = Duration::from_secs(1_800);
-/// The SQLSTATEs for an object, database or schema that already exists.
-const DUPLICATE_SQLSTATES: [&str; 3] = ["42710", "42P04", "42P06"];
+/// Keeps the dump of a rehearsal from queuing behind a schema change.
+pub(crate) const REHEARSAL_LOCK_TIMEOUT: &str = "--lock-wait-timeout=30000";
 /// The schema of the upgrade's own objects, in each database of both clusters.
 pub(crate) const UPGRADE_SCHEMA: &str = "pgctl_upgrade";
 
@@ -155,73 +153,23 @@ ALTER EVENT TRIGGER pgctl_upgrade_change ENABLE ALWAYS;
 ALTER EVENT TRIGGER pgctl_upgrade_drop ENABLE ALWAYS;
 ";
 
-/// The purpose of a schema copy.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SchemaCopy {
-    /// The new cluster will subscribe to the rows.
-    Subscriber,
-    /// A rehearsal of `Subscriber`.
-    Rehearsal,
-    /// A rehearsal of `pg_upgrade`, which keeps extensions at their old versions. The target must run in binary
-    /// upgrade mode.
-    BinaryRehearsal,
-}
-
-impl SchemaCopy {
-    /// Returns the options for both `pg_dump` and `pg_dumpall`. A rehearsal must not write to the real tablespaces.
-    fn dump_options(self) -> &'static [&'static str] {
-        match self {
-            SchemaCopy::Subscriber => &[],
-            SchemaCopy::Rehearsal => &["--no-tablespaces", "--lock-wait-timeout=30000"],
-            SchemaCopy::BinaryRehearsal => &[
-                "--no-tablespaces",
-                "--lock-wait-timeout=30000",
-                "--binary-upgrade",
-                "--quote-all-identifiers",
-            ],
-        }
-    }
-}
-
-/// The new version's client programs, run as the server's OS user.
-pub(crate) struct ClientPrograms<'a> {
+/// Copies with the new version's client programs.
+pub(crate) struct SchemaCopy<'a> {
     pub server: &'a Instance,
     pub bin_dir: &'a Path,
-    pub purpose: SchemaCopy,
+    pub is_rehearsal: bool,
 }
 
-impl ClientPrograms<'_> {
+impl SchemaCopy<'_> {
     /// Copies roles, their settings and memberships, and tablespaces. Idempotent.
     pub async fn copy_globals(&self, old: Endpoint<'_>, new: Endpoint<'_>) -> Result<(), UpgradeError> {
         let dump = self
             .dump("pg_dumpall", &["--globals-only"], old, "postgres")
             .await?;
-        let script: String = dump
-            .lines()
-            // A temporary server has no agent that would create these roles.
-            .filter(|line| self.purpose != SchemaCopy::Subscriber || !defines_agent_role(line))
-            .flat_map(|line| [line, "\n"])
-            .collect();
-        let output = self
-            .run(
-                "psql",
-                &["-X", "-q", "-v", "VERBOSITY=verbose"],
-                new,
-                "postgres",
-                Some(script),
-            )
-            .await?;
-        // `psql` continues after errors, and in verbose mode starts each with its SQLSTATE. Duplicates are harmless.
-        let unexpected_error = output.stderr.lines().find(|line| {
-            line.split_once("ERROR:  ")
-                .is_some_and(|(_, message)| !DUPLICATE_SQLSTATES.iter().any(|code| message.starts_with(code)))
-        });
-        match unexpected_error {
-            Some(line) => Err(UpgradeError::GlobalsRejected {
-                detail: line.to_owned(),
-            }),
-            None => Ok(()),
-        }
+        let lines = dump.lines().filter(|line| !defines_agent_role(line));
+        let script: String = lines.flat_map(|line| [line, "\n"]).collect();
+        let login = new.login("postgres", self.server.superuser());
+        Ok(self.programs().load_globals(login, &bytes(&script)).await?)
     }
 
     /// Copies a database with its settings and schema. The schema is loaded in one transaction, so it is complete if
@@ -263,9 +211,6 @@ impl ClientPrograms<'_> {
         database: &str,
         own_objects: &str,
     ) -> Result<(), UpgradeError> {
-        if self.purpose == SchemaCopy::BinaryRehearsal {
-            return self.load_binary_schema(old, new, database).await;
-        }
         let exclude = format!("--exclude-schema={UPGRADE_SCHEMA}");
         let arguments = [
             "--schema-only",
@@ -296,41 +241,24 @@ impl ClientPrograms<'_> {
             "\nCREATE SCHEMA IF NOT EXISTS pgctl;\n",
             1,
         );
-        let arguments = ["-X", "-q", "-v", "ON_ERROR_STOP=1", "--single-transaction"];
         self.run(
-            "psql",
-            &arguments,
+            &["--single-transaction"],
             new,
             database,
-            Some(format!("{schema}\n{own_objects}")),
+            &format!("{schema}\n{own_objects}"),
         )
-        .await?;
-        Ok(())
+        .await
     }
 
-    /// Loads a schema as `pg_upgrade` does: unedited, and in place of a database that `initdb` has created.
-    async fn load_binary_schema(
-        &self,
-        old: Endpoint<'_>,
-        new: Endpoint<'_>,
-        database: &str,
-    ) -> Result<(), UpgradeError> {
-        let mut arguments = vec!["--schema-only", "--create", "--no-subscriptions", "--no-blobs"];
-        if has_database(new, database).await? {
-            arguments.push("--clean");
+    fn programs(&self) -> ClientPrograms<'_> {
+        ClientPrograms {
+            server: self.server,
+            bin_dir: self.bin_dir,
+            stall_timeout: PROGRAM_STALL_TIMEOUT,
         }
-        let dump = self.dump("pg_dump", &arguments, old, database).await?;
-        let other_database = if database == "postgres" {
-            "template1"
-        } else {
-            "postgres"
-        };
-        let arguments = ["-X", "-q", "-v", "ON_ERROR_STOP=1"];
-        self.run("psql", &arguments, new, other_database, Some(dump))
-            .await
-            .map(drop)
     }
 
+    /// A dump has the encoding of its database, which need not be UTF-8. So each character of the result is one byte.
     async fn dump(
         &self,
         program: &'static str,
@@ -338,11 +266,11 @@ impl ClientPrograms<'_> {
         server: Endpoint<'_>,
         database: &str,
     ) -> Result<String, UpgradeError> {
-        let arguments = [arguments, self.purpose.dump_options()].concat();
-        Ok(self
-            .run(program, &arguments, server, database, None)
-            .await?
-            .stdout)
+        let mut arguments = arguments.to_vec();
+        arguments.extend(self.is_rehearsal.then_some(REHEARSAL_LOCK_TIMEOUT));
+        let login = server.login(database, self.server.superuser());
+        let output = self.programs().run(program, &arguments, login, b"").await?;
+        Ok(output.stdout.into_iter().map(char::from).collect())
     }
 
     /// Returns a script that creates the database with its rows.
@@ -353,79 +281,29 @@ impl ClientPrograms<'_> {
 
     /// Runs a script from `dump_database` on `server`, and stops at the first error.
     pub async fn load(&self, server: Endpoint<'_>, script: String) -> Result<(), UpgradeError> {
-        let arguments = ["-X", "-q", "-v", "ON_ERROR_STOP=1"];
-        self.run("psql", &arguments, server, "postgres", Some(script))
-            .await
-            .map(drop)
+        self.run(&[], server, "postgres", &script).await
     }
 
-    /// Runs a client program against `server`.
-    ///
-    /// A dump has the encoding of its database, which need not be UTF-8. To pass it through a `String` unchanged, each
-    /// character of `input` and of the standard output represents one byte.
     async fn run(
         &self,
-        program: &'static str,
-        arguments: &[&str],
+        options: &[&str],
         server: Endpoint<'_>,
         database: &str,
-        input: Option<String>,
-    ) -> Result<ProgramOutput, UpgradeError> {
-        let path = self.bin_dir.join(program);
-        let (conninfo, password) = server.program_conninfo(database, self.server.superuser());
-        let mut command = self.server.programs().program_command(&path);
-        command
-            .args(arguments)
-            .args(
-                (program == "psql"
-                    && matches!(self.purpose, SchemaCopy::Rehearsal | SchemaCopy::BinaryRehearsal))
-                .then_some("--echo-errors"),
-            )
-            .arg("--no-password")
-            .arg(format!("--dbname={conninfo}"))
-            .env("PGPASSWORD", password)
-            .stdin(if input.is_some() {
-                Stdio::piped()
-            } else {
-                Stdio::null()
-            })
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
-        let mut command = tokio::process::Command::from(command);
-        let started = command.kill_on_drop(true).spawn();
-        let mut child = started.map_err(|source| UpgradeError::ProgramNotStarted { path, source })?;
-        let (pid, stdin) = (child.id(), child.stdin.take());
-        let write = async {
-            if let (Some(mut stdin), Some(text)) = (stdin, input) {
-                // A program that exits early reports the reason on standard error.
-                let bytes: Vec<u8> = text.chars().map(|byte| byte as u8).collect();
-                let _ = stdin.write_all(&bytes).await;
-            }
-        };
-        // Write the input and collect the output concurrently. `while_program_works` returns `None` if the program
-        // makes no progress for `PROGRAM_STALL_TIMEOUT`.
-        let finished = async { tokio::join!(write, child.wait_with_output()).1 };
-        let output = while_program_works(pid, PROGRAM_STALL_TIMEOUT, Box::pin(finished))
-            .await
-            .ok_or(UpgradeError::ProgramStalled {
-                program,
-                after: PROGRAM_STALL_TIMEOUT,
-            })?
-            .map_err(|source| UpgradeError::ProgramIo { program, source })?;
-        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-        if !output.status.success() {
-            return Err(UpgradeError::ProgramFailed {
-                program,
-                database: database.to_owned(),
-                status: output.status,
-                stderr: stderr.trim().to_owned(),
-            });
-        }
-        Ok(ProgramOutput {
-            stdout: output.stdout.into_iter().map(char::from).collect(),
-            stderr,
-        })
+        script: &str,
+    ) -> Result<(), UpgradeError> {
+        let mut arguments = [options, &["--set=ON_ERROR_STOP=1"]].concat();
+        arguments.extend(self.is_rehearsal.then_some("--echo-errors"));
+        let login = server.login(database, self.server.superuser());
+        self.programs()
+            .run("psql", &arguments, login, &bytes(script))
+            .await?;
+        Ok(())
     }
+}
+
+/// Reverts the decoding in [`SchemaCopy::dump`].
+fn bytes(script: &str) -> Vec<u8> {
+    script.chars().map(|byte| byte as u8).collect()
 }
 
 async fn has_database(server: Endpoint<'_>, name: &str) -> Result<bool, UpgradeError> {
@@ -434,9 +312,4 @@ async fn has_database(server: Endpoint<'_>, name: &str) -> Result<bool, UpgradeE
     Ok(query_text(&session, "check for a database", &sql)
         .await?
         .is_some())
-}
-
-struct ProgramOutput {
-    stdout: String,
-    stderr: String,
 }

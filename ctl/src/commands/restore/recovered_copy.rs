@@ -5,27 +5,23 @@
 //! connections and runs no background workers meanwhile.
 
 use super::account::Account;
-use super::temp_server::wait_for_promotion;
+use super::temp_server::failure;
 use super::{Args, PreparedPlan, describe, parse_target_time, plan_restore, restore, tablespaces};
 use crate::failure::Failure;
 use crate::repositories::{OpenedRepository, RepositoryArgs};
 use agent_core::cluster::ARCHIVE_PARAMETERS;
 use pg_client::Target;
 use pg_formats::{Lsn, TimelineHistory, TimelineId, overrides_setting, parse_setting};
-use pg_temp_server::{PORT, StopPolicy, TempServer};
+use pg_temp_server::{PORT, TempServer};
 use repository::{RecoverySetup, TablespaceRemap};
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 /// The settings of the server during recovery.
-const RECOVERY_SETTINGS: [&str; 5] = [
-    "max_worker_processes=0",
+const RECOVERY_SETTINGS: [&str; 3] = [
     "restart_after_crash=off",
-    // A hot standby would pause where the primary had raised a limit such as `max_connections`.
-    "hot_standby=off",
     // The new timeline's WAL is marked for archiving, and waits for the agent.
     "archive_mode=on",
     "archive_command=",
@@ -222,13 +218,15 @@ impl RestoredCopy {
 
     /// Recovers the copy and shuts it down.
     pub async fn recover(mut self, options: &RecoveryOptions<'_>) -> Result<Disabled, Failure> {
-        self.start(options).map_err(failed("start the restored server"))?;
+        let postgres = self
+            .prepare(options)
+            .map_err(failed("start the restored server"))?;
         eprintln!(
             "replaying WAL; the server's log is \"{}\"",
             self.server.log_path().display()
         );
         let login = Target::socket(&self.work_dir, PORT, options.superuser).with("dbname", "template1");
-        wait_for_promotion(&mut self.server, &login).await?;
+        self.server.start(postgres).await.map_err(failure)?;
         let reached = query(&login, REACHED_SQL).await?.concat();
         let [timeline, last_commit] = reached.as_slice() else {
             return Err(Failure::local("the restored server did not report its timeline"));
@@ -249,6 +247,7 @@ impl RestoredCopy {
         };
         self.server
             .shut_down()
+            .await
             .map_err(failed("shut down the restored server"))?;
         RecoverySetup::clean_up(self.data_dir()).map_err(failed("remove the recovery settings"))?;
         let uses_archive = |name: &str| ARCHIVE_PARAMETERS.contains(&name) || name == "recovery_end_command";
@@ -320,7 +319,8 @@ impl RestoredCopy {
         })
     }
 
-    fn start(&mut self, options: &RecoveryOptions<'_>) -> std::io::Result<()> {
+    /// Returns the command that starts the server. This is its first start, so it has its own configuration.
+    fn prepare(&self, options: &RecoveryOptions<'_>) -> std::io::Result<Command> {
         // PostgreSQL is promoted to the first timeline that has no history file.
         for timeline in self.timeline.0 + 1..=options.highest_timeline.0 {
             let path = self.data_dir().join(format!("pg_wal/{timeline:08X}.history"));
@@ -350,16 +350,9 @@ impl RestoredCopy {
             .as_ref()
             .map_or_else(|| Command::new(&program), |it| it.command(&program));
         postgres.args(RECOVERY_SETTINGS.map(|setting| format!("--{setting}")));
-        // A long recovery needs the cluster's own amount of memory.
-        let isolation = pg_temp_server::ISOLATION
-            .into_iter()
-            .filter(|(name, _)| *name != "shared_buffers");
-        postgres.args(isolation.map(|(name, value)| format!("--{name}={value}")));
+        postgres.args(pg_temp_server::ISOLATION.map(|(name, value)| format!("--{name}={value}")));
         postgres.arg(format!("--hba_file={}", hba_file.display()));
-        pg_temp_server::set_parent_death_signal(&mut postgres);
-        self.server.create_log()?;
-        self.server
-            .spawn(postgres, StopPolicy::KillAndWait(Duration::from_secs(10)))
+        Ok(postgres)
     }
 
     fn append(&self, name: &str, text: &str) -> std::io::Result<()> {
@@ -399,7 +392,7 @@ async fn detach_subscriptions(login: &Target) -> Result<Vec<String>, Failure> {
     Ok(names)
 }
 
-async fn query(login: &Target, sql: &str) -> Result<Vec<Vec<String>>, Failure> {
+pub(super) async fn query(login: &Target, sql: &str) -> Result<Vec<Vec<String>>, Failure> {
     let mut connection = login
         .connect()
         .await

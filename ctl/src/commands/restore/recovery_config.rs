@@ -15,6 +15,8 @@ pub(super) enum ConfigureError {
     Path(#[from] std::io::Error),
     #[error(transparent)]
     Write(#[from] repository::Error),
+    #[error(transparent)]
+    TempServer(#[from] pg_temp_server::TempServerError),
 }
 
 /// Writes the recovery settings. `account` is set if root restores for another account. In that case, call `hand_over`
@@ -27,6 +29,9 @@ pub(super) fn configure(
     let executable = std::env::current_exe()?;
     let config = account.is_none().then(|| args.which.config.canonicalize());
     let config = config.transpose()?;
+    if args.scratch.is_some() {
+        temp_server::configure(setup.data, &args.socket_dir)?;
+    }
     let unreadable_ssl_file = setup.configure(&executable, config.as_deref(), settings(setup, args));
     if let Some(file) = unreadable_ssl_file?.filter(|_| !args.is_for_agent) {
         eprintln!("disabling SSL in the restored server: could not read file \"{file}\"");
@@ -36,12 +41,12 @@ pub(super) fn configure(
 
 /// Returns the PostgreSQL parameters for the restored server that follow from the command-line options.
 fn settings(setup: &RecoverySetup<'_>, args: &Args) -> Vec<(&'static str, String)> {
-    let mut all = vec![
-        ("cluster_name", "restored".to_owned()),
-        ("listen_addresses", "localhost".to_owned()),
-        ("port", super::launch::port(args).to_string()),
-        ("unix_socket_directories", args.socket_dir.display().to_string()),
-    ];
+    let mut all = vec![("cluster_name", "restored".to_owned())];
+    if args.scratch.is_none() {
+        all.push(("listen_addresses", "localhost".to_owned()));
+        all.push(("port", super::launch::port(args).to_string()));
+        all.push(("unix_socket_directories", args.socket_dir.display().to_string()));
+    }
     if setup.plan.target != RecoveryTarget::Latest {
         let action = match args.action {
             Action::Pause => "pause",
@@ -52,13 +57,10 @@ fn settings(setup: &RecoverySetup<'_>, args: &Args) -> Vec<(&'static str, String
         let inclusive = if args.exclusive { "off" } else { "on" };
         all.push(("recovery_target_inclusive", inclusive.to_owned()));
     }
-    if args.without_libraries || args.scratch.is_some() {
+    if args.without_libraries {
         all.push(("shared_preload_libraries", String::new()));
         all.push(("session_preload_libraries", String::new()));
         all.push(("max_logical_replication_workers", "0".to_owned()));
-    }
-    if args.scratch.is_some() {
-        all.extend(temp_server::settings(setup.data));
     }
     all
 }

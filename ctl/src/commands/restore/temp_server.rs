@@ -6,32 +6,18 @@ use super::account::Account;
 use super::{Args, plan_restore, restore, tablespaces};
 use crate::failure::Failure;
 use crate::pg_tools::PostgresSection;
-use pg_temp_server::{PORT, StopPolicy, TempServer, TempServerError};
+use pg_temp_server::{PORT, Purpose, TempServer, TempServerError};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
-const HBA_FILE: &str = "pgctl-scratch-hba.conf";
-const POLL: Duration = Duration::from_millis(200);
-/// How long the server may take to stop before it is killed.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The number of log lines in the error for a server that has exited.
-const LOG_LINES: usize = 8;
-
-/// Returns settings that disable TCP and durability and use little memory.
-pub(super) fn settings(data_dir: &Path) -> Vec<(&'static str, String)> {
-    let hba_file = data_dir.with_file_name(HBA_FILE).display().to_string();
-    // A hot standby stops its recovery where the primary raised a limit such as `max_connections`.
-    let fixed = pg_temp_server::disposable().chain([("hot_standby", "off")]);
-    fixed
-        .map(|(name, value)| (name, value.to_owned()))
-        .chain([("hba_file", hba_file)])
-        .collect()
+/// Replaces the restored configuration in `data_dir`.
+pub(super) fn configure(data_dir: &Path, dir: &Path) -> Result<(), TempServerError> {
+    let production = pg_temp_server::file_settings(data_dir);
+    TempServer::new(dir, data_dir.to_owned()).configure(Purpose::Reading, &production, &[])
 }
 
 /// A temporary directory and the server that runs in it. On drop, the server is stopped and the directory is removed.
 pub(super) struct RestoredServer {
-    dir: PathBuf,
     server: TempServer,
     bin_dir: Option<PathBuf>,
     pub(super) postgres: PostgresSection,
@@ -53,23 +39,11 @@ impl RestoredServer {
                 ))
             })?
             .join(format!("pgctl-scratch-{}", std::process::id()));
-        let prepare_error = |error: std::io::Error| {
-            Failure::local(format!(
-                "could not prepare directory \"{}\": {error}",
-                dir.display()
-            ))
-        };
-        os_account::managed::create_dir(&dir, 0o700).map_err(prepare_error)?;
         // From here on, an early return removes the directory. Without `--bin-dir`, use the binaries of the backup's
         // major version, which is `server_version / 10_000`.
         let mut temp_server = RestoredServer {
-            dir: dir.clone(),
-            server: TempServer::owning_dir(&dir, |dir, error| {
-                eprintln!(
-                    "could not remove directory \"{}\": {error}; remove it manually",
-                    dir.display()
-                );
-            }),
+            server: TempServer::create(&dir, |error| eprintln!("{error}; remove it manually"))
+                .map_err(failure)?,
             bin_dir: args
                 .bin_dir
                 .as_ref()
@@ -84,7 +58,6 @@ impl RestoredServer {
         }
         // Run an ordinary restore, configured so that the server uses the private socket and is promoted at the target.
         let temp_args = Args {
-            port: Some(PORT),
             socket_dir: dir.clone(),
             action: super::Action::Promote,
             ..args.clone()
@@ -93,9 +66,6 @@ impl RestoredServer {
         // Put all tablespaces in the temporary directory, so that they are removed with it.
         let mappings = tablespaces::map_under(&dir.join("tablespaces"), &plan)?;
         tablespaces::check(&temp_args, &data_dir, &plan, &mappings)?;
-        // Only the server's account can reach the socket directory.
-        os_account::write(dir.join(HBA_FILE), "local all all trust\n").map_err(prepare_error)?;
-        temp_server.server.create_log().map_err(prepare_error)?;
         restore(
             &temp_args,
             &data_dir,
@@ -118,58 +88,32 @@ impl RestoredServer {
     }
 
     pub(super) fn socket_dir(&self) -> &Path {
-        &self.dir
+        self.server.dir()
     }
 
     async fn start(&mut self, account: Option<&Account>) -> Result<(), Failure> {
         let program = self.program("postgres");
         let postgres = account.map_or_else(|| Command::new(&program), |account| account.command(&program));
-        let spawned = self.server.spawn(postgres, StopPolicy::KillAndWait(STOP_TIMEOUT));
-        spawned.map_err(|error| {
-            Failure::local(format!(
+        eprintln!("waiting for the temporary server to finish recovery");
+        self.server.start(postgres).await.map_err(|error| match error {
+            TempServerError::Spawn(error) => Failure::local(format!(
                 "could not run \"{}\": {error}; specify the PostgreSQL binaries with --bin-dir",
                 program.display()
-            ))
+            )),
+            error => failure(error),
         })?;
-        eprintln!("waiting for the temporary server to finish recovery");
-        let login =
-            pg_client::Target::socket(&self.dir, PORT, self.postgres.superuser()).with("dbname", "postgres");
-        wait_for_promotion(&mut self.server, &login).await
+        let login = pg_client::Target::socket(self.server.dir(), PORT, self.postgres.superuser());
+        super::recovered_copy::query(&login.with("dbname", "postgres"), "SELECT")
+            .await
+            .map(drop)
     }
 }
 
-/// Waits until the server has finished recovery. Fails if it exits, or is ready but rejects `login`.
-pub(super) async fn wait_for_promotion(
-    server: &mut TempServer,
-    login: &pg_client::Target,
-) -> Result<(), Failure> {
-    loop {
-        if let Some(TempServerError::Exited { status, log_tail }) = server.exit_error(LOG_LINES) {
-            let log_excerpt = log_tail.join("\n");
-            return Err(Failure::local(format!(
-                "the restored server exited ({status}):\n{log_excerpt}"
-            )));
+pub(super) fn failure(error: TempServerError) -> Failure {
+    Failure::local(match error {
+        TempServerError::Exited { status, log_tail } => {
+            format!("the restored server exited ({status}):\n{}", log_tail.join("\n"))
         }
-        // Line 8 of this file is the postmaster's status. Recovery may still create the role or the database.
-        let pid_file =
-            os_account::read_to_string(server.data_dir().join("postmaster.pid")).unwrap_or_default();
-        let is_ready = pid_file.lines().nth(7).map(str::trim) == Some("ready")
-            && !server.data_dir().join("recovery.signal").exists();
-        match login.connect().await {
-            Ok(mut connection) => {
-                let in_recovery = connection.value("SELECT pg_is_in_recovery()").await;
-                connection.close().await;
-                if in_recovery.is_ok_and(|value| value == "f") {
-                    return Ok(());
-                }
-            }
-            Err(error) if is_ready => {
-                return Err(Failure::local(format!(
-                    "could not log in to the restored server: {error}"
-                )));
-            }
-            Err(_) => {}
-        }
-        tokio::time::sleep(POLL).await;
-    }
+        error => error.to_string(),
+    })
 }

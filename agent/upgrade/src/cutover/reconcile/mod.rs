@@ -27,7 +27,7 @@ use crate::find_bin_dir;
 use crate::primary::{Primary, query_pairs};
 use crate::replication::ReplicationLink;
 use crate::replication::database::Database;
-use crate::replication::schema::{ClientPrograms, SchemaCopy};
+use crate::replication::schema::SchemaCopy;
 use agent_core::cluster::{UPGRADE_OPTIONS_LEVEL, Upgrade};
 use agent_postgres::Session;
 use futures::future::try_join_all;
@@ -163,10 +163,10 @@ impl UpgradeGate<'_> {
         // Check the template databases with the new version's client programs. `upgrade.to` is that major version.
         let bin_dir =
             find_bin_dir(self.executor.upgrade.bin_dir.as_deref(), self.executor.upgrade.to).await?;
-        let programs = ClientPrograms {
+        let programs = SchemaCopy {
             server: self.executor.server,
             bin_dir: &bin_dir,
-            purpose: SchemaCopy::Subscriber,
+            is_rehearsal: false,
         };
         let (source, target) = (Endpoint::Primary(self.from), Endpoint::Primary(self.to));
         all_differences.extend(check_templates(source, target, self.direction, &programs).await?);

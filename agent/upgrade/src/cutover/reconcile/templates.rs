@@ -7,7 +7,7 @@ use super::{Difference, Direction};
 use crate::endpoint::Endpoint;
 use crate::error::UpgradeError;
 use crate::primary::{query_pairs, query_without_timeout};
-use crate::replication::schema::ClientPrograms;
+use crate::replication::schema::SchemaCopy;
 use agent_postgres::quote_name;
 
 /// The size limit of a template database, because its dump is held in memory.
@@ -21,7 +21,7 @@ pub(crate) async fn check_templates(
     from: Endpoint<'_>,
     to: Endpoint<'_>,
     direction: Direction,
-    programs: &ClientPrograms<'_>,
+    programs: &SchemaCopy<'_>,
 ) -> Result<Vec<Difference>, UpgradeError> {
     let mut remaining = Vec::new();
     for (name, bytes) in query_pairs(&from.open("postgres").await?, TEMPLATES).await? {
@@ -62,7 +62,7 @@ pub(crate) async fn check_templates(
 async fn copy_template(
     from: Endpoint<'_>,
     to: Endpoint<'_>,
-    programs: &ClientPrograms<'_>,
+    programs: &SchemaCopy<'_>,
     name: &str,
 ) -> Result<(), UpgradeError> {
     let dump = programs.dump_database(from, name).await?;
