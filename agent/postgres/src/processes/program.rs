@@ -151,7 +151,7 @@ impl Programs<'_> {
             status: status.to_string(),
             disk_full: reports_disk_full(&tail),
             output: tail,
-            advice: advice(&output),
+            advice: advice(program.name, &output),
             log,
         })
     }
@@ -201,7 +201,7 @@ const WAL_GONE_ADVICE: &str =
     "the WAL back to the point of divergence is no longer available, so the node will be reinitialized";
 
 /// Returns a hint for common failures, recognized by the programs' messages in the C locale.
-fn advice(output: &str) -> &'static str {
+fn advice(program: &str, output: &str) -> &'static str {
     let causes = [
         (
             DISK_FULL_MESSAGE,
@@ -232,7 +232,8 @@ fn advice(output: &str) -> &'static str {
         ("could not open file", WAL_GONE_ADVICE),
         ("could not find previous WAL record", WAL_GONE_ADVICE),
     ];
-    let cause = causes.iter().find(|(pattern, _)| output.contains(pattern));
+    let applies = |advice| advice != WAL_GONE_ADVICE || program == "pg_rewind";
+    let cause = causes.iter().find(|(pattern, advice)| output.contains(pattern) && applies(*advice));
     cause.map_or("check the program's output", |(_, advice)| advice)
 }
 
@@ -295,10 +296,10 @@ mod tests {
 
     #[test]
     fn advice_matches_the_cause() {
-        assert!(advice("write failed: No space left on device").contains("space"));
+        assert!(advice("pg_rewind", "write failed: No space left on device").contains("space"));
         let unreadable = "could not open file \"./postgresql.conf.2024\": Permission denied";
-        assert!(advice(unreadable).contains("owner"));
-        assert!(advice("FATAL:  password authentication failed for user \"r\"").contains("password"));
+        assert!(advice("pg_rewind", unreadable).contains("owner"));
+        assert!(advice("pg_rewind", "FATAL:  password authentication failed for user \"r\"").contains("password"));
     }
 
     #[test]

@@ -10,6 +10,7 @@ use agent_ports::{SqlError, SqlSession};
 use futures::future::BoxFuture;
 use pg_client::settings::OF_USER;
 use pg_temp_server::{PORT, Purpose, TempServer};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -113,8 +114,9 @@ impl TrialServer {
 
     /// Starts a server of the same version with the schema of `database`.
     pub(crate) async fn with_schema(instance: &Instance, database: &str) -> Result<TrialServer, PgError> {
-        // The path must be short enough for a socket.
-        let dir = std::env::temp_dir().join(format!("pgctl-scratch-{}", instance.config().port));
+        // The path must be short enough for a socket, and differ between the agents of a machine.
+        let id = BuildHasherDefault::<DefaultHasher>::default().hash_one(instance.data_dir());
+        let dir = std::env::temp_dir().join(format!("pgctl-scratch-{id:x}"));
         let mut server = create(instance, dir).await?;
         // From version 16 on, a dump can name the first superuser as the grantor of any role.
         let session = instance.sessions().session(&[], SQL_TIMEOUT).await?;
