@@ -53,7 +53,7 @@ pub(super) async fn trace_steps(
         let mut trace = wire::Traced::default();
         match trace_step(session.as_mut(), step, &mut trace).await {
             Ok(()) => {}
-            Err(error) if lacks_rows(&error) => NEEDS_ROWS.clone_into(&mut trace.not_traced),
+            Err(error) if lacks_rows(&error, step) => NEEDS_ROWS.clone_into(&mut trace.not_traced),
             Err(error) if error.code.as_deref() == Some("08001") => {
                 NEEDS_CONNECTION.clone_into(&mut trace.not_traced)
             }
@@ -66,10 +66,17 @@ pub(super) async fn trace_steps(
     Ok(traced)
 }
 
-/// Returns whether the error is a violated foreign key or an unpopulated materialized view.
-fn lacks_rows(error: &SqlError) -> bool {
+/// Returns whether the error is a violated foreign key or an unpopulated materialized view, or was raised by a called
+/// function, as when an extension misses a row of its configuration.
+fn lacks_rows(error: &SqlError, step: &RolloutStep) -> bool {
+    let is_call = |sql: &String| {
+        ["select", "call"]
+            .iter()
+            .any(|word| sql.trim_start().to_lowercase().starts_with(word))
+    };
     match error.code.as_deref() {
         Some("23503") => true,
+        Some("P0001" | "P0002" | "XX000") => step.sql.iter().any(is_call),
         Some("0A000" | "55000") => error.message.contains("populated"),
         _ => false,
     }

@@ -29,7 +29,7 @@ pub(super) fn deny_connections(command: &mut Command) {
     let mut filter = [
         // The number of the system call is at offset 0.
         load(0),
-        // Only the length of the address shows its family.
+        // Only the length of the address shows its family. libpq always passes the full length for a Unix socket.
         compare(libc::SYS_connect, 0, 3),
         argument(2),
         compare(size_of::<libc::sockaddr_in>() as i64, 8, 0),

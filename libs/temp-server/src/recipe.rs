@@ -15,9 +15,10 @@ pub enum Purpose {
 }
 
 /// The parameters that recovery, the user's objects or the machine can require. Those of extensions and applications,
-/// whose names have a dot, are inherited too. All others have their defaults, so that no setting can lead a temporary
+/// whose names have a dot, are inherited too. All others have their defaults, so that they cannot lead a temporary
 /// server to the files, memory or peers of the real one.
 const INHERITED: &str = "max_connections max_locks_per_transaction max_prepared_transactions max_replication_slots \
+    max_pred_locks_per_transaction max_pred_locks_per_relation max_pred_locks_per_page \
     max_active_replication_origins max_wal_senders track_commit_timestamp wal_level allow_in_place_tablespaces \
     dynamic_library_path extension_control_path shared_preload_libraries max_stack_depth max_files_per_process \
     shared_memory_type dynamic_shared_memory_type search_path datestyle intervalstyle timezone timezone_abbreviations \
@@ -49,11 +50,24 @@ const RESTORE_FILE: &str = "pgctl.conf";
 
 /// Returns the text of `postgresql.conf`. The last line for a parameter wins.
 fn configuration(purpose: Purpose, production: &BTreeMap<String, String>, own: &[(&str, &str)]) -> String {
+    // Both WAL sizes must be at least two segments, as production's minimum is. A segment has at most 1 GB.
+    let megabytes = |text: &String| {
+        text.parse()
+            .ok()
+            .or_else(|| Some(units::Unit::Bytes.parse(text).ok()? >> 20))
+    };
+    let minimum: u64 = production.get("min_wal_size").and_then(megabytes).unwrap_or(0);
+    let [minimum, maximum] = [80, 1024].map(|default| minimum.clamp(default, 2048).to_string());
     let is_listed = |name: &str| name.contains('.') || INHERITED.split(' ').any(|it| it == name);
     let production = production
         .iter()
         .map(|(name, value)| (name.as_str(), value.as_str()));
-    let mut settings = vec![("include", RESTORE_FILE), ("shared_buffers", "64MB")];
+    let mut settings = vec![
+        ("include", RESTORE_FILE),
+        ("shared_buffers", "64MB"),
+        ("min_wal_size", &minimum),
+        ("max_wal_size", &maximum),
+    ];
     settings.extend(production.filter(|(name, _)| is_listed(name)).chain(ISOLATION));
     if purpose != Purpose::Copy {
         settings.extend([("fsync", "off"), ("full_page_writes", "off")]);

@@ -25,7 +25,7 @@ pub enum ClientError {
         status: ExitStatus,
         stderr: String,
     },
-    #[error("could not create a role or tablespace on the new cluster: {detail}")]
+    #[error("could not create a role or tablespace on the other server: {detail}")]
     GlobalsRejected { detail: String },
 }
 

@@ -233,7 +233,9 @@ fn advice(program: &str, output: &str) -> &'static str {
         ("could not find previous WAL record", WAL_GONE_ADVICE),
     ];
     let applies = |advice| advice != WAL_GONE_ADVICE || program == "pg_rewind";
-    let cause = causes.iter().find(|(pattern, advice)| output.contains(pattern) && applies(*advice));
+    let cause = causes
+        .iter()
+        .find(|(pattern, advice)| output.contains(pattern) && applies(*advice));
     cause.map_or("check the program's output", |(_, advice)| advice)
 }
 
@@ -299,7 +301,13 @@ mod tests {
         assert!(advice("pg_rewind", "write failed: No space left on device").contains("space"));
         let unreadable = "could not open file \"./postgresql.conf.2024\": Permission denied";
         assert!(advice("pg_rewind", unreadable).contains("owner"));
-        assert!(advice("pg_rewind", "FATAL:  password authentication failed for user \"r\"").contains("password"));
+        assert!(
+            advice(
+                "pg_rewind",
+                "FATAL:  password authentication failed for user \"r\""
+            )
+            .contains("password")
+        );
     }
 
     #[test]

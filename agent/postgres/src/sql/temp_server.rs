@@ -22,6 +22,10 @@ const TABLESPACES: &str = "SELECT format('CREATE TABLESPACE %I OWNER %s LOCATION
         CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END), '') FROM aclexplode(spcacl))) \
     FROM pg_tablespace WHERE oid >= 16384";
 
+/// Selects a statement for the settings of `ALTER ROLE ALL`, which no dump has.
+const SETTINGS_OF_ALL: &str = "SELECT format('INSERT INTO pg_db_role_setting VALUES (0, 0, %L);', setconfig) \
+    FROM pg_db_role_setting WHERE (setdatabase, setrole) = (0, 0)";
+
 /// Dropping it stops the server and removes its files.
 pub struct TrialServer {
     instance: Instance,
@@ -70,9 +74,8 @@ impl TrialServer {
     /// Copies the roles with the `options` of `pg_dumpall`. Unless those omit tablespaces, creates them in the server's
     /// own directory, because their real locations are in use.
     pub async fn copy_globals(&self, options: &[&str]) -> Result<(), PgError> {
-        let (programs, real) = (self.programs(), || self.real.login(DEFAULT_DATABASE));
         let arguments = [&["--globals-only", "--no-tablespaces"], options].concat();
-        let mut script = programs.run("pg_dumpall", &arguments, real(), b"").await?.stdout;
+        self.load_output_of("pg_dumpall", &arguments).await?;
         if !options.contains(&"--no-tablespaces") {
             let entries = std::fs::read_dir(self.instance.data_dir().join("pg_tblspc"));
             for entry in entries.into_iter().flatten().flatten() {
@@ -81,16 +84,16 @@ impl TrialServer {
             }
             let prefix = pg_quote::literal(&format!("{}/", self.server.dir().display()));
             let query = TABLESPACES.replace("$DIR", &prefix);
-            script.extend(
-                programs
-                    .run("psql", &["-At", "-c", &query], real(), b"")
-                    .await?
-                    .stdout,
-            );
+            self.load_output_of("psql", &["-Atc", &query]).await?;
         }
-        Ok(programs
-            .load_globals(self.local.login(DEFAULT_DATABASE), &script)
-            .await?)
+        Ok(())
+    }
+
+    /// Runs the script that `program` prints for the real server.
+    async fn load_output_of(&self, program: &'static str, arguments: &[&str]) -> Result<(), PgError> {
+        let [real, own] = [&self.real, &self.local].map(|server| server.login(DEFAULT_DATABASE));
+        let script = self.programs().run(program, arguments, real, b"").await?.stdout;
+        Ok(self.programs().load_globals(own, &script).await?)
     }
 
     /// Copies a database and its schema with the `options` of `pg_dump`, in place of one that `initdb` has created.
@@ -149,9 +152,19 @@ impl TrialServer {
         let mut trial = TrialServer::new(instance, server, instance.binaries().dir());
         trial.real.application = AGENT_APPLICATION;
         trial.start(&[]).await?;
+        // The dump may take the first superuser's login away.
         let superuser = std::mem::replace(&mut trial.local.user, first);
-        trial.copy_globals(&["--no-role-passwords"]).await?;
+        let create = format!(
+            "SELECT format('CREATE ROLE %I SUPERUSER LOGIN;', {})",
+            pg_quote::literal(&superuser)
+        );
+        trial.load_output_of("psql", &["-Atc", &create]).await?;
         trial.local.user = superuser;
+        // A provider of labels need not be loaded in the database in which the roles are created.
+        trial
+            .copy_globals(&["--no-role-passwords", "--no-security-labels"])
+            .await?;
+        trial.load_output_of("psql", &["-Atc", SETTINGS_OF_ALL]).await?;
         // Without a timeout, `pg_dump` would queue for a lock behind a schema change.
         trial
             .copy_database(database, &["--exclude-schema=pgctl", "--lock-wait-timeout=5000"])

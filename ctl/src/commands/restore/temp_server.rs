@@ -38,7 +38,8 @@ impl RestoredServer {
                     parent_dir.display()
                 ))
             })?
-            .join(format!("pgctl-scratch-{}", std::process::id()));
+            // Process IDs repeat in containers that share the directory.
+            .join(format!("pgctl-scratch-{:08x}", rand::random::<u32>()));
         // From here on, an early return removes the directory. Without `--bin-dir`, use the binaries of the backup's
         // major version, which is `server_version / 10_000`.
         let mut temp_server = RestoredServer {

@@ -34,7 +34,8 @@ async fn a_trace_has_the_libraries_and_tablespaces_but_no_connections() -> Resul
         let environment = "conf shared_preload_libraries=pg_stat_statements
 before CREATE TABLESPACE fast OWNER app LOCATION '@DIR@'
 after CREATE EXTENSION pg_stat_statements SCHEMA public; CREATE EXTENSION postgres_fdw SCHEMA public
-after CREATE TABLE public.mail (id int)";
+after CREATE TABLE public.mail (id int)
+last ALTER ROLE ALL SET search_path = public, shop";
         let tour = start(&lab, &binaries::postgres_version(major)?, environment).await?;
         let remote = format!(
             "ALTER ROLE app SUPERUSER; CREATE SERVER far FOREIGN DATA WRAPPER postgres_fdw \
@@ -45,7 +46,7 @@ after CREATE TABLE public.mail (id int)";
         );
         tour.sql("shop", &[&remote]).await?;
         let script = "CREATE TABLE shop.usage TABLESPACE fast AS SELECT calls FROM pg_stat_statements;
-            ALTER TABLE shop.orders ADD CHECK (f > 0); INSERT INTO outbox VALUES (1);";
+            ALTER TABLE orders ADD CHECK (f > 0); INSERT INTO outbox VALUES (1);";
         let plan = tour.ddl(&["plan", "-o", "json"], script).await?;
         ensure!(plan.contains("connects to another server"), "{plan}");
         let plan: String = plan.split_whitespace().collect();
