@@ -40,6 +40,8 @@ struct PrimaryKey {
     oid: u32,
     columns: Vec<String>,
     types: Vec<String>,
+    /// The schema of each column's comparison operators, if the search path lacks any of them.
+    operator_schemas: Option<Vec<String>>,
     /// The planner's estimate of the table's row count.
     estimated_rows: u64,
 }
@@ -55,9 +57,13 @@ impl PrimaryKey {
             return Err(StepFailure::Rejected(format!("table {table} does not exist")));
         }
         let sql = format!(
-            "SELECT a.attname, pg_catalog.format_type(a.atttypid, a.atttypmod) FROM pg_catalog.pg_index i \
+            "SELECT a.attname, pg_catalog.format_type(a.atttypid, a.atttypmod), \
+             o.oprnamespace::pg_catalog.regnamespace, pg_catalog.pg_operator_is_visible(o.oid) FROM pg_catalog.pg_index i \
              CROSS JOIN LATERAL pg_catalog.unnest(i.indkey::int2[]) WITH ORDINALITY k(attnum, place) \
              JOIN pg_catalog.pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = k.attnum \
+             JOIN pg_catalog.pg_opclass c ON c.oid = i.indclass[k.place::int - 1] \
+             JOIN pg_catalog.pg_amop m ON (amopfamily, amoplefttype, amoprighttype, amopstrategy) = (opcfamily, opcintype, opcintype, 1) \
+             JOIN pg_catalog.pg_operator o ON o.oid = m.amopopr \
              WHERE i.indrelid = {oid} AND i.indisprimary AND k.place <= i.indnkeyatts ORDER BY k.place"
         );
         let key_columns = worker.rows(&sql).await?;
@@ -73,6 +79,8 @@ impl PrimaryKey {
             oid,
             columns: key_columns.iter().map(|row| name(field(row, 0))).collect(),
             types: key_columns.iter().map(|row| field(row, 1).to_owned()).collect(),
+            operator_schemas: (key_columns.iter().any(|row| field(row, 3) != "t"))
+                .then(|| key_columns.iter().map(|row| field(row, 2).to_owned()).collect()),
             estimated_rows: worker.query_number(&rows).await?,
         })
     }
@@ -100,26 +108,31 @@ impl PrimaryKey {
         format!("ARRAY[{}]", texts.join(", "))
     }
 
-    /// Converts a key stored as a text array into an SQL row expression.
-    fn row(&self, array: &str) -> String {
+    /// Compares the key with one that is stored as a text array, in the order of the index. `sign` is `<` or `>`, and
+    /// `last` is the operator for the last column.
+    fn comparison(&self, sign: &str, last: &str, array: &str) -> String {
         let array = super::sql::literal(array);
-        let values: Vec<String> = self
-            .types
-            .iter()
-            .enumerate()
-            .map(|(at, ty)| format!("(({array}::text[])[{}])::{ty}", at + 1))
-            .collect();
-        format!("({})", values.join(", "))
+        let value = |(at, ty): (usize, &String)| format!("(({array}::text[])[{}])::{ty}", at + 1);
+        let values = Vec::from_iter(self.types.iter().enumerate().map(value));
+        let Some(schemas) = &self.operator_schemas else {
+            return format!("({}) {last} ({})", self.column_list(), values.join(", "));
+        };
+        // Without its schema, an operator would be missing, or that of another type with another order. A row
+        // comparison can name only one schema.
+        let columns = self.columns.iter().zip(schemas).zip(&values).rev();
+        columns.fold(String::new(), |rest, ((column, schema), value)| {
+            let test = |operator: &str| format!("{column} OPERATOR({schema}.{operator}) {value}");
+            match rest.is_empty() {
+                true => test(last),
+                false => format!("{} AND ({} OR {rest})", test(&format!("{sign}=")), test(sign)),
+            }
+        })
     }
 
     /// Returns a `WHERE` condition for the keys in the range (`after_key`, `up_to`].
     fn range_condition(&self, after_key: Option<&str>, up_to: &str) -> String {
-        let list = self.column_list();
-        let mut condition = format!("({list}) <= {}", self.row(up_to));
-        if let Some(after_key) = after_key {
-            condition.push_str(&format!(" AND ({list}) > {}", self.row(after_key)));
-        }
-        condition
+        let after = after_key.map(|key| format!(" AND {}", self.comparison(">", ">", key)));
+        self.comparison("<", "<=", up_to) + &after.unwrap_or_default()
     }
 }
 

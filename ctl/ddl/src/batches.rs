@@ -78,6 +78,8 @@ pub enum Unbatchable {
     RelativeTime(&'static str),
     #[error("{function}() uses {word}, which may differ between batches")]
     Unsteady { function: String, word: String },
+    #[error("a row security policy would be evaluated again for each batch")]
+    Policy,
     #[error("a subquery would be evaluated again for each batch")]
     Subquery,
     #[error("{0} is converted in place, so other sessions could mix converted and unconverted values")]
@@ -111,6 +113,13 @@ pub fn split_update(sql: &str, table: &Name, catalog: &Catalog) -> Result<Update
     let mut changed = catalog.changed_by_update(table)?;
     changed.extend(catalog.tables.keys().map(|table| table.name.to_lowercase()));
     check_calls(&parts.combined_expr.calls, &changed, catalog)?;
+    // `t.f` calls `f(t)` unless `f` is a column.
+    let mut attributes = parts.combined_expr.names.clone();
+    attributes.retain(|name| catalog.functions.contains_key(name) && catalog.column(table, name).is_none());
+    check_calls(&attributes, &changed, catalog)?;
+    if catalog.table(table).is_some_and(|it| it.forces_row_security) {
+        return Err(Unbatchable::Policy);
+    }
     // Any expression may call the functions behind user-defined operators and casts, so check them all.
     for function in &catalog.implicit_functions {
         if let Some(definition) = catalog.functions.get(function)
@@ -209,8 +218,9 @@ fn check_body<'a>(
             function: function.to_owned(),
             word,
         }),
+        // A call needs no parentheses, so any word may be one.
         None => body
-            .calls
+            .words
             .iter()
             .try_for_each(|call| check_body(call, catalog, visited)),
     }

@@ -49,6 +49,7 @@ CREATE FUNCTION moment() RETURNS text STABLE LANGUAGE sql AS 'SELECT now()::text
 CREATE FUNCTION wrapped() RETURNS text LANGUAGE plpgsql AS 'BEGIN RETURN shop.moment(); END';
 CREATE FUNCTION stamp() RETURNS text STABLE LANGUAGE sql AS $$ SELECT current_setting('my.stamp', true) $$;
 CREATE FUNCTION changed() RETURNS bigint STABLE LANGUAGE sql AS 'SELECT count(*) FROM shop.clock WHERE at IS NOT NULL';
+CREATE FUNCTION done(clock) RETURNS bigint STABLE LANGUAGE sql AS 'SELECT count(at) FROM shop.clock';
 CREATE FUNCTION write(n int) RETURNS void LANGUAGE plpgsql AS $$ BEGIN
     CASE n % 5
         WHEN 0 THEN INSERT INTO people (id, mail, name) VALUES (n * 2 + 1, 'New' || n, 'New' || n);
@@ -108,6 +109,7 @@ const COUPLED: &[&str] = &[
     "UPDATE clock SET at = wrapped()",
     "SET LOCAL my.stamp = 'set'; UPDATE clock SET at = stamp()",
     "UPDATE clock SET at = changed()",
+    "UPDATE clock SET at = clock.done",
 ];
 /// Statements that fail until `REPAIR` has run.
 const FAILING: &[&str] = &[

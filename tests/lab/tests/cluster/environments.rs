@@ -62,7 +62,7 @@ macro_rules! environments {
 }
 
 environments!(formats group_role hardened icu impatient legacy logging names objects paths planner read_only sessions shell
-    tablespace timeouts tuned version_18 wal);
+    tablespace timeouts tuned version_18 large_limits wal);
 
 async fn open_shop(tour: &Tour) -> Result<()> {
     tour.open_shop().await?;
@@ -155,4 +155,43 @@ async fn a_row_copy_names_what_it_cannot_keep_and_ignores_the_settings() -> Resu
     let expected = tour.checksums("shop").await?;
     tour.cut_over().await?;
     ensure_same("upgraded rows", &tour.checksums("shop").await?, &expected)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_update_reaches_each_row_once_whatever_its_key_and_policies() -> Result<()> {
+    const TABLES: &str = "CREATE SCHEMA ext; GRANT USAGE ON SCHEMA ext TO app; CREATE EXTENSION citext SCHEMA ext;
+        CREATE EXTENSION ltree SCHEMA ext; SET ROLE app; SET search_path = shop;
+        CREATE TABLE words AS SELECT g % 3 AS a, (CASE g % 2 WHEN 0 THEN upper(md5(g::text)) ELSE md5(g::text) END)::ext.citext b,
+          0 AS n FROM generate_series(1, 4000) g;
+        CREATE TABLE paths AS SELECT ('a' || b::text)::ext.ltree p, n FROM words;
+        CREATE TABLE gated AS SELECT generate_series(1, 4000) id, 0 AS n; CREATE TABLE gate AS SELECT true AS is_open;
+        ALTER TABLE words ADD PRIMARY KEY (a, b); ALTER TABLE paths ADD PRIMARY KEY (p); ALTER TABLE gated ADD PRIMARY KEY (id);
+        CREATE FUNCTION shut() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN UPDATE shop.gate SET is_open = false WHERE is_open; RETURN NULL; END';
+        CREATE TRIGGER shut AFTER UPDATE ON gated FOR EACH ROW EXECUTE FUNCTION shut();
+        ALTER TABLE gated ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+        CREATE POLICY open ON gated USING ((TABLE gate)) WITH CHECK (true)";
+    let lab = Lab::new()?;
+    let tour = Tour::start(&lab, &binaries::newest_postgres()?).await?;
+    tour.open_shop().await?;
+    tour.sql("shop", &[TABLES]).await?;
+    for table in ["shop.words", "shop.paths", "shop.gated"] {
+        let update = format!("UPDATE {table} SET n = n + 1;");
+        let plan = tour.ddl(&["plan", "-o", "json"], &update).await?;
+        ensure!(plan.contains("\"backfill\"") == (table != "shop.gated"), "{plan}");
+        tour.ddl(&["apply", "--yes"], &update).await?;
+        let counts = tour
+            .sql("shop", &[&format!("SELECT n, count(*) FROM {table} GROUP BY n")])
+            .await?;
+        ensure_same(table, &counts, "1|4000")?;
+    }
+    tour.ddl(
+        &["expand", "--yes", "--version=v2"],
+        "ALTER TABLE shop.words ALTER n TYPE bigint;",
+    )
+    .await?;
+    ensure_same(
+        "expanded",
+        &tour.sql("shop", &["SELECT sum(n) FROM v2.words"]).await?,
+        "4000",
+    )
 }
