@@ -68,14 +68,14 @@ groups:
           summary: "Standby {{ $labels.name }} has a replay lag of {{ $value | humanize1024 }}B"
           action: "Run `pgctl doctor` on that node. Check for a long query, a slow disk or a slow network."
       - alert: PgctlDiskFull
-        expr: pgctl_disk_free_bytes / pgctl_disk_size_bytes < 0.1
+        expr: pgctl_disk_free_bytes / pgctl_disk_size_bytes < 10 / 100
         for: 5m
         labels: { severity: page }
         annotations:
           summary: "Volume {{ $labels.volume }} on {{ $labels.name }} has {{ $value | humanizePercentage }} free"
           action: "Free disk space. Run `pgctl doctor` to find WAL retained by replication slots or archiving."
       - alert: PgctlConnectionsUsedUp
-        expr: pgctl_postgres_connections_used / pgctl_postgres_connections_limit > 0.9
+        expr: pgctl_postgres_connections_used / pgctl_postgres_connections_limit > 90 / 100
         for: 2m
         labels: { severity: ticket }
         annotations:

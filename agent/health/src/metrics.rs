@@ -123,17 +123,22 @@ fn procedures(page: &mut MetricsPage, context: &RequestContext<'_>) {
     );
 }
 
+pub(crate) fn upgrade_health(
+    state: &agent_core::cluster::ClusterState,
+) -> Option<&agent_core::cluster::UpgradeHealth> {
+    // The old cluster has the record `upgrade`, and the new cluster has `predecessor`.
+    match &state.upgrade {
+        Some(upgrade) => upgrade.current_health(),
+        None => state.predecessor.as_ref()?.health.as_ref(),
+    }
+}
+
 /// Adds the series of a major upgrade. Both clusters report them, because the old HTTP port is forwarded to the new
 /// cluster after the cutover.
 fn upgrade(page: &mut MetricsPage, context: &RequestContext<'_>) {
-    let state = &context.snapshot.state;
-    // The old cluster has the record `upgrade`, and the new cluster has `predecessor`.
-    let health = match (&state.upgrade, &state.predecessor) {
-        (Some(upgrade), _) => upgrade.current_health(),
-        (None, Some(predecessor)) => predecessor.health.as_ref(),
-        (None, None) => None,
+    let Some(health) = upgrade_health(&context.snapshot.state) else {
+        return;
     };
-    let Some(health) = health else { return };
     page.gauge(
         "pgctl_upgrade_replication_failing",
         "During a major upgrade: 1 if an error stops replication between the clusters.",
@@ -480,7 +485,7 @@ fn probe_metrics(page: &mut MetricsPage, probe_metrics: &ProbeResults) {
     );
     page.labeled(
         "pgctl_disk_size_bytes",
-        "The size of the volume.",
+        "The size of the volume, without reserved blocks.",
         disks().map(|disk| (volume(disk), count(disk.total_bytes))),
     );
     page.labeled(

@@ -55,13 +55,13 @@ impl Volume {
         PathBuf::from(name)
     }
 
-    /// Returns the total space, and the space available to unprivileged users.
+    /// Returns the total and the free space, both without the blocks that are reserved for root, as `df` counts them.
     pub(super) fn space(&self) -> Result<DiskSpace, Error> {
         let stats = nix::sys::statvfs::statvfs(&self.dir)?;
         let unit = stats.fragment_size();
         Ok(DiskSpace {
             free: stats.blocks_available() * unit,
-            total: stats.blocks() * unit,
+            total: (stats.blocks().saturating_sub(stats.blocks_free()) + stats.blocks_available()) * unit,
         })
     }
 

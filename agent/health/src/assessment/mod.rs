@@ -12,6 +12,7 @@
 
 mod availability;
 mod evidence;
+pub(crate) mod limits;
 mod problems;
 pub(crate) mod service;
 pub(crate) mod slots;

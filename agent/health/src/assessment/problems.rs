@@ -94,11 +94,13 @@ pub(super) fn find(evidence: &Evidence<'_>) -> Vec<Problem> {
         node.fencing();
         node.archiving();
         problems.append(&mut node.found);
+        problems.extend(super::limits::of_node(evidence, report));
     }
     problems.extend(differing_configuration(evidence));
     problems.extend(failing_majority(evidence));
     problems.extend(reduced_protection(evidence));
     problems.extend(procedures(evidence));
+    problems.extend(super::limits::upgrade(evidence));
     problems.extend(backups(evidence));
     problems.extend(differing_data(evidence));
     problems

@@ -18,8 +18,8 @@ use std::time::Duration;
 const OUTDATED: Duration = Duration::from_secs(60);
 
 /// Data nodes of which n1 is the primary, as the agent on n2 sees them.
-struct Scene {
-    state: ClusterState,
+pub(super) struct Scene {
+    pub state: ClusterState,
     reports: BTreeMap<NodeId, (Duration, NodeReport)>,
 }
 
@@ -62,13 +62,13 @@ impl Scene {
     }
 
     /// Returns a cluster of three nodes after `change`.
-    fn after(change: impl FnOnce(&mut Scene)) -> Scene {
+    pub fn after(change: impl FnOnce(&mut Scene)) -> Scene {
         let mut scene = Scene::new(3, 1);
         change(&mut scene);
         scene
     }
 
-    fn evidence(&self) -> Evidence<'_> {
+    pub fn evidence(&self) -> Evidence<'_> {
         Evidence::new(&self.state, N2, |node| {
             self.reports.get(&node).map(|(age, report)| (*age, report))
         })
@@ -90,7 +90,7 @@ impl Scene {
         &mut self.reports.get_mut(&node).expect("a report").1
     }
 
-    fn pg(&mut self, node: NodeId) -> &mut PgObservation {
+    pub fn pg(&mut self, node: NodeId) -> &mut PgObservation {
         self.report(node).pg.as_mut().expect("an observation")
     }
 

@@ -11,6 +11,7 @@ mod assessment;
 mod bodies;
 mod fixture;
 mod interruptions;
+mod limits;
 
 use crate::*;
 use agent_core::cluster::Pause;
