@@ -149,6 +149,11 @@ impl Instance {
         &self.inner.config.data_dir
     }
 
+    #[must_use]
+    pub fn state_dir(&self) -> &std::path::Path {
+        &self.inner.config.state_dir
+    }
+
     /// Returns the user ID and group ID of the server's account.
     #[must_use]
     pub fn server_account(&self) -> (u32, u32) {

@@ -16,6 +16,7 @@ const LEASE_EXPIRED: &str =
     "the agent could not renew the lease with a majority of the voters, so the server was killed";
 const AGENT_WAS_DOWN: &str =
     "PostgreSQL stopped while its agent was not running, as after a crash of the agent or the machine";
+const GUARD_KILLED: &str = "the agent was not running, so its guard killed the server when the lease ended";
 
 impl Node {
     /// Notes why this node ends `epoch`. Call it before the server is killed. Never blocks.
@@ -55,7 +56,7 @@ impl StopReason {
     /// Adds what the stopped server has left behind, and starts the proposal.
     pub(super) async fn record(mut self, node: &Arc<Node>, server: &ManagedServer) {
         // The guard's kill at the end of the lease would look like a failure of the server.
-        if self.why != LEASE_EXPIRED
+        if ![LEASE_EXPIRED, GUARD_KILLED].contains(&self.why.as_str())
             && let Some(cause) = cause_on_server(node, server).await
         {
             self.why = format!("{}: {cause}", self.why);
@@ -118,7 +119,12 @@ pub(super) async fn record_stop_without_agent(node: &Arc<Node>, server: &Managed
         && pg.postmaster_pid.is_none()
         && control.newest_timeline() == record.timeline
         && record.stop_reason.is_none()
-        && let Some(reason) = StopReason::take(node, record.epoch, AGENT_WAS_DOWN)
+        && let was_killed = agent_fencing::guard::has_killed(server.instance.state_dir(), record.epoch)
+        && let Some(reason) = StopReason::take(
+            node,
+            record.epoch,
+            if was_killed { GUARD_KILLED } else { AGENT_WAS_DOWN },
+        )
     {
         reason.record(node, server).await;
     }

@@ -22,6 +22,15 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
+/// The file in the state directory with the last epoch whose server the guard has killed.
+const KILL_RECORD: &str = "guard.killed";
+
+/// Returns whether the guard has recorded that it killed the server of `epoch`.
+#[must_use]
+pub fn has_killed(state_dir: &Path, epoch: agent_core::ids::Epoch) -> bool {
+    std::fs::read_to_string(state_dir.join(KILL_RECORD)).is_ok_and(|text| text == epoch.0.to_string())
+}
+
 /// The path of the guard's socket in a state directory. It goes through an open descriptor, because a socket address is
 /// limited to 108 bytes and the directory's path may be longer.
 struct SocketPath {

@@ -7,7 +7,7 @@
 //! guard" in `docs/safety.md`.
 
 use super::wire::{FRAME_LEN, Frame};
-use super::{SocketPath, listen};
+use super::{KILL_RECORD, SocketPath, listen};
 use crate::Kill;
 use agent_core::ids::Epoch;
 use agent_core::lease::GuardState;
@@ -91,7 +91,7 @@ pub fn run(hooks: &GuardHooks) -> Result<(), GuardError> {
     // Leave the working directory, so that the guard neither prevents an unmount nor is mistaken for a server process.
     let _ = std::env::set_current_dir("/");
     hardening::protect_process();
-    let log = Log::start();
+    let log = Log::start(hooks.state_dir.join(KILL_RECORD));
     hardening::set_realtime_priority();
     // A dry run loads the fencing code into memory, where it stays locked.
     let found = (hooks.locate_server)();
@@ -339,6 +339,9 @@ impl Guard<'_> {
                         outcome.processes
                     ),
                 );
+                if outcome.processes > 0 {
+                    self.log.send(Entry::Killed(epoch));
+                }
             }
             Err(why) => {
                 let pause = self.failed_kill.map_or(MIN_RETRY_DELAY, |(_, pause)| pause * 2);
@@ -383,30 +386,40 @@ fn wait_until_readable(listener: &Socket, agents: &[Socket], wait: Duration) -> 
 
 /// Writes the log on a separate thread, because the log's reader may be as stuck as the agent.
 struct Log {
-    lines: Option<SyncSender<(Level, String)>>,
+    entries: Option<SyncSender<Entry>>,
+}
+
+enum Entry {
+    Line(Level, String),
+    Killed(Epoch),
 }
 
 impl Log {
-    fn start() -> Log {
-        let (lines, receiver) = sync_channel::<(Level, String)>(64);
+    fn start(kill_record: PathBuf) -> Log {
+        let (entries, receiver) = sync_channel(64);
         let writer = std::thread::Builder::new().name("log".to_owned()).spawn(move || {
-            for (level, line) in receiver {
-                if level == Level::INFO {
-                    tracing::info!("{line}");
-                } else {
-                    tracing::warn!("{line}");
+            for entry in receiver {
+                match entry {
+                    Entry::Line(Level::INFO, line) => tracing::info!("{line}"),
+                    Entry::Line(_, line) => tracing::warn!("{line}"),
+                    // Without the record, the history only lacks the cause.
+                    Entry::Killed(epoch) => drop(std::fs::write(&kill_record, epoch.0.to_string())),
                 }
             }
         });
         Log {
-            lines: writer.ok().map(|_| lines),
+            entries: writer.ok().map(|_| entries),
         }
     }
 
-    /// Queues a log line, or drops it if the queue is full.
     fn write(&self, level: Level, line: String) {
-        if let Some(lines) = &self.lines {
-            let _ = lines.try_send((level, line));
+        self.send(Entry::Line(level, line));
+    }
+
+    /// Queues an entry, or drops it if the queue is full.
+    fn send(&self, entry: Entry) {
+        if let Some(entries) = &self.entries {
+            let _ = entries.try_send(entry);
         }
     }
 }

@@ -62,6 +62,12 @@ async fn guard_kills_server_of_dead_agent() -> Result<()> {
         .wait_for_ack_after(killed_at, RECOVERY_TIMEOUT)
         .await?;
     fixture.cluster.node_mut(&first_primary).start().await?;
+    wait_until("the history names the guard", RECOVERY_TIMEOUT, || async {
+        let history = fixture.cluster.pgctl_ok(&["history", "-o", "json"]).await?;
+        ensure!(history.contains("its guard killed the server"), "{history}");
+        Ok(())
+    })
+    .await?;
     fixture.finish().await?;
     Ok(())
 }
