@@ -156,6 +156,11 @@ fn next_step(
             }
         }
     }
+    // A lost machine that has started again still answers for the cluster that a recovery has replaced.
+    let replies = answers.values().flatten();
+    for former in replies.flat_map(|hello| &hello.former_cluster_ids) {
+        clusters.remove(former);
+    }
     // Join an existing cluster, provided that there is only one. Unresponsive members do not prevent that.
     if clusters.len() > 1 {
         for (cluster, addresses) in clusters {
@@ -409,6 +414,16 @@ mod tests {
             reply(answers, "n3").cluster_id = "two".into();
         });
         assert_waits_because(next, "cluster two includes n3:7432");
+    }
+
+    #[test]
+    fn a_member_of_a_replaced_cluster_is_ignored() {
+        let next = next_of("n1", |answers| {
+            reply(answers, "n2").cluster_id = "lost".into();
+            reply(answers, "n3").cluster_id = "recovered".into();
+            reply(answers, "n3").former_cluster_ids = vec!["lost".into()];
+        });
+        assert_eq!(next, NextStep::Join(vec!["n3:7432".into()]));
     }
 
     #[test]

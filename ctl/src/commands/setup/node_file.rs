@@ -37,6 +37,13 @@ pub(super) fn secret_file(config: &Path) -> PathBuf {
     std::path::absolute(config.with_file_name("cluster.key")).unwrap_or_default()
 }
 
+fn is_listening(address: &str) -> bool {
+    let mut addresses = std::net::ToSocketAddrs::to_socket_addrs(address)
+        .into_iter()
+        .flatten();
+    addresses.any(|it| std::net::TcpStream::connect_timeout(&it, std::time::Duration::from_secs(2)).is_ok())
+}
+
 fn path_string(path: &Path) -> String {
     path.display().to_string()
 }
@@ -401,6 +408,13 @@ impl NodeFile {
                     state_dir.display()
                 ),
                 "Stop the agent, move that directory away, and repeat the command.",
+            ));
+        }
+        // Every agent creates its lock before it listens.
+        if !is_listed && !state_dir.join("agent.lock").exists() && is_listening(peer) {
+            return Err(setup_error(
+                format!("an agent whose state directory is gone, or another program, listens on {peer}"),
+                "Run \"sudo systemctl stop pgctl-agent\", and repeat the command.",
             ));
         }
         match cluster
