@@ -53,7 +53,7 @@ AREAS = {
         suspension switchover witness"""),
     "operations": "package(ctl) | "
     + cluster("""assessment combinations integrations operator procedures requests adoption settings delayed_standby
-        effects idle lab_defaults node_changes outage_risks restart_in_place shared_config takeover_checks visibility
+        effects idle lab_defaults node_changes outage_risks remedies restart_in_place shared_config takeover_checks visibility
         without_logins"""),
     "backup": "package(repository) | package(wal-helper) | package(agent-archive) | binary(/^archive_/) | "
     + cluster("""archive backup_deletion backup_files block_reuse archive_kills bucket comparison damage damaged_backups

@@ -91,6 +91,7 @@ pub struct PgObservation {
     pub consumer_slots: BTreeMap<String, bool>,
     /// Cluster-wide PostgreSQL settings for which this node's `node.toml` has another value.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    /// Also has `postgres.hba` if entries of `node.toml` precede those of that setting.
     pub overridden_settings: Vec<String>,
     /// The diagnosis of a standby that has an upstream but is not streaming or is stalled.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -97,9 +97,10 @@ fn plan_for(
         });
     // A cluster setting that every node overrides has no effect, so the plan reports it.
     let is_overridden_everywhere = |name: &&String| {
-        members
-            .iter()
-            .all(|member| member.overridden_settings.contains(name))
+        *name != "postgres.hba"
+            && members
+                .iter()
+                .all(|member| member.overridden_settings.contains(name))
     };
     let overridden_on_first_member = members
         .iter()

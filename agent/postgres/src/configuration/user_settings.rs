@@ -137,7 +137,10 @@ impl UserSettings<'_> {
                 .find(|(local_name, _)| local_name.eq_ignore_ascii_case(name))
                 .is_some_and(|(_, value)| !super::owned_settings::same_value(value, cluster_value))
         });
-        differing.map(|(name, _)| name.clone()).collect()
+        let has_entries = |lines: &[String]| lines.iter().any(|line| !line.trim_start().starts_with('#'));
+        let precedes = has_entries(&self.config.hba) && has_entries(&conf.settings.hba);
+        let hba = precedes.then(|| "postgres.hba".to_owned());
+        differing.map(|(name, _)| name.clone()).chain(hba).collect()
     }
 
     /// Records that the cause of the last failed start was found and disabled, so that the other settings are not

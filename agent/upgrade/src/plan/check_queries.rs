@@ -73,8 +73,15 @@ pub(crate) const CHECKS: &[Check] = &[
         verdict: Severity::Warn,
         sql: "SELECT quote_ident(rolname) FROM pg_roles WHERE rolcreaterole AND NOT rolsuper AND $TO >= 16 \
               AND current_setting('server_version_num')::int < 160000 ORDER BY 1",
-        hint: "From PostgreSQL 16 on, it manages only roles on which it has ADMIN. After `finish`, run \
-               GRANT role TO administrator WITH ADMIN TRUE, INHERIT FALSE, SET FALSE for each of them.",
+        // A new grant would replace the options of an existing membership, so that one only gets `ADMIN`.
+        hint: "From PostgreSQL 16 on, it manages only roles on which it has ADMIN, and can revoke only the memberships \
+               that it has granted since. After `finish`, run this on the primary:\n         \
+               psql -d postgres -c 'DO $$ DECLARE a regrole; r regrole; BEGIN \
+               FOR a, r IN SELECT x.oid, y.oid FROM pg_roles x, pg_roles y WHERE x.rolcreaterole AND NOT x.rolsuper \
+               AND NOT (y.rolsuper OR y.rolreplication) AND y.rolname !~ $q$^(pg_|pgctl)$q$ LOOP \
+               CONTINUE WHEN pg_has_role(r, a, $q$MEMBER$q$); \
+               EXECUTE format($q$GRANT %s TO %s WITH ADMIN TRUE%s$q$, r, a, CASE WHEN NOT EXISTS (SELECT FROM pg_auth_members \
+               WHERE (roleid, member, grantor) = (r, a, 10)) THEN $q$, INHERIT FALSE, SET FALSE$q$ END); END LOOP; END $$'",
     },
     Check {
         id: "removed-features",

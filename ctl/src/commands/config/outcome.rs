@@ -153,11 +153,23 @@ fn check_value(assignment: &Assignment, servers: &[&Member]) -> Result<(), Failu
             )));
         }
     }
-    let overriding = servers
-        .iter()
-        .filter(|server| server.overridden_settings.iter().any(|it| it == name));
+    let overriding = servers.iter().filter(|server| {
+        server
+            .overridden_settings
+            .iter()
+            .any(|it| it == name || *it == key)
+    });
     let overriding: Vec<&str> = overriding.map(|server| server.name.as_str()).collect();
     if overriding.is_empty() {
+        return Ok(());
+    }
+    // These entries still apply to other clients.
+    if name == "hba" {
+        effect::warn(&format!(
+            "the entries of \"{key}\" in node.toml come first on {}, and decide for the clients that they match; to \
+             restrict access, remove them there and run \"sudo systemctl reload pgctl-agent\"",
+            overriding.join(", ")
+        ));
         return Ok(());
     }
     let message = format!(

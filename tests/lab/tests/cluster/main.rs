@@ -74,6 +74,7 @@ mod receipts;
 mod redaction;
 mod regression_database;
 mod rejoin;
+mod remedies;
 mod repairs;
 mod replaced_databases;
 mod repository_maintenance;

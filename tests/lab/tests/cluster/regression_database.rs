@@ -68,8 +68,10 @@ async fn survives_a_backup_a_drill_a_restore_and_a_dump() -> Result<()> {
     Ok(())
 }
 
-/// PostgreSQL's own test of `pg_upgrade` also removes these, which a newer version rejects.
-const OBSOLETE: &str = "ALTER TABLE public.tab_core_types DROP COLUMN aclitem; \
+/// Removes what a newer version rejects, and the paths of the old version's libraries, as PostgreSQL's own test of
+/// `pg_upgrade` does.
+const OBSOLETE: &str = "UPDATE pg_proc SET probin = regexp_replace(probin, '^/.*/', '$libdir/') WHERE probin LIKE '/%'; \
+    ALTER TABLE public.tab_core_types DROP COLUMN aclitem; \
     DROP TABLE IF EXISTS public.gtest_normal_child, public.gtest_normal_child2, public.gtest22b, public.gtest23p CASCADE";
 
 /// Adds a key to each table without a replica identity, and drops the few that cannot have one.
@@ -111,18 +113,13 @@ async fn follow_plan(tour: &Tour, new: &std::path::Path, method: &str) -> Result
         else {
             return Ok(());
         };
-        let printed = Vec::from_iter(plan.lines().filter(|line| line.starts_with("  psql -d ")));
-        let mut shell = tokio::process::Command::new("sh");
-        shell.args(["-ec", &printed.join("\n")]).env("PGUSER", "postgres");
-        shell
-            .env("PGHOST", tour.server.ip().to_string())
-            .env("PGPORT", tour.server.port().to_string());
-        let output = shell.output().await?;
-        ensure!(
-            output.status.success(),
-            "{}",
-            String::from_utf8_lossy(&output.stderr)
-        );
+        // The advice on roles is for the time after the upgrade.
+        tour.run_printed_commands(
+            plan.split_once("missing replica identities")
+                .unwrap_or_default()
+                .1,
+        )
+        .await?;
         for line in plan.lines().filter(|line| line.contains("without its schema")) {
             let function = line
                 .split_once(": function ")

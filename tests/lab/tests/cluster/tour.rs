@@ -220,6 +220,27 @@ impl Tour {
             .await
     }
 
+    /// Runs the `psql` commands that `output` suggests, as they are printed.
+    pub async fn run_printed_commands(&self, output: &str) -> Result<()> {
+        let printed = Vec::from_iter(
+            output
+                .lines()
+                .filter(|line| line.trim_start().starts_with("psql -d ")),
+        );
+        let mut shell = tokio::process::Command::new("sh");
+        shell.args(["-ec", &printed.join("\n")]).env("PGUSER", "postgres");
+        shell
+            .env("PGHOST", self.server.ip().to_string())
+            .env("PGPORT", self.server.port().to_string());
+        let output = shell.output().await?;
+        ensure!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        Ok(())
+    }
+
     pub async fn plan_upgrade(&self, new: &Path, method: &str) -> Result<String> {
         let to = format!("--to={}", lab::binaries::major_version(new));
         self.pgctl(&[
