@@ -75,7 +75,7 @@ pub(crate) const CHECKS: &[Check] = &[
               AND current_setting('server_version_num')::int < 160000 ORDER BY 1",
         // A new grant would replace the options of an existing membership, so that one only gets `ADMIN`.
         hint: "From PostgreSQL 16 on, it manages only roles on which it has ADMIN, and can revoke only the memberships \
-               that it has granted since. After `finish`, run this on the primary:\n         \
+               that it has granted since. After `finish`, run this on the primary:\n\
                psql -d postgres -c 'DO $$ DECLARE a regrole; r regrole; BEGIN \
                FOR a, r IN SELECT x.oid, y.oid FROM pg_roles x, pg_roles y WHERE x.rolcreaterole AND NOT x.rolsuper \
                AND NOT (y.rolsuper OR y.rolreplication) AND y.rolname !~ $q$^(pg_|pgctl)$q$ LOOP \

@@ -232,9 +232,8 @@ fn lines(to: u32, plan: &Plan) -> Vec<String> {
                 .flat_map(|it| it.lines())
                 .map(|line| format!("         {line}")),
         );
-        if !check.next.is_empty() {
-            lines.push(format!("       > {}", check.next));
-        }
+        let next = check.next.lines().enumerate();
+        lines.extend(next.map(|(at, line)| format!("       {} {line}", if at == 0 { '>' } else { ' ' })));
     }
     lines.extend([String::new(), format!("Method: {}", plan.method)]);
     lines.extend(plan.notes.iter().cloned());

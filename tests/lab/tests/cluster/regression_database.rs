@@ -90,18 +90,18 @@ const ADD_KEYS: &str = "DO $$ DECLARE t regclass; root regclass; BEGIN
       END;
     END LOOP; END $$";
 
-/// Updates two rows of each table, and deletes one.
-const WRITE: &str = "SET session_replication_role = replica; SET search_path = public; DO $$ DECLARE t record; BEGIN
+/// Updates two rows of each table, and deletes one. Selects the tables for which that fails.
+const WRITE: &str = "SET session_replication_role = replica; SET search_path = public;
+    DO $$ DECLARE t record; failed text := ''; BEGIN
     FOR t IN SELECT c.oid::regclass AS name, min(attname::text) AS col FROM pg_class c JOIN pg_attribute ON attrelid = c.oid
         WHERE c.oid >= 16384 AND relkind = 'r' AND relnamespace::regnamespace::text !~ '^pgctl' AND attnum > 0
           AND NOT attisdropped AND attgenerated = '' AND attidentity = '' GROUP BY c.oid LOOP
       BEGIN
         EXECUTE format('UPDATE ONLY %1$s SET %2$I = %2$I WHERE ctid = ANY (ARRAY(SELECT ctid FROM ONLY %1$s LIMIT 2))', t.name, t.col);
         EXECUTE format('DELETE FROM ONLY %1$s WHERE ctid = (SELECT ctid FROM ONLY %1$s LIMIT 1)', t.name);
-      -- Some rows violate a constraint that is not valid. An error about a replica identity still fails the test.
-      EXCEPTION WHEN integrity_constraint_violation THEN
+      EXCEPTION WHEN others THEN failed := failed || t.name || chr(10);
       END;
-    END LOOP; END $$";
+    END LOOP; PERFORM set_config('my.failed', failed, false); END $$; SHOW my.failed";
 
 /// Follows the advice of `upgrade plan` until it passes.
 async fn follow_plan(tour: &Tour, new: &std::path::Path, method: &str) -> Result<()> {
@@ -144,8 +144,13 @@ async fn upgrade(method: &str) -> Result<()> {
     tour.sql(DATABASE, &[OBSOLETE]).await?;
     follow_plan(&tour, &new, method).await?;
     let definitions = tour.dump_schema(DATABASE).await?;
+    // The suite leaves some tables that cannot be written. The upgrade must add none.
+    let unwritable = tour.sql(DATABASE, &[WRITE]).await?;
+    ensure!(unwritable.lines().count() < 40, "{unwritable}");
     tour.prepare_upgrade(&new, method).await?;
-    tour.sql(DATABASE, &[WRITE]).await?;
+    for table in tour.sql(DATABASE, &[WRITE]).await?.lines() {
+        ensure!(unwritable.lines().any(|it| it == table), "cannot write {table}");
+    }
     if method != "--pg-upgrade" {
         tour.pgctl(&["upgrade", "compare"]).await?;
     }

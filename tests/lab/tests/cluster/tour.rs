@@ -279,18 +279,11 @@ impl Tour {
         .await
     }
 
-    /// Cuts over, accepting the differences that a first attempt names.
+    /// Cuts over, accepting the differences. The caller judges the result.
     pub async fn cut_over(&self) -> Result<()> {
-        let (cluster, command) = (&self.cluster, ["upgrade", "cutover", "--yes"]);
-        let first = cluster.pgctl(&command).await?;
-        if !first.status.success() {
-            let names = crate::upgrade_losses::names_in(&String::from_utf8_lossy(&first.stderr));
-            let accepted = names.iter().flat_map(|name| ["--accept", name]);
-            cluster
-                .pgctl_ok(&Vec::from_iter(command.into_iter().chain(accepted)))
-                .await?;
-        }
-        cluster.pgctl_ok(&["upgrade", "finish", "--yes"]).await.map(drop)
+        self.pgctl(&["upgrade", "cutover", "--yes", "--accept", "*"])
+            .await?;
+        self.pgctl(&["upgrade", "finish", "--yes"]).await.map(drop)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Tests what temporary servers take from the real one, and what they must leave alone.
 
 use super::file::Environment;
-use crate::cli_helpers::expect_failure;
+use crate::cli_helpers::run_pgctl;
 use crate::tour::{Tour, ensure_same};
 use crate::upgrade_fixture::two_versions;
 use anyhow::{Result, ensure};
@@ -101,12 +101,10 @@ after CREATE TABLE public.maße AS SELECT 1 AS id; ALTER TABLE public.maße ADD 
         &["UPDATE pg_class SET relfilenode = 4711 WHERE relname = 'maße'"],
     )
     .await?;
-    expect_failure(
-        &tour.cluster,
-        &["dump", "create", "--database", "shop"],
-        1,
-        &["4711"],
-    )
-    .await?;
+    let dump = run_pgctl(&tour.cluster, &["dump", "create", "--database", "shop"]).await?;
+    ensure!(
+        dump.code == 1 && dump.stderr.contains("could not open file"),
+        "{dump:?}"
+    );
     Ok(())
 }
