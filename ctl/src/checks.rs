@@ -131,6 +131,16 @@ struct Report {
     unanswered: Vec<FailedCheck>,
 }
 
+/// Runs the query of a check. It ignores the default isolation level, which a standby may reject, and a superuser's default
+/// role. Another user may need that role's privileges.
+pub async fn query(client: &Client, sql: &str) -> Result<pg_client::Rows, tokio_postgres::Error> {
+    let sql = format!(
+        "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SELECT FROM pg_roles \
+         WHERE CASE WHEN rolname = session_user AND rolsuper THEN set_config('role', 'none', true) IS NULL END; {sql}"
+    );
+    client.rows(&sql).await
+}
+
 impl Report {
     /// Runs the server-wide checks if `database` is `None`, and otherwise the per-database checks.
     async fn run_checks(&mut self, client: &Client, database: Option<&str>, checks: &[Check]) {
@@ -141,7 +151,7 @@ impl Report {
             else {
                 continue;
             };
-            match client.rows(sql).await {
+            match query(client, sql).await {
                 Ok(rows) => self.findings.extend(rows.iter().map(|row| Finding {
                     id: check.id,
                     severity: check.severity,
@@ -279,7 +289,7 @@ async fn collect_report(args: &CheckArgs, checks: &[Check]) -> Result<Report, Fa
     if !args.has_connection_string() {
         report.inspect_host(checks);
     }
-    let names = client.rows(DATABASES).await;
+    let names = query(&client, DATABASES).await;
     let names = names.map_err(|error| Failure::refused("no-databases", cause(&error)))?;
     // Flatten the rows and their nullable values into database names.
     for name in names.into_iter().flatten().flatten() {

@@ -23,7 +23,7 @@ pub(super) async fn status(
     args: &CheckArgs,
 ) -> Result<Option<Result<Cluster, Failure>>, Failure> {
     // The query fails if its function was revoked. Then nothing is known about the server's cluster.
-    let rows = args.connect().await?.rows(MANAGED_SERVER).await;
+    let rows = crate::checks::query(&args.connect().await?, MANAGED_SERVER).await;
     let system_id = match rows.map(|rows| rows.into_iter().flatten().flatten().next()) {
         Ok(None) => return Ok(None),
         Ok(system_id) => system_id,

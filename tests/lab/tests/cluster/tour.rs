@@ -86,7 +86,7 @@ impl Tour {
         Ok(tour)
     }
 
-    fn uri(&self, database: &str) -> String {
+    pub fn uri(&self, database: &str) -> String {
         let escaped = Vec::from_iter(database.bytes().map(|byte| format!("%{byte:02x}")));
         format!("postgresql://postgres@{}/{}", self.server, escaped.concat())
     }

@@ -86,6 +86,14 @@ impl Tour {
         self.ensure_each_row(&format!("{column} * 100 = round(f * 3)"))
             .await?;
 
+        // Some environments deserve a finding, which makes the command fail.
+        let doctor = self.pgctl(&["doctor", "-o", "json", &self.uri(shop)]).await;
+        let doctor: String = doctor
+            .unwrap_or_else(|error| error.to_string())
+            .split_whitespace()
+            .collect();
+        ensure!(doctor.contains(r#""unanswered":[]"#), "{doctor}");
+
         let expected = self.checksums(shop).await?;
         self.back_up().await?;
         self.restore(shop, &["--table", &table], "copy").await?;
