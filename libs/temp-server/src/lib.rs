@@ -136,7 +136,7 @@ impl TempServer {
     /// If the server has exited, returns an error with the last relevant lines of its log, redacted.
     pub fn exit_error(&mut self) -> Option<TempServerError> {
         let exit = self.postmaster.as_mut()?.try_wait().transpose()?;
-        let log = redact::server_log(&os_account::read_log(&self.log_path(), 0).unwrap_or_default());
+        let log = redact::server_log(&os_account::read_log(self.log_path(), 0).unwrap_or_default());
         let log_tail = Vec::from_iter(relevant_lines(&log, LOG_LINES).into_iter().map(str::to_owned));
         Some(match exit {
             Ok(status) => TempServerError::Exited { status, log_tail },

@@ -105,9 +105,16 @@ impl Tour {
     }
 
     async fn client(&self, program: &Path, database: &str, args: &[String]) -> Result<String> {
+        // A login trigger could change the rows.
+        let has_login_triggers = lab::binaries::major_version(&self.bin_dir) >= 17;
+        let no_triggers = if has_login_triggers {
+            " -c event_triggers=off"
+        } else {
+            ""
+        };
         let mut command = tokio::process::Command::new(program);
         let output = command
-            .env("PGOPTIONS", JUDGE)
+            .env("PGOPTIONS", format!("{JUDGE}{no_triggers}"))
             .args(args)
             .arg(self.uri(database))
             .output()
