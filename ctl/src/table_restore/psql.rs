@@ -5,6 +5,7 @@ use super::toc::{Entry, Toc};
 use super::{could_not_run, succeeded};
 use crate::failure::Failure;
 use crate::pg_tools;
+use pg_client::settings::{Group, OLDEST_MAJOR, options, overrides};
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::PathBuf;
@@ -53,6 +54,15 @@ impl Psql {
             .arg(format!("--dbname={}", self.connection));
         command.envs(self.environment.clone());
         command
+    }
+
+    /// Returns the environment of a client program that resolves the user's names, and so keeps the user's `search_path`.
+    pub fn environment_for_names(&self) -> impl Iterator<Item = (&'static str, String)> {
+        let kept = overrides(OLDEST_MAJOR, &[Group::SearchPath]);
+        let mut omitted = overrides(OLDEST_MAJOR, &[]);
+        omitted.retain(|setting| !kept.contains(setting));
+        let variables = self.environment.iter();
+        variables.map(move |(name, value)| (*name, value.replacen(&options(&omitted), "", 1)))
     }
 
     /// Returns a `psql` that prints bare rows without headers or messages, and ignores `.psqlrc`.

@@ -158,6 +158,7 @@ impl<'a> Source<'a> {
         })?;
         let mut command = self.custom_format_dump_command(&[]);
         command
+            .envs(self.psql.environment_for_names())
             .args(["--section=pre-data", "--section=post-data", "--no-blobs"])
             .args(patterns.iter().map(|pattern| format!("--table={pattern}")));
         succeeded("pg_dump", command.stdout(file).status())?;
