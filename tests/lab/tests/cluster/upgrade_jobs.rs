@@ -121,6 +121,12 @@ impl Jobs {
 
     async fn upgrade(&self, method: &[&str], phase: &str) -> Result<()> {
         start_upgrade(&self.fixture, &bin_dir(18)?, &[&["--replace"], method].concat()).await?;
+        // pgctl's sessions fire no event trigger, so `FORGET_COLUMN_VERSIONS` misses the upgrade's own table.
+        if self.is_recent && method.contains(&"--copy-files") {
+            let forget = "WITH forgotten AS (UPDATE pg_attribute SET attoptions = NULL WHERE attoptions::text ~ 'pg_attver') \
+                          SELECT count(*) FROM pg_namespace WHERE nspname = 'pgctl_upgrade'";
+            self.wait_for(OLD, forget, "1").await?;
+        }
         wait_for_phase(&self.fixture, phase).await
     }
 
