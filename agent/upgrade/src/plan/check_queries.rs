@@ -90,8 +90,8 @@ pub(crate) const CHECKS: &[Check] = &[
         verdict: Severity::Block,
         sql: "SELECT * FROM (SELECT 'RADIUS in line ' || line_number || ' of pg_hba.conf' FROM pg_hba_file_rules \
               WHERE auth_method = 'radius' \
-              UNION SELECT 'standard_conforming_strings = off' FROM pg_settings \
-              WHERE name = 'standard_conforming_strings' AND reset_val = 'off' \
+              UNION SELECT 'standard_conforming_strings = off' FROM pg_file_settings \
+              WHERE lower(name) = 'standard_conforming_strings' AND applied AND setting ~* '^(of|f|n|0)' \
               UNION SELECT 'role or database setting ' || entry FROM pg_db_role_setting, unnest(setconfig) entry \
               WHERE entry ~* '^(escape_string_warning=|standard_conforming_strings=(of|f|n|0))' \
               UNION SELECT 'MULE_INTERNAL in database ' || datname FROM pg_database \

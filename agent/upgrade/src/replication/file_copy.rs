@@ -66,7 +66,9 @@ impl UpgradeExecutor<'_> {
         self.set_status("converting the copy with pg_upgrade", false, None)
             .await;
         let classify = |error| match error {
-            PgError::StartFailed { .. } | PgError::Program { .. } => UpgradeError::FileCopyUnusable(error),
+            PgError::TempServer(_) | PgError::StartFailed { .. } | PgError::Program { .. } => {
+                UpgradeError::FileCopyUnusable(error)
+            }
             error => UpgradeError::Postgres(error),
         };
         self.server

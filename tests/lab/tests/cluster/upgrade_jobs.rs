@@ -26,10 +26,12 @@ const PARTITIONS: &str = "CREATE EXTENSION pg_partman; CREATE TABLE parts (id in
     SELECT create_parent('public.parts', 'id', '10'); INSERT INTO parts VALUES (1); \
     ALTER TABLE template_public_parts REPLICA IDENTITY FULL";
 /// PostgreSQL 17.12 stores a column option that `pg_upgrade` of the earlier release 18.6 rejects. Debian's suites do
-/// not always have minor releases of the same date.
+/// not always have minor releases of the same date. pgctl's sessions fire no event trigger, so the publication makes the
+/// upgrade use a sequence instead of a table of its own.
 const FORGET_COLUMN_VERSIONS: &str =
     "CREATE FUNCTION forget() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER AS $$
     BEGIN UPDATE pg_catalog.pg_attribute SET attoptions = NULL WHERE attoptions::text ~ 'pg_attver'; END $$;
+    CREATE PUBLICATION everything FOR ALL TABLES;
     CREATE EVENT TRIGGER forget ON ddl_command_end EXECUTE FUNCTION forget();
     COMMENT ON FUNCTION forget IS 'This statement fires the trigger for the existing tables.'";
 
@@ -121,12 +123,6 @@ impl Jobs {
 
     async fn upgrade(&self, method: &[&str], phase: &str) -> Result<()> {
         start_upgrade(&self.fixture, &bin_dir(18)?, &[&["--replace"], method].concat()).await?;
-        // pgctl's sessions fire no event trigger, so `FORGET_COLUMN_VERSIONS` misses the upgrade's own table.
-        if self.is_recent && method.contains(&"--copy-files") {
-            let forget = "WITH forgotten AS (UPDATE pg_attribute SET attoptions = NULL WHERE attoptions::text ~ 'pg_attver') \
-                          SELECT count(*) FROM pg_namespace WHERE nspname = 'pgctl_upgrade'";
-            self.wait_for(OLD, forget, "1").await?;
-        }
         wait_for_phase(&self.fixture, phase).await
     }
 
