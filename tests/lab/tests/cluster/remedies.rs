@@ -1,10 +1,26 @@
 //! Provokes warnings on real servers, and follows their advice.
 
+mod runner;
+mod script;
+mod shell;
+
 use crate::cli_helpers::run_pgctl;
 use crate::tour::{Tour, ensure_same};
 use crate::upgrade_fixture::two_versions;
 use anyhow::{Result, ensure};
 use lab::{Lab, binaries};
+
+/// Defines a test for each file in `remedies/scenarios`.
+macro_rules! scenario_files {
+    ($($name:ident)*) => {
+        $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn $name() -> Result<()> {
+            runner::run(stringify!($name)).await
+        })*
+    };
+}
+
+scenario_files!(operator);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_role_administrator_keeps_its_work_and_its_privileges_after_an_upgrade() -> Result<()> {
