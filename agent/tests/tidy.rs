@@ -1,5 +1,4 @@
-//! Enforces project rules: the allowed dependencies between modules, a file length limit, and an entry in
-//! `docs/reasons.md` for every reason ID that `pgctl explain` can show.
+//! Enforces project rules: the allowed dependencies between modules, and a file length limit.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -137,44 +136,4 @@ fn modules_of_the_agent_are_layered() {
             }
         }
     }
-}
-
-/// Returns the IDs of all reasons in the source of the pure crates.
-fn reason_ids() -> Vec<String> {
-    let mut ids = Vec::new();
-    for (_, text) in ["libs/core/src", "agent/decide/src", "agent/health/src"]
-        .into_iter()
-        .flat_map(sources)
-    {
-        for marker in ["Reason::passed(", "Reason::blocked(", "const ID: &str ="] {
-            for (at, _) in text.match_indices(marker) {
-                let rest = text[at + marker.len()..].trim_start();
-                if let Some(id) = rest.strip_prefix('"').and_then(|rest| rest.split('"').next()) {
-                    ids.push(id.to_owned());
-                }
-            }
-        }
-    }
-    ids.sort();
-    ids.dedup();
-    ids
-}
-
-#[test]
-fn reason_ids_match_documentation() {
-    let page = fs::read_to_string(root().join("docs/reasons.md")).expect("docs/reasons.md");
-    let explained: Vec<String> = page
-        .lines()
-        .filter_map(|line| line.strip_prefix("## "))
-        .map(str::to_owned)
-        .collect();
-    let ids = reason_ids();
-    assert!(ids.len() > 20, "the search for reasons finds too few: {ids:?}");
-    let missing: Vec<&String> = ids.iter().filter(|id| !explained.contains(id)).collect();
-    assert!(missing.is_empty(), "docs/reasons.md lacks {missing:?}");
-    let stale: Vec<&String> = explained.iter().filter(|id| !ids.contains(id)).collect();
-    assert!(
-        stale.is_empty(),
-        "docs/reasons.md explains {stale:?}, which no code reports"
-    );
 }

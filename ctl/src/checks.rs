@@ -220,9 +220,16 @@ pub async fn run(
     format: Format,
     args: &CheckArgs,
     checks: &[Check],
-    others: Vec<Finding>,
+    mut others: Vec<Finding>,
 ) -> Result<ExitCode, Failure> {
     let mut report = collect_report(args, checks).await?;
+    // The primary's agent runs some of the same queries.
+    others.retain(|other| {
+        report
+            .findings
+            .iter()
+            .all(|it| !other.evidence.contains(&it.evidence))
+    });
     report.findings.extend(others);
     // Sort by descending severity. The sort is stable, so checks otherwise keep their order.
     report

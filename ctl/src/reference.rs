@@ -1,5 +1,6 @@
-//! Generates the command, gRPC and metric references, and checks that the pages in `docs/` are current.
+//! Generates the references of commands, gRPC, metrics and problems, and checks that the pages in `docs/` are current.
 
+mod catalog;
 mod commands;
 mod grpc;
 mod metrics;

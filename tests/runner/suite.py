@@ -27,7 +27,7 @@ QUICK = f"""
     )
     | binary(systemd) & test(/^coverage::/)
     | binary(cluster) & (
-      test(/^lab_defaults::/)
+      test(/^(lab_defaults|remedies::(coverage|script))::/)
       | test(=failover::primary_loses_power_and_rejoins)
       | test(=failover::no_automatic_failover_without_synchronous_standby)
       | test(=partition::old_primary_stops_acknowledging_before_new_one_starts)

@@ -1,25 +1,27 @@
 //! Collects the evidence for the cluster's assessment, and converts the result to protobuf. Every caller of the gRPC
 //! API is authenticated, so causes and remedies are included.
 
-use agent_core::cluster::{ClusterState, ComparisonRecord};
-use agent_core::health_checks::HEALTH_CHECKS;
+use agent_core::catalog::{self, Entry, problem};
+use agent_core::cluster::{ClusterState, ComparisonRecord, JobKind};
 use agent_core::ids::NodeId;
 use agent_core::view::ClusterView;
-use agent_health::{Answer, Assessment, Evidence, Loss, Outcome, Problem, Severity, SlotStatus, Verdict};
+use agent_health::{
+    Answer, Assessment, Backups, Evidence, Loss, Outcome, Problem, Severity, SlotStatus, Verdict,
+};
 use agent_ports::{Consensus, Overview};
 use proto::control as wire;
 
-/// The problems that a member's status already shows, in addition to [`HEALTH_CHECKS`].
-const SHOWN_IN_OTHER_FIELDS: [&str; 9] = [
-    "takeover-poolers",
-    "takeover-hooks",
-    "takeover-virtual-ip",
-    "not-responding",
-    "not-streaming",
-    "fenced",
-    "restart-pending",
-    "guard-missing",
-    "watchdog-missing",
+/// The problems that a member's status already shows, in addition to its blocked health checks.
+const SHOWN_IN_OTHER_FIELDS: [&Entry; 9] = [
+    problem::TAKEOVER_POOLERS,
+    problem::TAKEOVER_HOOKS,
+    problem::TAKEOVER_VIRTUAL_IP,
+    problem::NOT_RESPONDING,
+    problem::NOT_STREAMING,
+    problem::FENCED,
+    problem::RESTART_PENDING,
+    problem::GUARD_MISSING,
+    problem::WATCHDOG_MISSING,
 ];
 
 pub(super) fn evidence<'a>(
@@ -46,7 +48,7 @@ pub(super) fn describe(state: &ClusterState, assessment: &Assessment) -> wire::S
         Answer::No => wire::Availability::Unavailable,
         Answer::Unknown => wire::Availability::Unknown,
     };
-    let recoverable = assessment.recoverable.as_ref();
+    let recoverable = assessment.backups.recoverable();
     let backups = recoverable.iter().flat_map(|period| &period.backups);
     wire::Safety {
         verdict: verdict.into(),
@@ -61,7 +63,16 @@ pub(super) fn describe(state: &ClusterState, assessment: &Assessment) -> wire::S
         // A drill is a test restore of a backup.
         last_drill_unix_ms: assessment.last_drill.map(|at| at.0),
         comparisons: state.comparisons().map(comparison).collect(),
-        slots: assessment.slots.iter().map(|it| slot(state, it)).collect(),
+        slots: assessment
+            .slots
+            .iter()
+            .flatten()
+            .map(|it| slot(state, it))
+            .collect(),
+        slots_unknown: assessment.slots.is_none(),
+        no_backup: assessment.backups == Backups::None,
+        backups_as_of_unix_ms: assessment.backups.as_of().map(|at| at.0),
+        last_backup_unix_ms: state.jobs.last_done.get(&JobKind::Backup).map(|it| it.ended.0),
     }
 }
 
@@ -89,7 +100,11 @@ fn comparison((subject, record): (String, &ComparisonRecord)) -> wire::Compariso
 /// Returns the problems of `node` that no other field of its status shows, without the node's name.
 pub(super) fn member_warnings(assessment: &Assessment, node: NodeId) -> Vec<String> {
     let problems = assessment.problems.iter();
-    let is_shown = |id: &str| SHOWN_IN_OTHER_FIELDS.contains(&id) || HEALTH_CHECKS.contains(&id);
+    let is_shown = |id: &str| {
+        catalog::node_problems()
+            .chain(SHOWN_IN_OTHER_FIELDS)
+            .any(|it| it.id == id)
+    };
     let problems =
         problems.filter(|it| it.node == Some(node) && it.severity == Severity::Warning && !is_shown(&it.id));
     problems

@@ -276,6 +276,7 @@ pub(crate) fn required_role(path: &str) -> (Role, String) {
             | "Events"
             | "PreviewFailover"
             | "GetSettings"
+            | "GetEffectiveSetting"
             | "GetPastSettings"
             | "CheckSettings"
             | "GetAccesses"

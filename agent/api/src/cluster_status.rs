@@ -8,11 +8,11 @@
 
 use super::feature_level::feature_level;
 use super::{assessment, milliseconds, restarts, site};
+use agent_core::catalog::node_problems;
 use agent_core::cluster::{
     Cause, ClusterState, EpochRecord, FailoverRisk, Member, MemberKind, SwitchoverPhase, SyncMode,
     sync_mode_name,
 };
-use agent_core::health_checks::HEALTH_CHECKS;
 use agent_core::ids::NodeId;
 use agent_core::probe_results::Disk;
 use agent_core::reason::Reason;
@@ -278,7 +278,7 @@ fn disk(disk: &Disk) -> wire::Disk {
 fn health_problems(report: &NodeReport) -> Vec<String> {
     // `explain` lists the checks behind the node's current decision. A check that is not `open` has failed, and `found`
     // describes what it observed.
-    let is_problem = |reason: &&Reason| HEALTH_CHECKS.contains(&reason.id.as_str()) && !reason.open;
+    let is_problem = |reason: &&Reason| !reason.open && node_problems().any(|it| it.id == reason.id);
     report
         .explain
         .iter()

@@ -215,6 +215,21 @@ impl Control for ControlService {
         Ok(Response::new(settings::to_proto(&state, &state.settings)))
     }
 
+    async fn get_effective_setting(
+        &self,
+        request: Request<wire::GetEffectiveSettingRequest>,
+    ) -> Result<Response<wire::EffectiveSetting>, Status> {
+        let name = request.into_inner().name.to_ascii_lowercase();
+        let found = self.server.effective_setting(name).await;
+        let found = found.map_err(|why| Status::failed_precondition(why.to_string()))?;
+        Ok(Response::new(wire::EffectiveSetting {
+            value: found.value,
+            source: found.source,
+            pending_restart: found.pending_restart,
+            overridden_for: found.overridden_for,
+        }))
+    }
+
     async fn get_past_settings(
         &self,
         _: Request<wire::GetPastSettingsRequest>,

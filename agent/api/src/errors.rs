@@ -92,7 +92,7 @@ pub(super) fn from_ineligible_target(rejection: &TargetError) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use agent_core::reason::Reason;
+    use agent_core::catalog::check;
     use std::time::Duration;
 
     fn id(status: &Status) -> &str {
@@ -152,8 +152,8 @@ mod tests {
     #[test]
     fn blocked_promotion_gate_includes_hint() {
         let gates = vec![
-            Reason::passed("a", "fine"),
-            Reason::blocked("b", "two of three are gone", "start n2 – or n3"),
+            check::LEASE_OVER.passed("fine"),
+            check::LEASE_VALID.blocked("two of three are gone", "start n2 – or n3"),
         ];
         let status = from_propose_error(ProposeError::Rejected(Rejected::Gate { checks: gates }));
         assert!(

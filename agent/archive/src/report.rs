@@ -73,16 +73,19 @@ async fn report_gaps(archive: Weak<Archive>) {
         } else if next_search_at.is_none_or(|next_search_at| Instant::now() >= next_search_at) {
             let begun = Instant::now();
             view.differences.mark_backups(&archive).await;
-            if let Some(found) = search_gaps(&archive, &mut searches).await {
+            let found = search_gaps(&archive, &mut searches).await;
+            let interval = found.as_ref().map_or(REPORT_INTERVAL, |_| GAP_SEARCH_INTERVAL);
+            if let Some(found) = found {
                 archive.reports.send_modify(|report| {
                     report.missing_segments = found.missing_segments;
                     report.recoverable = found.recoverable;
+                    report.listed_at = Some(agent_ports::wall_time::stamp());
                     report.damaged_nodes = found.damaged_nodes;
                     report.unreliable_backup = found.unreliable_backup;
                 });
             }
             // Spend at most about 0.5% of the time searching.
-            next_search_at = Some(Instant::now() + GAP_SEARCH_INTERVAL.max(200 * begun.elapsed()));
+            next_search_at = Some(Instant::now() + interval.max(200 * begun.elapsed()));
         }
         drop(archive);
         tokio::time::sleep(REPORT_INTERVAL).await;

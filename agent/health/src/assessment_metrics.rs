@@ -80,7 +80,7 @@ pub(super) fn cluster(page: &mut MetricsPage, context: &RequestContext<'_>) {
 
 pub(super) fn logical_slots(page: &mut MetricsPage, context: &RequestContext<'_>) {
     let (state, evidence) = (&context.snapshot.state, context.evidence());
-    let mut slots = crate::assessment::slots::find(&evidence);
+    let mut slots = crate::assessment::slots::find(&evidence).unwrap_or_default();
     slots.retain(|slot| state.holder == Some(slot.node));
     let series = |value: fn(&SlotStatus) -> bool| {
         slots

@@ -11,6 +11,7 @@
 
 use super::last_known::Streaming;
 use super::{Endpoint, Evidence, HealthSnapshot, Query, RequestTime};
+use agent_core::catalog::{check, route};
 use agent_core::cluster::{MemberKind, Membership};
 use agent_core::reason::Reason;
 use agent_core::view::{Server, StandbyView};
@@ -71,11 +72,6 @@ pub(super) fn first_failed_check(
     result.err()
 }
 
-/// Builds the reason for a failed check from its ID and a description of the problem. It has no hint.
-fn blocked(id: &str, found: impl Into<String>) -> Reason {
-    Reason::blocked(id, found, "")
-}
-
 /// A snapshot and the time of the request. The methods evaluate the individual checks.
 pub(super) struct RequestContext<'a> {
     pub(super) snapshot: &'a HealthSnapshot,
@@ -120,23 +116,17 @@ impl<'a> RequestContext<'a> {
 
     /// Returns the server state from the latest probe, unless that probe is stale.
     pub(super) fn fresh_server(&self) -> Result<&'a Server, Reason> {
-        const ID: &str = "probe-is-fresh";
         let Some(probe) = &self.snapshot.probe else {
-            return Err(blocked(
-                ID,
-                if self.is_witness() {
-                    "a witness does not run PostgreSQL"
-                } else {
-                    "the server has not been probed yet"
-                },
-            ));
+            return Err(route::PROBE_IS_FRESH.failed(if self.is_witness() {
+                "a witness does not run PostgreSQL"
+            } else {
+                "the server has not been probed yet"
+            }));
         };
         let age = self.now.mono.since(probe.at);
         if age > self.max_age() {
-            return Err(blocked(
-                ID,
-                format!("the server was last probed {} ago", HumanDuration(age)),
-            ));
+            return Err(route::PROBE_IS_FRESH
+                .failed(format!("the server was last probed {} ago", HumanDuration(age))));
         }
         Ok(&probe.pg.server)
     }
@@ -149,7 +139,6 @@ impl<'a> RequestContext<'a> {
     /// Checks that this node is still a member. A removed node fails every check that routes clients. So does a standby
     /// whose newly started agent has not verified its membership yet.
     fn member(&self, endpoint: Endpoint) -> Check {
-        const ID: &str = "node-is-a-member";
         let HealthSnapshot {
             state,
             node,
@@ -161,12 +150,10 @@ impl<'a> RequestContext<'a> {
             Membership::Member if !state.was_removed(*node) => Ok(()),
             // A valid lease needs no further evidence, and `/health` describes only the server.
             Membership::Unchecked if endpoint == Endpoint::Health || self.leader().is_ok() => Ok(()),
-            Membership::Unchecked => Err(blocked(
-                ID,
-                "the agent has not yet checked that this node is still a member",
-            )),
+            Membership::Unchecked => Err(check::NODE_IS_A_MEMBER
+                .failed("the agent has not yet checked that this node is still a member")),
             Membership::Member | Membership::Removed => {
-                Err(blocked(ID, "this node was removed from the cluster"))
+                Err(check::NODE_IS_A_MEMBER.failed("this node was removed from the cluster"))
             }
         }
     }
@@ -176,7 +163,7 @@ impl<'a> RequestContext<'a> {
         // `refused` holds the reason for rejecting all clients.
         match &self.snapshot.state.clients.refused {
             None => Ok(()),
-            Some(why) => Err(blocked("clients-are-let-in", why.clone())),
+            Some(why) => Err(route::CLIENTS_ARE_LET_IN.failed(why.clone())),
         }
     }
 
@@ -186,16 +173,11 @@ impl<'a> RequestContext<'a> {
         self.leader()?;
         self.accepts_clients()?;
         if !self.snapshot.client_gate_open {
-            return Err(blocked(
-                "client-gate-is-open",
-                "the synchronous set has not yet confirmed a write in this epoch",
-            ));
+            return Err(route::CLIENT_GATE_IS_OPEN
+                .failed("the synchronous set has not yet confirmed a write in this epoch"));
         }
         if self.primary_is_read_only()? {
-            return Err(blocked(
-                "server-takes-writes",
-                "default_transaction_read_only is on",
-            ));
+            return Err(route::SERVER_TAKES_WRITES.failed("default_transaction_read_only is on"));
         }
         Ok(())
     }
@@ -203,26 +185,22 @@ impl<'a> RequestContext<'a> {
     /// Checks that this node holds the lease, that the lease is not about to expire, and that the node is not fencing
     /// (killing) its server.
     fn leader(&self) -> Check {
-        const ID: &str = "lease-is-held";
         let state = &self.snapshot.state;
         if self.snapshot.fencing {
-            return Err(blocked("not-fencing", "this node is fencing its server"));
+            return Err(route::NOT_FENCING.failed("this node is fencing its server"));
         }
         let Some(remaining) = self.lease_remaining() else {
             let holder = state
                 .holder
                 .map_or_else(|| "no node".to_owned(), |node| state.name_of(node));
-            return Err(blocked(ID, format!("epoch {} is held by {holder}", state.epoch)));
+            return Err(route::LEASE_IS_HELD.failed(format!("epoch {} is held by {holder}", state.epoch)));
         };
         let margin = state.settings.timing.lease() / LEASE_MARGIN_DIVISOR;
         if remaining <= margin {
-            return Err(blocked(
-                ID,
-                format!(
-                    "the lease expires in {} ms, too soon to accept clients",
-                    remaining.as_millis()
-                ),
-            ));
+            return Err(route::LEASE_IS_HELD.failed(format!(
+                "the lease expires in {} ms, too soon to accept clients",
+                remaining.as_millis()
+            )));
         }
         Ok(())
     }
@@ -230,20 +208,17 @@ impl<'a> RequestContext<'a> {
     /// Returns the server's state if this node is the standby leader, which streams from the source cluster on behalf
     /// of the others.
     pub(super) fn standby_leader(&self) -> Result<&'a StandbyView, Reason> {
-        const ID: &str = "receives-from-another-site";
         let state = &self.snapshot.state;
         // In a standby cluster, `creator` names the standby leader.
         match state.creator {
-            _ if !state.is_standby_cluster() => Err(blocked(ID, "this cluster is not a standby cluster")),
+            _ if !state.is_standby_cluster() => {
+                Err(route::RECEIVES_FROM_ANOTHER_SITE.failed("this cluster is not a standby cluster"))
+            }
             Some(lead) if lead == self.snapshot.node => self.standby(),
-            Some(lead) => Err(blocked(
-                ID,
-                format!("node \"{}\" is the standby leader", state.name_of(lead)),
-            )),
-            None => Err(blocked(
-                ID,
-                "no node has been chosen to stream from the source cluster yet",
-            )),
+            Some(lead) => Err(route::RECEIVES_FROM_ANOTHER_SITE
+                .failed(format!("node \"{}\" is the standby leader", state.name_of(lead)))),
+            None => Err(route::RECEIVES_FROM_ANOTHER_SITE
+                .failed("no node has been chosen to stream from the source cluster yet")),
         }
     }
 
@@ -257,10 +232,7 @@ impl<'a> RequestContext<'a> {
             Server::Unresponsive { .. } if self.postmaster_is_running() => {
                 Ok(self.snapshot.last_known.read_only)
             }
-            other => Err(blocked(
-                "server-is-primary",
-                format!("the server is {}", describe_state(other)),
-            )),
+            other => Err(route::SERVER_IS_PRIMARY.failed(format!("the server is {}", describe_state(other)))),
         }
     }
 
@@ -307,10 +279,7 @@ impl<'a> RequestContext<'a> {
     fn standby(&self) -> Result<&'a StandbyView, Reason> {
         match self.fresh_server()? {
             Server::Standby(standby) => Ok(standby),
-            other => Err(blocked(
-                "server-is-standby",
-                format!("the server is {}", describe_state(other)),
-            )),
+            other => Err(route::SERVER_IS_STANDBY.failed(format!("the server is {}", describe_state(other)))),
         }
     }
 
@@ -350,16 +319,12 @@ impl<'a> RequestContext<'a> {
     fn accepts_readers(&self) -> Check {
         self.accepts_clients()?;
         if self.snapshot.state.restores.running.is_some() {
-            return Err(blocked(
-                "no-restore-in-the-way",
-                "an in-place restore is in progress: the data is for inspection only",
-            ));
+            return Err(check::NO_RESTORE_IN_THE_WAY
+                .failed("an in-place restore is in progress: the data is for inspection only"));
         }
         if !self.snapshot.state.serves_reads(self.snapshot.node) {
-            return Err(blocked(
-                "takes-load",
-                "tag \"noloadbalance\" or \"delay\" excludes this node from read load balancing",
-            ));
+            return Err(route::TAKES_LOAD
+                .failed("tag \"noloadbalance\" or \"delay\" excludes this node from read load balancing"));
         }
         Ok(())
     }
@@ -371,10 +336,7 @@ impl<'a> RequestContext<'a> {
         if self.in_synchronous_set() {
             Ok(())
         } else {
-            Err(blocked(
-                "in-synchronous-set",
-                "this node is not in the synchronous set",
-            ))
+            Err(route::IN_SYNCHRONOUS_SET.failed("this node is not in the synchronous set"))
         }
     }
 
@@ -382,10 +344,7 @@ impl<'a> RequestContext<'a> {
     fn asynchronous(&self, query: &Query) -> Check {
         self.replica(query)?;
         if self.in_synchronous_set() {
-            Err(blocked(
-                "outside-synchronous-set",
-                "this node is in the synchronous set",
-            ))
+            Err(route::OUTSIDE_SYNCHRONOUS_SET.failed("this node is in the synchronous set"))
         } else {
             Ok(())
         }
@@ -394,10 +353,7 @@ impl<'a> RequestContext<'a> {
     fn server_responds(&self) -> Check {
         match self.fresh_server()? {
             Server::Primary(_) | Server::Standby(_) => Ok(()),
-            other => Err(blocked(
-                "server-answers",
-                format!("the server is {}", describe_state(other)),
-            )),
+            other => Err(check::SERVER_ANSWERS.failed(format!("the server is {}", describe_state(other)))),
         }
     }
 
@@ -406,13 +362,10 @@ impl<'a> RequestContext<'a> {
         if self.snapshot.state.pause.is_some() || self.loop_age() <= self.max_age() {
             return Ok(());
         }
-        Err(blocked(
-            "loop-turns",
-            format!(
-                "the agent's control loop last ran {} ago",
-                HumanDuration(self.loop_age())
-            ),
-        ))
+        Err(route::LOOP_TURNS.failed(format!(
+            "the agent's control loop last ran {} ago",
+            HumanDuration(self.loop_age())
+        )))
     }
 
     /// Evaluates `/readiness`. A standby's lag limit defaults to the cluster setting `max_lag_bytes`.
@@ -444,10 +397,9 @@ impl<'a> RequestContext<'a> {
             let found = tags.get(name);
             if found != Some(expected) {
                 let found = found.map_or("not set", String::as_str);
-                return Err(blocked(
-                    "tags-match",
-                    format!("tag \"{name}\" is {found}, expected {expected}"),
-                ));
+                return Err(
+                    route::TAGS_MATCH.failed(format!("tag \"{name}\" is {found}, expected {expected}"))
+                );
             }
         }
         Ok(())
@@ -461,7 +413,6 @@ impl<'a> RequestContext<'a> {
         max_lag_bytes: Option<u64>,
         by_received: bool,
     ) -> Check {
-        const ID: &str = "lag-is-within-bound";
         let Some(max_lag_bytes) = max_lag_bytes else {
             return Ok(());
         };
@@ -473,18 +424,14 @@ impl<'a> RequestContext<'a> {
         // During a change of primary, fall back to the end of WAL that was known when the standby last streamed.
         let last_end = self.reader_grace().map(|last| last.upstream_end);
         match self.primary_lsn(standby).or(last_end) {
-            None => Err(blocked(
-                ID,
-                "replication lag is unknown: the primary has not reported its WAL position",
-            )),
-            Some(end) if end.bytes_since(standby_lsn) > max_lag_bytes => Err(blocked(
-                ID,
-                format!(
+            None => Err(route::LAG_IS_WITHIN_BOUND
+                .failed("replication lag is unknown: the primary has not reported its WAL position")),
+            Some(end) if end.bytes_since(standby_lsn) > max_lag_bytes => Err(route::LAG_IS_WITHIN_BOUND
+                .failed(format!(
                     "the standby is {} behind (limit: {})",
                     Size(end.bytes_since(standby_lsn)),
                     Size(max_lag_bytes)
-                ),
-            )),
+                ))),
             Some(_) => Ok(()),
         }
     }
@@ -520,10 +467,7 @@ fn is_streaming(standby: &StandbyView) -> Check {
     {
         Ok(())
     } else {
-        Err(blocked(
-            "streams",
-            "the standby is not streaming from its upstream",
-        ))
+        Err(route::STREAMS.failed("the standby is not streaming from its upstream"))
     }
 }
 

@@ -24,7 +24,7 @@ mod query;
 mod tests;
 
 pub use assessment::{
-    Answer, Assessment, Evidence, Loss, Outcome, Problem, Severity, SlotStatus, Verdict, assess,
+    Answer, Assessment, Backups, Evidence, Loss, Outcome, Problem, Severity, SlotStatus, Verdict, assess,
     describe_fault_tolerance,
 };
 pub use checks::{LEASE_MARGIN_DIVISOR, PROBE_MAX_AGE};

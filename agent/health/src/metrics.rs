@@ -11,8 +11,8 @@
 use super::checks::RequestContext;
 use super::prometheus::{MetricsPage, count, from_bool, seconds};
 use super::{HealthSnapshot, RequestTime, assessment_metrics};
+use agent_core::catalog::node_problems;
 use agent_core::cluster::{Cause, DrilledBackup, JobKind, JobOutcome, JobRecord};
-use agent_core::health_checks::HEALTH_CHECKS;
 use agent_core::probe_results::{Disk, ProbeResults, ProbeStatus};
 use agent_core::view::{Server, StandbyConnection, StandbyView};
 use std::time::Duration;
@@ -98,7 +98,7 @@ fn agent(page: &mut MetricsPage, context: &RequestContext<'_>) {
         page.labeled(
             "pgctl_check_failing",
             "1 if a health check of this node fails; `pgctl explain` shows the cause.",
-            HEALTH_CHECKS.map(|id| (vec![("check", id.to_owned())], from_bool(fails(id)))),
+            node_problems().map(|it| (vec![("check", it.id.to_owned())], from_bool(fails(it.id)))),
         );
     }
     let is_leader = snapshot.raft_leader == Some(snapshot.node);

@@ -128,6 +128,15 @@ pub trait FenceDevices: Send + Sync + 'static {
     fn turn_off(&self, target: NodeId, by: NodeId) -> BoxFuture<'_, DeviceTest>;
 }
 
+/// The value that a server has for a parameter. The gRPC message of the same name describes the fields.
+#[derive(Debug, Default)]
+pub struct EffectiveSetting {
+    pub value: String,
+    pub source: String,
+    pub pending_restart: bool,
+    pub overridden_for: String,
+}
+
 /// Operations that an operator can request on this agent's PostgreSQL server.
 pub trait LocalServerControl: Send + Sync + 'static {
     /// Reloads the server's configuration files.
@@ -152,6 +161,12 @@ pub trait LocalServerControl: Send + Sync + 'static {
     ///
     /// Fails if no server could check the settings.
     fn rejected_settings(&self, settings: ServerSettings) -> BoxFuture<'_, Result<Vec<String>, PortError>>;
+    /// Returns the value and the source of the PostgreSQL parameter `name`, in lowercase.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless this node's server answers.
+    fn effective_setting(&self, name: String) -> BoxFuture<'_, Result<EffectiveSetting, PortError>>;
     /// Probes the servers of another site (a cluster that this one can replicate from) from every data node that is
     /// running. The result is empty if no node could do so.
     fn probe_site(&self, site: SourceSite) -> BoxFuture<'_, Vec<RemoteServer>>;

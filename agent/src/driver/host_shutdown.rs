@@ -56,6 +56,11 @@ pub async fn prepare_host_shutdown(node: &Arc<Node>) {
     let Some(server) = &node.server else { return };
     let me = node.id();
     if is_holder(&node.consensus.state(), me) {
+        super::stop_reason::propose(
+            node,
+            node.consensus.state().epoch,
+            "its machine was shutting down",
+        );
         match switch_over(node, server).await {
             Ok(to) => {
                 // The new primary may need this node for its first lease and its first commit.

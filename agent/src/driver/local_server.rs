@@ -13,7 +13,7 @@ use agent_core::cluster::{ProcedureKind, Rejected, ServerSettings, SourceSite};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::site_handover::RemoteServer;
 use agent_decide::node::Outcome;
-use agent_ports::{LocalServerControl, PortError};
+use agent_ports::{EffectiveSetting, LocalServerControl, PortError};
 use agent_postgres::{Instance, PgError};
 use futures::future::{BoxFuture, join_all};
 use proto::supervision::{ProbeSiteRequest, TrySettingsReply, TrySettingsRequest};
@@ -156,6 +156,14 @@ async fn validate_locally(
 impl LocalServerControl for DriverServer {
     fn suspension_time(&self) -> Duration {
         self.node.lease.suspension_time()
+    }
+
+    fn effective_setting(&self, name: String) -> BoxFuture<'_, Result<EffectiveSetting, PortError>> {
+        Box::pin(async move {
+            let server = self.node.server.as_ref().ok_or(RequestError::Witness)?;
+            let found = server.instance.user_settings().effective(&name).await;
+            Ok(found.map_err(RequestError::Postgres)?)
+        })
     }
 
     fn probe_site(&self, site: SourceSite) -> BoxFuture<'_, Vec<RemoteServer>> {

@@ -2,7 +2,7 @@
 //!
 //! Whatever ends an epoch first *notes* its reason in memory. Once the server is down, the reason is completed with the
 //! server's exit status and log, and proposed in the background until the cluster has it. A failover never waits for
-//! that, and a planned shutdown records nothing.
+//! that, and a switchover records nothing, unless the machine is shutting down.
 
 use super::actions::proposals::propose_until_committed;
 use super::node::{ManagedServer, Node};
@@ -63,16 +63,21 @@ impl StopReason {
         }
         let StopReason { epoch, why } = self;
         tracing::info!(%epoch, why, "this node has stopped being the primary");
-        let Some(command) = node.consensus.state().stop_reason_command(epoch, &why, wall()) else {
-            return;
-        };
-        let node = node.clone();
-        tokio::spawn(async move {
-            if let Err(error) = propose_until_committed(&node, command).await {
-                tracing::warn!(%error, "could not record why the primary stopped");
-            }
-        });
+        propose(node, epoch, &why);
     }
+}
+
+/// Records in the background why `epoch` ends. The first reason counts.
+pub(super) fn propose(node: &Arc<Node>, epoch: Epoch, why: &str) {
+    let Some(command) = node.consensus.state().stop_reason_command(epoch, why, wall()) else {
+        return;
+    };
+    let node = node.clone();
+    tokio::spawn(async move {
+        if let Err(error) = propose_until_committed(&node, command).await {
+            tracing::warn!(%error, "could not record why the primary stopped");
+        }
+    });
 }
 
 /// Returns why the server could not be started, or else why it has exited.

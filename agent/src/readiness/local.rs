@@ -129,13 +129,14 @@ impl LocalChecks {
                         .map_err(|error| error.to_string())
                 })
                 .map_err(|error| {
-                    let error = limits::one_line(&error);
+                    let error = limits::one_line(&Vec::from_iter(error.lines().map(str::trim)).join(" "));
+                    let file = pg_quote::shell_word(&path.to_string_lossy());
                     Problem::failed(
                         format!(
                             "the agent would not start with file \"{}\": {error}",
                             path.display()
                         ),
-                        "Correct the file, and verify it with \"pgctl-agent --check-config\".",
+                        format!("Correct the file, and verify it with \"pgctl-agent --check-config --config {file}\"."),
                     )
                 })
         };

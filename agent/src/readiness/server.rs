@@ -21,7 +21,7 @@ pub(super) const NAME: &str = "ready-server";
 const MAX_POSTPONEMENT: Duration = Duration::from_millis(500);
 const POSTPONEMENT_POLL: Duration = Duration::from_millis(20);
 /// How often a primary is examined for outage risks.
-const RISK_INTERVAL: Duration = Duration::from_secs(5);
+const RISK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long that examination may fail before it is reported.
 const RISK_FAILURE_GRACE: Duration = Duration::from_secs(30);
 

@@ -122,7 +122,7 @@ pub(super) enum UpgradeError {
 
     // The copy of the schema.
     #[error("cannot replicate table {table}. {hint}")]
-    NoReplicaIdentity { table: String, hint: &'static str },
+    NoReplicaIdentity { table: String, hint: String },
     #[error(transparent)]
     Client(#[from] agent_postgres::ClientError),
     #[error("the output of pg_dump contains no \\connect command")]
@@ -168,8 +168,8 @@ pub(super) enum UpgradeError {
     StandbysNotInSync,
     #[error("the old cluster failed over with data loss, so the new one may have diverged")]
     OldClusterLostCommits,
-    #[error("remove these differences between the clusters, or accept them with --accept NAME: {list}")]
-    UnacceptedDifferences { list: String },
+    #[error("remove these differences between the clusters, or repeat the command with{options}: {list}")]
+    UnacceptedDifferences { options: String, list: String },
     #[error("replication lag in database \"{database}\" stayed above {} s", limit.as_secs())]
     LagTooHigh { database: String, limit: Duration },
     #[error("database \"{database}\" has prepared transaction {gid}; commit it or roll it back")]

@@ -2,6 +2,7 @@
 
 mod check;
 mod edit;
+mod get;
 mod history;
 mod outcome;
 
@@ -45,8 +46,8 @@ enum Verb {
     },
     /// Print the value of one setting
     #[command(after_help = "\
-The command exits with 1 if a PostgreSQL parameter is not set for the cluster. A server's effective value can differ;
-use SHOW for that.
+For a PostgreSQL parameter, standard error shows each server's value and its source. If the primary overrides the
+cluster's value, the primary's is printed. The command exits with 1 if the parameter is not set for the cluster.
 
 Examples:
   pgctl config get sync_mode
@@ -137,12 +138,14 @@ pub async fn run(
 ) -> Result<(), Failure> {
     match &args.verb {
         Verb::Show { doc } => show(&ctx()?, *doc).await,
-        Verb::Get { key } => get(&ctx()?, key).await,
+        Verb::Get { key } => get::run(&ctx()?, key).await,
         Verb::Set { assignments } => {
             let assignments = parse(assignments)?;
             let ctx = ctx()?;
             let settings = read(&ctx).await?;
-            change(&ctx, settings.version, assignments).await
+            change(&ctx, settings.version, assignments.clone()).await?;
+            outcome::list_removed_entries(&settings, &assignments);
+            Ok(())
         }
         Verb::Unset { keys } => {
             let unset = |key: &String| Assignment {
@@ -170,8 +173,12 @@ pub async fn run(
 }
 
 pub(super) async fn read(ctx: &CommandContext) -> Result<Settings, Failure> {
+    read_from(&ctx.session).await
+}
+
+pub(super) async fn read_from(session: &Session) -> Result<Settings, Failure> {
     let rpc = async |mut client: Client| client.get_settings(GetSettingsRequest {}).await;
-    ctx.session.call(Intent::Read, rpc).await
+    session.call(Intent::Read, rpc).await
 }
 
 /// Applies the assignments to the settings of `version`, which the caller has just read, and reports the effect.
@@ -205,33 +212,6 @@ async fn change(ctx: &CommandContext, version: u64, mut assignments: Vec<Assignm
 /// Returns the usual spelling of a key: `postgres.work_mem` for `postgres.parameters.work_mem`.
 pub(super) fn short_key(key: &str) -> String {
     key.replacen("postgres.parameters.", "postgres.", 1)
-}
-
-async fn get(ctx: &CommandContext, key: &str) -> Result<(), Failure> {
-    let settings = read(ctx).await?.settings;
-    let wanted = short_key(&key.to_ascii_lowercase());
-    let Some(setting) = settings.iter().find(|it| short_key(&it.key) == wanted) else {
-        let (id, message, hint) = match wanted.starts_with("postgres.") {
-            true => (
-                "setting-not-set",
-                format!("\"{key}\" is not set for the cluster"),
-                "Use SHOW on a server to see a parameter's effective value.".to_owned(),
-            ),
-            false => (
-                "unknown-setting",
-                format!("unrecognized setting \"{key}\""),
-                "Run \"pgctl config show\". PostgreSQL parameters have the prefix \"postgres.\". For Patroni's settings, \
-                 see docs/patroni-migration.md."
-                    .to_owned(),
-            ),
-        };
-        let id = id.to_owned();
-        return Err(Failure::Refused { id, message, hint });
-    };
-    match ctx.format {
-        Format::Json => output::json(setting),
-        Format::Table => output::line(&setting.value),
-    }
 }
 
 /// Appends a readable form to a large size or duration. The unit is the ending of the setting's name.

@@ -5,6 +5,7 @@ use crate::failure::Failure;
 use crate::output;
 use crate::session::Session;
 use crate::wall_time::utc;
+use agent_core::catalog::problem::PRIMARY_READ_ONLY;
 use proto::control::{Availability, Cluster, Loss, LossOutcome, Problem, ProblemSeverity, Safety, Verdict};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -118,7 +119,7 @@ pub(super) fn verdict_note(cluster: &Cluster) -> Option<&'static str> {
 
 /// Returns whether the primary serves clients, even if an operator has made it read-only.
 pub(super) fn primary_is_open(cluster: &Cluster) -> bool {
-    cluster.writable || critical_problem(cluster).is_some_and(|problem| problem.id == "primary-read-only")
+    cluster.writable || critical_problem(cluster).is_some_and(|problem| problem.id == PRIMARY_READ_ONLY.id)
 }
 
 /// Describes what an open primary accepts.
@@ -147,8 +148,8 @@ pub(super) fn require_writable(cluster: &Cluster) -> Result<(), Failure> {
             format!("cluster \"{name}\" does not accept writes"),
         ),
     };
-    let cause = cluster.safety.as_ref().and_then(|safety| safety.problems.first());
-    let (message, hint) = match cause.filter(|it| it.severity() != ProblemSeverity::Warning) {
+    let mut problems = cluster.safety.iter().flat_map(|safety| &safety.problems);
+    let (message, hint) = match problems.find(|it| it.severity() != ProblemSeverity::Warning) {
         Some(problem) => (format!("{message}: {}", problem.summary), problem.remedy.clone()),
         None => (message, "Run \"pgctl explain\".".to_owned()),
     };
@@ -206,6 +207,8 @@ fn nagios_status(cluster: &Result<Cluster, Failure>) -> (u8, String) {
         ),
     };
     texts.splice(..0, lead);
+    let is_open = cluster.members.iter().any(|it| it.open_port == Some(true));
+    texts.extend(is_open.then(|| "note: authentication is disabled".to_owned()));
     (code, texts.join("; "))
 }
 
@@ -266,18 +269,27 @@ pub(super) fn loss_facts(safety: &Safety) -> Vec<(&'static str, String)> {
 /// Returns labeled lines for the recovery window, the last backup, the last restore drill and the comparisons.
 pub(super) fn backup_facts(safety: &Safety) -> Vec<(&'static str, String)> {
     let mut facts = Vec::new();
-    if let Some(from) = safety.recoverable_from_unix_ms {
-        let to = safety
-            .recoverable_to_unix_ms
-            .map_or_else(|| "the end of the archive".to_owned(), utc);
-        facts.push(("recoverable", format!("from {} to {to}", utc(from))));
-        facts.extend(safety.backups_unix_ms.last().map(|at| ("last backup", utc(*at))));
-        facts.push((
-            "last drill",
-            safety
-                .last_drill_unix_ms
-                .map_or_else(|| "none scheduled has passed".to_owned(), utc),
-        ));
+    let period = safety.recoverable_from_unix_ms.map(|from| {
+        let to = safety.recoverable_to_unix_ms;
+        let to = to.map_or_else(|| "the end of the archive".to_owned(), utc);
+        format!("from {} to {to}", utc(from))
+    });
+    let text = match (period, safety.backups_as_of_unix_ms) {
+        (Some(period), Some(at)) => format!("unknown; at {}: {period}", utc(at)),
+        (Some(period), None) => period,
+        (None, _) if safety.no_backup => "nothing: there is no backup".to_owned(),
+        (None, _) => "unknown: the primary has not listed the backups".to_owned(),
+    };
+    facts.push(("recoverable", text));
+    let last = safety
+        .backups_unix_ms
+        .last()
+        .copied()
+        .or(safety.last_backup_unix_ms);
+    if let Some(at) = last.filter(|_| !safety.no_backup) {
+        let drill = safety.last_drill_unix_ms;
+        let drill = drill.map_or_else(|| "no scheduled drill has passed".to_owned(), utc);
+        facts.extend([("last backup", utc(at)), ("last drill", drill)]);
     }
     for it in &safety.comparisons {
         facts.push(("compared", format!("{}: {}", utc(it.ended_unix_ms), it.summary)));
@@ -289,7 +301,7 @@ pub(super) fn backup_facts(safety: &Safety) -> Vec<(&'static str, String)> {
             ),
             None => "no rotation through all tables has passed".to_owned(),
         };
-        facts.push(("proved", format!("{}: {coverage}", it.subject)));
+        facts.push(("coverage", format!("{}: {coverage}", it.subject)));
     }
     facts
 }

@@ -13,6 +13,7 @@ mod repositories;
 mod service;
 mod shared;
 mod token;
+mod wait;
 
 use crate::commands::safety;
 use crate::failure::Failure;
@@ -22,16 +23,11 @@ use crate::new_file::NewFile;
 use crate::output::{self, Format};
 use crate::session::{Client, Intent, Session};
 use agent_core::cluster::{ClusterRecord, InitialState};
-use node_file::NodeFile;
+use node_file::{HBA, NodeFile};
 use proto::control::{AddMemberRequest, Cluster, JoinRequest, Member};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
-
-const POLL: Duration = Duration::from_millis(250);
-/// How long a node may make no progress before setup gives up waiting.
-const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Create a cluster with this machine as its first node
 ///
@@ -125,8 +121,9 @@ struct NodeOptions {
     /// Do not open the repositories, as during their outage
     #[arg(long)]
     no_repository_check: bool,
-    /// Network from which clients may connect with TLS and a password, or "none" (repeatable) [default: this machine's
-    /// subnets; none for an existing database; for join, the cluster's]
+    /// Network from which clients may connect with TLS and a password, or "none" (repeatable). init stores it in the
+    /// cluster setting postgres.hba [default: this machine's subnets; none for an existing database; for join, the
+    /// cluster's]
     #[arg(long, value_name = "CIDR")]
     allow: Vec<String>,
     /// PostgreSQL's port [default: 5432]
@@ -181,7 +178,7 @@ pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
     let is_started = service::start(&args.options)?;
     if is_started && !args.options.no_wait {
         let needs_standby = rebuilt.as_ref().is_some_and(|it| it.needs_standby);
-        wait_until_ready(&session, file.name()?, |cluster, member| {
+        wait::until_ready(&session, &session, file.name()?, |cluster, member| {
             safety::primary_is_open(cluster) || (needs_standby && member.holder && member.state == "running")
         })
         .await?;
@@ -190,8 +187,10 @@ pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
         }
     }
     // A node that loses its state must not create a second cluster.
-    if session.cluster().await.is_ok() {
+    if let Ok(settings) = super::config::read_from(&session).await {
         file.forbid_bootstrap()?;
+        let entries = settings.settings.iter().find(|it| it.key == HBA);
+        file.check_allows(node, entries.map(|it| &it.value))?;
     }
     let command = format!(
         "pgctl join {} --token {}",
@@ -254,7 +253,9 @@ async fn configure_first_node(args: &InitArgs) -> Result<NodeFile, Failure> {
             ),
         }
     }
-    if let Some(initial) = previous_settings::adopt(&mut file)? {
+    let mut initial = previous_settings::adopt(&mut file)?;
+    file.move_hba_entries(&mut initial.state.settings);
+    if initial != InitialState::default() {
         new_files.push(initial_state_file(node, &initial)?);
     }
     file.install()?;
@@ -283,7 +284,12 @@ async fn configure_joining_node(
     network::check_ports(&file, Some((session, cluster))).await?;
     let mut new_files = Vec::new();
     match record.as_ref().map_err(Failure::clone)? {
-        Some(record) => new_files = shared::apply(&mut file, &record.config, &node)?,
+        Some(record) => {
+            let entries = Vec::from_iter(record.state.settings.get(HBA).iter().flat_map(|it| it.lines()));
+            node.allow
+                .retain(|it| !entries.contains(&node_file::hba_entry(it).as_str()));
+            new_files = shared::apply(&mut file, &record.config, &node)?;
+        }
         None => eprintln!(
             "warning: the agents are too old to send their configuration; copy the shared keys of node.toml"
         ),
@@ -319,8 +325,10 @@ pub async fn join(globals: Globals, args: &JoinArgs) -> Result<(), Failure> {
         Some(file) => file.check_belongs_to(&cluster).map(|()| (file, Vec::new()))?,
         None => configure_joining_node(&args.options, &member, (&session, &cluster), &record).await?,
     };
+    let state = record?.unwrap_or_default().state;
+    file.check_allows(node, state.settings.get(HBA))?;
     let expected = repositories::Expected {
-        known: &record?.unwrap_or_default().state.repositories,
+        known: &state.repositories,
         system_id: Some(cluster.system_id.clone()).filter(|id| !id.is_empty()),
         may_initialize: false,
     };
@@ -360,7 +368,8 @@ pub async fn join(globals: Globals, args: &JoinArgs) -> Result<(), Failure> {
     }
     let is_started = service::start(&args.options)?;
     if is_started && !args.options.no_wait {
-        wait_until_ready(&session, name, has_joined).await?;
+        let local = session.for_endpoint(file.peer()?.to_owned(), globals.timeout);
+        wait::until_ready(&session, &local, name, has_joined).await?;
     }
     match globals.output {
         Format::Json => output::json(&serde_json::json!({ "node": name, "started": is_started })),
@@ -445,58 +454,6 @@ async fn fetch_secret(
         .call(Intent::Write, rpc)
         .await?
         .secret)
-}
-
-/// Waits until `is_ready` holds. Copying the database has no time limit, but every other state times out after
-/// `STALL_TIMEOUT`. A member's `trouble` field is its current error.
-async fn wait_until_ready(
-    session: &Session,
-    name: &str,
-    is_ready: impl Fn(&Cluster, &Member) -> bool,
-) -> Result<(), Failure> {
-    let (mut last_state, mut last_progress_at) = (String::new(), Instant::now());
-    let mut last_replayed = None;
-    loop {
-        let cluster = session.cluster().await;
-        let member = cluster
-            .as_ref()
-            .ok()
-            .and_then(|cluster| cluster.members.iter().find(|member| member.name == name));
-        let (state, detail) = match (&cluster, member) {
-            (Ok(cluster), Some(member)) if is_ready(cluster, member) => return Ok(()),
-            (_, Some(member)) if !member.voter && member.state == "streaming" => {
-                ("streaming", "it is not a voter; see \"pgctl events\"".to_owned())
-            }
-            (_, Some(member)) => (member.state.as_str(), member.trouble.clone()),
-            (Err(failure), _) => ("starting", failure.message()),
-            (Ok(_), None) => ("joining", String::new()),
-        };
-        if last_state != state {
-            eprintln!("{name}: {state}");
-            state.clone_into(&mut last_state);
-        }
-        // A node in these states is copying the database or catching up. Unless it reports an error, that counts as
-        // progress and restarts the timeout.
-        if detail.is_empty() && ["busy", "catching-up"].contains(&state) {
-            last_progress_at = Instant::now();
-        }
-        // So does replaying archived WAL.
-        let replayed = member.filter(|it| it.voter).and_then(|it| it.replay_lsn.clone());
-        if replayed.is_some() && replayed != last_replayed {
-            (last_replayed, last_progress_at) = (replayed, Instant::now());
-        }
-        if last_progress_at.elapsed() > STALL_TIMEOUT {
-            let message = format!(
-                "node \"{name}\" is not ready ({state}): {}",
-                output::text_or_dash(&detail)
-            );
-            return Err(setup_error(
-                message,
-                "The agent keeps trying. See \"sudo pgctl logs\", then repeat the command.",
-            ));
-        }
-        tokio::time::sleep(POLL).await;
-    }
 }
 
 fn absolute(path: &Path) -> Result<PathBuf, Failure> {

@@ -4,6 +4,9 @@ use super::effect::warn;
 use proto::control::{Cluster, SlotStatus};
 
 fn slots(cluster: &Cluster) -> impl Iterator<Item = &SlotStatus> {
+    if cluster.safety.as_ref().is_some_and(|safety| safety.slots_unknown) {
+        warn("the primary is not reporting, so it is unknown which replication slots this affects");
+    }
     cluster.safety.iter().flat_map(|safety| &safety.slots)
 }
 

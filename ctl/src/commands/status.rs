@@ -108,7 +108,12 @@ pub(super) fn lines(cluster: &Cluster, running: &Running, screen: Screen) -> Vec
     let sections = [
         ("Safety", labeled(safety_facts(cluster))),
         ("Members", [table, labeled(member_facts(cluster))].concat()),
-        ("Backups", labeled(backup_facts(cluster))),
+        (
+            "Backups",
+            labeled(owned(safety::backup_facts(
+                &cluster.safety.clone().unwrap_or_default(),
+            ))),
+        ),
         ("Procedures", labeled(procedure_facts(cluster, running))),
         ("Problems", labeled(problem_facts(cluster))),
     ];
@@ -214,15 +219,6 @@ fn member_facts(cluster: &Cluster) -> Vec<Fact> {
     facts
 }
 
-fn backup_facts(cluster: &Cluster) -> Vec<Fact> {
-    let mut facts = owned(cluster.safety.iter().flat_map(safety::backup_facts));
-    let safety = cluster.safety.as_ref();
-    if safety.is_none_or(|safety| safety.recoverable_from_unix_ms.is_none()) {
-        facts.insert(0, fact("restorable", "no backup is known"));
-    }
-    facts
-}
-
 fn procedure_facts(cluster: &Cluster, running: &Running) -> Vec<Fact> {
     let mut facts = Vec::new();
     if !cluster.restore.is_empty() {
@@ -259,6 +255,13 @@ fn procedure_facts(cluster: &Cluster, running: &Running) -> Vec<Fact> {
     match running {
         Ok(procedures) => facts.extend(procedures.iter().map(|it| fact("unfinished", it))),
         Err(failure) => facts.push(fact("unknown", failure.message())),
+    }
+    let mut problems = cluster.safety.iter().flat_map(|safety| &safety.problems);
+    if problems.any(|it| it.id == agent_core::catalog::problem::NO_MAJORITY.id) {
+        facts.push(fact(
+            "unknown",
+            "without a majority, this agent may be out of date",
+        ));
     }
     facts
 }

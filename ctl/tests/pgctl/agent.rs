@@ -295,6 +295,13 @@ impl Control for Agent {
         Ok(Response::new(wire::Audit::default()))
     }
 
+    async fn get_effective_setting(
+        &self,
+        _: Request<wire::GetEffectiveSettingRequest>,
+    ) -> Result<Response<wire::EffectiveSetting>, Status> {
+        Err(Status::unimplemented("an older agent"))
+    }
+
     async fn get_past_settings(
         &self,
         _: Request<wire::GetPastSettingsRequest>,

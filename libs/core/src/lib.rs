@@ -25,8 +25,8 @@
 #![forbid(unsafe_code)]
 
 pub mod backup_node;
+pub mod catalog;
 pub mod cluster;
-pub mod health_checks;
 pub mod ids;
 pub mod lease;
 pub mod log_latency;
@@ -38,6 +38,7 @@ pub mod restorable_backup;
 pub mod rollout;
 pub mod sabotage;
 pub mod schedule;
+pub mod server_checks;
 mod server_phase;
 pub mod service;
 pub mod shared;

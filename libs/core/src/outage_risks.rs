@@ -2,6 +2,7 @@
 //!
 //! A failover helps with none of them, so they are only reported.
 
+use crate::catalog::check;
 use crate::reason::Reason;
 use std::time::Duration;
 use units::Size;
@@ -13,7 +14,7 @@ pub const AUTOVACUUM_MARGIN: u64 = 100_000_000;
 /// How long a WAL file may wait while the archiver's last attempt has failed.
 pub const FAILING_ARCHIVER_DELAY: Duration = Duration::from_secs(10);
 /// How long a WAL file may wait otherwise.
-const ARCHIVER_DELAY: Duration = Duration::from_secs(300);
+pub const ARCHIVER_DELAY: Duration = Duration::from_secs(300);
 
 /// What the agent has read from a primary.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -25,8 +26,11 @@ pub struct PrimaryFacts {
     pub archiver_queue: Option<ArchiverQueue>,
     /// The replication slots that do not belong to pgctl.
     pub slots: Vec<ConsumerSlot>,
-    /// The enabled subscriptions whose commits wait for no standby, although other commits do.
-    pub asynchronous_subscriptions: Vec<String>,
+    /// The enabled subscriptions whose commits wait for no standby, although other commits do. Each has its quoted
+    /// name and its database.
+    pub asynchronous_subscriptions: Vec<(String, String)>,
+    /// The results of the [checks](crate::server_checks) that `pgctl doctor` runs too.
+    pub findings: Vec<Reason>,
     /// `max_slot_wal_keep_size`.
     pub slot_budget_bytes: u64,
     /// The free space on the WAL volume, if it is known.
@@ -52,8 +56,7 @@ pub struct ConsumerSlot {
 /// Returns the risk that the certificate in `file` expires at the time `end`.
 #[must_use]
 pub fn expiring_certificate(file: &str, end: &str) -> Reason {
-    Reason::blocked(
-        "certificates-last",
+    check::CERTIFICATES_LAST.blocked(
         format!("certificate \"{file}\" expires at {end}"),
         "Renew it, and run \"pgctl reload\".",
     )
@@ -62,10 +65,19 @@ pub fn expiring_certificate(file: &str, end: &str) -> Reason {
 /// Returns the check that fails when the primary's facts cannot be read, for the reason `why`.
 #[must_use]
 pub fn unknown_risks(why: &str) -> Reason {
-    Reason::blocked(
-        "risks-are-known",
+    check::RISKS_ARE_KNOWN.blocked(
         format!("wraparound, archiving, slots and subscriptions are not checked: {why}"),
         "Check the server log, and look for locks on system catalogs.",
+    )
+}
+
+/// A publisher never sends a confirmed change again, even if a failover has discarded it here.
+fn subscription_risk((name, database): &(String, String)) -> Reason {
+    check::SUBSCRIPTIONS_ARE_SAFE.blocked(
+        format!("subscription {name} confirms changes before a standby has them"),
+        format!(
+            "In database \"{database}\", run \"ALTER SUBSCRIPTION {name} SET (synchronous_commit = on)\"."
+        ),
     )
 }
 
@@ -74,28 +86,27 @@ impl PrimaryFacts {
     #[must_use]
     pub fn risks(&self) -> Vec<Reason> {
         let slots = self.slots.iter().filter_map(|slot| self.slot_risk(slot));
-        let others = [
-            self.wraparound_risk(),
-            self.archiver_risk(),
-            self.subscription_risk(),
-        ];
-        others.into_iter().flatten().chain(slots).collect()
+        let subscriptions = self.asynchronous_subscriptions.iter().map(subscription_risk);
+        let others = [self.wraparound_risk(), self.archiver_risk()]
+            .into_iter()
+            .flatten();
+        others
+            .chain(subscriptions)
+            .chain(slots)
+            .chain(self.findings.clone())
+            .collect()
     }
 
     fn wraparound_risk(&self) -> Option<Reason> {
         let (database, age) = self.oldest_database.as_ref()?;
         let limit = WARNING_AGE.max(self.autovacuum_freeze_max_age + AUTOVACUUM_MARGIN);
         (*age > limit).then(|| {
-            Reason::blocked(
-                "wraparound-is-distant",
-                format!(
+            check::WRAPAROUND_IS_DISTANT.blocked(format!(
                     "database \"{database}\" was last frozen {} million transactions ago; PostgreSQL rejects writes \
                      at about 2144 million",
                     age / 1_000_000
-                ),
-                "End old transactions and prepared transactions, and drop abandoned replication slots. Then run \
-                 VACUUM in every database. A failover does not help.",
-            )
+                ), "End old transactions and prepared transactions, and drop abandoned replication slots. Then run \
+                 VACUUM in every database. A failover does not help.")
         })
     }
 
@@ -109,26 +120,7 @@ impl PrimaryFacts {
             ),
         };
         (queue.oldest_age > limit).then(|| {
-            Reason::blocked(
-                "wal-is-archived",
-                format!("{cause}; files waiting: {}", queue.files),
-                "Check \"archive_command\" and the server log. Waiting WAL is in no backup, and fills the disk.",
-            )
-        })
-    }
-
-    /// A publisher never sends a confirmed change again, even if a failover has discarded it here.
-    fn subscription_risk(&self) -> Option<Reason> {
-        let names = &self.asynchronous_subscriptions;
-        (!names.is_empty()).then(|| {
-            Reason::blocked(
-                "subscriptions-are-safe",
-                format!(
-                    "these subscriptions confirm changes before a standby has them: {}",
-                    names.join(", ")
-                ),
-                "In each one's database, run \"ALTER SUBSCRIPTION NAME SET (synchronous_commit = on)\".",
-            )
+            check::WAL_IS_ARCHIVED.blocked(format!("{cause}; files waiting: {}", queue.files), "Check \"archive_command\" and the server log. Waiting WAL is in no backup, and fills the disk.")
         })
     }
 
@@ -161,7 +153,7 @@ impl PrimaryFacts {
             (false, None) => return None,
         };
         let found = format!("replication slot \"{name}\" {state}");
-        Some(Reason::blocked("consumers-keep-up", found, remedy))
+        Some(check::CONSUMERS_KEEP_UP.blocked(found, remedy))
     }
 }
 

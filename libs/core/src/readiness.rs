@@ -17,6 +17,7 @@ pub use rules::{
 };
 pub use settling::Settling;
 
+use crate::catalog::{Entry, check, problem};
 use crate::reason::Reason;
 use serde::{Deserialize, Serialize};
 
@@ -43,47 +44,36 @@ pub enum Check {
 }
 
 impl Check {
-    /// Returns the stable name, for metrics labels and JSON.
-    #[must_use]
-    pub fn name(self) -> &'static str {
+    /// Returns the entries under which `pgctl status` and `pgctl explain` report a failure.
+    fn entries(self) -> (&'static Entry, &'static Entry) {
         match self {
-            Check::Binaries => "binaries",
-            Check::Configuration => "configuration",
-            Check::Libraries => "libraries",
-            Check::Tls => "tls",
-            Check::DataDirectory => "data-directory",
-            Check::Replay => "replay",
-            Check::Slots => "slots",
-            Check::Clients => "clients",
-            Check::StateVolume => "state-volume",
-            Check::Poolers => "poolers",
-            Check::Hooks => "hooks",
-            Check::Fencing => "fencing",
-            Check::VirtualIp => "virtual-ip",
-            Check::Other => "other",
+            Check::Binaries => (problem::TAKEOVER_BINARIES, check::BINARIES_RUN),
+            Check::Configuration => (problem::TAKEOVER_CONFIGURATION, check::CONFIGURATION_IS_VALID),
+            Check::Libraries => (problem::TAKEOVER_LIBRARIES, check::LIBRARIES_LOAD),
+            Check::Tls => (problem::TAKEOVER_TLS, check::TLS_FILES_LOAD),
+            Check::DataDirectory => (problem::TAKEOVER_DATA_DIRECTORY, check::DATA_DIRECTORY_USABLE),
+            Check::Replay => (problem::TAKEOVER_REPLAY, check::REPLAY_GOES_ON),
+            Check::Slots => (problem::TAKEOVER_SLOTS, check::LOGICAL_SLOTS_ARE_KEPT),
+            Check::Clients => (problem::TAKEOVER_CLIENTS, check::CLIENTS_ARE_ACCEPTED),
+            Check::StateVolume => (problem::TAKEOVER_STATE_VOLUME, check::STATE_VOLUME_USABLE),
+            Check::Poolers => (problem::TAKEOVER_POOLERS, check::POOLERS_RESPOND),
+            Check::Hooks => (problem::TAKEOVER_HOOKS, check::HOOKS_SUCCEED),
+            Check::Fencing => (problem::TAKEOVER_FENCING, check::FENCING_WORKS),
+            Check::VirtualIp => (problem::TAKEOVER_VIRTUAL_IP, check::VIRTUAL_IP_WORKS),
+            Check::Other => (problem::TAKEOVER_OTHER, problem::TAKEOVER_OTHER),
         }
     }
 
-    /// Describes a failure of this check, to follow a node's name. The text has no paths or values, so it may be shown
-    /// without authentication.
+    /// Returns the problem of a node that fails this check.
     #[must_use]
-    pub fn failure_summary(self) -> &'static str {
-        match self {
-            Check::Binaries => "cannot run its PostgreSQL binaries",
-            Check::Configuration => "would not start with its configuration files",
-            Check::Libraries => "cannot load a required library",
-            Check::Tls => "cannot load its TLS key or certificate",
-            Check::DataDirectory => "would not start from its data directory",
-            Check::Replay => "is not replaying WAL",
-            Check::Slots => "lacks replication slots of the primary",
-            Check::Clients => "cannot accept all of the cluster's clients",
-            Check::StateVolume => "cannot write to its state directory, or has little space there",
-            Check::Poolers => "cannot control a connection pooler",
-            Check::Hooks => "cannot run a hook",
-            Check::Fencing => "cannot use a configured fencing mechanism",
-            Check::VirtualIp => "cannot take the virtual IP",
-            Check::Other => "fails a takeover check",
-        }
+    pub fn problem(self) -> &'static Entry {
+        self.entries().0
+    }
+
+    /// Returns the stable name, for metrics labels and JSON.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.problem().id.trim_start_matches("takeover-")
     }
 }
 
@@ -195,9 +185,10 @@ impl Readiness {
     /// Appends the failed checks to the `reasons` that `pgctl explain` shows, unless their IDs are blocked already.
     pub fn explain(&self, reasons: &mut Vec<Reason>) {
         for (check, cause, remedy) in self.failures() {
-            let is_new = |new: &Reason| reasons.iter().all(|reason| reason.open || reason.id != new.id);
-            let reason = reason(check, cause, remedy).filter(is_new);
-            reasons.extend(reason);
+            let (_, entry) = check.entries();
+            if reasons.iter().all(|reason| reason.open || reason.id != entry.id) {
+                reasons.push(entry.blocked(cause, remedy));
+            }
         }
     }
 
@@ -216,23 +207,4 @@ impl Readiness {
             CheckOutcome::Passed | CheckOutcome::Failed { .. } => None,
         })
     }
-}
-
-fn reason(check: Check, cause: &str, remedy: &str) -> Option<Reason> {
-    Some(match check {
-        Check::Binaries => Reason::blocked("binaries-run", cause, remedy),
-        Check::Configuration => Reason::blocked("configuration-is-valid", cause, remedy),
-        Check::Libraries => Reason::blocked("libraries-load", cause, remedy),
-        Check::Tls => Reason::blocked("tls-files-load", cause, remedy),
-        Check::DataDirectory => Reason::blocked("data-directory-usable", cause, remedy),
-        Check::Replay => Reason::blocked("replay-goes-on", cause, remedy),
-        Check::Slots => Reason::blocked("logical-slots-are-kept", cause, remedy),
-        Check::Clients => Reason::blocked("clients-are-accepted", cause, remedy),
-        Check::StateVolume => Reason::blocked("state-volume-usable", cause, remedy),
-        Check::Poolers => Reason::blocked("poolers-respond", cause, remedy),
-        Check::Hooks => Reason::blocked("hooks-succeed", cause, remedy),
-        Check::Fencing => Reason::blocked("fencing-works", cause, remedy),
-        Check::VirtualIp => Reason::blocked("virtual-ip-works", cause, remedy),
-        Check::Other => return None,
-    })
 }

@@ -397,6 +397,9 @@ pub struct ArchiveReport {
     /// The period that the backups can restore, as of the check that set `missing_segments`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recoverable: Option<Recoverable>,
+    /// The time of that check. It remains after the node has stopped being the primary.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub listed_at: Option<crate::time::WallTime>,
     /// As of that check: the damage that each node's newest backup has found in its data, by node name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub damaged_nodes: BTreeMap<String, String>,

@@ -154,6 +154,12 @@ impl LocalServerControl for FakeServer {
     ) -> BoxFuture<'_, Vec<agent_core::site_handover::RemoteServer>> {
         Box::pin(async { Vec::new() })
     }
+    fn effective_setting(
+        &self,
+        _: String,
+    ) -> BoxFuture<'_, Result<agent_ports::EffectiveSetting, PortError>> {
+        Box::pin(async { Ok(Default::default()) })
+    }
     fn reload(&self) -> BoxFuture<'_, Result<(), PortError>> {
         Box::pin(async { Ok(()) })
     }
@@ -202,11 +208,15 @@ impl Overview for FakeOverview {
     /// Returns the checks behind the cluster-wide decision. Each has an ID and an observation, and a failed one also
     /// has a hint.
     fn explain(&self) -> BoxFuture<'_, Result<Vec<Reason>, ProposeError>> {
-        Box::pin(async { Ok(vec![Reason::blocked("lease-is-over", "n1 renews", "nothing")]) })
+        Box::pin(async {
+            Ok(vec![
+                agent_core::catalog::check::LEASE_OVER.blocked("n1 renews", "nothing"),
+            ])
+        })
     }
     /// Returns the checks behind the local node's decision.
     fn explain_node(&self) -> Vec<Reason> {
-        vec![Reason::passed("follows-holder", "streams from n1")]
+        vec![agent_core::catalog::check::STANDBY_STREAMS.passed("streams from n1")]
     }
 }
 

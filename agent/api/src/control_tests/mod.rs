@@ -391,11 +391,11 @@ async fn explain_includes_cluster_and_node_checks() {
         .await
         .expect("explain succeeds")
         .into_inner();
-    assert_eq!(reply.cluster[0].id, "lease-is-over");
+    assert_eq!(reply.cluster[0].id, "lease-over");
     let local_node = reply
         .nodes
         .iter()
         .find(|node| node.node == "n3")
         .expect("the reply includes the local node");
-    assert_eq!(local_node.gates[0].id, "follows-holder");
+    assert_eq!(local_node.gates[0].id, "standby-streams");
 }

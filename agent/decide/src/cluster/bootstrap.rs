@@ -7,9 +7,9 @@
 
 use super::{ClusterAction, CoordinatorView, candidate, existing_data};
 use crate::Decision;
+use agent_core::catalog::check;
 use agent_core::cluster::{Cause, Command, EpochChange, Release, UPGRADE_LEVEL, promotion_gate};
 use agent_core::ids::NodeId;
-use agent_core::reason::Reason;
 use agent_core::view::{PgObservation, Server};
 use pg_formats::SystemId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,8 +36,7 @@ fn choose_bootstrap_node(view: &CoordinatorView<'_>) -> Decision<ClusterAction> 
     if !awaits_data && !silent.is_empty() || data_nodes.is_empty() {
         return Decision::wait(
             "wait-for-data-nodes",
-            Reason::blocked(
-                "data-nodes-reported",
+            check::DATA_NODES_REPORTED.blocked(
                 format!("data nodes have not reported: {}", silent.join(", ")),
                 "Start the agents on the data nodes.",
             ),
@@ -53,8 +52,7 @@ fn choose_bootstrap_node(view: &CoordinatorView<'_>) -> Decision<ClusterAction> 
             Some(Server::Unusable { why } | Server::Unresponsive { why }) => why.as_str(),
             Some(_) => "its control file could not be read",
         };
-        let reason = Reason::blocked(
-            "data-nodes-reported",
+        let reason = check::DATA_NODES_REPORTED.blocked(
             format!(
                 "could not inspect the data directory of node \"{}\": {why}",
                 view.name(node)
@@ -76,8 +74,7 @@ fn choose_bootstrap_node(view: &CoordinatorView<'_>) -> Decision<ClusterAction> 
             .collect();
         return Decision::wait(
             "several-databases",
-            Reason::blocked(
-                "one-database",
+            check::ONE_DATABASE.blocked(
                 format!(
                     "the data directories belong to different database clusters: {}",
                     list.join(", ")
@@ -94,8 +91,7 @@ fn choose_bootstrap_node(view: &CoordinatorView<'_>) -> Decision<ClusterAction> 
         Err(reason) => return Decision::wait("compare-data-directories", reason),
     };
     if awaits_data && best.is_none() {
-        let reason = Reason::blocked(
-            "data-is-brought",
+        let reason = check::DATA_IS_BROUGHT.blocked(
             "no node has data yet, and this cluster is configured not to run initdb",
             "The old cluster supplies the data. Run \"pgctl upgrade status\" on that cluster.",
         );
@@ -130,8 +126,7 @@ pub(super) fn grant_first_epoch(view: &CoordinatorView<'_>, creator: NodeId) -> 
     let Some(ready_server) = ready_server else {
         return Decision::wait(
             "wait-for-creator",
-            Reason::blocked(
-                "database-exists",
+            check::DATABASE_EXISTS.waiting(
                 format!(
                     "node \"{}\" {}",
                     view.name(creator),

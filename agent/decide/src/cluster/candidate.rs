@@ -436,6 +436,18 @@ fn grant_among(
             EpochRecord::CLEAN_SHUTDOWN_MARKER
         );
     }
+    // The primary was stopped on request, too, if a restore has been aborted since its grant.
+    let aborted = view.state.restores.past.last().filter(|it| !it.committed);
+    let granted_at = view.state.history.back().map(|record| record.granted_at);
+    if change.cause == Cause::Failover
+        && view.state.holder == Some(to)
+        && aborted.map(|it| it.at) > granted_at
+    {
+        (change.cause, change.why) = (
+            Cause::Switchover,
+            format!("{why}, for a restore that was aborted"),
+        );
+    }
     let loss_accepted = manual_failover.is_some_and(|manual_failover| manual_failover.accept_data_loss);
     let is_async_failover = manual_failover.is_none() && view.state.settings.sync_mode == SyncMode::Async;
     // Record a data loss only if the promotion gate cannot pass without it, because it exempts later grants from

@@ -5,6 +5,7 @@
 //! have pledged. So nothing here affects safety. See "Catching up before the grant" in `docs/safety.md`.
 
 use super::{CoordinatorView, ReleaseRound, candidate, slot_keeper};
+use agent_core::catalog::check;
 use agent_core::cluster::{CatchUp, Cause, ClusterState, EpochChange};
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::reason::Reason;
@@ -272,8 +273,7 @@ fn describe(
         ),
         None => format!("No action is needed. Node \"{target}\" is promoted once it has this WAL."),
     };
-    Reason::blocked(
-        "target-has-caught-up",
+    check::TARGET_HAS_CAUGHT_UP.blocked(
         format!(
             "node \"{target}\" is fetching WAL up to {} from node \"{source}\" ({left} left)",
             request.end

@@ -2,6 +2,7 @@
 //! it, so it must contain all of their WAL.
 
 use super::CoordinatorView;
+use agent_core::catalog::check;
 use agent_core::ids::NodeId;
 use agent_core::reason::Reason;
 use agent_core::view::{PgObservation, Server};
@@ -81,8 +82,7 @@ pub(super) fn most_advanced(
             }
             Some(_) => continue,
         };
-        return Err(Reason::blocked(
-            "one-timeline-history",
+        return Err(check::ONE_TIMELINE_HISTORY.blocked(
             format!(
                 "cannot bootstrap from node \"{}\" (WAL ends at {}) without risking commits of node \"{}\" \
                  (WAL ends at {}): {problem}",
@@ -109,8 +109,7 @@ pub(super) fn check_recovered(
         if let Some(WalScan::End(end)) = pg.and_then(|pg| pg.wal_scan.as_ref())
             && end.position() > reached
         {
-            return Err(Reason::blocked(
-                "one-timeline-history",
+            return Err(check::ONE_TIMELINE_HISTORY.blocked(
                 format!(
                     "node \"{}\" has recovered to {reached}, but the WAL of node \"{}\" ends at {}",
                     view.name(chosen),
@@ -127,7 +126,6 @@ pub(super) fn check_recovered(
 
 /// Returns where the WAL of the node `name` ends, according to its running primary or else to a scan of its WAL files.
 fn wal_end(name: &str, pg: &PgObservation) -> Result<WalEnd, Reason> {
-    const ID: &str = "end-of-wal-known";
     match (&pg.server, &pg.wal_scan) {
         (Server::Primary(primary), _) => Ok(WalEnd {
             history: primary.history.clone(),
@@ -135,13 +133,11 @@ fn wal_end(name: &str, pg: &PgObservation) -> Result<WalEnd, Reason> {
             last_crc: None,
         }),
         (_, Some(WalScan::End(end))) => Ok(end.clone()),
-        (_, Some(WalScan::Failed { error })) => Err(Reason::blocked(
-            ID,
+        (_, Some(WalScan::Failed { error })) => Err(check::END_OF_WAL_KNOWN.blocked(
             format!("could not find the end of WAL on node \"{name}\": {error}"),
             KEEP_ONE,
         )),
-        (_, None) => Err(Reason::blocked(
-            ID,
+        (_, None) => Err(check::END_OF_WAL_KNOWN.waiting(
             format!("node \"{name}\" has not reported the end of its WAL yet"),
             "Wait for its agent to read the WAL. If the agent is version 0.3.0 or older, upgrade it.",
         )),

@@ -13,6 +13,7 @@
 
 use super::{ClusterAction, CoordinatorView, ReleaseRound, candidate, catch_up, slot_keeper, stonith};
 use crate::Decision;
+use agent_core::catalog::check;
 use agent_core::cluster::{
     CatchUp, Cause, EpochChange, EpochRecord, SwitchoverPhase, SyncRule, promotion_gate,
 };
@@ -187,12 +188,26 @@ fn grant_or_wait(
     };
     // The grant needs a candidate, which must pass the promotion gate and be able to arm any required watchdog.
     let Some(change) = candidate::best_grant(view, round, why) else {
-        let reason = Reason::blocked(
-            "target-is-furthest",
-            "failover is waiting for a data node to pledge and report its WAL position",
-            "Agents start PostgreSQL and report automatically. If this persists, check the agent logs \
-             on the data nodes.",
-        );
+        let detail = "failover is waiting for a data node to pledge and report its WAL position";
+        let is_unrestored = |(node, release): (&NodeId, &agent_core::cluster::Release)| {
+            release.position.is_some_and(|it| !view.state.restores.position_counts(*node, it))
+        };
+        let restored = view.state.restores.restored.filter(|_| round.released.iter().any(is_unrestored));
+        let reason = match (restored, view.state.fenced.keys().find(|node| **node != ended.holder)) {
+            (Some(restored), _) => check::DATA_IS_ON_THE_RESTORED_LINE.blocked(
+                "the pledged nodes still have the data from before the restore",
+                format!("Start node \"{}\", which has the restored data.", view.name(restored.node)),
+            ),
+            (None, Some(node)) => {
+                let hint = format!("Start a standby, or run \"pgctl unfence {}\".", view.name(*node));
+                check::TARGET_IS_FURTHEST.blocked(detail, hint)
+            }
+            (None, None) => check::TARGET_IS_FURTHEST.waiting(
+                detail,
+                "Running agents start PostgreSQL and report automatically. If this persists, start the agents on the \
+                 data nodes, or check their logs.",
+            ),
+        };
         return wait("wait-for-pledges", vec![reason]);
     };
     let checks = promotion_gate::check(&view.state, &change);
@@ -206,8 +221,7 @@ fn grant_or_wait(
         return wait("wait-for-the-old-primary", vec![reason]);
     }
     if let Some((rule, node)) = awaited_node(view, round, &change) {
-        let reason = Reason::blocked(
-            "target-is-furthest",
+        let reason = check::TARGET_IS_FURTHEST.waiting(
             format!(
                 "node \"{}\" has not pledged with its WAL position yet",
                 view.name(node)
@@ -238,8 +252,7 @@ fn grant_or_wait(
 fn missing_watchdog(view: &CoordinatorView<'_>, node: NodeId) -> Option<Reason> {
     let why = candidate::lacks_watchdog(view, node)?;
     let name = view.name(node);
-    Some(Reason::blocked(
-        "watchdog-armed",
+    Some(check::WATCHDOG_ARMED.blocked(
         format!("node \"{name}\" requires a watchdog, but cannot arm one: {why}"),
         format!(
             "Fix the watchdog device on node \"{name}\", or set fencing.watchdog = \"automatic\" \
@@ -309,14 +322,10 @@ fn switchover_would_lose_commits(
         view.state.is_stopped_by_switchover(holder) && !view.state.switchover.as_ref()?.is_emergency();
     (is_voluntary && change.cause != Cause::ManualFailover).then(|| {
         let (from, to) = (view.name(holder), view.name(change.to));
-        Reason::blocked(
-            "target-is-furthest",
-            format!("node \"{from}\" did not shut down cleanly, and may have commits that node \"{to}\" lacks"),
-            format!(
+        check::TARGET_IS_FURTHEST.blocked(format!("node \"{from}\" did not shut down cleanly, and may have commits that node \"{to}\" lacks"), format!(
                 "The switchover continues once PostgreSQL has started on node \"{from}\". If it cannot start, fix the \
                  cause or run \"pgctl failover --to {to} --accept-data-loss\"."
-            ),
-        )
+            ))
     })
 }
 
@@ -414,14 +423,26 @@ fn poll_voters_if_silent(view: &CoordinatorView<'_>) -> Option<Decision<ClusterA
     {
         return None;
     }
-    let reason = Reason::blocked(
-        "lease-over",
+    let reason = check::LEASE_OVER.waiting(
         "this voter has received no lease renewal from the primary and is polling the other voters",
         "Wait for the primary to renew the lease, or for a majority of the voters to confirm that it \
-         expired.",
+         expired. If this persists, allow UDP traffic between all nodes on the port of \"peer.listen\".",
     );
     let receipt = view.memory.receipt;
     Some(Decision::execute("ask-the-voters", ClusterAction::AskBound { next, receipt }).with_reason(reason))
+}
+
+/// Returns the sentence with the command that replaces `holder` now, if a node can.
+fn manual_failover_hint(view: &CoordinatorView<'_>, holder: NodeId) -> String {
+    let others = view.state.members.keys().filter(|node| **node != holder);
+    let reports = others.filter_map(|node| view.fresh_report(*node));
+    let hint = |to| {
+        format!(
+            " To fail over now, run \"pgctl failover --to {}\".",
+            view.name(to)
+        )
+    };
+    crate::node::successor_among(&view.state, None, reports).map_or_else(|_| String::new(), hint)
 }
 
 /// Returns a decision that postpones the failover, because automation is paused or the last failover was too recent.
@@ -430,10 +451,12 @@ fn delay_failover(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Option<
     if let Some(pause) = &view.state.pause
         && !is_manual
     {
-        let reason = Reason::blocked(
-            "automation-is-on",
+        let reason = check::AUTOMATION_IS_ON.blocked(
             format!("automatic failover is paused: {}", pause.reason),
-            "Run \"pgctl resume\" or \"pgctl failover --to NODE\".",
+            format!(
+                "Run \"pgctl resume\".{}",
+                manual_failover_hint(view, ended.holder)
+            ),
         );
         return Some(Decision::wait("paused", reason));
     }
@@ -448,16 +471,15 @@ fn delay_failover(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>) -> Option<
         return None;
     }
     let until = epoch_start.plus(pause);
-    let reason = Reason::blocked(
-        "no-flapping",
+    let reason = check::NO_FLAPPING.blocked(
         format!(
             "the last change of primary was {} s ago",
             view.now.since(epoch_start).as_secs()
         ),
         format!(
-            "Automatic failover resumes {} s after that change. To fail over now, run \"pgctl failover \
-             --to NODE\".",
-            pause.as_secs()
+            "Automatic failover resumes {} s after that change.{}",
+            pause.as_secs(),
+            manual_failover_hint(view, ended.holder)
         ),
     );
     Some(Decision::wait("no-flapping", reason).recheck_at(until, "the pause between failovers ends"))

@@ -7,8 +7,8 @@
 use super::candidate::{best_grant, passes_gate};
 use super::{ClusterAction, CoordinatorView};
 use crate::Decision;
+use agent_core::catalog::check;
 use agent_core::ids::NodeId;
-use agent_core::reason::Reason;
 use agent_core::time::MonoTime;
 use agent_core::view::Server;
 use std::collections::{BTreeMap, BTreeSet};
@@ -81,8 +81,7 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterActio
         .filter_map(|node| Some((*node, *recent(*node)?.stranded.iter().find(is_needed)?)))
         .min_by_key(|(node, _)| (*node < view.me, *node))?;
     let (stranded, name) = (view.name(stranded), view.name(to));
-    let reason = Reason::blocked(
-        "raft-leader-is-reached",
+    let reason = check::RAFT_LEADER_IS_REACHED.blocked(
         format!(
             "node \"{stranded}\" reaches node \"{name}\", but not the Raft leader \"{}\"",
             view.name(view.me)

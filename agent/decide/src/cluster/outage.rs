@@ -3,6 +3,7 @@
 use super::failover::{self, Assessment, PLEDGE_RETRY_INTERVAL};
 use super::{ClusterAction, CoordinatorView};
 use crate::Decision;
+use agent_core::catalog::check;
 use agent_core::ids::NodeId;
 use agent_core::reason::Reason;
 use agent_core::time::MonoTime;
@@ -27,8 +28,7 @@ impl Blocker {
     /// Returns the blocker on a node that receives no lease renewals and knows no Raft leader.
     #[must_use]
     pub fn no_raft_leader() -> Blocker {
-        Blocker::until_resolved(Reason::blocked(
-            "old-holder-is-fenced",
+        Blocker::until_resolved(check::OLD_HOLDER_IS_FENCED.blocked(
             "this node receives no lease renewals, and knows no Raft leader that could coordinate a failover",
             "Start the agents of a majority of the voters, or restore the network between them.",
         ))
@@ -56,8 +56,7 @@ pub fn blocker(view: &CoordinatorView<'_>, decision: &Decision<ClusterAction>) -
 fn failover_blocker(view: &CoordinatorView<'_>, decision: &Decision<ClusterAction>) -> Blocker {
     let failed = decision.reasons.iter().find(|reason| !reason.open).cloned();
     let check = failed.unwrap_or_else(|| {
-        Reason::blocked(
-            "next-epoch-granted",
+        check::NEXT_EPOCH_GRANTED.waiting(
             format!("the coordinator is at step \"{}\"", decision.rule),
             "Wait for the coordinator to grant the next epoch.",
         )
@@ -86,7 +85,7 @@ fn promotion_blocker(view: &CoordinatorView<'_>, holder: NodeId) -> Blocker {
         None => format!("node \"{name}\" was chosen as primary, but is not reporting"),
     };
     let hint = format!("Wait for node \"{name}\". Another node is chosen if its lease expires.");
-    Blocker::until_resolved(Reason::blocked("server-works", detail, hint))
+    Blocker::until_resolved(check::SERVER_WORKS.blocked(detail, hint))
 }
 
 /// Explains the wait for the voters' promises, once the primary has missed two renewals.
@@ -99,8 +98,7 @@ fn expiring_lease(view: &CoordinatorView<'_>, holder: NodeId) -> Option<Blocker>
         return None;
     }
     Some(Blocker {
-        check: Reason::blocked(
-            "lease-over",
+        check: check::LEASE_OVER.waiting(
             format!(
                 "node \"{}\" is not renewing its lease with this voter",
                 view.name(holder)

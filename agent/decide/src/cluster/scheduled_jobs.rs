@@ -7,11 +7,11 @@
 use super::{ClusterAction, CoordinatorView};
 use crate::Decision;
 use agent_core::backup_node::Candidate;
+use agent_core::catalog::check;
 use agent_core::cluster::{
     BackupSourceRule, Command, JobCommand, JobKind, JobOutcome, JobRecord, JobRun, ProcedureKind, Settings,
 };
 use agent_core::ids::NodeId;
-use agent_core::reason::Reason;
 use agent_core::schedule::Schedule;
 use agent_core::time::WallTime;
 use agent_core::view::{NodeReport, Server};
@@ -20,8 +20,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use units::{HumanDuration, Size};
 
-/// The ID of the check that `pgctl explain` shows when no node can run a due job.
-const ID: &str = "scheduled-work-has-a-node";
 /// A job is lost when it has been missing from its node's reports for this long.
 const LOST_AFTER: Duration = Duration::from_secs(30);
 /// Like `LOST_AFTER`, for a job that was cleared to publish its result (`sealed`) and may be writing its last object.
@@ -135,8 +133,7 @@ fn start_if_due(view: &CoordinatorView<'_>, kind: JobKind) -> Option<Decision<Cl
         )),
         Err(why) => Some(Decision::wait(
             "duty-waits",
-            Reason::blocked(
-                ID,
+            check::SCHEDULED_WORK_HAS_A_NODE.blocked(
                 format!(
                     "the scheduled {} was due {} min ago, but no node can run it: {why}",
                     kind.name(),

@@ -5,9 +5,9 @@
 
 use super::{ClusterAction, CoordinatorView};
 use crate::Decision;
+use agent_core::catalog::check;
 use agent_core::cluster::{Command, SiteCommand, StandbyClusterState};
 use agent_core::ids::NodeId;
-use agent_core::reason::Reason;
 use agent_core::view::{PgObservation, Server, StandbyView};
 use pg_formats::Position;
 use std::cmp::Reverse;
@@ -39,8 +39,7 @@ pub(super) fn ensure_leader(
     best: Option<NodeId>,
 ) -> Result<NodeId, Box<Decision<ClusterAction>>> {
     let Some(chosen) = best.or(view.state.creator) else {
-        let reason = Reason::blocked(
-            "data-nodes-reported",
+        let reason = check::DATA_NODES_REPORTED.blocked(
             "waiting for the data nodes to report",
             "Start the agents on the data nodes.",
         );

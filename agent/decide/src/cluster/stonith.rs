@@ -3,13 +3,10 @@
 
 use super::{ClusterAction, CoordinatorView, ReleaseRound, candidate};
 use crate::Decision;
+use agent_core::catalog::check;
 use agent_core::cluster::{StonithMode, self_fencing_proof};
 use agent_core::ids::NodeId;
-use agent_core::reason::Reason;
 use std::collections::BTreeMap;
-
-/// The ID of the check under which `pgctl explain` shows the power-off.
-const ID: &str = "fence-device-works";
 
 /// Adds a power-off of the lease holder to `decision`, if STONITH is enabled and the holder is not yet known to be
 /// fenced. `round` is the failover's round of asking the nodes for their WAL positions, if it has begun.
@@ -70,8 +67,7 @@ pub(super) fn add_power_off(
         Some(failure) => format!("could not power off node \"{name}\" (attempts: {tries}): {failure}"),
         None => format!("node \"{}\" is powering off node \"{name}\"", view.name(view.me)),
     };
-    decision.with_reason(Reason::blocked(
-        ID,
+    decision.with_reason(check::FENCE_DEVICE_WORKS.waiting(
         detail,
         format!(
             "Wait for the fence device to confirm the power-off, or test it with \"pgctl fence test \

@@ -7,8 +7,8 @@
 
 use super::{Decision, NodeAction, NodeView};
 use crate::Poll;
+use agent_core::catalog::check;
 use agent_core::cluster::Command;
-use agent_core::reason::Reason;
 use agent_core::time::WallTime;
 use agent_core::view::Server;
 
@@ -17,8 +17,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
         Some(creator) if creator == view.me => bootstrap_here(view),
         Some(creator) => Decision::wait(
             "another-node-creates",
-            Reason::blocked(
-                "database-exists",
+            check::DATABASE_EXISTS.waiting(
                 format!(
                     "node \"{}\" is bootstrapping the cluster",
                     view.state.name_of(creator)
@@ -28,10 +27,9 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
         ),
         None => Decision::wait(
             "no-creator-yet",
-            Reason::blocked(
-                "creator-chosen",
+            check::CREATOR_CHOSEN.waiting(
                 "the bootstrap node has not been chosen yet",
-                "Every data node in the member list must report first. Start the missing agents.",
+                "Wait. The coordinator's checks in \"pgctl explain\" show what blocks the choice.",
             ),
         ),
     }
@@ -58,11 +56,10 @@ fn bootstrap_here(view: &NodeView<'_>) -> Decision<NodeAction> {
     // the source, so if it chose a standby's, that standby's primary is not a member, and nothing here can fence it.
     let has_wal_receiver = matches!(&view.pg.server, Server::Standby(standby) if standby.receiver.is_some());
     if view.state.system_id.is_none() && (view.pg.external_standby || has_wal_receiver) {
-        let reason = Reason::blocked(
-            "primary-is-a-member",
+        let reason = check::PRIMARY_IS_A_MEMBER.blocked(
             "cannot bootstrap from this data directory: it is a standby, and its primary is not a cluster member",
-            "List every node in \"cluster.members\", empty each agent's \"state_dir\", and restart the \
-             agents. If the primary is permanently gone, promote this server with \"pg_ctl promote\".",
+            "List every node in \"cluster.members\", empty each agent's \"state_dir\", and restart the agents. If the \
+             primary is permanently gone, promote this server, or remove \"standby.signal\" while it is stopped.",
         );
         return Decision::wait("standby-of-an-external-primary", reason);
     }
@@ -78,8 +75,7 @@ fn bootstrap_here(view: &NodeView<'_>) -> Decision<NodeAction> {
         // up with the log yet.
         Server::Down if view.memory.rewind_incomplete => Decision::wait(
             "data-broken",
-            Reason::blocked(
-                "data-is-whole",
+            check::DATA_IS_WHOLE.waiting(
                 "pg_rewind was interrupted",
                 "The node is rewound or reinitialized when it receives the current cluster state.",
             ),

@@ -2,7 +2,7 @@
 //! disturbed unless the lease must be released.
 
 use super::{Decision, NodeAction, NodeView, tenure, unhealthy};
-use agent_core::reason::Reason;
+use agent_core::catalog::check;
 
 /// Decides while `operation` is running. Observations may show a partial change, so ordinary decisions are postponed.
 /// The exception is killing the primary, when an operator's request, a recorded power-off or the health probes require
@@ -14,9 +14,8 @@ pub fn decide_while_busy(view: &NodeView<'_>, operation: &str) -> Decision<NodeA
     let mut decision = release.unwrap_or_else(|| {
         Decision::wait(
             "server-at-work",
-            Reason::blocked(
-                "server-free",
-                format!("an operation is in progress: {operation}"),
+            check::SERVER_FREE.waiting(
+                format!("an operation is in progress: {}", operation.trim_end_matches(',')),
                 "Wait for the operation to finish.",
             ),
         )

@@ -5,14 +5,12 @@
 //! its latest status report.
 
 use super::{Decision, NodeAction, NodeView, RestorableBackup};
+use agent_core::catalog::check;
 use agent_core::ids::NodeId;
-use agent_core::reason::Reason;
 use agent_core::view::{NodeReport, Server};
 use pg_formats::Lsn;
 use units::Size;
 
-/// The ID of the check under which `pgctl explain` shows the chosen source.
-const ID: &str = "copy-spares-the-primary";
 /// The rule of the decision that waits until the repositories have been searched for a backup.
 pub const FIND_BACKUP_RULE: &str = "look-for-a-backup";
 /// This many bytes of WAL may always be replayed after a restore, however small the backup. Their cost is below the
@@ -76,7 +74,7 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
             );
             let backup = backup.id.clone();
             return Decision::execute("restore-a-backup", NodeAction::Restore { backup, epoch })
-                .with_reason(Reason::passed(ID, detail));
+                .with_reason(check::COPY_SPARES_THE_PRIMARY.passed(detail));
         }
         Ok(None) => return Decision::idle(FIND_BACKUP_RULE),
         Err(why) => why,
@@ -87,10 +85,9 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
             let name = view.state.name_of(standby);
             match view.upstream(standby) {
                 Some(from) => Decision::execute("copy-from-standby", NodeAction::Copy { from, epoch })
-                    .with_reason(Reason::passed(
-                        ID,
-                        format!("copying the data directory from standby \"{name}\": {backup}"),
-                    )),
+                    .with_reason(check::COPY_SPARES_THE_PRIMARY.passed(format!(
+                        "copying the data directory from standby \"{name}\": {backup}"
+                    ))),
                 None => from_primary(view, holder, primary, &backup, NoStandby::AddressUnknown),
             }
         }
@@ -107,15 +104,16 @@ fn from_primary(
     no_standby: NoStandby,
 ) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
-    Decision::execute("copy-from-primary", NodeAction::Copy { from, epoch }).with_reason(Reason::blocked(
-        ID,
-        format!(
-            "copying the data directory from primary \"{}\": {no_backup}, and {no_standby}",
-            view.state.name_of(holder)
-        ),
-        "No action is needed. To keep future copies off the primary, create a backup with \"pgctl \
+    Decision::execute("copy-from-primary", NodeAction::Copy { from, epoch }).with_reason(
+        check::COPY_SPARES_THE_PRIMARY.waiting(
+            format!(
+                "copying the data directory from primary \"{}\": {no_backup}, and {no_standby}",
+                view.state.name_of(holder)
+            ),
+            "No action is needed. To keep future copies off the primary, create a backup with \"pgctl \
          backup create\".",
-    ))
+        ),
+    )
 }
 
 /// Returns the backup to restore; `Ok(None)` until the repositories have been searched. The error explains why none is
@@ -231,8 +229,7 @@ pub(super) fn holder_serves(view: &NodeView<'_>) -> bool {
 pub(super) fn wait_for_source(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
     Decision::wait(
         "wait-for-a-source",
-        Reason::blocked(
-            "primary-serves",
+        check::PRIMARY_SERVES.waiting(
             format!(
                 "cannot copy the data directory: node \"{}\" is not running as primary yet",
                 view.state.name_of(holder)

@@ -1,7 +1,7 @@
 //! Classifies a server that cannot start, so that a remedy is offered only where it helps.
 
 use super::{Decision, NodeAction, NodeView, copy_source, standby};
-use agent_core::reason::Reason;
+use agent_core::catalog::check;
 use agent_core::view::Server;
 
 pub(super) const WAL_RESET: &str = "pg_resetwal has discarded the node's WAL";
@@ -71,10 +71,7 @@ pub(super) fn decide_after_reset(view: &NodeView<'_>) -> Option<Decision<NodeAct
             reset.signal_file
         ),
     };
-    let reason = Reason::blocked(
-        "wal-is-intact",
-        format!("{WAL_RESET}, so it may lack acknowledged commits"),
-        hint,
-    );
+    let reason =
+        check::WAL_IS_INTACT.blocked(format!("{WAL_RESET}, so it may lack acknowledged commits"), hint);
     (!is_only_copy && !reset.is_accepted).then(|| Decision::wait("wal-was-reset", reason))
 }

@@ -2,13 +2,13 @@
 //! first releases its lease (`tenure`).
 
 use super::{Decision, NodeAction, NodeView, restoring};
+use agent_core::catalog::check;
 use agent_core::reason::Reason;
 
 /// Returns the blocked check of a fenced node; `None` if this node is not fenced.
 pub(super) fn reason(view: &NodeView<'_>) -> Option<Reason> {
     let fence = view.state.fenced.get(&view.me)?;
-    Some(Reason::blocked(
-        "not-fenced-by-hand",
+    Some(check::NOT_FENCED_BY_HAND.blocked(
         format!("this node was fenced manually: {}", fence.reason),
         format!("Run \"pgctl unfence {}\".", view.state.name_of(view.me)),
     ))

@@ -57,11 +57,11 @@ pub use upkeep::Upkeep;
 mod grants;
 
 use super::{Decision, Poll};
+use agent_core::catalog::check;
 use agent_core::cluster::{
     ClusterState, Command, RestoreTarget, ServerSettings, SitePhase, SyncMode, SyncRule,
 };
 use agent_core::ids::{Epoch, NodeId, RequestId};
-use agent_core::reason::Reason;
 use agent_core::restorable_backup::RestorableBackup;
 use agent_core::shared::Shared;
 use agent_core::time::MonoTime;
@@ -348,8 +348,7 @@ fn decide_with_divergence(
         // A grant that this agent has not seen yet may explain why the server was writable. Do not start the server
         // meanwhile, because a start as a standby would erase the evidence.
         Some(why) if is_down && !has_seen_all_grants(view) => {
-            let reason = Reason::blocked(
-                "newest-epoch-known",
+            let reason = check::NEWEST_EPOCH_KNOWN.blocked(
                 format!(
                     "{why} known to this agent (pledged epoch: {}, latest known epoch: {})",
                     view.pledge, view.state.epoch
@@ -388,18 +387,14 @@ fn decide_by_role(view: &NodeView<'_>) -> Decision<NodeAction> {
         Server::Unusable { why } => {
             return Decision::wait(
                 "data-directory-unusable",
-                Reason::blocked(
-                    "data-directory-usable",
-                    why.clone(),
-                    "Fix the reported problem with the data directory.",
-                ),
+                check::DATA_DIRECTORY_USABLE
+                    .blocked(why.clone(), "Fix the reported problem with the data directory."),
             );
         }
         Server::Busy { job } => {
             return Decision::wait(
                 "job-at-work",
-                Reason::blocked(
-                    "server-free",
+                check::SERVER_FREE.waiting(
                     format!("an operation is in progress: {job}"),
                     "Wait for the operation to finish.",
                 ),
@@ -445,8 +440,7 @@ fn decide_by_role(view: &NodeView<'_>) -> Decision<NodeAction> {
 
 /// Refuses to use a data directory that belongs to another database cluster.
 fn foreign_data(cluster_system_id: SystemId, found: SystemId) -> Decision<NodeAction> {
-    let reason = Reason::blocked(
-        "data-is-of-this-cluster",
+    let reason = check::DATA_IS_OF_THIS_CLUSTER.blocked(
         format!("the data directory has system identifier {found}, but the cluster has {cluster_system_id}"),
         "Nothing was changed. Set \"data_dir\" to an empty directory, or move the existing data away.",
     );

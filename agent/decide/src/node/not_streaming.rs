@@ -6,12 +6,9 @@
 //! A standby is reinitialized only if the WAL that it needs no longer exists anywhere. One with outdated binaries or
 //! settings is restarted, and the caller rewinds a diverged one. For every other cause the data is intact, so the agent
 //! waits and reports the cause with a hint.
-//!
-//! `Reason::blocked` takes the ID of the failed check, a description and the hint. An ID states the condition that does
-//! not hold, and is part of the public API: `wal-is-to-be-had` means that WAL is available, `replay-goes-on` that
-//! replay progresses, and `server-runs-its-programs` that the binaries are current.
 
 use super::NodeView;
+use agent_core::catalog::check;
 use agent_core::ids::NodeId;
 use agent_core::reason::Reason;
 use agent_core::streaming_diagnosis::{StreamingDiagnosis, UpstreamAnswer, UpstreamSlotState};
@@ -76,8 +73,7 @@ pub(super) fn remedy_for_upstream(
 /// standby streams.
 pub(super) fn insufficient_settings(diagnosis: &StreamingDiagnosis) -> Option<Remedy> {
     let reason = || {
-        Reason::blocked(
-            "settings-suffice-for-replay",
+        check::SETTINGS_SUFFICE_FOR_REPLAY.waiting(
             format!(
                 "WAL replay is blocked by insufficient parameter settings: {}",
                 diagnosis.too_low.join(", ")
@@ -113,7 +109,7 @@ fn replay_blocker(found: &StreamingDiagnosis) -> Option<Reason> {
         _ => return None,
     };
     let found = format!("{cause}; streaming starts only after local WAL is replayed");
-    Some(Reason::blocked("replay-goes-on", found, hint))
+    Some(check::REPLAY_GOES_ON.blocked(found, hint))
 }
 
 fn version_mismatch(view: &NodeView<'_>, upstream_name: &str, upstream: Option<u32>) -> Option<Remedy> {
@@ -122,14 +118,10 @@ fn version_mismatch(view: &NodeView<'_>, upstream_name: &str, upstream: Option<u
     let local = view.pg.version_num / 10_000;
     // A version of 0 is unknown.
     (upstream != local && upstream > 0 && local > 0).then(|| {
-        Remedy::Wait(Reason::blocked(
-            "versions-match",
-            format!(
+        Remedy::Wait(check::VERSIONS_MATCH.blocked(format!(
                 "this server runs PostgreSQL {local}, but upstream \"{upstream_name}\" runs PostgreSQL {upstream}"
-            ),
-            "Streaming replication requires the same major version. Give this node binaries and data of \
-             the primary's version.",
-        ))
+            ), "Streaming replication requires the same major version. Give this node binaries and data of \
+             the primary's version."))
     })
 }
 
@@ -137,33 +129,31 @@ fn version_mismatch(view: &NodeView<'_>, upstream_name: &str, upstream: Option<u
 /// source has the segment, or `None` if that is unknown.
 fn remedy_for_answer(answer: &UpstreamAnswer, name: &str) -> Option<Remedy> {
     let remedy = match answer {
-        UpstreamAnswer::Unreachable { why } => Remedy::Wait(Reason::blocked(
-            "primary-is-reached",
+        UpstreamAnswer::Unreachable { why } => Remedy::Wait(check::PRIMARY_IS_REACHED.blocked(
             format!("could not connect to upstream \"{name}\": {why}"),
             "Check name resolution, the network and firewalls between the nodes, and \
              \"listen_addresses\" on the primary.",
         )),
         UpstreamAnswer::Refused { sqlstate, why } => Remedy::Wait(rejection_reason(sqlstate, why, name)),
-        UpstreamAnswer::OtherCluster { system_id } => Remedy::Wait(Reason::blocked(
-            "primary-is-of-this-cluster",
-            format!(
-                "the server at the address of upstream \"{name}\" belongs to a different database \
+        UpstreamAnswer::OtherCluster { system_id } => {
+            Remedy::Wait(check::PRIMARY_IS_OF_THIS_CLUSTER.blocked(
+                format!(
+                    "the server at the address of upstream \"{name}\" belongs to a different database \
                  cluster (system identifier {system_id})"
-            ),
-            "Correct \"postgres.advertise\" on that node, or the address that its host name resolves to.",
-        )),
+                ),
+                "Correct \"postgres.advertise\" on that node, or the address that its host name resolves to.",
+            ))
+        }
         UpstreamAnswer::WalRemoved {
             file,
             elsewhere: Some(false),
-        } => Remedy::Reinitialize(Reason::blocked(
-            "wal-is-to-be-had",
+        } => Remedy::Reinitialize(check::WAL_IS_TO_BE_HAD.waiting(
             format!(
                 "upstream \"{name}\" has removed required WAL segment \"{file}\", and no other source has it"
             ),
             "No action is needed. The standby is reinitialized, and the old data directory is set aside.",
         )),
-        UpstreamAnswer::WalRemoved { file, elsewhere } => Remedy::Wait(Reason::blocked(
-            "wal-is-to-be-had",
+        UpstreamAnswer::WalRemoved { file, elsewhere } => Remedy::Wait(check::WAL_IS_TO_BE_HAD.blocked(
             format!("upstream \"{name}\" has removed required WAL segment \"{file}\""),
             if elsewhere.is_some() {
                 "No action is needed. The segment is restored from the archive."
@@ -173,8 +163,7 @@ fn remedy_for_answer(answer: &UpstreamAnswer, name: &str) -> Option<Remedy> {
                  away, and start the agent."
             },
         )),
-        UpstreamAnswer::StreamingRefused { sqlstate, why } => Remedy::Wait(Reason::blocked(
-            "standby-streams",
+        UpstreamAnswer::StreamingRefused { sqlstate, why } => Remedy::Wait(check::STANDBY_STREAMS.blocked(
             format!("could not start streaming from upstream \"{name}\": {why} (SQLSTATE {sqlstate})"),
             "Check the logs of both servers.",
         )),
@@ -189,20 +178,17 @@ fn remedy_for_answer(answer: &UpstreamAnswer, name: &str) -> Option<Remedy> {
 fn rejection_reason(sqlstate: &str, why: &str, name: &str) -> Reason {
     match sqlstate {
         // too_many_connections, and configuration_limit_exceeded
-        "53300" | "53400" => Reason::blocked(
-            "primary-has-room",
+        "53300" | "53400" => check::PRIMARY_HAS_ROOM.blocked(
             format!("upstream \"{name}\" has no free connection for a standby: {why}"),
             "On that server, terminate unneeded WAL senders (see pg_stat_replication), or increase \
              \"max_wal_senders\" or \"max_connections\".",
         ),
         // cannot_connect_now
-        "57P03" => Reason::blocked(
-            "primary-is-reached",
+        "57P03" => check::PRIMARY_IS_REACHED.waiting(
             format!("upstream \"{name}\" is not accepting connections: {why}"),
             "Wait for that server to start.",
         ),
-        _ => Reason::blocked(
-            "primary-admits-standby",
+        _ => check::PRIMARY_ADMITS_STANDBY.blocked(
             format!("upstream \"{name}\" rejected the replication connection: {why} (SQLSTATE {sqlstate})"),
             "The replication role or pgctl's entries in the primary's pg_hba.conf may have been \
              changed. The primary's agent repairs both. If this persists, check its log.",
@@ -215,8 +201,7 @@ fn standby_or_slot_remedy(view: &NodeView<'_>, diagnosis: &StreamingDiagnosis, n
     // `outdated` is set if the installed binaries differ from the version that the server runs.
     if let Some(outdated) = diagnosis.outdated {
         let version = |number: u32| format!("{}.{}", number / 10_000, number % 10_000);
-        return Remedy::Restart(Reason::blocked(
-            "server-runs-its-programs",
+        return Remedy::Restart(check::SERVER_RUNS_ITS_PROGRAMS.waiting(
             format!(
                 "the server runs PostgreSQL {}, but the installed binaries are {}: the WAL receiver \
                  library may fail to load",
@@ -241,8 +226,7 @@ fn standby_or_slot_remedy(view: &NodeView<'_>, diagnosis: &StreamingDiagnosis, n
         Some("RecoveryWalStream" | "RecoveryRetrieveRetryInterval")
     );
     if waits_for_wal && slot_problem.is_none() {
-        return Remedy::Restart(Reason::blocked(
-            "standby-streams",
+        return Remedy::Restart(check::STANDBY_STREAMS.waiting(
             format!(
                 "upstream \"{name}\" is ready to stream, but this standby waits for WAL without requesting it"
             ),
@@ -250,15 +234,13 @@ fn standby_or_slot_remedy(view: &NodeView<'_>, diagnosis: &StreamingDiagnosis, n
         ));
     }
     Remedy::Wait(match slot_problem {
-        Some(problem) => Reason::blocked(
-            "slot-is-ready",
+        Some(problem) => check::SLOT_IS_READY.waiting(
             format!("replication slot \"{slot}\" on upstream \"{name}\" {problem}"),
             "The upstream's agent recreates a member's slot within seconds. Create any other slot with \
              pg_create_physical_replication_slot(). If the slot is in use, find the process in \
              pg_replication_slots.",
         ),
-        None => Reason::blocked(
-            "standby-streams",
+        None => check::STANDBY_STREAMS.waiting(
             format!("upstream \"{name}\" is ready to stream, but this standby has not requested WAL"),
             "Streaming starts automatically after local WAL is replayed. If it does not, check the \
              standby's server log.",

@@ -3,7 +3,7 @@
 //! A server that the agent has stopped is started again, because commits may be waiting for it.
 
 use super::{Decision, NodeAction, NodeView, restarts};
-use agent_core::reason::Reason;
+use agent_core::catalog::check;
 use agent_core::view::Server;
 
 /// Replaces `decision` if the pause forbids it.
@@ -26,7 +26,7 @@ pub(super) fn restrict(view: &NodeView<'_>, decision: Decision<NodeAction>) -> D
         _ => return decision,
     };
     let detail = format!("{detail}, and the cluster is paused: {}", pause.reason);
-    let mut waiting = Decision::wait("paused", Reason::blocked("automation-is-on", detail, hint));
+    let mut waiting = Decision::wait("paused", check::AUTOMATION_IS_ON.blocked(detail, hint));
     if stops_standby {
         waiting.reasons.extend(decision.reasons);
     }

@@ -14,6 +14,7 @@ use super::{
     Conf, Decision, Grant, NodeAction, NodeView, later_timelines, restarts, standby, sync, unhealthy,
 };
 use crate::Poll;
+use agent_core::catalog::check;
 use agent_core::reason::Reason;
 use agent_core::view::{PrimaryView, Server, ServerPhase, StandbyView, WatchdogState};
 use std::time::Duration;
@@ -27,8 +28,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
     match &view.pg.server {
         // The lease has expired, but the server was frozen instead of killed, and can still resume.
         Server::Primary(_) | Server::Unresponsive { .. } if view.lease.suspended && !fenced => {
-            let reason = Reason::blocked(
-                "lease-valid",
+            let reason = check::LEASE_VALID.blocked(
                 format!("the lease for epoch {epoch} has expired, and the server is suspended"),
                 "Restore the network between the agents. The server resumes if no other node has taken over.",
             );
@@ -36,8 +36,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
         }
         Server::Down if view.data_is_damaged() => Decision::wait(
             "data-broken",
-            Reason::blocked(
-                "data-is-whole",
+            check::DATA_IS_WHOLE.waiting(
                 "pg_rewind was interrupted",
                 "Wait for another node to become primary.",
             ),
@@ -60,9 +59,9 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
         Server::NoData => wait_for_new_epoch(view),
         Server::Starting {
             phase: ServerPhase::RefusingAgent,
-        } => wait_for_response(&standby::refusal(view)),
+        } => wait_for_response(view, &standby::refusal(view)),
         Server::Starting { .. } => Decision::idle("server-starting").polling(Poll::Fast),
-        Server::Unresponsive { why } => wait_for_response(why),
+        Server::Unresponsive { why } => wait_for_response(view, why),
         Server::Unusable { .. } | Server::Busy { .. } => {
             Decision::idle("server-not-free").polling(Poll::Fast)
         }
@@ -93,21 +92,23 @@ fn fence_again(view: &NodeView<'_>) -> Decision<NodeAction> {
     Decision::execute("writable-after-its-fence", NodeAction::Fence { epoch, why })
 }
 
-fn wait_for_response(why: &str) -> Decision<NodeAction> {
-    let hint = "Another node takes over if PostgreSQL serves no one. To force that, run \"pgctl failover\".";
-    Decision::wait(
-        "server-unresponsive",
-        Reason::blocked("server-answers", why, hint),
-    )
+fn wait_for_response(view: &NodeView<'_>, why: &str) -> Decision<NodeAction> {
+    let hint = match super::successor::successor(view) {
+        Ok(to) => format!(
+            "Another node takes over if PostgreSQL serves no one. To force that, run \"pgctl failover --to {}\".",
+            view.state.name_of(to)
+        ),
+        Err(why) => format!("Check the server log. No node can take over, because {why}."),
+    };
+    Decision::wait("server-unresponsive", check::SERVER_ANSWERS.blocked(why, hint))
 }
 
 fn wait_for_new_epoch(view: &NodeView<'_>) -> Decision<NodeAction> {
     Decision::wait(
         "needs-a-new-epoch",
-        Reason::blocked(
-            "epoch-not-over",
+        check::EPOCH_NOT_OVER.waiting(
             format!("epoch {} has ended on this node", view.state.epoch),
-            "Wait for the coordinator to grant a new epoch to this or another node.",
+            "Wait for the coordinator to grant a new epoch. That needs a majority of the agents.",
         ),
     )
 }
@@ -116,8 +117,7 @@ fn wait_for_new_epoch(view: &NodeView<'_>) -> Decision<NodeAction> {
 /// lease expires.
 fn missing_guard_reason(view: &NodeView<'_>) -> Option<Reason> {
     let why = view.lease.unguarded.as_ref()?;
-    Some(Reason::blocked(
-        "guard-is-up",
+    Some(check::GUARD_IS_UP.waiting(
         why,
         "The agent starts the guard automatically. If this persists, check the agent log.",
     ))
@@ -129,8 +129,7 @@ fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
     let epoch = view.state.epoch;
     if !view.has_lease() {
         let reason = missing_guard_reason(view).unwrap_or_else(|| {
-            Reason::blocked(
-                "lease-valid",
+            check::LEASE_VALID.blocked(
                 format!("a majority of the voters has not yet confirmed the lease for epoch {epoch}"),
                 "A majority of the agents must be reachable. Start them, or restore the network.",
             )
@@ -139,8 +138,7 @@ fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
     }
     let watchdog = view.watchdog.as_ref();
     if watchdog.is_some_and(|watchdog| watchdog.required && watchdog.state != WatchdogState::Armed) {
-        let reason = Reason::blocked(
-            "watchdog-armed",
+        let reason = check::WATCHDOG_ARMED.waiting(
             "the lease is held, and the watchdog is being armed",
             "No action is needed.",
         );
@@ -259,8 +257,7 @@ fn await_lease_for_running_primary(view: &NodeView<'_>) -> Decision<NodeAction> 
         Some(since) => Decision::wait(
             "adopting",
             missing_guard_reason(view).unwrap_or_else(|| {
-                Reason::blocked(
-                    "lease-valid",
+                check::LEASE_VALID.waiting(
                     format!("asking the voters to confirm epoch {epoch}"),
                     "Wait for a majority of the voters to respond.",
                 )

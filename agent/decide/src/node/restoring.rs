@@ -13,16 +13,13 @@
 
 use super::{Decision, NodeAction, NodeView, RestoredData};
 use crate::Poll;
+use agent_core::catalog::check;
 use agent_core::cluster::{
     ClusterState, Command, InPlaceRestore, RestoreCommand, RestorePhase, RestoreReached,
 };
-use agent_core::reason::Reason;
 use agent_core::time::WallTime;
 use agent_core::view::{Server, StandbyView};
 use pg_formats::ControlState;
-
-/// The ID of the check that `pgctl explain` shows as blocked during the restore.
-const RESTORE_CHECK_ID: &str = "no-restore-in-the-way";
 
 impl RestoredData {
     /// Returns whether this node may offer the restored data's WAL position for a promotion, which requires that the
@@ -86,7 +83,7 @@ fn wait(view: &NodeView<'_>, detail: &str) -> Decision<NodeAction> {
     let hint = "Check \"pgctl restore --status\", then use --commit, --step or --abort.";
     Decision::wait(
         "restore-under-way",
-        Reason::blocked(RESTORE_CHECK_ID, detail, hint),
+        check::NO_RESTORE_IN_THE_WAY.blocked(detail, hint),
     )
 }
 

@@ -10,16 +10,14 @@
 use super::not_streaming::{self, Remedy};
 use super::{Conf, Decision, NodeAction, NodeView};
 use crate::Poll;
+use agent_core::catalog::check;
 use agent_core::cluster::{Command, SitePhase, SourceSite};
 use agent_core::ids::NodeId;
-use agent_core::reason::Reason;
 use agent_core::streaming_diagnosis::UpstreamAnswer;
 use agent_core::time::WallTime;
 use agent_core::view::{Server, ServerPhase, StandbyView, Upstream};
 use std::time::Duration;
 
-/// The ID of the check that `pgctl explain` shows as blocked in a standby cluster.
-const BLOCKED_CHECK_ID: &str = "no-other-site-is-followed";
 /// How long to wait for one server of the source cluster before trying the next.
 const SOURCE_SERVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a server must stay diverged before it is rewound. The source cluster may change its primary again
@@ -33,16 +31,14 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let following = view.state.following.as_ref()?;
     // The cluster is still becoming a standby cluster. Its primary has stopped (`tenure`), and waits.
     if following.phase == SitePhase::Stopping {
-        let reason = Reason::blocked(
-            BLOCKED_CHECK_ID,
+        let reason = check::NO_OTHER_SITE_IS_FOLLOWED.waiting(
             "the cluster is stopped to become a standby cluster",
             "The servers restart as standbys after a majority of the voters confirms the stop.",
         );
         return (view.state.holder == Some(view.me)).then(|| Decision::wait("site-stopping", reason));
     }
     let Some(leader) = view.state.creator else {
-        let reason = Reason::blocked(
-            BLOCKED_CHECK_ID,
+        let reason = check::NO_OTHER_SITE_IS_FOLLOWED.blocked(
             format!("this cluster is a standby cluster of {}", following.site),
             "Start the agents on the data nodes, so that one can be chosen to stream from the source \
              cluster.",
@@ -63,8 +59,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
         (false, _) => view.standby_conf(leader),
     };
     let Some(conf) = conf else {
-        let reason = Reason::blocked(
-            "holder-address-known",
+        let reason = check::HOLDER_ADDRESS_KNOWN.waiting(
             format!(
                 "the PostgreSQL address of node \"{}\" is unknown",
                 view.state.name_of(leader)
@@ -101,8 +96,7 @@ fn decide_for_server(
         Server::Starting { .. } => decide_for_starting_server(view, &conf),
         Server::Unresponsive { why } => Decision::wait(
             "server-unresponsive",
-            Reason::blocked(
-                "server-answers",
+            check::SERVER_ANSWERS.waiting(
                 why.clone(),
                 "Wait for PostgreSQL to respond. If this persists, check the server log.",
             ),
@@ -118,8 +112,7 @@ fn decide_for_starting_server(view: &NodeView<'_>, wanted: &Conf) -> Decision<No
     let Some(diagnosis) = &view.pg.not_streaming else {
         return Decision::idle("server-starting").polling(Poll::Fast);
     };
-    let reason = Reason::blocked(
-        "server-has-replayed",
+    let reason = check::SERVER_HAS_REPLAYED.waiting(
         "recovery has not reached a consistent state",
         "Wait for replay to finish. It may need WAL from the primary of the source cluster.",
     );
@@ -186,8 +179,7 @@ fn copy_data_directory(
         Some(from) => Decision::execute("copy-from-standby", NodeAction::Copy { from, epoch }),
         None => Decision::wait(
             "wait-for-a-source",
-            Reason::blocked(
-                "primary-serves",
+            check::PRIMARY_SERVES.waiting(
                 format!(
                     "node \"{}\" has not copied the source cluster yet",
                     view.state.name_of(leader)
@@ -202,11 +194,9 @@ fn copy_data_directory(
 fn wait_after_failed_job(view: &NodeView<'_>) -> Decision<NodeAction> {
     let decision = Decision::idle("job-failed");
     match &view.pg.last_error {
-        Some(error) => decision.with_reason(Reason::blocked(
-            "last-attempt-came-off",
-            error.clone(),
-            "The agent retries shortly.",
-        )),
+        Some(error) => decision.with_reason(
+            check::LAST_ATTEMPT_CAME_OFF.blocked(error, "Fix this error. The agent retries automatically."),
+        ),
         None => decision,
     }
 }
@@ -293,17 +283,13 @@ fn decide_for_running_standby(
     // The standby does not stream. If it has diverged from its upstream, rewind it after a delay.
     if let Some(UpstreamAnswer::Diverged { at }) = answer {
         let epoch = view.state.epoch;
-        let reason = Reason::blocked(
-            "standby-is-on-the-line",
-            format!(
+        let reason = check::STANDBY_IS_ON_THE_LINE.waiting(format!(
                 "this standby's WAL ends at {}, but upstream \"{upstream_name}\" forked off that timeline at {at}",
                 standby.position
-            ),
-            format!(
+            ), format!(
                 "The standby is rewound if this persists for {} s.",
                 REWIND_DELAY.as_secs()
-            ),
-        );
+            ));
         let source = source_upstream.clone();
         return match waited > REWIND_DELAY {
             true => Decision::execute("stop-to-rewind", NodeAction::StopDiverged { epoch, source }),
@@ -322,8 +308,7 @@ fn decide_for_running_standby(
         Some(remedy) => Decision::wait("not-streaming", remedy.reason()),
         None => Decision::wait(
             "not-streaming",
-            Reason::blocked(
-                "standby-streams",
+            check::STANDBY_STREAMS.waiting(
                 format!(
                     "not streaming from upstream \"{upstream_name}\" for {} s",
                     waited.as_secs()

@@ -6,7 +6,7 @@
 
 use super::{NodeAction, NodeView};
 use crate::Decision;
-use agent_core::reason::Reason;
+use agent_core::catalog::check;
 use agent_core::view::{NodeReport, Server};
 use std::time::Duration;
 
@@ -21,8 +21,7 @@ pub(super) fn restart_to_load_slots(view: &NodeView<'_>) -> Option<Decision<Node
     if missing.is_none() || !missing.at_start || view.state.switchover.is_some() {
         return None;
     }
-    let reason = Reason::blocked(
-        "logical-slots-are-kept",
+    let reason = check::LOGICAL_SLOTS_ARE_KEPT.waiting(
         format!(
             "this standby has not yet copied logical replication slots of the primary: {}",
             missing.names.join(", ")

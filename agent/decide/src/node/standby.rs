@@ -20,8 +20,8 @@ mod startup;
 use super::not_streaming::{self, Remedy};
 use super::{Conf, Decision, NodeAction, NodeView, copy_source, later_timelines, restarts, slots, unhealthy};
 use crate::Poll;
+use agent_core::catalog::check;
 use agent_core::ids::NodeId;
-use agent_core::reason::Reason;
 use agent_core::sabotage::Rule;
 use agent_core::view::{Server, ServerPhase, StandbyView};
 use pg_formats::{ControlState, Position};
@@ -83,19 +83,17 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
                 ),
             },
         ),
-        Server::Unresponsive { why } => restart_if_due().unwrap_or_else(|| wait_for_response(why)),
+        Server::Unresponsive { why } => restart_if_due().unwrap_or_else(|| wait_for_response(view, why)),
         Server::Unusable { .. } | Server::Busy { .. } => {
             Decision::idle("server-not-free").polling(Poll::Fast)
         }
     }
 }
 
-fn wait_for_response(why: &str) -> Decision<NodeAction> {
-    let hint = "Wait for PostgreSQL to respond. If this persists, check the server log.";
-    Decision::wait(
-        "server-unresponsive",
-        Reason::blocked("server-answers", why, hint),
-    )
+fn wait_for_response(view: &NodeView<'_>, why: &str) -> Decision<NodeAction> {
+    let name = view.state.name_of(view.me);
+    let hint = format!("If this persists, check the server log, and run \"pgctl restart {name}\".");
+    Decision::wait("server-unresponsive", check::SERVER_ANSWERS.blocked(why, hint))
 }
 
 /// Describes a server that has never accepted a session of the agent.
@@ -135,8 +133,7 @@ fn stay_disconnected(view: &NodeView<'_>) -> Decision<NodeAction> {
 fn wait_for_next_epoch(view: &NodeView<'_>) -> Decision<NodeAction> {
     Decision::wait(
         "pledged",
-        Reason::blocked(
-            "next-epoch-granted",
+        check::NEXT_EPOCH_GRANTED.waiting(
             format!("this node has pledged to epoch {}", view.pledge),
             "Wait for the coordinator to grant that epoch. The other checks show what blocks it.",
         ),
@@ -149,11 +146,10 @@ fn start_or_repair(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decisi
     if let Err(retry_at) = view.may_retry() {
         let decision = Decision::idle("job-failed").recheck_at(retry_at, "try again");
         return match &view.pg.last_error {
-            Some(last_error) => decision.with_reason(Reason::blocked(
-                "last-attempt-came-off",
-                last_error.clone(),
-                "The agent retries shortly.",
-            )),
+            Some(last_error) => decision.with_reason(
+                check::LAST_ATTEMPT_CAME_OFF
+                    .blocked(last_error, "Fix this error. The agent retries automatically."),
+            ),
             None => decision,
         };
     }
@@ -403,8 +399,7 @@ fn follow(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) -> Decisio
 fn wait_for_history(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
     Decision::wait(
         "compare-with-the-primary",
-        Reason::blocked(
-            "history-known",
+        check::HISTORY_KNOWN.waiting(
             format!(
                 "node \"{}\" has not reported its timeline history yet",
                 view.state.name_of(holder)
@@ -441,8 +436,7 @@ fn ensure_streaming(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) 
     if let (TimelineRelation::Diverged, Some(source)) =
         (relation_by_history(view, standby.position), view.upstream(holder))
     {
-        let reason = Reason::blocked(
-            "standby-is-on-the-line",
+        let reason = check::STANDBY_IS_ON_THE_LINE.waiting(
             format!(
                 "this standby's WAL ends at {}, past the point where node \"{name}\" forked off that \
                  timeline",
@@ -460,8 +454,7 @@ fn ensure_streaming(view: &NodeView<'_>, holder: NodeId, standby: &StandbyView) 
         }
         return Decision::wait("not-streaming", reason);
     }
-    let reason = Reason::blocked(
-        "standby-streams",
+    let reason = check::STANDBY_STREAMS.waiting(
         format!(
             "not streaming from upstream \"{name}\" for {} s",
             time_without_stream.as_secs()
@@ -497,8 +490,7 @@ fn apply_remedy(
 fn holder_has_no_address(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
     Decision::wait(
         "holder-has-no-address",
-        Reason::blocked(
-            "holder-address-known",
+        check::HOLDER_ADDRESS_KNOWN.waiting(
             format!(
                 "the PostgreSQL address of node \"{}\" is unknown",
                 view.state.name_of(holder)
@@ -527,8 +519,7 @@ fn rewind(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
     if !checkpointed {
         return Decision::wait(
             "wait-to-rewind",
-            Reason::blocked(
-                "primary-checkpointed",
+            check::PRIMARY_CHECKPOINTED.waiting(
                 format!(
                     "primary \"{}\" has not completed a checkpoint on its new timeline yet",
                     view.state.name_of(holder)

@@ -4,7 +4,7 @@
 //! never end, because it waits for the agent's own sessions.
 
 use super::{Decision, NodeAction, NodeView, standby, unhealthy};
-use agent_core::reason::Reason;
+use agent_core::catalog::check;
 use agent_core::view::ServerPhase;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     if view.pg.server.phase() != Some(ServerPhase::Stopping) {
         return None;
     }
-    let reason = |hint| Reason::blocked("server-is-not-stopping", "PostgreSQL is shutting down", hint);
+    let reason = |hint| check::SERVER_IS_NOT_STOPPING.blocked("PostgreSQL is shutting down", hint);
     // Sessions survive in a smart shutdown. They may write only under the lease, even during a pause.
     let writes_without_lease = standby::was_writable(view) && !view.has_lease();
     let is_requested = view.state.fenced.contains_key(&view.me);

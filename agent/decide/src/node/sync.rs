@@ -16,9 +16,9 @@
 
 use super::{Decision, NodeAction, NodeView};
 use crate::Poll;
+use agent_core::catalog::check;
 use agent_core::cluster::{Command, Replica, SyncMode, SyncRule};
 use agent_core::ids::{DataId, NodeId};
-use agent_core::reason::Reason;
 use agent_core::time::{MonoTime, WallTime};
 use agent_core::view::{PrimaryView, StandbyConnection};
 use std::collections::{BTreeMap, BTreeSet};
@@ -95,8 +95,7 @@ pub(super) fn decide(view: &NodeView<'_>, primary: &PrimaryView) -> Decision<Nod
     }
     let decision = Decision::wait(
         "wait-for-the-mark",
-        Reason::blocked(
-            "synchronous-set-settled",
+        check::SYNCHRONOUS_SET_SETTLED.waiting(
             format!(
                 "{} of {} connected standbys have confirmed WAL position {marker_lsn}",
                 confirmed.len(),

@@ -13,6 +13,7 @@
 use super::stall::STEP_STALL_TIMEOUT;
 use super::successor::{NoSuccessor, successor};
 use super::{Decision, NodeAction, NodeView, fenced, restarts, unhealthy};
+use agent_core::catalog::check;
 use agent_core::cluster::SitePhase;
 use agent_core::ids::RequestId;
 use agent_core::reason::Reason;
@@ -78,26 +79,29 @@ impl Tenure {
 
     /// Returns the check that `pgctl explain` shows.
     pub(super) fn reason(&self) -> Reason {
-        const ID: &str = "holder-may-keep-lease";
         let ending = "Wait for the next primary to be chosen.";
         match self {
-            Tenure::ShutDown { why, .. } => Reason::blocked(ID, *why, ending),
-            Tenure::Release { why, .. } => Reason::blocked(ID, why, ending),
-            Tenure::Restart(_) => Reason::passed(ID, "in progress: restarting the primary in place"),
-            Tenure::Keep(Justification::Serves) => Reason::passed(ID, "PostgreSQL is serving as the primary"),
-            Tenure::Keep(Justification::MayServe) => Reason::passed(
-                ID,
-                "the agent cannot query PostgreSQL, but has no evidence that clients cannot",
-            ),
-            Tenure::Keep(Justification::Step(step)) => Reason::passed(ID, format!("in progress: {step}")),
-            Tenure::Keep(Justification::Paused) => {
-                Reason::passed(ID, "PostgreSQL is not serving, but the cluster is paused")
+            Tenure::ShutDown { why, .. } => check::HOLDER_MAY_KEEP_LEASE.blocked(*why, ending),
+            Tenure::Release { why, .. } => check::HOLDER_MAY_KEEP_LEASE.blocked(why, ending),
+            Tenure::Restart(_) => {
+                check::HOLDER_MAY_KEEP_LEASE.passed("in progress: restarting the primary in place")
             }
-            Tenure::Keep(Justification::NoSuccessor { problem, why }) => Reason::blocked(
-                ID,
-                format!("{problem}; the lease is kept because {why}"),
-                "Fix the problem on this node, or restore a standby that can take over.",
-            ),
+            Tenure::Keep(Justification::Serves) => {
+                check::HOLDER_MAY_KEEP_LEASE.passed("PostgreSQL is serving as the primary")
+            }
+            Tenure::Keep(Justification::MayServe) => check::HOLDER_MAY_KEEP_LEASE
+                .passed("the agent cannot query PostgreSQL, but has no evidence that clients cannot"),
+            Tenure::Keep(Justification::Step(step)) => {
+                check::HOLDER_MAY_KEEP_LEASE.passed(format!("in progress: {step}"))
+            }
+            Tenure::Keep(Justification::Paused) => {
+                check::HOLDER_MAY_KEEP_LEASE.passed("PostgreSQL is not serving, but the cluster is paused")
+            }
+            Tenure::Keep(Justification::NoSuccessor { problem, why }) => check::HOLDER_MAY_KEEP_LEASE
+                .blocked(
+                    format!("{problem}; the lease is kept because {why}"),
+                    "Fix the problem on this node, or restore a standby that can take over.",
+                ),
         }
     }
 }

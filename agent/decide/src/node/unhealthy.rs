@@ -15,6 +15,7 @@
 use super::stall::STEP_STALL_TIMEOUT;
 use super::successor::successor;
 use super::{NodeAction, NodeView};
+use agent_core::catalog::check;
 use agent_core::cluster::{Command, Switchover};
 use agent_core::ids::RequestId;
 use agent_core::probe_results::{CRASH_LOOP_THRESHOLD, CRASH_WINDOW_MS, ProbeResults};
@@ -148,14 +149,14 @@ fn stalled_disk(view: &NodeView<'_>) -> Option<(String, String)> {
 }
 
 /// Returns a hint if a pause or maintenance keeps the agent from acting on a health problem.
-fn no_action_hint(view: &NodeView<'_>) -> Option<&'static str> {
+fn no_action_hint(view: &NodeView<'_>) -> Option<String> {
+    let name = view.state.name_of(view.me);
     if view.state.pause.is_some() {
-        Some("The agent takes no action while the cluster is paused. Run \"pgctl resume\".")
+        Some("The agent takes no action while the cluster is paused. Run \"pgctl resume\".".to_owned())
     } else if view.state.maintenance.contains(&view.me) {
-        Some(
-            "The agent takes no action while the node is in maintenance. Run \"pgctl member maintenance \
-             NODE off\".",
-        )
+        Some(format!(
+            "The agent takes no action during maintenance. Run \"pgctl member maintenance {name} off\"."
+        ))
     } else {
         None
     }
@@ -168,14 +169,15 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
     let mut reasons = Vec::new();
     // The server responds late. The hint depends on whether this node is the primary and another can take over.
     let (probe_name, probe) = probes.slowest();
-    if probe.is_late() {
+    // A suspended server cannot answer, and another check explains that.
+    if probe.is_late() && !view.lease.suspended {
         let detail = format!(
             "the health probe for {probe_name} has had no answer for {}: {}",
             format_seconds(probe.silent_ms),
             probe.why
         );
         let hint = match (no_action_hint(view), is_primary) {
-            (Some(why), _) => why.to_owned(),
+            (Some(why), _) => why,
             (None, true) if is_waiting_for_disk(probes) => {
                 "PostgreSQL is waiting for its disk. See the check \"disk-takes-writes\".".to_owned()
             }
@@ -190,12 +192,12 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
                     Err(why) => format!("No node can take over, because {why}."),
                 }
             ),
-            (None, false) => {
-                "Check for a stopped process, exhausted memory or a stalled disk, then restart PostgreSQL."
-                    .to_owned()
-            }
+            (None, false) => format!(
+                "Check for a stopped process, exhausted memory or a stalled disk, then run \"pgctl restart {}\".",
+                view.state.name_of(view.me)
+            ),
         };
-        reasons.push(Reason::blocked("server-works", detail, hint));
+        reasons.push(check::SERVER_WORKS.blocked(detail, hint));
     }
     // A disk completes writes late.
     for disk in probes.disks.iter().filter(|disk| disk.write_probe.is_late()) {
@@ -207,7 +209,7 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
             disk.write_probe.why
         );
         let hint = match (no_action_hint(view), is_primary) {
-            (Some(why), _) => why.to_owned(),
+            (Some(why), _) => why,
             (None, true) => match successor(view) {
                 Ok(to) => format!(
                     "If the stall lasts {}, node \"{}\" takes over.",
@@ -218,7 +220,7 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
             },
             (None, false) => "Check the kernel log for the cause of the stall, and fix the disk.".to_owned(),
         };
-        reasons.push(Reason::blocked("disk-takes-writes", detail, hint));
+        reasons.push(check::DISK_TAKES_WRITES.blocked(detail, hint));
     }
     reasons.extend(full_disk_reasons(view, is_primary));
     // The remaining problems have fixed hints.
@@ -226,8 +228,7 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
         .connections
         .filter(|connections| connections.are_exhausted())
     {
-        reasons.push(Reason::blocked(
-            "connections-are-free",
+        reasons.push(check::CONNECTIONS_ARE_FREE.blocked(
             format!(
                 "{} of {} connections are in use",
                 connections.used, connections.limit
@@ -237,19 +238,23 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
         ));
     }
     if probes.is_crash_looping() {
-        reasons.push(Reason::blocked(
-            "server-stays-up",
-            format!(
-                "PostgreSQL exited shortly after startup {} times within {}",
-                probes.crashes,
-                format_seconds(CRASH_WINDOW_MS)
+        reasons.push(
+            check::SERVER_STAYS_UP.blocked(
+                format!(
+                    "PostgreSQL exited shortly after startup {} times within {}",
+                    probes.crashes,
+                    format_seconds(CRASH_WINDOW_MS)
+                ),
+                match view.pg.position() {
+                    Some(_) => check::SERVER_STAYS_UP
+                        .with_time_limit("PostgreSQL is running again. Wait for this to clear."),
+                    None => super::failed_start::hint(view),
+                },
             ),
-            super::failed_start::hint(view),
-        ));
+        );
     }
     if !view.pg.ineffective_settings.is_empty() {
-        reasons.push(Reason::blocked(
-            "settings-take-effect",
+        reasons.push(check::SETTINGS_TAKE_EFFECT.blocked(
             format!(
                 "settings have no effect: {}",
                 view.pg.ineffective_settings.join("; ")
@@ -293,7 +298,7 @@ fn full_disk_reasons(view: &NodeView<'_>, is_primary: bool) -> Vec<Reason> {
             },
             _ => free_space_hint.to_owned(),
         };
-        Reason::blocked("disk-has-room", detail, hint)
+        check::DISK_HAS_ROOM.blocked(detail, hint)
     })
     .collect()
 }

@@ -2,8 +2,8 @@
 //! receive all its WAL, and then no server of this cluster runs.
 
 use super::{Decision, NodeAction, NodeView, restoring};
+use agent_core::catalog::check;
 use agent_core::cluster::UpgradePhase;
-use agent_core::reason::Reason;
 
 /// Returns this node's decision during such an upgrade; `None` if the ordinary rules apply.
 pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
@@ -12,7 +12,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
         let hint = "Check \"pgctl upgrade status\".";
         Decision::wait(
             "upgrade-under-way",
-            Reason::blocked("no-upgrade-in-the-way", detail, hint),
+            check::NO_UPGRADE_IN_THE_WAY.blocked(detail, hint),
         )
     };
     if phase == UpgradePhase::Stopping {

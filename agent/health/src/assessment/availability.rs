@@ -6,13 +6,12 @@
 
 use super::evidence::{REPORT_DELAY, describe_server};
 use super::{Answer, Evidence, Problem, Severity, service};
+use agent_core::catalog::problem;
 use agent_core::cluster::{SwitchoverPhase, SyncMode};
 use agent_core::ids::NodeId;
 use agent_core::probe_results::ProbeResults;
 use agent_core::view::{PrimaryView, Server, ServerPhase};
 use std::time::Duration;
-
-const EXPLAIN: &str = "Run \"pgctl explain\".";
 
 type Available = Result<(), Problem>;
 
@@ -41,23 +40,19 @@ pub(super) fn check(evidence: &Evidence<'_>) -> Available {
 pub(super) fn no_majority(evidence: &Evidence<'_>) -> Problem {
     let voters = evidence.state.voters.all().into_iter();
     let missing = voters.filter(|node| *node != evidence.me && evidence.report(*node).is_none());
-    let predicate = format!(
-        "is not in contact with a majority of the agents (no recent report from {})",
-        evidence.names(missing)
-    );
-    let remedy = "Start the other agents, or restore the network. If they are lost, see \"pgctl recover\". \
-                  If they are running, check their state volumes for free space and errors. Without a majority, \
-                  no node can stay or become primary.";
-    let problem = evidence.problem(evidence.me, "no-majority", &predicate, remedy);
+    let problem = evidence.problem(evidence.me, problem::NO_MAJORITY);
+    let problem = problem.followed_by(&format!(" (no recent report from {})", evidence.names(missing)));
     problem.with_severity(Severity::Unknown)
 }
 
-fn outage(summary: impl Into<String>) -> Problem {
-    Problem::new("unavailable", summary, EXPLAIN).with_severity(Severity::Critical)
+pub(super) fn outage(summary: impl Into<String>) -> Problem {
+    let problem = Problem::new(problem::UNAVAILABLE).with_summary(summary);
+    problem.with_severity(Severity::Critical)
 }
 
-fn unknown(summary: impl Into<String>) -> Problem {
-    Problem::new("availability-unknown", summary, EXPLAIN).with_severity(Severity::Unknown)
+pub(super) fn unknown(summary: impl Into<String>) -> Problem {
+    let problem = Problem::new(problem::AVAILABILITY_UNKNOWN).with_summary(summary);
+    problem.with_severity(Severity::Unknown)
 }
 
 /// Checks that the standby leader streams. The other nodes stream from it even while it is cut off from the source.
@@ -77,6 +72,10 @@ fn accepts_writes(evidence: &Evidence<'_>) -> Available {
     let holder = state
         .holder
         .ok_or_else(|| outage("the cluster has no primary yet"))?;
+    if state.restores.running.is_some() {
+        let remedy = "Run \"pgctl restore --status\", which shows how to finish or abort it.";
+        return Err(outage("an in-place restore is in progress").with_remedy(remedy));
+    }
     if state.is_recovering() {
         return Err(outage("a recovery after a lost majority is in progress"));
     }
@@ -94,10 +93,8 @@ fn accepts_writes(evidence: &Evidence<'_>) -> Available {
     commits_are_confirmed(evidence, own_view?)?;
     // Standbys that stream can still be slow to flush, or to replay for `remote_apply`.
     if evidence.pg(holder).is_some_and(|pg| pg.probes.commit_is_stuck) {
-        return Err(Problem {
-            remedy: "Check the disks of the standbys. With \"remote_apply\", end the queries that block their replay.".to_owned(),
-            ..outage("commits are waiting for a synchronous standby")
-        });
+        let remedy = "Check the disks of the standbys. With \"remote_apply\", end the queries that block their replay.";
+        return Err(outage("commits are waiting for a synchronous standby").with_remedy(remedy));
     }
     Ok(())
 }
@@ -182,11 +179,9 @@ fn serves<'a>(evidence: &Evidence<'a>, holder: NodeId) -> Result<Option<&'a Prim
         // The observation is from before the promotion.
         Server::Standby(_) => Err(unobserved()),
         Server::Primary(primary) if primary.position.timeline < evidence.state.timeline => Err(unobserved()),
-        Server::Primary(primary) if primary.read_only => Err(Problem {
-            id: "primary-read-only".to_owned(),
-            remedy: "Turn \"default_transaction_read_only\" off.".to_owned(),
-            ..outage(format!("primary {name} is read-only"))
-        }),
+        Server::Primary(primary) if primary.read_only => Err(Problem::new(problem::PRIMARY_READ_ONLY)
+            .with_summary(format!("primary {name} is read-only"))
+            .with_severity(Severity::Critical)),
         Server::Primary(primary) => Ok(Some(primary)),
         Server::Unresponsive { .. }
         | Server::Starting {
@@ -268,21 +263,43 @@ fn with_missing_standbys(evidence: &Evidence<'_>, problem: Problem) -> Problem {
     if rule.members.len() - missing.len() >= rule.k as usize {
         return problem;
     }
-    let (cause, action) = match evidence.names(missing) {
-        names if names.is_empty() => (
-            "no other node may be synchronous".to_owned(),
-            "Add a standby".to_owned(),
-        ),
-        names => (format!("not streaming: {names}"), format!("Bring back {names}")),
+    let cause = match evidence.names(missing) {
+        names if names.is_empty() => "no other node may be synchronous".to_owned(),
+        names => format!("not streaming: {names}"),
     };
-    Problem {
-        cause: format!(
-            "\"sync_mode\" is strict, and each commit needs {} of the standbys; {cause}",
-            rule.k
-        ),
-        remedy: format!(
-            "{action}. To commit with fewer copies meanwhile, run \"pgctl config set sync_mode=quorum\"."
-        ),
-        ..problem
-    }
+    let (needed, action) = (rule.k, standby_remedy(evidence));
+    problem
+        .with_cause(format!(
+            "\"sync_mode\" is strict, and each commit needs {needed} of the standbys; {cause}"
+        ))
+        .with_remedy(format!(
+            "{action} To commit with fewer copies meanwhile, run \"pgctl config set sync_mode=quorum\"."
+        ))
+}
+
+/// Says how to get another synchronous standby.
+pub(super) fn standby_remedy(evidence: &Evidence<'_>) -> String {
+    let state = evidence.state;
+    let standbys = state
+        .data_members()
+        .filter(|(node, _)| state.holder != Some(*node));
+    let remedies = standbys.filter_map(|(node, member)| {
+        let name = &member.name;
+        Some(match evidence.streams(node) {
+            _ if state.fenced.contains_key(&node) => (1, format!("Run \"pgctl unfence {name}\".")),
+            Answer::No => (0, format!("Bring back {name}.")),
+            _ if state.maintenance.contains(&node) => {
+                (2, format!("Run \"pgctl member maintenance {name} off\"."))
+            }
+            _ if state.delay_ms(node) > 0 => return None,
+            _ if !state.may_be_synchronous(node) => {
+                (3, format!("Run \"pgctl member tag {name} nosync=false\"."))
+            }
+            _ if state.sync_rule().is_some_and(|rule| rule.members.contains(&node)) => return None,
+            _ => (4, format!("Wait until {name} has caught up.")),
+        })
+    });
+    remedies
+        .min()
+        .map_or_else(|| "Add a standby.".to_owned(), |(_, remedy)| remedy)
 }

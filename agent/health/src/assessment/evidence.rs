@@ -4,6 +4,7 @@
 
 use super::{Answer, Problem};
 use crate::PROBE_MAX_AGE;
+use agent_core::catalog::Entry;
 use agent_core::cluster::{ClusterState, MemberKind};
 use agent_core::ids::NodeId;
 use agent_core::readiness::{Check, CheckOutcome};
@@ -194,11 +195,14 @@ impl<'a> Evidence<'a> {
         }
     }
 
-    /// Creates a warning about `node`. `predicate` follows the node's name.
-    pub(super) fn problem(&self, node: NodeId, id: &str, predicate: &str, remedy: &str) -> Problem {
+    /// Creates a warning about `node`.
+    pub(super) fn problem(&self, node: NodeId, entry: &Entry) -> Problem {
+        let name = self.state.name_of(node);
         Problem {
             node: Some(node),
-            ..Problem::new(id, format!("{} {predicate}", self.state.name_of(node)), remedy)
+            summary: format!("{name} {}", entry.summary),
+            remedy: entry.hint(&name),
+            ..Problem::new(entry)
         }
     }
 

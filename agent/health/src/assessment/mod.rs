@@ -11,6 +11,7 @@
 //!   without authentication. Paths and values belong in [`Problem::cause`] and [`Problem::remedy`].
 
 mod availability;
+mod backups;
 mod evidence;
 pub(crate) mod limits;
 mod problems;
@@ -19,19 +20,15 @@ pub(crate) mod slots;
 mod survival;
 mod tolerance;
 
+pub use backups::Backups;
 pub use evidence::Evidence;
 pub use slots::SlotStatus;
 pub use tolerance::describe_fault_tolerance;
 
+use agent_core::catalog::{Entry, problem};
 use agent_core::cluster::JobKind;
 use agent_core::ids::NodeId;
 use agent_core::time::WallTime;
-use agent_core::view::Recoverable;
-
-/// The ID of the problem that an agent is too old to report takeover checks.
-const OLDER_AGENT: &str = "older-agent";
-/// The ID of the problem that the consequence of losing some node is unknown.
-const LOSS_IS_UNKNOWN: &str = "loss-is-unknown";
 
 /// The result of [`assess`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,12 +40,11 @@ pub struct Assessment {
     pub problems: Vec<Problem>,
     /// The predicted effect of losing each responding node, then each site. Empty unless the cluster is available.
     pub losses: Vec<Loss>,
-    /// The range that the backups and archived WAL can restore.
-    pub recoverable: Option<Recoverable>,
+    pub backups: Backups,
     /// When the last successful test restore ended.
     pub last_drill: Option<WallTime>,
-    /// Empty while the primary's slots are unknown.
-    pub slots: Vec<SlotStatus>,
+    /// `None` while the primary's slots are unknown.
+    pub slots: Option<Vec<SlotStatus>>,
 }
 
 /// An answer that may lack evidence.
@@ -129,6 +125,7 @@ pub fn assess(evidence: &Evidence<'_>) -> Assessment {
     let mut losses = Vec::new();
     if evidence.reaches_majority() {
         problems.extend(problems::find(evidence));
+        problems.extend(backups::problems(evidence));
         if available != Answer::No {
             problems.extend(service::problem(evidence));
         }
@@ -138,11 +135,9 @@ pub fn assess(evidence: &Evidence<'_>) -> Assessment {
             problems.extend(survival::problems(&losses));
             losses.extend(survival::site_losses(evidence));
         }
-    } else if available == Answer::Yes {
-        problems.push(availability::no_majority(evidence));
-    }
-    if !evidence.reaches_majority() {
-        problems.extend(problems::own_state_volume(evidence));
+    } else {
+        problems.extend((available == Answer::Yes).then(|| availability::no_majority(evidence)));
+        problems.extend(problems::of_own_node(evidence));
     }
     problems.sort_by_key(|problem| problem.severity);
     let verdict = match (available, problems.first().map(|problem| problem.severity)) {
@@ -151,16 +146,13 @@ pub fn assess(evidence: &Evidence<'_>) -> Assessment {
         (Answer::Yes, Some(Severity::Critical | Severity::Warning)) => Verdict::Degraded,
         (Answer::Yes, None) => Verdict::Safe,
     };
-    let archive = evidence
-        .holder_report()
-        .and_then(|report| report.archive.as_ref());
     let last_drill = evidence.state.jobs.last_done.get(&JobKind::Drill);
     Assessment {
         verdict,
         available,
         problems,
         losses,
-        recoverable: archive.and_then(|archive| archive.recoverable.clone()),
+        backups: backups::known(evidence),
         last_drill: last_drill.map(|record| record.ended),
         slots: slots::find(evidence),
     }
@@ -171,8 +163,9 @@ impl Assessment {
     /// "safe", but a rolling upgrade of the agents is no fault.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let has_older_agent = self.problems.iter().any(|problem| problem.id == OLDER_AGENT);
-        let is_expected = |id: &str| has_older_agent && [OLDER_AGENT, LOSS_IS_UNKNOWN].contains(&id);
+        let has_older_agent = self.problems.iter().any(|it| it.id == problem::OLDER_AGENT.id);
+        let expected = [problem::OLDER_AGENT.id, problem::LOSS_IS_UNKNOWN.id];
+        let is_expected = |id: &str| has_older_agent && expected.contains(&id);
         let alarming = self.problems.iter().filter(|problem| !is_expected(&problem.id));
         alarming.map(|problem| problem.summary.clone()).collect()
     }
@@ -180,26 +173,40 @@ impl Assessment {
 
 impl Problem {
     /// Creates a warning about the whole cluster.
-    fn new(id: &str, summary: impl Into<String>, remedy: impl Into<String>) -> Problem {
+    fn new(entry: &Entry) -> Problem {
         Problem {
-            id: id.to_owned(),
+            id: entry.id.to_owned(),
             severity: Severity::Warning,
             node: None,
-            summary: summary.into(),
+            summary: entry.summary.to_owned(),
             cause: String::new(),
-            remedy: remedy.into(),
+            remedy: entry.hint(""),
         }
+    }
+
+    fn with_summary(mut self, summary: impl Into<String>) -> Problem {
+        self.summary = summary.into();
+        self
+    }
+
+    /// Continues the summary.
+    fn followed_by(self, text: &str) -> Problem {
+        let summary = format!("{}{text}", self.summary);
+        self.with_summary(summary)
+    }
+
+    fn with_remedy(mut self, remedy: impl Into<String>) -> Problem {
+        self.remedy = remedy.into();
+        self
     }
 
     fn with_severity(self, severity: Severity) -> Problem {
         Problem { severity, ..self }
     }
 
-    fn with_cause(self, cause: impl Into<String>) -> Problem {
-        Problem {
-            cause: cause.into(),
-            ..self
-        }
+    fn with_cause(mut self, cause: impl Into<String>) -> Problem {
+        self.cause = cause.into();
+        self
     }
 }
 

@@ -3,10 +3,12 @@
 //! Every check that a node reports as blocked is a problem unless it is listed in [`HARMLESS_CHECKS`], so that a new
 //! check, or one of a newer agent, cannot go unnoticed.
 
+use super::availability::standby_remedy;
 use super::evidence::describe_server;
-use super::{Answer, Evidence, OLDER_AGENT, Problem, Severity};
-use agent_core::cluster::{JobKind, JobOutcome, MemberKind, ProcedureKind, ProcedureState, SyncMode};
-use agent_core::outage_risks::FAILING_ARCHIVER_DELAY;
+use super::{Answer, Evidence, Problem, Severity};
+use agent_core::catalog::{self, Entry, check, problem};
+use agent_core::cluster::{MemberKind, ProcedureKind, ProcedureState, SyncMode};
+use agent_core::outage_risks::{ARCHIVER_DELAY, FAILING_ARCHIVER_DELAY};
 use agent_core::readiness::{Check, Readiness};
 use agent_core::reason::Reason;
 use agent_core::shared_config::differences;
@@ -15,95 +17,55 @@ use std::time::Duration;
 
 /// Checks that block during normal operation, or whose condition is reported from other evidence.
 const HARMLESS_CHECKS: [&str; 5] = [
-    "server-free",
-    "synchronous-set-settled",
-    "watchdog-armed",
-    "copy-spares-the-primary",
-    "not-fenced-by-hand",
+    check::SERVER_FREE.id,
+    check::SYNCHRONOUS_SET_SETTLED.id,
+    check::WATCHDOG_ARMED.id,
+    check::COPY_SPARES_THE_PRIMARY.id,
+    check::NOT_FENCED_BY_HAND.id,
 ];
 
-/// The description of each blocked check that is a problem of its own, to follow the node's name. Any other check is
-/// given as the cause if the node is not streaming.
-const CHECK_SUMMARIES: [(&str, &str); 19] = [
-    (
-        "server-works",
-        "is slow to answer its agent, or rejects its logins",
-    ),
-    ("disk-takes-writes", "has a disk that is not completing writes"),
-    ("disk-has-room", "has a full data or WAL volume"),
-    ("connections-are-free", "has no free connections"),
-    ("server-stays-up", "has a server that crashes repeatedly"),
-    ("settings-take-effect", "has settings that are not in effect"),
-    ("poolers-respond", "cannot control a connection pooler"),
-    ("virtual-ip-works", "cannot manage the virtual IP"),
-    (
-        "ports-are-forwarded",
-        "cannot forward its ports to the upgraded cluster",
-    ),
-    (
-        "passwords-applied",
-        "cannot set the passwords of the agents' roles",
-    ),
-    ("hooks-succeed", "has a hook that failed"),
-    (
-        "commits-reach-another-site",
-        "commits without a copy at another site",
-    ),
-    ("logical-slots-are-kept", "lacks replication slots of the primary"),
-    ("certificates-last", "has a certificate that expires soon"),
-    (
-        "subscriptions-are-safe",
-        "has a subscription that can lose rows in a failover",
-    ),
-    ("risks-are-known", "cannot be checked for outage risks"),
-    ("wal-is-archived", "is not archiving its WAL"),
-    (
-        "wraparound-is-distant",
-        "is approaching transaction ID wraparound",
-    ),
-    (
-        "consumers-keep-up",
-        "has a replication slot that is far behind or lost",
-    ),
-];
-
-/// WAL that has waited longer than this to be archived causes a warning.
-const ARCHIVE_DELAY_MS: u64 = 300_000;
-/// The same limit, once any attempt to archive has failed.
-const FAILING_ARCHIVE_DELAY_MS: u64 = 60_000;
+/// How long WAL may wait once any attempt to archive has failed.
+const DELAY_AFTER_ERRORS: Duration = Duration::from_secs(60);
 
 /// Returns the problems of each node, then those of the whole cluster.
 pub(super) fn find(evidence: &Evidence<'_>) -> Vec<Problem> {
     let mut problems = Vec::new();
     for node in evidence.state.members.keys() {
-        let Some(report) = evidence.report(*node) else {
-            let remedy = "Start its agent, or check its network.";
-            problems.push(evidence.problem(*node, "not-responding", "is not responding", remedy));
-            continue;
-        };
-        let mut node = NodeProblems {
-            evidence,
-            report,
-            found: Vec::new(),
-        };
-        node.contact();
-        node.manual_fence();
-        node.blocked_checks();
-        node.takeover_checks();
-        node.standby();
-        node.fencing();
-        node.archiving();
-        problems.append(&mut node.found);
-        problems.extend(super::limits::of_node(evidence, report));
+        match evidence.report(*node) {
+            Some(report) => problems.extend(of_node(evidence, report)),
+            None => problems.push(evidence.problem(*node, problem::NOT_RESPONDING)),
+        }
     }
     problems.extend(differing_configuration(evidence));
     problems.extend(failing_majority(evidence));
     problems.extend(reduced_protection(evidence));
     problems.extend(procedures(evidence));
     problems.extend(super::limits::upgrade(evidence));
-    problems.extend(backups(evidence));
-    problems.extend(differing_data(evidence));
     problems
+}
+
+/// Returns what an agent without a majority can still see: its own disks, server and checks. One of these may be the
+/// reason why the agents have no Raft leader.
+pub(super) fn of_own_node(evidence: &Evidence<'_>) -> Vec<Problem> {
+    let report = evidence.report(evidence.me);
+    let mut problems = report.map_or_else(Vec::new, |report| of_node(evidence, report));
+    problems.retain(|it| it.severity != Severity::Unknown);
+    problems
+}
+
+fn of_node(evidence: &Evidence<'_>, report: &NodeReport) -> Vec<Problem> {
+    let mut node = NodeProblems {
+        evidence,
+        report,
+        found: Vec::new(),
+    };
+    node.contact();
+    node.blocked_checks();
+    node.takeover_checks();
+    node.standby();
+    node.fencing();
+    node.archiving();
+    [node.found, super::limits::of_node(evidence, report)].concat()
 }
 
 /// Collects the problems of one responding node.
@@ -114,67 +76,61 @@ struct NodeProblems<'a> {
 }
 
 impl NodeProblems<'_> {
-    /// Adds a warning, or adds the cause to an earlier one with the same summary.
-    fn add(&mut self, id: &str, predicate: &str, cause: &str, remedy: &str) {
-        let problem = self.evidence.problem(self.report.node, id, predicate, remedy);
-        match self.found.iter_mut().find(|it| it.summary == problem.summary) {
-            Some(earlier) if earlier.cause.contains(cause) => {}
-            Some(earlier) => earlier.cause = format!("{}; {cause}", earlier.cause),
-            None => self.found.push(problem.with_cause(cause)),
+    fn problem(&self, entry: &Entry, cause: &str) -> Problem {
+        self.evidence.problem(self.report.node, entry).with_cause(cause)
+    }
+
+    /// Adds a problem, or adds its cause to an earlier one with the same summary and remedy.
+    fn push(&mut self, problem: Problem) {
+        let is_same = |it: &&mut Problem| {
+            it.summary == problem.summary && (it.remedy == problem.remedy || it.id != problem.id)
+        };
+        match self.found.iter_mut().find(is_same) {
+            Some(earlier) if earlier.cause.contains(&problem.cause) => {}
+            Some(earlier) => earlier.cause = format!("{}; {}", earlier.cause, problem.cause),
+            None => self.found.push(problem),
         }
     }
 
-    fn add_unknown(&mut self, id: &str, predicate: &str, cause: &str, remedy: &str) {
-        let problem = self.evidence.problem(self.report.node, id, predicate, remedy);
-        self.found
-            .push(problem.with_cause(cause).with_severity(Severity::Unknown));
+    fn add(&mut self, entry: &Entry, cause: &str) {
+        self.push(self.problem(entry, cause));
     }
 
-    fn has_server(&self) -> bool {
-        let member = self.evidence.state.members.get(&self.report.node);
-        member.is_some_and(|member| member.kind == MemberKind::Data)
+    fn add_unknown(&mut self, entry: &Entry, cause: &str) {
+        self.push(self.problem(entry, cause).with_severity(Severity::Unknown));
     }
 
     fn should_stream(&self) -> bool {
         let (state, node) = (self.evidence.state, self.report.node);
+        let has_server = state
+            .members
+            .get(&node)
+            .is_some_and(|it| it.kind == MemberKind::Data);
         let is_primary = state.holder == Some(node) && !state.is_standby_cluster();
-        self.has_server() && !is_primary && !state.fenced.contains_key(&node)
+        has_server && !is_primary && !state.fenced.contains_key(&node)
     }
 
     /// Reports missing messages between the agents.
     fn contact(&mut self) {
         if self.evidence.misses_renewals(self.report.node) {
-            let remedy = "Allow UDP traffic between all nodes on the port of \"peer.listen\".";
-            self.add(
-                "no-renewals",
-                "receives no lease renewals from the primary",
-                "",
-                remedy,
-            );
+            self.add(problem::NO_RENEWALS, "");
         }
         if self.evidence.is_late(self.report.node) {
-            let remedy = "If this persists, check its agent and its network.";
-            self.add_unknown("report-late", "has not reported for several seconds", "", remedy);
-        }
-    }
-
-    /// Reports that an operator has fenced the node. Maintenance mode is a problem only if it makes a loss fatal.
-    fn manual_fence(&mut self) {
-        let (state, node) = (self.evidence.state, self.report.node);
-        let name = state.name_of(node);
-        if let Some(fence) = state.fenced.get(&node) {
-            let remedy = format!("Run \"pgctl unfence {name}\".");
-            self.add("fenced", "is fenced", &fence.reason, &remedy);
+            self.add_unknown(problem::REPORT_LATE, "");
         }
     }
 
     /// Reports the node's blocked checks, and a standby that is not streaming.
     fn blocked_checks(&mut self) {
         let report = self.report;
+        // Maintenance mode is a problem only if it makes a loss fatal.
+        if let Some(fence) = self.evidence.state.fenced.get(&report.node) {
+            self.add(problem::FENCED, &fence.reason);
+        }
         // One slow observation of a loaded server is harmless. The probes show whether it lasts.
         let answers_probes = report.pg.as_ref().is_some_and(|pg| pg.probes.none_late());
         let is_harmless =
-            |id: &str| HARMLESS_CHECKS.contains(&id) || (id == "server-answers" && answers_probes);
+            |id: &str| HARMLESS_CHECKS.contains(&id) || (id == check::SERVER_ANSWERS.id && answers_probes);
         // The agent also lists its failed takeover checks here. Those are reported from their results.
         let is_takeover_check = |reason: &Reason| {
             let mut failures = report.readiness.iter().flat_map(Readiness::failures);
@@ -186,23 +142,26 @@ impl NodeProblems<'_> {
             .iter()
             .filter(|it| !it.open && !is_harmless(&it.id) && !is_takeover_check(it))
         {
-            match CHECK_SUMMARIES.iter().find(|(id, _)| *id == reason.id) {
-                Some((id, predicate)) => self.add(id, predicate, &reason.found, &reason.next),
+            match catalog::node_problems().find(|entry| entry.id == reason.id) {
+                Some(entry) => self.push(self.problem(entry, &reason.found).with_remedy(&reason.next)),
                 None => others.push(reason),
             }
         }
         match self.should_stream().then(|| self.evidence.streams(report.node)) {
             Some(Answer::No) => return self.not_streaming(&others),
-            Some(Answer::Unknown) => {
-                let remedy = "If this persists, check the load and the agent's log on that node.";
-                self.add_unknown("not-observed", "has not observed its server recently", "", remedy);
-            }
+            Some(Answer::Unknown) => self.add_unknown(problem::NOT_OBSERVED, ""),
             Some(Answer::Yes) | None => {}
         }
-        for reason in others {
-            let predicate = "reports a blocked check in \"pgctl explain\"";
-            self.add(&reason.id, predicate, &reason.found, &reason.next);
-        }
+        // The check can be one of a newer agent, which the catalog lacks.
+        let name = self.evidence.state.name_of(report.node);
+        self.found.extend(others.into_iter().map(|reason| Problem {
+            id: reason.id.clone(),
+            severity: Severity::Warning,
+            node: Some(report.node),
+            summary: format!("{name} reports a blocked check in \"pgctl explain\""),
+            cause: reason.found.clone(),
+            remedy: reason.next.clone(),
+        }));
     }
 
     fn not_streaming(&mut self, blocked: &[&Reason]) {
@@ -213,29 +172,26 @@ impl NodeProblems<'_> {
         causes.extend(pg.and_then(|pg| pg.diverged.clone()));
         causes.extend(pg.and_then(|pg| pg.last_error.clone()));
         causes.dedup();
-        let remedy = blocked.first().map_or("Run \"pgctl explain\".", |it| &it.next);
-        self.add("not-streaming", "is not streaming", &causes.join("; "), remedy);
+        let problem = self.problem(problem::NOT_STREAMING, &causes.join("; "));
+        let remedy = blocked.first().map_or(&problem.remedy, |it| &it.next).clone();
+        self.push(problem.with_remedy(remedy));
     }
 
     fn takeover_checks(&mut self) {
         let report = self.report;
         let Some(readiness) = &report.readiness else {
             let cause = format!("its agent has version {}", report.agent_version);
-            let predicate = "does not report takeover checks";
-            return self.add_unknown(OLDER_AGENT, predicate, &cause, "Upgrade its agent.");
+            return self.add_unknown(problem::OLDER_AGENT, &cause);
         };
         for (check, cause, remedy) in readiness.failures() {
-            let id = format!("takeover-{}", check.name());
-            self.add(&id, check.failure_summary(), cause, remedy);
+            self.push(self.problem(check.problem(), cause).with_remedy(remedy));
         }
         let unknowns: Vec<String> = readiness
             .unknowns()
             .map(|(check, why)| format!("{}: {why}", check.name()))
             .collect();
         if !unknowns.is_empty() {
-            let predicate = "has takeover checks without a result";
-            let remedy = "If this persists, check the agent's log on that node.";
-            self.add_unknown("takeover-unknown", predicate, &unknowns.join("; "), remedy);
+            self.add_unknown(problem::TAKEOVER_UNKNOWN, &unknowns.join("; "));
         }
     }
 
@@ -249,8 +205,7 @@ impl NodeProblems<'_> {
             return;
         };
         if standby.replay_paused && evidence.passes(report.node, Check::Replay) != Answer::No {
-            let remedy = "Run \"SELECT pg_wal_replay_resume()\" on that node.";
-            self.add("replay-paused", "has paused WAL replay", "", remedy);
+            self.add(problem::REPLAY_PAUSED, "");
         }
         // Compare only servers that have applied the same settings, and not during a rolling restart.
         let settings_version = |report: &NodeReport| report.progress.and_then(|it| it.settings_version);
@@ -265,9 +220,7 @@ impl NodeProblems<'_> {
         let mut pending = pg.pending_restart.clone();
         pending.retain(|setting| !primary.pending_restart.contains(setting));
         if !pending.is_empty() {
-            let predicate = "needs a restart for changes that are not pending on the primary";
-            let remedy = "Run \"pgctl restart --pending\".";
-            self.add("restart-pending", predicate, &pending.join(", "), remedy);
+            self.add(problem::RESTART_PENDING, &pending.join(", "));
         }
     }
 
@@ -276,18 +229,11 @@ impl NodeProblems<'_> {
         let report = self.report;
         let guard = report.fencing.as_ref().map(|fencing| &fencing.guard);
         if let Some(guard) = guard.filter(|guard| guard.state == FenceLayerState::Missing) {
-            let remedy = "The agent starts the guard automatically. If this persists, check its log.";
-            self.add("guard-missing", "has no guard process", &guard.detail, remedy);
+            self.add(problem::GUARD_MISSING, &guard.detail);
         }
         let watchdog = report.watchdog.as_ref();
         if let Some(watchdog) = watchdog.filter(|it| it.required && it.state == WatchdogState::Absent) {
-            let remedy = "Provide the device, or change \"fencing.watchdog\" in node.toml.";
-            self.add(
-                "watchdog-missing",
-                "lacks its required watchdog",
-                &watchdog.detail,
-                remedy,
-            );
+            self.add(problem::WATCHDOG_MISSING, &watchdog.detail);
         }
     }
 
@@ -296,48 +242,33 @@ impl NodeProblems<'_> {
         let Some(archive) = &report.archive else {
             let mut reports = evidence.reports.keys().filter_map(|node| evidence.report(*node));
             if report.pg.is_some() && reports.any(|other| other.archive.is_some()) {
-                let remedy = "Add the cluster's repository to its node.toml, and restart its agent.";
-                self.add("no-repository", "has no backup repository", "", remedy);
+                self.add(problem::NO_REPOSITORY, "");
             }
             return;
         };
-        let status = "Run \"pgctl wal status\" on that node.";
         if archive.lacks_key {
-            let predicate = "cannot archive without the repository's current encryption key";
-            let remedy = format!("Set \"key_file\" in its node.toml. {status}");
-            self.add("repository-key-missing", predicate, "", &remedy);
+            self.add(problem::REPOSITORY_KEY_MISSING, "");
         } else if !archive.repository_errors.is_empty() {
-            let predicate = "cannot use the cluster's shared backup repository";
-            let remedy = format!("Check that every data node reaches the same repository. {status}");
             self.add(
-                "repository-unusable",
-                predicate,
+                problem::REPOSITORY_UNUSABLE,
                 &archive.repository_errors.join("; "),
-                &remedy,
             );
         } else if let Some(error) = &archive.record_error {
-            let predicate = "could not store the cluster's configuration in a repository";
-            self.add("configuration-not-stored", predicate, error, status);
+            self.add(problem::CONFIGURATION_NOT_STORED, error);
         }
-        let cause = format!("files waiting: {}", archive.ready);
-        let waited = Duration::from_millis(archive.oldest_ready_ms.unwrap_or_default());
-        if let Some(error) = archive
-            .archiving_error
-            .as_ref()
-            .filter(|_| waited > FAILING_ARCHIVER_DELAY)
-        {
+        let (limit, cause) = match &archive.archiving_error {
+            Some(error) => (FAILING_ARCHIVER_DELAY, error.as_str()),
+            None if archive.failed > 0 => (
+                DELAY_AFTER_ERRORS,
+                "WAL has waited for over a minute, after errors",
+            ),
+            None => (ARCHIVER_DELAY, "WAL has waited for over 5 minutes"),
+        };
+        if archive.oldest_ready_ms.map(Duration::from_millis) > Some(limit) {
             self.add(
-                "archiving-late",
-                "is not archiving its WAL",
-                &format!("{error}; {cause}"),
-                status,
+                problem::ARCHIVING_LATE,
+                &format!("{cause}; files waiting: {}", archive.ready),
             );
-        } else if archive.oldest_ready_ms > Some(ARCHIVE_DELAY_MS) {
-            let predicate = "has not archived its WAL for over 5 minutes";
-            self.add("archiving-late", predicate, &cause, status);
-        } else if archive.failed > 0 && archive.oldest_ready_ms > Some(FAILING_ARCHIVE_DELAY_MS) {
-            let predicate = "has had archiving errors, and WAL has waited for over a minute";
-            self.add("archiving-late", predicate, &cause, status);
         }
     }
 }
@@ -346,30 +277,14 @@ impl NodeProblems<'_> {
 fn differing_configuration(evidence: &Evidence<'_>) -> Vec<Problem> {
     let members = evidence.state.members.keys();
     let reported = members.filter_map(|node| Some((*node, evidence.report(*node)?.config.as_deref()?)));
-    let remedy = "Make these keys of node.toml, and the files that they name, equal on both nodes, and run \"sudo \
-                  systemctl reload pgctl-agent\". A parameter can also come from ALTER SYSTEM: reset it there, and \
-                  use \"pgctl config set\". List an intended difference in \"node.overrides\".";
     differences(evidence.state, &reported.collect())
         .into_iter()
         .map(|((node, other), keys)| {
             let (other, keys) = (evidence.state.name_of(other), Vec::from_iter(keys).join(", "));
-            evidence.problem(
-                node,
-                "configuration-differs",
-                &format!("differs from {other} in {keys}"),
-                remedy,
-            )
+            let problem = evidence.problem(node, problem::CONFIGURATION_DIFFERS);
+            problem.followed_by(&format!(" {other} in {keys}"))
         })
         .collect()
-}
-
-/// Reports this node's failing state volume, which may be the reason why the agents have no Raft leader.
-pub(super) fn own_state_volume(evidence: &Evidence<'_>) -> Option<Problem> {
-    let readiness = evidence.report(evidence.me)?.readiness.as_ref()?;
-    let (check, cause, remedy) = readiness.failures().find(|it| it.0 == Check::StateVolume)?;
-    let id = format!("takeover-{}", check.name());
-    let problem = evidence.problem(evidence.me, &id, check.failure_summary(), remedy);
-    Some(problem.with_cause(cause))
 }
 
 /// Reports that the current majority depends on failing state volumes. Those agents cannot record a change of the
@@ -379,34 +294,23 @@ fn failing_majority(evidence: &Evidence<'_>) -> Option<Problem> {
     let mut failing = responding.clone();
     failing.retain(|node| evidence.passes(*node, Check::StateVolume) == Answer::No);
     let is_at_risk = !failing.is_empty() && !evidence.state.voters.is_majority(&(&responding - &failing));
-    is_at_risk.then(|| {
-        let names = evidence.names(failing);
-        let summary = format!("the majority of the agents depends on the failing state volume of {names}");
-        let remedy = "Fix these volumes now. Failover and changes to the cluster need a majority.";
-        Problem::new("majority-at-risk", summary, remedy).with_severity(Severity::Critical)
-    })
+    let problem = Problem::new(problem::MAJORITY_AT_RISK).with_severity(Severity::Critical);
+    is_at_risk.then(|| problem.followed_by(&format!(" {}", evidence.names(failing))))
 }
 
 /// Reports that failover or synchronous replication is not working as configured.
 fn reduced_protection(evidence: &Evidence<'_>) -> Vec<Problem> {
     let state = evidence.state;
-    let mut problems = Vec::new();
-    if let Some(pause) = &state.pause {
-        let problem = Problem::new("paused", "automatic failover is paused", "Run \"pgctl resume\".");
-        problems.push(problem.with_cause(&pause.reason));
-    }
+    let pause = state.pause.iter();
+    let mut problems = Vec::from_iter(pause.map(|it| Problem::new(problem::PAUSED).with_cause(&it.reason)));
     let is_synchronous = state.settings.sync_mode != SyncMode::Async && !state.is_standby_cluster();
-    if is_synchronous
-        && state
-            .sync_rule()
-            .is_some_and(|rule| rule.k < state.required_standbys())
-    {
-        problems.push(Problem::new(
-            "sync-degraded",
-            "commits wait for fewer standbys than configured",
-            "Bring a standby back, or add one.",
-        ));
-    }
+    let is_reduced = state
+        .sync_rule()
+        .is_some_and(|it| it.k < state.required_standbys());
+    problems.extend(
+        (is_synchronous && is_reduced)
+            .then(|| Problem::new(problem::SYNC_DEGRADED).with_remedy(standby_remedy(evidence))),
+    );
     problems
 }
 
@@ -414,121 +318,25 @@ fn reduced_protection(evidence: &Evidence<'_>) -> Vec<Problem> {
 fn procedures(evidence: &Evidence<'_>) -> Vec<Problem> {
     let state = evidence.state;
     let stopped = state.procedures.unfinished().filter_map(|record| {
-        let status = state.procedure_status(record);
+        let (status, id) = (state.procedure_status(record), record.id);
         // An upgrade normally waits for the operator before and after its cutover.
         let is_expected = record.key.kind == ProcedureKind::Upgrade && record.error.is_none();
-        let cause = record.error.as_ref().map_or(&status.detail, |it| &it.message);
-        let summary = format!(
-            "procedure {} ({}) needs an operator",
-            record.id,
-            record.key.kind.name()
-        );
-        let remedy = format!("Run \"pgctl procedure show {}\".", record.id);
-        (status.state == ProcedureState::NeedsOperator && !is_expected)
-            .then(|| Problem::new("needs-operator", summary, remedy).with_cause(cause))
+        let remedy = match record.key.kind {
+            ProcedureKind::Rollout => {
+                "Fix the cause and run \"pgctl ddl resume\", or run \"pgctl ddl abort\".".to_owned()
+            }
+            ProcedureKind::Upgrade => "Run \"pgctl upgrade status\", and follow its hint.".to_owned(),
+            ProcedureKind::Restore => "Run \"pgctl restore --status\", and follow its hint.".to_owned(),
+            _ => format!("Fix the cause. \"pgctl procedure show {id}\" shows the procedure's steps."),
+        };
+        let problem = Problem::new(problem::NEEDS_OPERATOR)
+            .with_summary(format!(
+                "procedure {id} ({}) needs an operator",
+                record.key.kind.name()
+            ))
+            .with_cause(record.error.as_ref().map_or(&status.detail, |it| &it.message))
+            .with_remedy(remedy);
+        (status.state == ProcedureState::NeedsOperator && !is_expected).then_some(problem)
     });
     stopped.collect()
-}
-
-fn backups(evidence: &Evidence<'_>) -> Vec<Problem> {
-    let mut problems = Vec::new();
-    if let Some(archive) = evidence
-        .holder_report()
-        .and_then(|report| report.archive.as_ref())
-    {
-        if archive.missing_segments > Some(0) {
-            let remedy = "Run \"pgctl wal holes\".";
-            problems.push(Problem::new("archive-gaps", "the WAL archive has gaps", remedy));
-        }
-        // `missing_segments` is `None` until the archive has been checked.
-        if archive.missing_segments.is_some() && archive.recoverable.is_none() {
-            let remedy = "Run \"pgctl backup create\".";
-            problems.push(Problem::new(
-                "no-backup",
-                "there is no complete, reliable backup",
-                remedy,
-            ));
-        }
-        if let Some(cause) = archive
-            .unreliable_backup
-            .as_ref()
-            .filter(|_| archive.missing_segments.is_some())
-        {
-            let remedy = "Run \"pgctl backup create\" on a node whose data is intact.";
-            problems.push(
-                Problem::new("backup-unreliable", "the newest backup is unreliable", remedy)
-                    .with_cause(cause),
-            );
-        }
-        if archive.withholds_secrets {
-            let summary =
-                "the repositories lack the new cluster secret, because the old one gave access to their keys";
-            let remedy = "Remove the old secret on all nodes. Then replace each repository key with \"pgctl repo rekey\".";
-            problems.push(Problem::new("repository-key-outdated", summary, remedy));
-        }
-        for (node, member) in &evidence.state.members {
-            let name = &member.name;
-            let remedy = format!(
-                "Mount any missing volume. Otherwise make an intact node the primary, and run \"pgctl reinit {name}\". \
-                 Then run \"pgctl backup create --node {name}\"."
-            );
-            let problem = |cause| {
-                evidence
-                    .problem(
-                        *node,
-                        "data-damaged",
-                        "had damaged data at its last backup",
-                        &remedy,
-                    )
-                    .with_cause(cause)
-            };
-            problems.extend(archive.damaged_nodes.get(name).map(problem));
-        }
-    }
-    for (kind, id, job) in [
-        (JobKind::Backup, "backup-failed", "backup"),
-        (JobKind::Dump, "dump-failed", "dump"),
-        (JobKind::Expire, "expiration-failed", "expiration"),
-        (JobKind::Drill, "drill-failed", "restore drill"),
-        (JobKind::Verify, "verification-failed", "backup verification"),
-    ] {
-        let last = evidence.state.jobs.records.iter().rfind(|it| it.kind == kind);
-        if last.is_some_and(|record| matches!(record.outcome, JobOutcome::Failed | JobOutcome::Alarm)) {
-            let summary = format!("the last scheduled {job} failed");
-            problems.push(Problem::new(id, summary, "Run \"pgctl backup schedule show\"."));
-        }
-    }
-    problems
-}
-
-/// Reports the backups and standbys that differ from the primary. Only the cause names tables.
-fn differing_data(evidence: &Evidence<'_>) -> Vec<Problem> {
-    let records = evidence.state.comparisons().map(|(_, record)| record);
-    let differing = records.filter(|record| !record.differences.is_empty());
-    let problems = differing.map(|record| {
-        let problem = match record.standby {
-            Some(node) => {
-                let name = evidence.state.name_of(node);
-                let remedy = format!(
-                    "Find out which node is right. If the primary is, run \"pgctl reinit {name}\", then \
-                     \"pgctl backup drill --standby {name}\"."
-                );
-                evidence.problem(
-                    node,
-                    "standby-differs",
-                    "has data that differs from the primary",
-                    &remedy,
-                )
-            }
-            None => Problem::new(
-                "backup-differs",
-                "a restored backup differs from the primary",
-                "Take a full backup on the primary with \"pgctl backup create --node\", then run \"pgctl \
-                 backup drill\". Check each standby with \"pgctl backup drill --standby\".",
-            ),
-        };
-        let texts: Vec<&str> = record.differences.iter().map(|it| it.text.as_str()).collect();
-        problem.with_cause(texts.join("; "))
-    });
-    problems.collect()
 }

@@ -1,6 +1,8 @@
 //! Describes what the other voters have measured of the primary's service.
 
+use super::availability::{outage, unknown};
 use super::{Evidence, Problem, Severity};
+use agent_core::catalog::problem;
 use agent_core::ids::NodeId;
 use agent_core::probe_results::ProbeStatus;
 use agent_core::service::{Service, ServiceReport, applications_commit, judge, majority_finds, measurements};
@@ -52,15 +54,19 @@ pub(super) fn check(evidence: &Evidence<'_>, holder: NodeId) -> Result<(), Probl
             Some(obstacle) => format!("{advice} It is not replaced, because {obstacle}."),
             None => format!("Wait for the failover. {advice}"),
         };
-        let summary = format!("other machines cannot log in and commit on primary {name}");
-        Problem::new("unavailable", summary, remedy).with_severity(Severity::Critical)
+        outage(format!(
+            "other machines cannot log in and commit on primary {name}"
+        ))
+        .with_remedy(remedy)
     } else if observers().next().is_some()
         && observers().all(is_failing)
         && !applications_commit(state, &reports)
     {
         // Clients may have another route than the observers.
-        let summary = format!("no other node can commit on primary {name} at the moment");
-        Problem::new("availability-unknown", summary, advice).with_severity(Severity::Unknown)
+        unknown(format!(
+            "no other node can commit on primary {name} at the moment"
+        ))
+        .with_remedy(advice)
     } else {
         return Ok(());
     };
@@ -103,10 +109,10 @@ pub(super) fn problem(evidence: &Evidence<'_>) -> Option<Problem> {
         slow.clone().count() > usize::from(disk.is_some_and(|probe| probe.slow_ms.is_some()));
     if (is_slow_locally || is_slow_remotely) && check(evidence, holder).is_ok() {
         let is_late = probes.is_some_and(|probes| !probes.none_late());
-        let remote = if is_late {
-            "the server or its disk"
-        } else {
-            "its network or firewall"
+        // A local probe that is still running has not shown whether it is slow.
+        let remote = match is_late {
+            true => "the server or its disk",
+            false => "its network or firewall, or its logins",
         };
         let resource = slow.clone().next().map_or(remote, |(resource, ..)| resource);
         let resource = if probes.is_some_and(|it| it.is_cpu_bound) {
@@ -116,20 +122,15 @@ pub(super) fn problem(evidence: &Evidence<'_>) -> Option<Problem> {
         };
         let times = slow.map(|(_, what, ms)| format!("{what} took up to {}", seconds(ms)));
         let cause = Vec::from_iter(times.chain(is_slow_remotely.then(|| describe(evidence, &reports))));
-        let predicate = format!("serves slowly, probably because of {resource}");
-        let remedy = "Fix the cause. If it is confined to this machine, run \"pgctl switchover\".";
-        return Some(
-            evidence
-                .problem(holder, "primary-is-slow", &predicate, remedy)
-                .with_cause(cause.join("; ")),
-        );
+        let problem = evidence.problem(holder, problem::PRIMARY_IS_SLOW);
+        let problem = problem.followed_by(&format!(", probably because of {resource}"));
+        return Some(problem.with_cause(cause.join("; ")));
     }
     let (observer, error) = measurements(state, &reports).find_map(|(node, service)| {
         let failure = (service.probe.silent_ms >= window_ms).then_some(&service.probe.why);
         Some((node, service.rejection.as_ref().or(failure)?))
     })?;
-    let predicate = format!("cannot probe primary {}", state.name_of(holder));
-    let remedy = "Check its access to the PostgreSQL port. Until then, a primary that stops serving may not be replaced.";
-    let problem = evidence.problem(observer, "service-is-unknown", &predicate, remedy);
+    let problem = evidence.problem(observer, problem::SERVICE_IS_UNKNOWN);
+    let problem = problem.followed_by(&format!(" {}", state.name_of(holder)));
     Some(problem.with_cause(error).with_severity(Severity::Unknown))
 }

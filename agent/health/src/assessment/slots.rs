@@ -20,16 +20,19 @@ pub struct SlotStatus {
     pub is_exposed: bool,
 }
 
-pub(crate) fn find(evidence: &Evidence<'_>) -> Vec<SlotStatus> {
+/// Returns `None` unless the primary has been observed recently.
+pub(crate) fn find(evidence: &Evidence<'_>) -> Option<Vec<SlotStatus>> {
     let state = evidence.state;
     let observed = |node| {
         evidence
             .pg(node)
             .filter(|_| !evidence.observation_is_outdated(node))
     };
-    let Some((holder, primary)) = state.holder.and_then(|holder| Some((holder, observed(holder)?))) else {
-        return Vec::new();
-    };
+    if state.is_standby_cluster() {
+        return Some(Vec::new());
+    }
+    let holder = state.holder?;
+    let primary = observed(holder).filter(|pg| matches!(pg.server, Server::Primary(_)))?;
     let standbys: Vec<NodeId> = state
         .data_members()
         .map(|(node, _)| node)
@@ -104,5 +107,5 @@ pub(crate) fn find(evidence: &Evidence<'_>) -> Vec<SlotStatus> {
                 }),
         );
     }
-    slots
+    Some(slots)
 }

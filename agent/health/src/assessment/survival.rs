@@ -10,7 +10,8 @@
 //! | Fencing, with `stonith = required` | The loss of the primary, because any node may have to power it off |
 //! | Any check | The loss of the primary, if that node would have to take over |
 
-use super::{Answer, Evidence, LOSS_IS_UNKNOWN, Loss, Outcome, Problem, Severity};
+use super::{Answer, Evidence, Loss, Outcome, Problem, Severity};
+use agent_core::catalog::problem;
 use agent_core::cluster::{Pledged, Quorum, StonithMode, SyncMode};
 use agent_core::ids::NodeId;
 use agent_core::readiness::Check;
@@ -57,25 +58,18 @@ fn loss(evidence: &Evidence<'_>, name: String, lost: &BTreeSet<NodeId>) -> Loss 
 /// Summarizes the losses that the cluster is not known to survive, with one problem for each outcome.
 pub(super) fn problems(losses: &[Loss]) -> Vec<Problem> {
     let kinds = [
-        (Outcome::Stops, Severity::Warning, "loss-is-fatal", "would not"),
-        (Outcome::AtRisk, Severity::Warning, "loss-is-risky", "might not"),
-        (
-            Outcome::Unknown,
-            Severity::Unknown,
-            LOSS_IS_UNKNOWN,
-            "is not known to",
-        ),
+        (Outcome::Stops, Severity::Warning, problem::LOSS_IS_FATAL),
+        (Outcome::AtRisk, Severity::Warning, problem::LOSS_IS_RISKY),
+        (Outcome::Unknown, Severity::Unknown, problem::LOSS_IS_UNKNOWN),
     ];
-    let problems = kinds.into_iter().filter_map(|(outcome, severity, id, verb)| {
+    let problems = kinds.into_iter().filter_map(|(outcome, severity, entry)| {
         let losses = losses.iter().filter(|loss| loss.outcome == outcome);
         let (lost, mut causes): (Vec<&str>, Vec<&str>) = losses
             .map(|loss| (loss.lost.as_str(), loss.consequence.as_str()))
             .unzip();
         causes.dedup();
-        let summary = format!("the cluster {verb} survive the loss of {}", lost.join(" or "));
-        let remedy = "Keep each of these nodes running until the cause is fixed.";
-        let problem = Problem::new(id, summary, remedy).with_cause(causes.join("; "));
-        (!lost.is_empty()).then(|| problem.with_severity(severity))
+        let problem = Problem::new(entry).followed_by(&format!(" {}", lost.join(" or ")));
+        (!lost.is_empty()).then(|| problem.with_cause(causes.join("; ")).with_severity(severity))
     });
     problems.collect()
 }
@@ -340,7 +334,7 @@ fn obstacle(evidence: &Evidence<'_>, node: NodeId) -> Option<(Outcome, &'static 
     }
     let readiness = report.readiness.as_ref();
     if let Some((check, ..)) = readiness.and_then(|readiness| readiness.failures().next()) {
-        return Some((Outcome::AtRisk, check.failure_summary()));
+        return Some((Outcome::AtRisk, check.problem().summary));
     }
     let reserve = state.settings.disk_reserve_bytes;
     let risks = [

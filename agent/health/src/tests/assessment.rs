@@ -2,6 +2,7 @@
 
 use super::fixture::*;
 use crate::{Answer, Assessment, Evidence, Outcome, Verdict, assess, describe_fault_tolerance, respond};
+use agent_core::catalog::check::DISK_HAS_ROOM;
 use agent_core::cluster::{ClusterState, FEATURE_LEVEL, Pause, StonithMode, SyncMode};
 use agent_core::ids::{DataId, Epoch, NodeId};
 use agent_core::readiness::{Check, CheckOutcome, CheckResult, Readiness};
@@ -20,7 +21,7 @@ const OUTDATED: Duration = Duration::from_secs(60);
 /// Data nodes of which n1 is the primary, as the agent on n2 sees them.
 pub(super) struct Scene {
     pub state: ClusterState,
-    reports: BTreeMap<NodeId, (Duration, NodeReport)>,
+    pub reports: BTreeMap<NodeId, (Duration, NodeReport)>,
 }
 
 type Change = fn(&mut Scene);
@@ -86,7 +87,7 @@ impl Scene {
         describe_fault_tolerance(&self.evidence(), &self.state.settings)
     }
 
-    fn report(&mut self, node: NodeId) -> &mut NodeReport {
+    pub fn report(&mut self, node: NodeId) -> &mut NodeReport {
         &mut self.reports.get_mut(&node).expect("a report").1
     }
 
@@ -94,23 +95,23 @@ impl Scene {
         self.report(node).pg.as_mut().expect("an observation")
     }
 
-    fn standby(&mut self, node: NodeId) -> &mut StandbyView {
+    pub fn standby(&mut self, node: NodeId) -> &mut StandbyView {
         match &mut self.pg(node).server {
             Server::Standby(standby) => standby,
             other => panic!("not a standby: {other:?}"),
         }
     }
 
-    fn silence(&mut self, node: NodeId) {
+    pub fn silence(&mut self, node: NodeId) {
         self.reports.get_mut(&node).expect("a report").0 = OUTDATED;
     }
 
-    fn tag(&mut self, node: NodeId, name: &str, value: &str) {
+    pub fn tag(&mut self, node: NodeId, name: &str, value: &str) {
         let tags = self.state.tags.entry(node).or_default();
         tags.insert(name.to_owned(), value.to_owned());
     }
 
-    fn fail(&mut self, node: NodeId, check: Check) {
+    pub fn fail(&mut self, node: NodeId, check: Check) {
         let outcome = CheckOutcome::Failed {
             cause: "/secret/path".to_owned(),
             remedy: "Fix /secret/path.".to_owned(),
@@ -482,7 +483,10 @@ fn strict_mode_needs_its_standbys_after_the_failure() {
 #[test]
 fn every_blocked_check_is_a_problem_unless_it_is_harmless() {
     let verdict = |id: &str| {
-        let blocked = Reason::blocked(id, "", "");
+        let blocked = Reason {
+            id: id.to_owned(),
+            ..DISK_HAS_ROOM.failed("")
+        };
         Scene::after(|it| it.report(N3).explain.push(blocked))
             .assess()
             .verdict
@@ -524,7 +528,7 @@ fn http_shows_problems_without_paths_or_values() {
         };
         it.report(N1)
             .explain
-            .push(Reason::blocked("disk-has-room", "/secret/wal", "secret"));
+            .push(DISK_HAS_ROOM.blocked("/secret/wal", "secret"));
         it.state.pause = Some(Pause {
             reason: "secret".to_owned(),
             since: WallTime(0),
@@ -551,7 +555,7 @@ fn http_shows_problems_without_paths_or_values() {
         !safety.contains("secret") && !metrics.contains("secret"),
         "{safety}"
     );
-    assert!(safety.contains(Check::Tls.failure_summary()), "{safety}");
+    assert!(safety.contains(Check::Tls.problem().summary), "{safety}");
     for series in ["verdict=\"degraded\"} 1", "lost=\"n1\"} 0", "check=\"tls\"} 1"] {
         assert!(metrics.contains(series), "{series} is missing:\n{metrics}");
     }

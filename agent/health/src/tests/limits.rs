@@ -1,11 +1,12 @@
-//! Tests that the assessment and the alert rules agree on resources that approach a limit.
+//! Tests the thresholds of the assessment, and what it knows about the backups.
 
 use super::assessment::Scene;
 use super::fixture::{N1, N2};
-use crate::assess;
-use crate::assessment::limits::{MAX_CONNECTIONS_PERCENT, MAX_REPLAY_LAG_MIB, MIN_FREE_DISK_PERCENT};
+use crate::{Backups, assess};
 use agent_core::probe_results::{Connections, Disk};
+use agent_core::time::WallTime;
 use agent_core::view::Server;
+use agent_core::view::{ArchiveReport, Recoverable};
 use pg_formats::Lsn;
 
 fn has(id: &str, change: impl FnOnce(&mut Scene)) -> bool {
@@ -44,14 +45,64 @@ fn each_limit_is_a_problem_from_its_threshold_on() {
     }
 }
 
-#[test]
-fn the_alert_rules_have_the_same_thresholds() {
-    let rules = include_str!("../../../../deploy/prometheus/alerts.yml");
-    for expression in [
-        format!("pgctl_disk_free_bytes / pgctl_disk_size_bytes < {MIN_FREE_DISK_PERCENT} / 100\n"),
-        format!("pgctl_postgres_connections_limit > {MAX_CONNECTIONS_PERCENT} / 100\n"),
-        format!("pgctl_postgres_replay_lag_bytes > {MAX_REPLAY_LAG_MIB} * 1024 * 1024\n"),
-    ] {
-        assert!(rules.contains(&expression), "{expression}");
+/// Gives each node a repository, in which the primary has found a backup of time 0 on `day`.
+pub(super) fn list_backups(scene: &mut Scene, day: u64) {
+    for (_, report) in scene.reports.values_mut() {
+        report.archive = Some(ArchiveReport::default());
     }
+    scene.report(N1).archive = Some(ArchiveReport {
+        missing_segments: Some(0),
+        listed_at: Some(WallTime(day * 86_400_000)),
+        recoverable: Some(Recoverable {
+            from: WallTime(0),
+            to: None,
+            backups: vec![WallTime(0)],
+        }),
+        ..ArchiveReport::default()
+    });
+}
+
+#[test]
+fn a_backup_is_old_once_no_schedule_explains_its_age() {
+    // Day 0 is a Thursday, so the weekly backup is due on day 6.
+    for (schedule, day, expected) in [
+        ("", 2, false),
+        ("", 3, true),
+        ("0 0 * * 3", 7, false),
+        ("0 0 * * 3", 8, true),
+    ] {
+        let change = |it: &mut Scene| {
+            it.state.settings.backup_schedule = schedule.to_owned();
+            list_backups(it, day);
+        };
+        assert_eq!(has("backup-old", change), expected, "{schedule} {day}");
+    }
+}
+
+#[test]
+fn backups_are_none_only_on_evidence() {
+    let known = |change: fn(&mut Scene)| {
+        let mut scene = Scene::after(|it| list_backups(it, 1));
+        change(&mut scene);
+        assess(&scene.evidence())
+    };
+    assert!(matches!(known(|_| ()).backups, Backups::Current(_)));
+    let silent = known(|it| it.silence(N1));
+    assert_eq!(
+        (silent.backups.as_of(), silent.slots),
+        (Some(WallTime(86_400_000)), None)
+    );
+    assert_eq!(known(|it| drop(it.reports.remove(&N1))).backups, Backups::Unknown);
+    let unlisted = known(|it| it.report(N1).archive = Some(ArchiveReport::default()));
+    assert_eq!(
+        (unlisted.backups, unlisted.verdict),
+        (Backups::Unknown, crate::Verdict::Unknown)
+    );
+    let empty = known(|it| {
+        it.report(N1)
+            .archive
+            .iter_mut()
+            .for_each(|it| it.recoverable = None)
+    });
+    assert_eq!(empty.backups, Backups::None);
 }

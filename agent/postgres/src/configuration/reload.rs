@@ -388,6 +388,7 @@ impl Reloader<'_> {
         let sql = "SELECT format('%s, line %s: %s %s', f.sourcefile, f.sourceline, f.name, f.error) FROM pg_file_settings f \
              LEFT JOIN pg_settings s ON lower(s.name) = lower(f.name) \
              WHERE f.error IS NOT NULL AND s.context IS DISTINCT FROM 'postmaster' \
+             AND f.error NOT LIKE '%cannot be changed without restarting the server' \
              UNION ALL SELECT format('pg_hba.conf, line %s: %s', line_number, error) FROM pg_hba_file_rules \
              WHERE error IS NOT NULL AND type IS NULL";
         let rejected = self

@@ -66,8 +66,9 @@ pub fn inspect(data_dir: &Path, account: &Account, binaries: &Binaries) -> DataD
     if metadata.uid() != account.uid.as_raw() {
         return DataDirCondition::Unusable(format!(
             "directory \"{path}\" is owned by user ID {}, but the server runs as \"{name}\"; run: \
-             chown -R {name}: {path}",
+             chown -R {name}: {}",
             metadata.uid(),
+            pg_quote::shell_word(&path.to_string()),
             name = account.name
         ));
     }
@@ -75,8 +76,9 @@ pub fn inspect(data_dir: &Path, account: &Account, binaries: &Binaries) -> DataD
     if metadata.mode() & 0o027 != 0 {
         return DataDirCondition::Unusable(format!(
             "directory \"{path}\" has mode {:o}, which is too permissive for PostgreSQL; run: chmod \
-             0700 {path}",
-            metadata.mode() & 0o7777
+             0700 {}",
+            metadata.mode() & 0o7777,
+            pg_quote::shell_word(&path.to_string())
         ));
     }
     if let Some(why) = inaccessible_ancestor(data_dir, account) {

@@ -185,6 +185,7 @@ impl ServerProcess {
         }
         if !postmaster.is_stopping() {
             let description = match status {
+                Some(WaitStatus::Exited(_, 0)) => "another program has shut the server down".to_owned(),
                 Some(WaitStatus::Exited(_, code)) => {
                     format!("the server exited unexpectedly with exit status {code}")
                 }

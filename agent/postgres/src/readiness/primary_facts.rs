@@ -6,6 +6,7 @@ use crate::Instance;
 use crate::wal::{wal_backlog, wal_files};
 use agent_core::outage_risks::{ArchiverQueue, ConsumerSlot, FAILING_ARCHIVER_DELAY, PrimaryFacts};
 use agent_core::readiness::Problem;
+use agent_core::server_checks::SERVER_CHECKS;
 use std::time::Duration;
 use tokio::runtime::Handle;
 
@@ -16,7 +17,7 @@ const SERVER_SQL: &str = "SELECT datname, greatest(age(datfrozenxid), mxid_age(d
 const SLOTS_SQL: &str = "SELECT slot_name, active, wal_status = 'lost', \
     greatest(pg_current_wal_lsn() - restart_lsn, 0) FROM pg_get_replication_slots() \
     WHERE NOT temporary AND slot_name !~ '^(pgctl_|upgrade_|pg_)' ORDER BY 1";
-const SUBSCRIPTIONS_SQL: &str = "SELECT quote_ident(subname) FROM pg_subscription \
+const SUBSCRIPTIONS_SQL: &str = "SELECT datname, quote_ident(subname) FROM pg_subscription JOIN pg_database d ON d.oid = subdbid \
     WHERE subenabled AND subsynccommit ~* '^(off|false|no|0|local)$' AND subname !~ '^pgctl_' \
     AND current_setting('synchronous_standby_names') <> '' ORDER BY 1";
 const FAILURE_SQL: &str = "SELECT last_failed_wal FROM pg_stat_archiver \
@@ -34,23 +35,14 @@ pub fn primary_facts(
 ) -> Result<PrimaryFacts, Problem> {
     let unexpected = || Problem::unknown("unexpected result of a query");
     let number = |text: &String| text.parse::<u64>().map_err(|_| unexpected());
-    let rows = control_rows(
-        instance,
-        runtime,
-        "read the age of the databases",
-        SERVER_SQL.to_owned(),
-    )?;
+    let query = |action, sql: &str| control_rows(instance, runtime, action, sql.to_owned());
+    let rows = query("read the age of the databases", SERVER_SQL)?;
     let Some([Some(database), Some(age), Some(freeze_max_age), Some(archives)]) =
         rows.first().map(Vec::as_slice)
     else {
         return Err(unexpected());
     };
-    let slots = control_rows(
-        instance,
-        runtime,
-        "list the replication slots",
-        SLOTS_SQL.to_owned(),
-    )?;
+    let slots = query("list the replication slots", SLOTS_SQL)?;
     let slots = slots.iter().map(|row| match row.as_slice() {
         [Some(name), Some(active), lost, Some(retained)] => Ok(ConsumerSlot {
             name: name.clone(),
@@ -60,14 +52,22 @@ pub fn primary_facts(
         }),
         _ => Err(unexpected()),
     });
-    let subscriptions = control_rows(
-        instance,
-        runtime,
-        "list the subscriptions",
-        SUBSCRIPTIONS_SQL.to_owned(),
-    )?;
+    let subscriptions = query("list the subscriptions", SUBSCRIPTIONS_SQL)?;
+    let subscriptions = subscriptions
+        .into_iter()
+        .filter_map(|mut row| Some((row.pop()??, row.pop()??)));
+    let mut findings = Vec::new();
+    for (entry, sql) in SERVER_CHECKS {
+        for row in query("check the server", sql)? {
+            let [Some(found), Some(hint)] = row.as_slice() else {
+                return Err(unexpected());
+            };
+            findings.push(entry.blocked(found, hint));
+        }
+    }
     Ok(PrimaryFacts {
-        asynchronous_subscriptions: subscriptions.into_iter().flatten().flatten().collect(),
+        findings,
+        asynchronous_subscriptions: subscriptions.collect(),
         oldest_database: Some((database.clone(), number(age)?)),
         autovacuum_freeze_max_age: number(freeze_max_age)?,
         archiver_queue: match archives == "t" && !has_repository {

@@ -4,6 +4,7 @@
 use crate::cutover::reconcile::SUBSCRIBER_LIMITS;
 use crate::error::UpgradeError;
 use crate::plan::findings::{Severity, check_result};
+use agent_core::catalog::plan;
 use agent_ports::SqlSession;
 use proto::upgrade::Check;
 use std::collections::BTreeMap;
@@ -110,7 +111,8 @@ pub(crate) async fn checks(
     let current_locks = parameters.get("max_locks_per_transaction")?;
     let lacks_locks = (current_locks < needed_locks).then(|| {
         format!(
-            "max_locks_per_transaction is {current_locks}, but {} tables need {needed_locks}",
+            "max_locks_per_transaction is {current_locks}, but {} tables need {needed_locks}; run \"pgctl config set \
+             postgres.max_locks_per_transaction={needed_locks}\"",
             scale.tables
         )
     });
@@ -153,42 +155,23 @@ pub(crate) async fn checks(
         )
     });
 
-    let restart_hint = "Increase these parameters with `pgctl config set postgres.NAME=VALUE`, then run `pgctl restart --pending`.";
     Ok(vec![
         check_result(
-            "rollback-workers",
-            "the old cluster has enough workers and origins for a rollback",
+            plan::ROLLBACK_WORKERS,
             Severity::Block,
             low_subscriber_limits.collect(),
-            restart_hint,
         ),
+        check_result(plan::LOCKS, Severity::Block, lacks_locks.into_iter().collect()),
+        check_result(plan::MEMORY, Severity::Warn, lacks_memory.into_iter().collect()),
         check_result(
-            "locks",
-            "the lock table is large enough to read the schema",
-            Severity::Block,
-            lacks_locks.into_iter().collect(),
-            restart_hint,
-        ),
-        check_result(
-            "memory",
-            "this machine has memory for a second server",
-            Severity::Warn,
-            lacks_memory.into_iter().collect(),
-            "Both servers allocate shared_buffers, and huge pages if those are on. Lower it, or use --pg-upgrade.",
-        ),
-        check_result(
-            "wal-rate",
-            "the WAL written during the initial copy fits slot_budget_bytes",
+            plan::WAL_RATE,
             Severity::Warn,
             exceeds_budget.into_iter().collect(),
-            "Increase slot_budget_bytes, or start under less load. Otherwise the copy starts again.",
         ),
         check_result(
-            "initial-copy",
-            "the method suits the size of the databases",
+            plan::INITIAL_COPY,
             Severity::Warn,
             slow_copy.into_iter().collect(),
-            "Add --copy-files. It is much faster than copying rows, and rebuilds no indexes.",
         ),
     ])
 }

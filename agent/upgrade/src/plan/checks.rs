@@ -12,6 +12,7 @@ use crate::plan::disk_space;
 use crate::plan::findings::{Severity, check_result};
 use crate::plan::replica_identities;
 use crate::plan::side_by_side;
+use agent_core::catalog::plan;
 use agent_core::cluster::{ClusterState, TransferMode, UPGRADE_LEVEL};
 use agent_core::view::ClusterView;
 use agent_ports::{SchemaServer, SqlRole, SqlSession};
@@ -55,7 +56,7 @@ pub(crate) async fn plan(
         }
     }
     if let Ok(new_bin_dir) = find_bin_dir(bin_dir, to_major).await {
-        results.push(check_extensions(server, &new_bin_dir, to_major, &database_names).await?);
+        results.push(check_extensions(server, &new_bin_dir, &database_names).await?);
     }
     // Check the disk space for the part of the data that is not in a tablespace.
     let tablespaces = "SELECT coalesce(sum(pg_tablespace_size(oid)), 0) FROM pg_tablespace WHERE pg_tablespace_location(oid) <> ''";
@@ -66,14 +67,12 @@ pub(crate) async fn plan(
         .ok_or(UpgradeError::UnexpectedRows("read the size of the tablespaces"))?;
     let data_dir_bytes = bytes.saturating_sub(tablespaces);
     results.push(check_result(
-        "room",
-        "every data node has disk space for both clusters",
+        plan::ROOM,
         Severity::Warn,
         disk_space::check_space(state, view, data_dir_bytes, transfer),
-        "Free disk space, or mount another volume for the new data directory. Copying pauses before a disk is full.",
     ));
     // Run the single-query checks: first those of the cluster, then those of each database.
-    let is_applicable = |check: &&Check| applies(check.id, transfer.is_none(), state.level);
+    let is_applicable = |check: &&Check| applies(check.entry.id, transfer.is_none(), state.level);
     let mut checks: Vec<(&Check, Vec<String>)> = CHECKS
         .iter()
         .filter(is_applicable)
@@ -121,18 +120,12 @@ pub(crate) async fn plan(
     }
     // Turn the findings of each query into a result.
     for (check, findings) in checks {
-        let severity = match copies_files && check.id == "subscriptions" {
+        let severity = match copies_files && check.entry == plan::SUBSCRIPTIONS {
             // A file copy would include the subscriptions, which would then run in both clusters.
             true => Severity::Block,
             false => check.verdict,
         };
-        results.push(check_result(
-            check.id,
-            check.title,
-            severity,
-            findings,
-            check.hint,
-        ));
+        results.push(check_result(check.entry, severity, findings));
     }
     results.extend(side_by_side::checks(server, state, to_major, transfer.is_none()).await?);
     let mut reply = PlanReply {
@@ -184,35 +177,23 @@ async fn check_new_version(server: &Instance, to: u32, bin_dir: Option<&str>) ->
     } else if let Err(why) = find_bin_dir(bin_dir, to).await {
         findings.push(why.to_string());
     }
-    let hint = "Install the new version's server packages on every node, or specify the directory of the binaries with --bin-dir.";
-    check_result(
-        "new-version",
-        "the new PostgreSQL binaries are installed",
-        Severity::Block,
-        findings,
-        hint,
-    )
+    check_result(plan::NEW_VERSION, Severity::Block, findings)
 }
 
 /// Checks that the new version has the extensions that are in use.
 async fn check_extensions(
     server: &Instance,
     new_bin_dir: &Path,
-    to: u32,
     databases: &[String],
 ) -> Result<Found, UpgradeError> {
-    let (id, title) = ("extensions", "the new version has the extensions that are in use");
     let available = match server.pg_upgrade().installed_extensions(new_bin_dir).await {
         Ok(available) => available,
         Err(error) => {
             let hint = "Check manually that the extension packages are installed for the new version.";
-            return Ok(check_result(
-                id,
-                title,
-                Severity::Warn,
-                vec![error.to_string()],
-                hint,
-            ));
+            return Ok(Found {
+                next: hint.to_string(),
+                ..check_result(plan::EXTENSIONS, Severity::Warn, vec![error.to_string()])
+            });
         }
     };
     let mut findings = Vec::new();
@@ -226,10 +207,7 @@ async fn check_extensions(
         let missing = used.into_iter().filter(|name| !available.contains(name));
         findings.extend(missing.map(|name| format!("{database}: {name}")));
     }
-    let hint = format!(
-        "Install the extension packages for version {to} on every node, or remove unused extensions with DROP EXTENSION."
-    );
-    Ok(check_result(id, title, Severity::Block, findings, &hint))
+    Ok(check_result(plan::EXTENSIONS, Severity::Block, findings))
 }
 
 /// Checks that no version of `pgctl ddl expand` is open. Its triggers would also fire for replicated rows.
@@ -239,18 +217,17 @@ async fn check_schema_versions(server: &Instance, databases: &[String]) -> Resul
         let session = open(server, database).await?;
         let ledger = query_column(session.as_ref(), "SELECT to_regclass('pgctl.versions')").await?;
         if !ledger.is_empty() {
-            let sql = "SELECT format('version %s is %s', version, state) FROM pgctl.versions WHERE state <> 'contracted'";
-            let versions = query_column(session.as_ref(), sql).await?;
-            findings.extend(versions.iter().map(|version| format!("{database}: {version}")));
+            let sql = "SELECT version, state FROM pgctl.versions WHERE state <> 'contracted'";
+            for row in session.rows(sql).await? {
+                let [version, state] = [0, 1].map(|at| row[at].as_deref().unwrap_or_default());
+                let [name, word] = [database, version].map(pg_quote::shell_word);
+                findings.push(format!(
+                    "{database}: version {version} is {state}; run \"pgctl ddl contract --database {name} --version {word}\""
+                ));
+            }
         }
     }
-    Ok(check_result(
-        "schema-versions",
-        "no version of `pgctl ddl expand` is open",
-        Severity::Block,
-        findings,
-        "Complete it with `pgctl ddl contract`, or revert it with `pgctl ddl contract --back`.",
-    ))
+    Ok(check_result(plan::SCHEMA_VERSIONS, Severity::Block, findings))
 }
 
 async fn suggest_identities(
@@ -274,13 +251,11 @@ async fn suggest_identities(
 fn check_in_progress(state: &ClusterState) -> Found {
     let upgrade = state.upgrade.iter();
     check_result(
-        "in-progress",
-        "no upgrade is in progress",
+        plan::IN_PROGRESS,
         Severity::Warn,
         upgrade
             .map(|it| format!("the upgrade to {} is {}", it.to, it.phase.name()))
             .collect(),
-        "See `pgctl upgrade status`. Another upgrade can neither start nor be rehearsed meanwhile.",
     )
 }
 
@@ -288,23 +263,9 @@ fn check_in_progress(state: &ClusterState) -> Found {
 fn check_agents(state: &ClusterState) -> Found {
     let finding =
         (state.level < UPGRADE_LEVEL).then(|| format!("the cluster is at feature level {}", state.level));
-    let hint = "Update the agents that `pgctl status` lists as outdated.";
-    check_result(
-        "agents",
-        "every agent supports major upgrades",
-        Severity::Block,
-        finding.into_iter().collect(),
-        hint,
-    )
+    check_result(plan::AGENTS, Severity::Block, finding.into_iter().collect())
 }
 
 pub(crate) fn check_unused_paths(paths: &crate::new_cluster::node_file::UpgradePaths) -> Found {
-    let hint = "Move these files away, on every node. An aborted upgrade would delete them.";
-    check_result(
-        "data-directory",
-        "the new data directory is unused",
-        Severity::Block,
-        paths.foreign_files(),
-        hint,
-    )
+    check_result(plan::DATA_DIRECTORY, Severity::Block, paths.foreign_files())
 }

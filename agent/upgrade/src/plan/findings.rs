@@ -1,6 +1,7 @@
 //! Turns the findings of a check into its entry in the output of `pgctl upgrade plan`. The entry's released field names
 //! are `found` for the findings and `next` for the hint.
 
+use agent_core::catalog::Entry;
 use proto::upgrade::Check;
 
 /// The maximum number of findings reported for one check.
@@ -16,13 +17,7 @@ pub(crate) enum Severity {
 }
 
 /// Builds the result of a check, which passes if `found` is empty.
-pub(crate) fn check_result(
-    id: &str,
-    title: &str,
-    verdict: Severity,
-    mut found: Vec<String>,
-    hint: &str,
-) -> Check {
+pub(crate) fn check_result(entry: &Entry, verdict: Severity, mut found: Vec<String>) -> Check {
     let verdict = match verdict {
         _ if found.is_empty() => "pass",
         Severity::Warn => "warn",
@@ -34,13 +29,13 @@ pub(crate) fn check_result(
         found.push(format!("and {more} more"));
     }
     Check {
-        id: id.to_owned(),
+        id: entry.id.to_owned(),
         verdict: verdict.to_owned(),
-        title: title.to_owned(),
+        title: entry.summary.to_owned(),
         next: if found.is_empty() {
             String::new()
         } else {
-            hint.to_owned()
+            entry.hint("")
         },
         found,
         ..Default::default()

@@ -12,6 +12,7 @@ use crate::error::UpgradeError;
 use crate::plan::findings::{Severity, check_result};
 use crate::replication::schema::{self, REHEARSAL_LOCK_TIMEOUT, SchemaCopy};
 use crate::{Upgrades, find_bin_dir};
+use agent_core::catalog::plan;
 use agent_core::cluster::TransferMode;
 use agent_postgres::{Instance, PgError, Successor, TrialServer};
 use proto::upgrade::Check;
@@ -210,20 +211,8 @@ impl Prediction {
             differences.push("unknown until the rehearsal passes".to_owned());
         }
         [
-            check_result(
-                "rehearsal",
-                "the new version accepts the configuration and the schema",
-                Severity::Block,
-                redacted(&self.failures),
-                "Change these settings or objects on the old cluster. Loading a database stops at its first error.",
-            ),
-            check_result(
-                "differences",
-                "the rehearsal loses nothing",
-                Severity::Warn,
-                redacted(&differences),
-                "Remove these differences before you start, or accept each with `pgctl upgrade cutover --accept NAME`.",
-            ),
+            check_result(plan::REHEARSAL, Severity::Block, redacted(&self.failures)),
+            check_result(plan::DIFFERENCES, Severity::Warn, redacted(&differences)),
         ]
     }
 }

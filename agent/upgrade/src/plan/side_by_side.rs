@@ -9,6 +9,7 @@ use crate::executor::UpgradeExecutor;
 use crate::new_cluster::cron_jobs::HAS_JOBS_SQL;
 use crate::plan::findings::{Severity, check_result};
 use crate::primary::Primary;
+use agent_core::catalog::plan;
 use agent_core::cluster::{ClusterState, UPGRADE_OPTIONS_LEVEL};
 use agent_core::view::{ClusterView, WatchdogState};
 use agent_fencing::kernel_lease::Redirects;
@@ -171,30 +172,17 @@ pub(super) async fn checks(
             .collect()
     };
     let mut checks = vec![check_result(
-        "self-connections",
-        "no foreign server or stored dblink call uses this server's Unix socket",
+        plan::SELF_CONNECTIONS,
         Severity::Warn,
         lines(found.connections),
-        "Use host=localhost instead. Otherwise these connections fail between cutover and finish, or reach the old \
-         cluster, where their writes are lost. The cutover of an online upgrade asks you to accept each.",
     )];
-    checks.push(check_result("dblink", "applications cannot open connections with dblink", Severity::Warn, lines(found.dblink),
-"Make sure that the connection strings that applications pass to dblink name a TCP host. Until finish, the \
-         usual Unix socket leads to the old cluster.",));
+    checks.push(check_result(plan::DBLINK, Severity::Warn, lines(found.dblink)));
     if replicates {
+        checks.push(check_result(plan::JOBS, Severity::Block, lines(found.jobs)));
         checks.push(check_result(
-            "jobs",
-            "only the cluster that serves clients runs jobs",
-            Severity::Block,
-            lines(found.jobs),
-            "Correct or stop each of these for the duration of the upgrade, or use --pg-upgrade.",
-        ));
-        checks.push(check_result(
-            "preloaded-libraries",
-            "no unknown library can start background workers",
+            plan::PRELOADED_LIBRARIES,
             Severity::Warn,
             lines(found.libraries),
-            "Before the start, make sure that these libraries run no jobs. The cutover asks you to accept each.",
         ));
     }
     Ok(checks)
@@ -240,11 +228,5 @@ pub(super) fn check_watchdog(state: &ClusterState, view: &ClusterView) -> Check 
         (watchdog.state == WatchdogState::Absent)
             .then(|| format!("{}: {}", state.name_of(report.node), watchdog.detail))
     });
-    check_result(
-        "watchdog",
-        "the new cluster has every fencing layer",
-        Severity::Warn,
-        nodes.collect(),
-        "Provide the device, or change \"fencing.watchdog\" in node.toml.",
-    )
+    check_result(plan::WATCHDOG, Severity::Warn, nodes.collect())
 }

@@ -18,6 +18,7 @@ use dump_text::{
     without_upgrade_objects,
 };
 
+use agent_core::catalog::plan;
 use agent_postgres::{ClientPrograms, Instance, Session, sql_literal};
 use std::path::Path;
 use std::time::Duration;
@@ -100,7 +101,9 @@ pub(crate) async fn require_replica_identities(
     new_major: u32,
 ) -> Result<(), UpgradeError> {
     let checks = CHECKS.iter();
-    for check in checks.filter(|check| ["replica-identity", "generated-identity"].contains(&check.id)) {
+    for check in
+        checks.filter(|check| [plan::REPLICA_IDENTITY, plan::GENERATED_IDENTITY].contains(&check.entry))
+    {
         let sql = format!(
             "SELECT format('%s in database %I', found, current_database()) FROM ({}) checked (found) LIMIT 1",
             check.sql.replace("$TO", &new_major.to_string())
@@ -108,7 +111,7 @@ pub(crate) async fn require_replica_identities(
         if let Some(table) = query_text(session, "check the replica identities", &sql).await? {
             return Err(UpgradeError::NoReplicaIdentity {
                 table,
-                hint: check.hint,
+                hint: check.entry.hint(""),
             });
         }
     }

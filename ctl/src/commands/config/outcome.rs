@@ -6,7 +6,7 @@ use crate::commands::reload;
 use crate::commands::select_agent::{Unsuitable, check_archiving};
 use crate::failure::Failure;
 use crate::output;
-use proto::control::{Assignment, Cluster, Member};
+use proto::control::{Assignment, Cluster, Member, Settings};
 
 /// The schedules of the jobs that need a repository.
 const JOB_SCHEDULES: [&str; 5] = [
@@ -59,10 +59,53 @@ pub(super) async fn confirm(ctx: &CommandContext, assignments: &[Assignment]) ->
         .map(|assignment| check_value(assignment, &servers))
         .collect();
     results.into_iter().collect::<Result<(), Failure>>()?;
+    for assignment in assigned {
+        warn_if_shadowed(ctx, &assignment.key, &servers).await;
+    }
     if assignments.iter().any(|it| is_checked_on_use(&it.key)) {
         verify_files(ctx, &servers).await?;
     }
     Ok(())
+}
+
+/// Warns if another file, a role or a database has its own value for `key`. `check_value` covers the other sources.
+async fn warn_if_shadowed(ctx: &CommandContext, key: &str, servers: &[&Member]) {
+    let key = super::short_key(key);
+    let Some(name) = key.strip_prefix("postgres.") else {
+        return;
+    };
+    for server in servers {
+        let found = super::get::effective(ctx, server, name).await.unwrap_or_default();
+        let (source, node, owners) = (&found.source, &server.name, &found.overridden_for);
+        if source.starts_with('/') && !found.pending_restart {
+            effect::warn(&format!("file \"{source}\" overrides \"{key}\" on {node}"));
+        }
+        if server.holder && !owners.is_empty() {
+            effect::warn(&format!(
+                "ALTER ROLE or ALTER DATABASE overrides \"{key}\" for {owners}"
+            ));
+        }
+    }
+}
+
+/// Names the `pg_hba.conf` entries that an assignment has dropped, because it replaces the whole list.
+pub(super) fn list_removed_entries(before: &Settings, assignments: &[Assignment]) {
+    let old = before.settings.iter().find(|it| it.key == "postgres.hba");
+    let new = assignments.iter().rfind(|it| it.key == "postgres.hba");
+    for (old, new) in old.into_iter().zip(new) {
+        let is_kept = |entry: &str| {
+            new.value
+                .lines()
+                .any(|it| it.split_whitespace().eq(entry.split_whitespace()))
+        };
+        for entry in old
+            .value
+            .lines()
+            .filter(|it| !is_kept(it) && !redact::has_placeholder(it))
+        {
+            effect::warn(&format!("the new list no longer has the entry \"{entry}\""));
+        }
+    }
 }
 
 /// Returns whether PostgreSQL accepts any value for `key`, and only fails when it loads the TLS files or a library.
@@ -184,8 +227,8 @@ fn check_value(assignment: &Assignment, servers: &[&Member]) -> Result<(), Failu
         id: "setting-overridden".to_owned(),
         message,
         hint: format!(
-            "On each node, remove it from node.toml and restart the agent, or run ALTER SYSTEM RESET {name} and \
-             \"pgctl reload\"."
+            "On each node, remove {name} from node.toml and restart the agent, or remove it from postgresql.auto.conf \
+             and run \"pgctl reload\"."
         ),
     })
 }

@@ -175,18 +175,17 @@ fn report_written(format: Format, dump: &Dump, path: &Path) -> Result<(), Failur
     if format == Format::Json {
         return print_json(dump, Some(path), Report::default());
     }
+    let file = output::shell_word(&path.to_string_lossy());
     let hint = if dump.database.is_empty() {
-        "load it with: psql -X -f"
+        format!("load it with: psql -X -f {file}")
     } else if dump.format == DumpFormat::Directory {
-        "before running `pg_restore -j 4 -d DATABASE DIR`, extract it with: tar -C DIR -xf"
+        format!(
+            "load it with: mkdir {file}.d && tar -C {file}.d -xf {file} && pg_restore -j 4 -d DATABASE {file}.d"
+        )
     } else {
-        "load it with: pg_restore -d DATABASE"
+        format!("load it with: pg_restore -d DATABASE {file}")
     };
-    output::line(format!(
-        "wrote {}; {hint} {}",
-        output::bytes(dump.bytes),
-        path.display()
-    ))
+    output::line(format!("wrote {}; {hint}", output::bytes(dump.bytes)))
 }
 
 /// Writes the dump durably to a new file.

@@ -24,7 +24,8 @@ pub(super) async fn check_ports(
     let unusable = |address: &str, error: std::io::Error| {
         let hint = match error.kind() {
             std::io::ErrorKind::AddrInUse => {
-                "Stop the program that uses the port, or choose another port. To adopt a PostgreSQL server, specify its --data-dir."
+                "Stop the program that uses the port, or choose another port. \"pg_lsclusters\" lists the servers that Debian's \
+                 packages have created. To adopt a PostgreSQL server, specify its --data-dir."
             }
             _ => "Specify an address of this machine with --address.",
         };

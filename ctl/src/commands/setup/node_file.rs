@@ -9,6 +9,7 @@ use crate::new_file::NewFile;
 use crate::pg_tools::PostgresSection;
 use proto::control::Cluster;
 use repository::RepositoryConfig;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use toml::{Table, Value, toml};
@@ -20,6 +21,7 @@ const OWN_SUBNETS: &str = "samenet";
 /// The value of `--allow` that adds no client network. It becomes `NO_HBA_ENTRY`, a comment that keeps `postgres.hba`
 /// from being empty, because the agent would then accept passwords from any address.
 const NO_NETWORK: &str = "none";
+pub(super) const HBA: &str = "postgres.hba";
 const HEADER: &str = "# Written by pgctl init or join. docs/config.md describes every key.\n\n";
 
 /// The content of a `node.toml`, which need not have been written yet.
@@ -165,11 +167,9 @@ impl NodeFile {
         }
     }
 
-    /// Returns an option whose value is missing from the file's client networks or repositories.
+    /// Returns an option whose value is missing from the file's repositories.
     fn differing_shared_option(&self, options: &NodeOptions) -> Option<&'static str> {
         let list = |key| self.get(key).and_then(Value::as_array).into_iter().flatten();
-        let allows =
-            |network: &String| list("postgres.hba").any(|line| line.as_str() == Some(&hba_entry(network)));
         let has_location = |location: &String| {
             let mut locations = list(repositories::KEY).filter_map(repositories::location_of);
             locations.any(|it| it == location.trim_end_matches('/'))
@@ -179,18 +179,57 @@ impl NodeFile {
             absolute(path).is_ok_and(|path| files.any(|it| path == Path::new(it)))
         };
         let checks = [
-            ("--allow", options.allow.iter().all(allows)),
             ("--repository", options.repository.iter().all(has_location)),
             (
                 "--repository-key-file",
                 options.repository_key_file.iter().all(has_key_file),
             ),
         ];
-        // A witness has no repository and no clients.
+        // A witness has no repository.
         let differing = checks
             .into_iter()
             .find(|(_, matches)| !matches && !self.is_witness());
         differing.map(|(option, _)| option)
+    }
+
+    /// Fails if a network of `--allow` is neither in this file nor among the cluster's `entries`.
+    pub(super) fn check_allows(
+        &self,
+        options: &NodeOptions,
+        entries: Option<&String>,
+    ) -> Result<(), Failure> {
+        let local = self.get(HBA).and_then(Value::as_array).into_iter().flatten();
+        let known = Vec::from_iter(
+            local
+                .filter_map(Value::as_str)
+                .chain(entries.iter().flat_map(|it| it.lines())),
+        );
+        let mut wanted = options
+            .allow
+            .iter()
+            .filter(|it| *it != NO_NETWORK)
+            .map(|it| hba_entry(it));
+        match wanted.find(|entry| !known.contains(&entry.as_str()) && !self.is_witness()) {
+            None => Ok(()),
+            Some(entry) => Err(setup_error(
+                format!(
+                    "this node is already set up, and --allow differs from \"{HBA}\", which lacks \"{entry}\""
+                ),
+                "Change that setting with \"pgctl config edit\".",
+            )),
+        }
+    }
+
+    /// Makes the file's `pg_hba.conf` entries the first ones of the cluster setting, so that they have one home.
+    pub(super) fn move_hba_entries(&mut self, settings: &mut BTreeMap<String, String>) {
+        let lines = self.get(HBA).and_then(Value::as_array).into_iter().flatten();
+        let entries = lines
+            .filter_map(Value::as_str)
+            .filter(|line| !line.starts_with('#'));
+        let entries = Vec::from_iter(entries.map(str::to_owned).chain(settings.remove(HBA))).join("\n");
+        settings.extend((!entries.is_empty()).then(|| (HBA.to_owned(), entries)));
+        // An empty list would accept passwords from any address once the cluster setting is removed.
+        self.set(HBA, vec!["# See the cluster setting postgres.hba."].into());
     }
 
     /// Builds the file for a new node. `cluster` is the cluster to join, or `None` for the first node.

@@ -23,13 +23,13 @@ pub(super) struct PreviousSettings {
 }
 
 /// Returns the state with which a cluster keeps the configuration of the data directory that it adopts.
-pub(super) fn adopt(file: &mut NodeFile) -> Result<Option<InitialState>, Failure> {
+pub(super) fn adopt(file: &mut NodeFile) -> Result<InitialState, Failure> {
     let previous = read(Path::new(file.required("postgres", "data_dir")?))?;
     if let Some(superuser) = previous.superuser {
         file.set("postgres.superuser", superuser.into());
     }
     if previous.settings.is_empty() {
-        return Ok(None);
+        return Ok(InitialState::default());
     }
     // The earlier cluster may still be running, so its archive commands must not be.
     let mut selection = Selection::new(Mode::Clone);
@@ -46,7 +46,7 @@ pub(super) fn adopt(file: &mut NodeFile) -> Result<Option<InitialState>, Failure
         eprintln!("warning: not keeping {omission}");
     }
     eprintln!("Schedules and other settings of pgctl are restored only by \"pgctl init --from-repository\".");
-    Ok(Some(selection.initial))
+    Ok(selection.initial)
 }
 
 pub(super) fn read(data_dir: &Path) -> Result<PreviousSettings, Failure> {

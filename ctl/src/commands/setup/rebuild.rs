@@ -9,9 +9,9 @@ pub(super) mod selection;
 mod source;
 
 use super::node_file::NodeFile;
+use super::wait::{POLL, STALL_TIMEOUT};
 use super::{
-    InitArgs, NodeOptions, POLL, STALL_TIMEOUT, initial_state_file, network, previous_settings, private_file,
-    setup_error,
+    InitArgs, NodeOptions, initial_state_file, network, previous_settings, private_file, setup_error,
 };
 use crate::commands::restore::recovered_copy::{
     PlannedCopy, RecoveryOptions, RestoredCopy, TargetArgs, selects_own_certificate,

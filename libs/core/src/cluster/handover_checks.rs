@@ -118,7 +118,10 @@ pub fn check_clients_can_follow(
         Some((check, cause, remedy)) => Err(TargetError {
             id: TargetError::NOT_READY,
             detail: describe_failure(state, node, check, cause),
-            hint: format!("{remedy} Or choose another node. \"pgctl failover --to NODE\" skips this check."),
+            hint: format!(
+                "{remedy} Or choose another node. \"pgctl failover --to {}\" skips this check.",
+                state.name_of(node)
+            ),
         }),
     }
 }
@@ -146,6 +149,6 @@ fn describe_failure(state: &ClusterState, node: NodeId, check: Check, cause: &st
     format!(
         "node \"{}\" {}: {cause}",
         state.name_of(node),
-        check.failure_summary()
+        check.problem().summary
     )
 }

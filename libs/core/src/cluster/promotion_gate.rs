@@ -22,6 +22,7 @@ use super::{
     Cause, ClusterState, EpochChange, MemberKind, Pledged, Quorum, Release, SitePhase, StonithMode, SyncMode,
     SyncRule, UNKNOWN_LOSS, self_fencing_proof,
 };
+use crate::catalog::check;
 use crate::ids::NodeId;
 use crate::reason::Reason;
 use crate::sabotage::Rule;
@@ -59,10 +60,8 @@ pub fn check(state: &ClusterState, change: &EpochChange) -> Vec<Reason> {
 
 /// Blocks grants while `pg_upgrade` converts this cluster's files, because only the new cluster may serve them.
 fn no_upgrade_in_progress(state: &ClusterState, change: &EpochChange) -> Option<Reason> {
-    const ID: &str = "no-upgrade-in-the-way";
     if state.files_consumed_by_upgrade(change.to) {
-        return Some(Reason::blocked(
-            ID,
+        return Some(check::NO_UPGRADE_IN_THE_WAY.blocked(
             format!(
                 "the new PostgreSQL version has modified the data files of node \"{}\"",
                 state.name_of(change.to)
@@ -72,25 +71,24 @@ fn no_upgrade_in_progress(state: &ClusterState, change: &EpochChange) -> Option<
     }
     // Unless an upgrade has stopped this cluster, the check does not apply and is omitted.
     let phase = state.stopped_by_upgrade()?;
-    Some(Reason::blocked(
-        ID,
+    Some(check::NO_UPGRADE_IN_THE_WAY.blocked(
         format!("an upgrade with pg_upgrade is in phase \"{}\"", phase.name()),
         "Check \"pgctl upgrade status\". To return to this version, run \"pgctl upgrade abort\" before \
-         the new cluster serves clients, or \"pgctl upgrade rollback\" afterward.",
+         the new cluster serves clients, or \"pgctl upgrade rollback --accept-data-loss\" afterward.",
     ))
 }
 
 /// Blocks promotions in a standby cluster until an operator promotes the cluster.
 fn not_a_standby_cluster(state: &ClusterState, change: &EpochChange) -> Option<Reason> {
-    const ID: &str = "no-other-site-is-followed";
     let following = state.following.as_ref()?;
     // `following` is set only in a standby cluster. There, `creator` is the standby leader, the node that streams from
     // the source cluster. Only that node may be promoted.
     let takes_over = following.phase == SitePhase::TakingOver && state.creator == Some(change.to);
     Some(match takes_over {
-        true => Reason::passed(ID, "an operator requested promotion of this standby cluster"),
-        false => Reason::blocked(
-            ID,
+        true => {
+            check::NO_OTHER_SITE_IS_FOLLOWED.passed("an operator requested promotion of this standby cluster")
+        }
+        false => check::NO_OTHER_SITE_IS_FOLLOWED.blocked(
             format!("this cluster is a standby cluster of {}", following.site),
             "If the source cluster no longer accepts writes, run \"pgctl site promote\".",
         ),
@@ -138,7 +136,6 @@ pub fn pledged(change: &EpochChange) -> Pledged {
 /// Rejects positions on timelines that no grant reserved. A manually promoted server has such a timeline, and its
 /// number cannot be compared with granted ones.
 fn timelines_were_granted(state: &ClusterState, change: &EpochChange) -> Reason {
-    const ID: &str = "timelines-were-granted";
     let positions = || {
         change
             .released
@@ -146,12 +143,11 @@ fn timelines_were_granted(state: &ClusterState, change: &EpochChange) -> Reason 
             .filter_map(|(node, release)| Some((*node, release.effective_position()?)))
     };
     if is_first_grant(state) || keeps_same_holder(state, change) {
-        return Reason::passed(ID, "no WAL positions need to be compared");
+        return check::TIMELINES_WERE_GRANTED.passed("no WAL positions need to be compared");
     }
     match positions().find(|(_, position)| !state.was_granted(position.timeline)) {
-        None => Reason::passed(ID, "all relevant WAL positions are on granted timelines"),
-        Some((node, position)) => Reason::blocked(
-            ID,
+        None => check::TIMELINES_WERE_GRANTED.passed("all relevant WAL positions are on granted timelines"),
+        Some((node, position)) => check::TIMELINES_WERE_GRANTED.waiting(
             format!(
                 "node \"{}\" is at {position}, and no grant reserved that timeline",
                 state.name_of(node)
@@ -164,15 +160,13 @@ fn timelines_were_granted(state: &ClusterState, change: &EpochChange) -> Reason 
 /// Checks that the grant is not stale: it ends the current epoch, and its synchronous rule is for the next epoch and
 /// the new primary.
 fn epoch_is_newest(state: &ClusterState, change: &EpochChange) -> Reason {
-    const ID: &str = "epoch-is-newest";
     if change.from == state.epoch
         && change.sync.epoch == state.epoch.next()
         && change.sync.primary == change.to
     {
-        Reason::passed(ID, format!("epoch {} is the current epoch", state.epoch))
+        check::EPOCH_IS_NEWEST.passed(format!("epoch {} is the current epoch", state.epoch))
     } else {
-        Reason::blocked(
-            ID,
+        check::EPOCH_IS_NEWEST.waiting(
             format!(
                 "the grant ends epoch {}, but the current epoch is {}",
                 change.from, state.epoch
@@ -185,27 +179,26 @@ fn epoch_is_newest(state: &ClusterState, change: &EpochChange) -> Reason {
 /// Blocks automatic promotions while the cluster is paused. A `PledgeRepair` is allowed like a manual change, and keeps
 /// the same primary running.
 fn automation_is_on(state: &ClusterState, change: &EpochChange) -> Reason {
-    const ID: &str = "automation-is-on";
     let is_manual = matches!(
         change.cause,
         Cause::Switchover | Cause::ManualFailover | Cause::PledgeRepair | Cause::Restore
     );
     match &state.pause {
-        Some(pause) if !is_manual => Reason::blocked(
-            ID,
+        Some(pause) if !is_manual => check::AUTOMATION_IS_ON.blocked(
             format!("automatic failover is paused: {}", pause.reason),
-            "Run \"pgctl resume\" or \"pgctl failover --to NODE\".",
+            format!(
+                "Run \"pgctl resume\" or \"pgctl failover --to {}\".",
+                state.name_of(change.to)
+            ),
         ),
-        _ => Reason::passed(
-            ID,
-            "the cluster is not paused, or the change was requested manually",
-        ),
+        _ => {
+            check::AUTOMATION_IS_ON.passed("the cluster is not paused, or the change was requested manually")
+        }
     }
 }
 
 /// Checks that the target node is eligible to become the primary.
 fn target_can_hold(state: &ClusterState, change: &EpochChange) -> Reason {
-    const ID: &str = "target-can-hold";
     let name = state.name_of(change.to);
     let is_manual = matches!(
         change.cause,
@@ -214,62 +207,38 @@ fn target_can_hold(state: &ClusterState, change: &EpochChange) -> Reason {
     // At bootstrap no other node has data, so a tag that blocked this node would leave the cluster without a primary.
     let is_bootstrap = state.level > 0 && is_first_grant(state) && state.following.is_none();
     match state.members.get(&change.to) {
-        None => Reason::blocked(
-            ID,
-            format!("{name} is not a member"),
-            "Choose a node from \"pgctl list\".",
-        ),
-        Some(member) if member.kind == MemberKind::Witness => Reason::blocked(
-            ID,
-            format!("node \"{name}\" is a witness and has no data"),
-            "Choose a data node.",
-        ),
-        Some(_) if state.fenced.contains_key(&change.to) => Reason::blocked(
-            ID,
-            format!(
+        None => check::TARGET_CAN_HOLD.blocked(format!("{name} is not a member"), "Choose a node from \"pgctl list\"."),
+        Some(member) if member.kind == MemberKind::Witness => check::TARGET_CAN_HOLD.blocked(format!("node \"{name}\" is a witness and has no data"), "Choose a data node."),
+        Some(_) if state.fenced.contains_key(&change.to) => check::TARGET_CAN_HOLD.blocked(format!(
                 "node \"{name}\" was fenced manually: {}",
                 state.fenced[&change.to].reason
-            ),
-            format!("Run \"pgctl unfence {name}\"."),
-        ),
+            ), format!("Run \"pgctl unfence {name}\".")),
         Some(_)
             if state.maintenance.contains(&change.to) && !is_manual && !keeps_same_holder(state, change) =>
         {
-            Reason::blocked(
-                ID,
-                format!("node \"{name}\" is in maintenance"),
-                format!("Run \"pgctl member maintenance {name} off\"."),
-            )
+            check::TARGET_CAN_HOLD.blocked(format!("node \"{name}\" is in maintenance"), format!("Run \"pgctl member maintenance {name} off\"."))
         }
         // A tag such as `nofailover` excludes a node only from automatic promotion.
         Some(_) => match state.no_failover_reason(change.to) {
-            Some(why) if !is_manual && !is_bootstrap && !keeps_same_holder(state, change) => Reason::blocked(
-                ID,
-                format!("node \"{name}\" {why}"),
-                format!(
+            Some(why) if !is_manual && !is_bootstrap && !keeps_same_holder(state, change) => check::TARGET_CAN_HOLD.blocked(format!("node \"{name}\" {why}"), format!(
                     "To let it take over, run \"pgctl member tag {name} nofailover=false failover_priority={} delay=0\".",
                     state.priority(change.to).max(1)
-                ),
-            ),
-            _ => Reason::passed(ID, format!("node \"{name}\" is a data node")),
+                )),
+            _ => check::TARGET_CAN_HOLD.passed(format!("node \"{name}\" is a data node")),
         },
     }
 }
 
 /// Checks that the old primary can no longer write: a majority of the voters has released its lease.
 fn old_holder_is_fenced(state: &ClusterState, change: &EpochChange) -> Reason {
-    const ID: &str = "old-holder-is-fenced";
     if is_first_grant(state) {
-        return Reason::passed(ID, "there is no previous primary");
+        return check::OLD_HOLDER_IS_FENCED.passed("there is no previous primary");
     }
     if keeps_same_holder(state, change) {
-        return Reason::passed(
-            ID,
-            format!(
-                "node \"{}\" continues with its own data",
-                state.name_of(change.to)
-            ),
-        );
+        return check::OLD_HOLDER_IS_FENCED.passed(format!(
+            "node \"{}\" continues with its own data",
+            state.name_of(change.to)
+        ));
     }
     let released: BTreeSet<NodeId> = change.released.keys().copied().collect();
     if state.voters.is_majority(&released) {
@@ -279,22 +248,19 @@ fn old_holder_is_fenced(state: &ClusterState, change: &EpochChange) -> Reason {
             Some(_) => "the old primary's server processes were stopped",
             None => "the old primary's lease expired",
         };
-        Reason::passed(
-            ID,
-            format!(
-                "{how}, and these voters released the lease: {}",
-                node_names(state, released)
-            ),
-        )
+        check::OLD_HOLDER_IS_FENCED.passed(format!(
+            "{how}, and these voters released the lease: {}",
+            node_names(state, released)
+        ))
     } else {
-        Reason::blocked(
-            ID,
+        check::OLD_HOLDER_IS_FENCED.blocked(
             format!(
                 "a majority has not released the old primary's lease (released: {}; voters: {})",
                 node_names(state, released),
                 node_names(state, state.voters.all())
             ),
-            "Start the agents of a majority of the voters, or restore the network between them.",
+            "Start the agents of a majority of the voters, or restore the network between them. If they are running, \
+             check the agent log and the state directory of those that have not released it.",
         )
     }
 }
@@ -302,40 +268,32 @@ fn old_holder_is_fenced(state: &ClusterState, change: &EpochChange) -> Reason {
 /// With `stonith = required`, checks that the old primary's machine is powered off or its server has stopped. An
 /// expired lease is then not enough, because the lease cannot fence a machine that was frozen together with its clocks.
 fn old_holder_is_off(state: &ClusterState, change: &EpochChange) -> Reason {
-    const ID: &str = "old-holder-is-off";
     let Some(holder) = state.holder else {
-        return Reason::passed(ID, "there is no previous primary");
+        return check::OLD_HOLDER_IS_OFF.passed("there is no previous primary");
     };
     let name = state.name_of(holder);
     if state.settings.stonith != StonithMode::Required {
-        return Reason::passed(
-            ID,
-            format!(
-                "power-off is not required (stonith = {})",
-                state.settings.stonith.name()
-            ),
-        );
+        return check::OLD_HOLDER_IS_OFF.passed(format!(
+            "power-off is not required (stonith = {})",
+            state.settings.stonith.name()
+        ));
     }
     if state.is_recovering() {
-        return Reason::passed(ID, "an operator confirmed that the lost nodes are off");
+        return check::OLD_HOLDER_IS_OFF.passed("an operator confirmed that the lost nodes are off");
     }
     if change.to == holder && keeps_same_holder(state, change) {
-        return Reason::passed(ID, format!("node \"{name}\" remains the primary"));
+        return check::OLD_HOLDER_IS_OFF.passed(format!("node \"{name}\" remains the primary"));
     }
     // A power-off is unnecessary if the old primary's own agent has shown that its server is stopped or in recovery.
     if let Some(evidence) = self_fencing_proof(state, change.receipt.as_ref(), &change.released) {
-        return Reason::passed(ID, evidence);
+        return check::OLD_HOLDER_IS_OFF.passed(evidence);
     }
     match state.holder_power_off_proof() {
-        Some(proof) => Reason::passed(
-            ID,
-            format!(
-                "node \"{name}\" was powered off by {} with {}",
-                proof.by, proof.device
-            ),
-        ),
-        None => Reason::blocked(
-            ID,
+        Some(proof) => check::OLD_HOLDER_IS_OFF.passed(format!(
+            "node \"{name}\" was powered off by {} with {}",
+            proof.by, proof.device
+        )),
+        None => check::OLD_HOLDER_IS_OFF.waiting(
             format!("power-off of node \"{name}\" is not confirmed (stonith = required)"),
             format!(
                 "Wait for the fence device to power off the node, or for its agent to confirm that \
@@ -349,25 +307,23 @@ fn old_holder_is_off(state: &ClusterState, change: &EpochChange) -> Reason {
 /// Checks that the pledged nodes must have every commit that was acknowledged to a client, unless the loss was
 /// accepted.
 fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> Reason {
-    const ID: &str = "acknowledged-commits-are-kept";
     if is_first_grant(state) {
-        return Reason::passed(ID, "no commit has been acknowledged yet");
+        return check::ACKNOWLEDGED_COMMITS_ARE_KEPT.passed("no commit has been acknowledged yet");
     }
     // Tests can turn a safety rule off ("sabotage"), to show that they detect its absence.
     if Rule::AcknowledgedCommitsAreKept.is_off() {
-        return Reason::passed(ID, "sabotaged");
+        return check::ACKNOWLEDGED_COMMITS_ARE_KEPT.passed("sabotaged");
     }
     if keeps_same_holder(state, change) {
-        return Reason::passed(ID, "the primary is unchanged and has all its commits");
+        return check::ACKNOWLEDGED_COMMITS_ARE_KEPT
+            .passed("the primary is unchanged and has all its commits");
     }
     if change.cause == Cause::Restore {
-        return Reason::passed(
-            ID,
-            "the operator accepted the data loss by committing the restore",
-        );
+        return check::ACKNOWLEDGED_COMMITS_ARE_KEPT
+            .passed("the operator accepted the data loss by committing the restore");
     }
     if let Some(why) = accepted_loss(state, change) {
-        return Reason::passed(ID, why);
+        return check::ACKNOWLEDGED_COMMITS_ARE_KEPT.passed(why);
     }
     let pledged_nodes = pledged(change);
     let rules = rules_with_possible_commits(state, change);
@@ -378,8 +334,7 @@ fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> 
         .granted_at
         .filter(|at| state.level > 0 && rules.is_empty() && best_position < Some(*at))
     {
-        return Reason::blocked(
-            ID,
+        return check::ACKNOWLEDGED_COMMITS_ARE_KEPT.blocked(
             format!("the cluster had received WAL up to {granted_position}, but no pledged node has it now"),
             format!(
                 "Start a node that has this WAL, or {}.",
@@ -410,15 +365,12 @@ fn acknowledged_commits_are_kept(state: &ClusterState, change: &EpochChange) -> 
         .into_iter()
         .find(|quorum| !is_covered(quorum))
     {
-        None => Reason::passed(
-            ID,
-            format!(
-                "the pledged nodes ({}) overlap every quorum that may have acknowledged a commit",
-                node_names(state, pledged_nodes.into_keys())
-            ),
-        ),
+        None => check::ACKNOWLEDGED_COMMITS_ARE_KEPT.passed(format!(
+            "the pledged nodes ({}) overlap every quorum that may have acknowledged a commit",
+            node_names(state, pledged_nodes.into_keys())
+        )),
         // Some commits may be missing. `uncovered` builds the failed check, with a message about this quorum.
-        Some(quorum) => uncovered(state, &quorum, &intact_nodes_for(&quorum), change.to, ID),
+        Some(quorum) => uncovered(state, &quorum, &intact_nodes_for(&quorum), change.to),
     }
 }
 
@@ -505,15 +457,11 @@ pub fn most_advanced(change: &EpochChange) -> Option<(Position, BTreeSet<NodeId>
 
 /// Checks that no pledged node has more WAL than the target, unless the loss was accepted.
 fn target_is_furthest(state: &ClusterState, change: &EpochChange) -> Reason {
-    const ID: &str = "target-is-furthest";
     if is_first_grant(state) || keeps_same_holder(state, change) {
-        return Reason::passed(
-            ID,
-            format!(
-                "node \"{}\" is the first primary or remains the primary",
-                state.name_of(change.to)
-            ),
-        );
+        return check::TARGET_IS_FURTHEST.passed(format!(
+            "node \"{}\" is the first primary or remains the primary",
+            state.name_of(change.to)
+        ));
     }
     let name = state.name_of(change.to);
     let Some(target) = change
@@ -521,16 +469,14 @@ fn target_is_furthest(state: &ClusterState, change: &EpochChange) -> Reason {
         .get(&change.to)
         .and_then(Release::effective_position)
     else {
-        return Reason::blocked(
-            ID,
+        return check::TARGET_IS_FURTHEST.blocked(
             format!("node \"{name}\" has not pledged, or its server is not running"),
             format!("Start the agent and PostgreSQL on node \"{name}\"."),
         );
     };
     match most_advanced(change) {
         Some((best, nodes_at_best)) if target < best && accepted_loss(state, change).is_none() => {
-            Reason::blocked(
-                ID,
+            check::TARGET_IS_FURTHEST.waiting(
                 format!(
                     "node \"{name}\" is at {target}, behind {} at {best}",
                     node_names(state, nodes_at_best)
@@ -538,16 +484,14 @@ fn target_is_furthest(state: &ClusterState, change: &EpochChange) -> Reason {
                 "No action is needed. The coordinator chooses the most advanced node.",
             )
         }
-        _ => Reason::passed(
-            ID,
-            format!("node \"{name}\" is at {target}, and no pledged node is ahead"),
-        ),
+        _ => check::TARGET_IS_FURTHEST.passed(format!(
+            "node \"{name}\" is at {target}, and no pledged node is ahead"
+        )),
     }
 }
 
 /// Checks that the new synchronous set contains only data nodes, and not the new primary.
 fn new_rule_fits(state: &ClusterState, change: &EpochChange) -> Reason {
-    const ID: &str = "new-rule-fits";
     let non_data_nodes: Vec<NodeId> = change
         .sync
         .members
@@ -556,8 +500,7 @@ fn new_rule_fits(state: &ClusterState, change: &EpochChange) -> Reason {
         .filter(|node| !state.data_members().any(|(id, _)| id == *node))
         .collect();
     if change.sync.members.contains(&change.to) || !non_data_nodes.is_empty() {
-        return Reason::blocked(
-            ID,
+        return check::NEW_RULE_FITS.waiting(
             format!(
                 "the synchronous set ({}) must consist of data nodes other than the primary",
                 node_names(state, change.sync.members.clone())
@@ -565,12 +508,9 @@ fn new_rule_fits(state: &ClusterState, change: &EpochChange) -> Reason {
             "No action is needed. The coordinator reevaluates.",
         );
     }
-    Reason::passed(
-        ID,
-        format!(
-            "synchronous standbys: ANY {} ({})",
-            change.sync.k,
-            node_names(state, change.sync.members.iter().copied())
-        ),
-    )
+    check::NEW_RULE_FITS.passed(format!(
+        "synchronous standbys: ANY {} ({})",
+        change.sync.k,
+        node_names(state, change.sync.members.iter().copied())
+    ))
 }

@@ -84,7 +84,7 @@ pub fn check_switchover_target<'a>(
         return Err(target_error(
             "fenced-by-hand",
             format!("node \"{name}\" was fenced manually"),
-            "Run \"pgctl unfence NODE\" first, or choose another node.",
+            &format!("Run \"pgctl unfence {name}\" first, or choose another node."),
         ));
     }
     if state.holder == Some(target) {
@@ -98,7 +98,7 @@ pub fn check_switchover_target<'a>(
         return Err(target_error(
             "not-in-the-synchronous-set",
             format!("node \"{name}\" may lack commits: its tags exclude it from the synchronous set"),
-            "Run \"pgctl member tag NODE --unset nosync\" first, or choose another node.",
+            &format!("Run \"pgctl member tag {name} --unset nosync\" first, or choose another node."),
         ));
     }
     if age(target).is_none_or(|age| age > TARGET_MAX_AGE) {

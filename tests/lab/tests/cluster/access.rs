@@ -22,6 +22,7 @@ const VIEWER: &[&str] = &[
     "Control/Events",
     "Control/PreviewFailover",
     "Control/GetSettings",
+    "Control/GetEffectiveSetting",
     "Control/GetPastSettings",
     "Control/CheckSettings",
     "Control/GetAccesses",

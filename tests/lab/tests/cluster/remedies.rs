@@ -1,5 +1,6 @@
 //! Provokes warnings on real servers, and follows their advice.
 
+mod coverage;
 mod runner;
 mod script;
 mod shell;
@@ -13,6 +14,8 @@ use lab::{Lab, binaries};
 /// Defines a test for each file in `remedies/scenarios`.
 macro_rules! scenario_files {
     ($($name:ident)*) => {
+        const SCENARIO_FILES: &[&str] = &[$(stringify!($name)),*];
+
         $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
         async fn $name() -> Result<()> {
             runner::run(stringify!($name)).await
@@ -20,7 +23,11 @@ macro_rules! scenario_files {
     };
 }
 
-scenario_files!(operator);
+scenario_files! {
+    data_backups data_gaps data_jobs data_pg_upgrade data_repositories data_restores data_upgrade
+    data_upgrade_limits data_upgrade_plan data_upgrade_warnings data_waiting doctor doctor_alone ha_bootstrap
+    ha_failover ha_outages ha_primary ha_procedures ha_stonith ha_switchover node_disks node_standby operator
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_role_administrator_keeps_its_work_and_its_privileges_after_an_upgrade() -> Result<()> {

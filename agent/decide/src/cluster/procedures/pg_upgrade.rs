@@ -8,13 +8,11 @@ use super::step::{Step, Wait};
 use crate::Decision;
 use crate::cluster::CoordinatorView;
 use crate::cluster::failover::EndedEpoch;
+use agent_core::catalog::check;
 use agent_core::cluster::{Command, UpgradeCommand, UpgradePhase};
 use agent_core::ids::NodeId;
-use agent_core::reason::Reason;
 use std::time::Duration;
 
-/// The ID of the check that `pgctl explain` shows as blocked during the upgrade.
-const ID: &str = "no-upgrade-in-the-way";
 /// If the converting node is silent for this long, clients return to the old version on another node.
 const CONVERTER_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -22,7 +20,7 @@ const CONVERTER_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) fn stopping(view: &CoordinatorView<'_>, holder: NodeId) -> Step {
     let shutdown = Shutdown {
         rule: "upgrade-stopping",
-        reason: ID,
+        reason: check::NO_UPGRADE_IN_THE_WAY,
         purpose: "for a major upgrade",
         cancel: "pgctl upgrade abort",
     };
@@ -73,13 +71,13 @@ pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, phase: Up
         ),
         _ => (
             format!("this cluster was replaced by a PostgreSQL {} cluster", upgrade.to),
-            "To return to the old version, run \"pgctl upgrade rollback\". This loses all writes made \
-             since the upgrade.",
+            "To keep the new version, run \"pgctl upgrade finish\". To return to the old one and lose all writes \
+             since the upgrade, run \"pgctl upgrade rollback --accept-data-loss\".",
         ),
     };
     Step::Wait(Wait::in_progress(Decision::wait(
         "upgrade-under-way",
-        Reason::blocked(ID, detail, hint),
+        check::NO_UPGRADE_IN_THE_WAY.blocked(detail, hint),
     )))
 }
 

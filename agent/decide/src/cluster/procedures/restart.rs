@@ -10,6 +10,7 @@ use super::lockout;
 use super::step::{Start, Step, Wait};
 use crate::Decision;
 use crate::cluster::{ClusterAction, CoordinatorView};
+use agent_core::catalog::check;
 use agent_core::cluster::{
     Command, PrimaryCondition, ProcedureKey, ProcedureKind, RestartCandidate, RestartCommand, RestartPlan,
     RestartSelection, RollingRestart, TargetError, check_would_start,
@@ -161,7 +162,7 @@ fn await_recheck(view: &CoordinatorView<'_>, rolling: &RollingRestart, error: &T
     let waited_ms = requested.map_or(u64::MAX, |at| view.wall.0.abs_diff(at.0));
     let left = std::time::Duration::from_millis(RECHECK_GRACE_MS.saturating_sub(waited_ms));
     let failure = format!("{}. {}", error.detail, error.hint.trim_end_matches('.'));
-    blocked(Reason::blocked("server-would-return", &error.detail, &error.hint))
+    blocked(check::SERVER_WOULD_RETURN.blocked(&error.detail, &error.hint))
         .until(view.now.plus(left), failure)
 }
 
@@ -216,8 +217,7 @@ fn continue_turn(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRe
             Step::Fail(format!("could not restart node \"{name}\": {why}"))
         }
         _ => {
-            let reason = Reason::blocked(
-                "server-is-back",
+            let reason = check::SERVER_IS_BACK.waiting(
                 format!("node \"{name}\" is restarting"),
                 "Wait for the node to return to service. Run \"pgctl explain\" to see what blocks it.",
             );
@@ -315,7 +315,6 @@ fn has_missed_its_window(view: &CoordinatorView<'_>, rolling: &RollingRestart) -
 
 /// Restarts the primary by a switchover. Its server restarts when it rejoins as a standby.
 fn switch_over(view: &CoordinatorView<'_>, rolling: &RollingRestart) -> Step {
-    const ID: &str = "another-node-takes-over";
     let last_switchover = view.state.last_switchover.as_ref();
     let mut request = rolling.switchover_request_id();
     // If the first primary has restarted before its standbys, its successor needs a switchover of its own.
@@ -352,7 +351,8 @@ fn switch_over(view: &CoordinatorView<'_>, rolling: &RollingRestart) -> Step {
         return Step::Fail("the scheduled time window has passed: no standby could take over".to_owned());
     }
     if let Err(rejected) = view.state.may_start(ProcedureKind::Switchover) {
-        let reason = Reason::blocked(ID, rejected.to_string(), "The restart continues afterward.");
+        let reason =
+            check::ANOTHER_NODE_TAKES_OVER.waiting(rejected.to_string(), "The restart continues afterward.");
         return Step::Wait(blocked(reason));
     }
     // `None` selects the best standby.
@@ -361,12 +361,16 @@ fn switch_over(view: &CoordinatorView<'_>, rolling: &RollingRestart) -> Step {
             let at = view.wall;
             Step::propose("restart-hands-over", Command::StartSwitchover { request, to, at })
         }
-        Err(error) => Step::Wait(blocked(Reason::blocked(
-            ID,
-            error.detail,
-            "Wait for an eligible standby, or cancel the restart and run \"pgctl restart --in-place\". Writes \
-             are unavailable during an in-place restart.",
-        ))),
+        Err(error) => {
+            let hint = format!(
+                "Wait for an eligible standby. Or, with writes unavailable meanwhile, run \"pgctl restart --cancel\" \
+                 and then \"pgctl restart --in-place {}\".",
+                view.state.holder.map(|it| view.name(it)).unwrap_or_default()
+            );
+            Step::Wait(blocked(
+                check::ANOTHER_NODE_TAKES_OVER.waiting(error.detail, hint),
+            ))
+        }
     }
 }
 
@@ -400,8 +404,7 @@ fn next_node(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRestar
     };
     standbys.iter().find(can_restart).copied().ok_or_else(|| {
         let names: Vec<String> = standbys.iter().map(|node| view.name(*node)).collect();
-        Reason::blocked(
-            "commits-go-on-meanwhile",
+        check::COMMITS_GO_ON_MEANWHILE.waiting(
             format!(
                 "each remaining node is required for synchronous commits or is not reporting: {}",
                 names.join(", ")

@@ -12,20 +12,17 @@ use super::step::{Step, Wait};
 use crate::Decision;
 use crate::cluster::failover::EndedEpoch;
 use crate::cluster::{ClusterAction, CoordinatorView, candidate, stonith};
+use agent_core::catalog::check;
 use agent_core::cluster::{
     Cause, Command, EpochChange, InPlaceRestore, RestoreCommand, RestorePhase, promotion_gate,
 };
 use agent_core::ids::NodeId;
-use agent_core::reason::Reason;
-
-/// The ID of the check that `pgctl explain` shows as blocked during the restore.
-const RESTORE_CHECK_ID: &str = "no-restore-in-the-way";
 
 /// Returns the step while the primary, `holder`, still has its lease: wait for it to shut down.
 pub(super) fn stopping(view: &CoordinatorView<'_>, holder: NodeId) -> Step {
     let shutdown = Shutdown {
         rule: "restore-stopping",
-        reason: RESTORE_CHECK_ID,
+        reason: check::NO_RESTORE_IN_THE_WAY,
         purpose: "for an in-place restore",
         cancel: "pgctl restore --abort",
     };
@@ -45,8 +42,7 @@ pub(super) fn step(view: &CoordinatorView<'_>, ended: &EndedEpoch<'_>, restore: 
             }
         }),
         RestorePhase::Restoring | RestorePhase::Inspecting => {
-            let reason = Reason::blocked(
-                RESTORE_CHECK_ID,
+            let reason = check::NO_RESTORE_IN_THE_WAY.blocked(
                 format!(
                     "an in-place restore is in progress on node \"{}\" ({})",
                     view.name(restore.node),

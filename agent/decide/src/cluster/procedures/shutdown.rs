@@ -7,15 +7,14 @@ use crate::cluster::CoordinatorView;
 use crate::cluster::failover::EndedEpoch;
 use agent_core::cluster::Command;
 use agent_core::ids::NodeId;
-use agent_core::reason::Reason;
 use std::collections::BTreeSet;
 
 /// The texts with which a procedure explains that its primary is shutting down.
 pub(super) struct Shutdown {
     /// The rule ID of the waiting decision.
     pub rule: &'static str,
-    /// The ID of the blocked check.
-    pub reason: &'static str,
+    /// The blocked check.
+    pub reason: &'static agent_core::catalog::Entry,
     /// The end of the sentence "primary is shutting down ...".
     pub purpose: &'static str,
     /// The command with which an operator cancels the procedure.
@@ -25,18 +24,14 @@ pub(super) struct Shutdown {
 impl Shutdown {
     /// Returns the step that waits for the primary, `holder`, to shut down.
     pub fn wait(&self, view: &CoordinatorView<'_>, holder: NodeId) -> Step {
-        let reason = Reason::blocked(
-            self.reason,
-            format!(
+        let reason = self.reason.waiting(format!(
                 "primary \"{}\" is shutting down {}",
                 view.name(holder),
                 self.purpose
-            ),
-            format!(
+            ), format!(
                 "Wait for the last session to end or the lease to expire. To cancel without changes, run \"{}\".",
                 self.cancel
-            ),
-        );
+            ));
         Step::Wait(Wait::in_progress(Decision::wait(self.rule, reason)))
     }
 }

@@ -6,18 +6,15 @@ use super::step::{Step, Wait};
 use crate::Decision;
 use crate::cluster::failover::EndedEpoch;
 use crate::cluster::{CoordinatorView, bootstrap, site};
+use agent_core::catalog::check;
 use agent_core::cluster::SiteCommand;
 use agent_core::ids::NodeId;
-use agent_core::reason::Reason;
-
-/// The ID of the check that `pgctl explain` shows as blocked meanwhile.
-const ID: &str = "no-other-site-is-followed";
 
 /// Returns the step while the primary, `holder`, is still running: wait for it to shut down.
 pub(super) fn stopping(view: &CoordinatorView<'_>, holder: NodeId) -> Step {
     let shutdown = Shutdown {
         rule: "site-stopping",
-        reason: ID,
+        reason: check::NO_OTHER_SITE_IS_FOLLOWED,
         purpose: "so that this cluster can become a standby cluster",
         cancel: "pgctl procedure cancel site-follow",
     };
@@ -42,8 +39,7 @@ pub(super) fn promote(view: &CoordinatorView<'_>) -> Step {
     };
     let is_receiving = site::standby(view, leader).is_some_and(|standby| standby.upstream.is_some());
     let decision = if is_receiving {
-        let reason = Reason::blocked(
-            ID,
+        let reason = check::NO_OTHER_SITE_IS_FOLLOWED.waiting(
             format!(
                 "node \"{}\" is still receiving WAL from the source cluster",
                 view.name(leader)

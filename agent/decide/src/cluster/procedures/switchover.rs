@@ -14,6 +14,7 @@
 use super::step::{Step, Wait};
 use crate::Decision;
 use crate::cluster::{ClusterAction, CoordinatorView};
+use agent_core::catalog::check;
 use agent_core::cluster::{
     ClusterState, Command, PrimaryCondition, Replica, Switchover, SwitchoverPhase, SyncMode, TargetError,
     check_clients_can_follow, check_logical_slots, check_switchover_target, choose_target,
@@ -37,11 +38,9 @@ pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, switchover: &Swit
         return Step::Fail("the epoch in which the switchover was requested has ended".to_owned());
     }
     if switchover.phase == SwitchoverPhase::Stopping {
-        let reason = Reason::blocked(
-            "old-primary-stopped",
+        let reason = check::OLD_PRIMARY_STOPPED.waiting(
             format!("primary \"{}\" is shutting down", view.name(holder)),
-            "Wait for the last session to end. Run \"pgctl explain\" on the primary to list the \
-             blocking sessions.",
+            "Wait for the shutdown. The agent kills sessions that delay it.",
         );
         return Step::Wait(Wait::in_progress(Decision::wait("switchover-stopping", reason)));
     }
@@ -65,11 +64,11 @@ pub(super) fn step(view: &CoordinatorView<'_>, holder: NodeId, switchover: &Swit
     // primary limits its own preparation.
     let preparation = report.and_then(|report| report.preparation.as_ref());
     if let Some(preparation) = preparation.filter(|preparation| preparation.request == switchover.request) {
-        wait.decision.reasons.push(Reason::blocked(
-            "switchover-is-quick",
-            &preparation.obstacle,
-            "Wait. The primary continues to serve clients.",
-        ));
+        let hint = "Wait, and fix any other blocked check. The primary continues to serve clients, and aborts the \
+                    switchover at \"switchover_deadline_ms\".";
+        wait.decision
+            .reasons
+            .push(check::SWITCHOVER_IS_QUICK.waiting(&preparation.obstacle, hint));
         return Step::Wait(wait);
     }
     // Otherwise, the switchover fails if it is not ready by its deadline.
@@ -164,8 +163,7 @@ pub fn switchover_checks(
     let target_name = view.name(to);
     let condition = PrimaryCondition::of(view.fresh(holder));
     if condition == PrimaryCondition::Absent {
-        return vec![Reason::blocked(
-            "primary-serves",
+        return vec![check::PRIMARY_SERVES.waiting(
             format!(
                 "node \"{}\" has not recently reported as primary",
                 view.name(holder)
@@ -175,17 +173,14 @@ pub fn switchover_checks(
     }
     let stream = view.stream_of(holder, to);
     let streaming_check = match stream.map(|(_, lag_bytes)| lag_bytes) {
-        None if view.standbys_are_cut_off() => Reason::passed(
-            "target-streams",
-            "no standby can stream, because the primary refuses connections",
-        ),
-        None => Reason::blocked(
-            "target-streams",
+        None if view.standbys_are_cut_off() => {
+            check::TARGET_STREAMS.passed("no standby can stream, because the primary refuses connections")
+        }
+        None => check::TARGET_STREAMS.blocked(
             format!("node \"{target_name}\" is not streaming from the primary"),
             format!("Start node \"{target_name}\" and check \"pgctl explain\"."),
         ),
-        Some(bytes) if bytes > MAX_TARGET_LAG => Reason::blocked(
-            "target-streams",
+        Some(bytes) if bytes > MAX_TARGET_LAG => check::TARGET_STREAMS.waiting(
             format!(
                 "node \"{target_name}\" is {} behind (limit: {})",
                 Size(bytes),
@@ -193,10 +188,9 @@ pub fn switchover_checks(
             ),
             "Wait for the standby to catch up, or choose another node.",
         ),
-        Some(bytes) => Reason::passed(
-            "target-streams",
-            format!("node \"{target_name}\" is {} behind", Size(bytes)),
-        ),
+        Some(bytes) => {
+            check::TARGET_STREAMS.passed(format!("node \"{target_name}\" is {} behind", Size(bytes)))
+        }
     };
     // In synchronous mode, the synchronous set must not be changing, and must list the target's replica. As an
     // exception, the target need not be listed if `sync_site` has left only unpromotable nodes in the set.
@@ -210,25 +204,25 @@ pub fn switchover_checks(
                     rule.lists(replica) || view.state.replaces_synchronous_target(to)
                 }));
     let sync_check = if in_sync {
-        Reason::passed(
-            "target-in-sync",
-            format!("node \"{target_name}\" is in the synchronous set"),
-        )
+        check::TARGET_IN_SYNC.passed(format!("node \"{target_name}\" is in the synchronous set"))
     } else if condition.is_failing() {
         // A failing primary may be unable to change the set. The promotion gate still requires every commit.
-        Reason::passed("target-in-sync", "not required, because the primary is failing")
+        check::TARGET_IN_SYNC.passed("not required, because the primary is failing")
+    } else if view.state.maintenance.contains(&to) {
+        check::TARGET_IN_SYNC.blocked(
+            format!("node \"{target_name}\" is in maintenance, so it is not in the synchronous set"),
+            format!("Run \"pgctl member maintenance {target_name} off\"."),
+        )
     } else {
-        Reason::blocked(
-            "target-in-sync",
+        check::TARGET_IN_SYNC.waiting(
             format!("node \"{target_name}\" is not in the synchronous set, or the set is changing"),
-            "A streaming standby joins the set automatically unless it is in maintenance.",
+            "Wait. A streaming standby joins the set automatically.",
         )
     };
     let reporting_check = if view.fresh(to).is_some() {
-        Reason::passed("target-reports", format!("node \"{target_name}\" is reporting"))
+        check::TARGET_REPORTS.passed(format!("node \"{target_name}\" is reporting"))
     } else {
-        Reason::blocked(
-            "target-reports",
+        check::TARGET_REPORTS.blocked(
             format!("node \"{target_name}\" has not reported recently"),
             format!("Start the agent on node \"{target_name}\"."),
         )
@@ -245,17 +239,14 @@ pub fn switchover_checks(
 /// forgotten which lease it supported, so it refuses until that lease must have expired (its `quarantine`). The cluster
 /// would have no primary for that long.
 fn voters_can_release(view: &CheckInputs<'_>, to: NodeId) -> Reason {
-    const ID: &str = "voters-may-release";
     let can_release = |node: &NodeId| {
         view.fresh(*node)
             .is_some_and(|report| report.voter.quarantine.is_zero())
     };
     let ready_voters: BTreeSet<NodeId> = view.state.voters.all().into_iter().filter(can_release).collect();
     if can_release(&to) && view.state.voters.is_majority(&ready_voters) {
-        return Reason::passed(
-            ID,
-            "the target and a majority of the voters can release the lease immediately",
-        );
+        return check::VOTERS_MAY_RELEASE
+            .passed("the target and a majority of the voters can release the lease immediately");
     }
     let unready_nodes: Vec<String> = view
         .state
@@ -268,12 +259,11 @@ fn voters_can_release(view: &CheckInputs<'_>, to: NodeId) -> Reason {
         .filter(|node| !can_release(node))
         .map(|node| view.name(node))
         .collect();
-    Reason::blocked(
-        ID,
+    check::VOTERS_MAY_RELEASE.waiting(
         format!(
             "agents that just restarted or are not reporting cannot release the lease yet: {}",
             unready_nodes.join(", ")
         ),
-        "Wait for their promises to expire. \"pgctl config check\" shows the promise duration.",
+        "Start those that are not running, and wait for their promises to expire.",
     )
 }

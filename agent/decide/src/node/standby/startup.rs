@@ -12,9 +12,9 @@ use super::{
     refusal, wait_for_response,
 };
 use crate::Poll;
+use agent_core::catalog::check;
 use agent_core::cluster::{Pledged, Quorum};
 use agent_core::ids::NodeId;
-use agent_core::reason::Reason;
 use agent_core::view::{Server, ServerPhase};
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ pub(super) fn decide(
             .with_reason(remedy.reason());
     }
     if phase == ServerPhase::RefusingAgent {
-        return wait_for_response(&refusal(view));
+        return wait_for_response(view, &refusal(view));
     }
     if pledged || phase == ServerPhase::Replaying {
         return wait_for_startup(view, holder, pledged);
@@ -103,17 +103,13 @@ fn wait_for_startup(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decis
                 }
             };
             let detail = "the server accepts read-only queries, and follows the primary once it has replayed its local WAL";
-            return starting.with_reason(Reason::blocked("server-has-replayed", detail, hint));
+            return starting.with_reason(check::SERVER_HAS_REPLAYED.blocked(detail, hint));
         }
-        return starting.with_reason(Reason::blocked(
-            "server-has-replayed",
-            "the server is replaying local WAL, and follows the primary only after reaching a consistent state",
-            format!(
+        return starting.with_reason(check::SERVER_HAS_REPLAYED.waiting("the server is replaying local WAL, and follows the primary only after reaching a consistent state", format!(
                 "Wait for replay to finish. If the server log shows that it waits for WAL for more than {} s, run \"pgctl reinit {}\".",
                 stall::WAL_WAIT_TIMEOUT.as_secs(),
                 view.state.name_of(view.me)
-            ),
-        ));
+            )));
     };
     // Describe how far replay has come. `replays` is the replay progress, if it is known.
     let stalled_for = diagnosis
@@ -124,8 +120,7 @@ fn wait_for_startup(view: &NodeView<'_>, holder: NodeId, pledged: bool) -> Decis
         .control
         .map_or(pg_formats::Lsn(0), |control| control.min_recovery);
     let segment = diagnosis.replays.map(|replay| replay.segment);
-    let progress = Reason::blocked(
-        "server-has-replayed",
+    let progress = check::SERVER_HAS_REPLAYED.waiting(
         match segment {
             Some(segment) if segment.lsn < consistent_at => {
                 format!("recovery is at {segment} and reaches a consistent state at {consistent_at}")

@@ -42,7 +42,8 @@ const MAX_DIFFERENCES_SHOWN: usize = 8;
 /// Selects the parameters that limit a server's subscriptions and are too low for `$DATABASES` more subscriptions.
 /// Each must cover those and the existing subscriptions other than the upgrade's own. `max_worker_processes` must be
 /// one higher, for the logical replication launcher.
-pub(crate) const SUBSCRIBER_LIMITS: &str = "SELECT name, format('is %s, but reverse replication needs %s', setting, needed) \
+pub(crate) const SUBSCRIBER_LIMITS: &str = "SELECT name, format('is %s, but reverse replication needs %s; \
+    run \"pgctl config set postgres.%s=%2$s\"', setting, needed, name) \
     FROM pg_catalog.pg_settings, LATERAL (SELECT $DATABASES + (name = 'max_worker_processes')::int + \
       (SELECT count(*) FROM pg_catalog.pg_subscription WHERE subname <> 'pgctl_upgrade') AS needed) n \
     WHERE CASE WHEN name IN ('max_logical_replication_workers', 'max_worker_processes', 'max_replication_slots', \
@@ -112,7 +113,9 @@ pub(crate) fn require_accepted(upgrade: &Upgrade, differences: &[Difference]) ->
     if blocking.is_empty() {
         return Ok(());
     }
+    let options = blocking.iter().take(20).map(|it| pg_quote::shell_word(&it.name));
     Err(UpgradeError::UnacceptedDifferences {
+        options: options.flat_map(|name| [" --accept ".to_owned(), name]).collect(),
         list: describe(&blocking),
     })
 }

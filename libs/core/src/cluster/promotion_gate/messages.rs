@@ -5,6 +5,7 @@
 //! the primary and any `k` of `members`.
 
 use super::node_names;
+use crate::catalog::check;
 use crate::cluster::{ClusterState, Pledged, Quorum, Replica};
 use crate::ids::NodeId;
 use crate::reason::Reason;
@@ -19,17 +20,10 @@ pub(super) fn accept_loss(state: &ClusterState, to: NodeId) -> String {
 
 /// Explains that the `pledged` nodes may lack a commit that was acknowledged by `quorum`. `id` is the ID of the failed
 /// check.
-pub(super) fn uncovered(
-    state: &ClusterState,
-    quorum: &Quorum,
-    pledged: &Pledged,
-    to: NodeId,
-    id: &str,
-) -> Reason {
+pub(super) fn uncovered(state: &ClusterState, quorum: &Quorum, pledged: &Pledged, to: NodeId) -> Reason {
     let accept = accept_loss(state, to);
     if let Some(position) = state.granted_at.filter(|_| state.is_recovering()) {
-        return Reason::blocked(
-            id,
+        return check::ACKNOWLEDGED_COMMITS_ARE_KEPT.waiting(
             format!("the recovery needs the WAL up to {position}, and no pledged node has replayed it yet"),
             format!("Wait for replay. If the server log shows that it cannot continue, {accept}."),
         );
@@ -52,36 +46,24 @@ pub(super) fn uncovered(
         .is_some_and(|it| pledged.contains_key(&it.node) && !it.is_in(pledged));
     // The shortfall is the number of further standbys that must pledge, or `None` if no number of them is enough.
     match quorum.shortfall(pledged) {
-        None if is_replaced => Reason::blocked(
-            id,
-            format!(
+        None if is_replaced => check::ACKNOWLEDGED_COMMITS_ARE_KEPT.blocked(format!(
                 "in epoch {}, only {primary} had every acknowledged commit, and its data directory has since been \
                  copied or replaced",
                 quorum.epoch
-            ),
-            format!(
+            ), format!(
                 "Put the original data directory back. If this copy is the latest data, run \"pgctl failover --to \
                  {primary} --accept-data-loss\"."
-            ),
-        ),
-        None => Reason::blocked(
-            id,
-            format!(
+            )),
+        None => check::ACKNOWLEDGED_COMMITS_ARE_KEPT.blocked(format!(
                 "in epoch {}, only {primary} had every acknowledged commit: no standby was in sync",
                 quorum.epoch
-            ),
-            format!("Bring {primary} back, or {accept}."),
-        ),
-        Some(shortfall) => Reason::blocked(
-            id,
-            format!(
+            ), format!("Bring {primary} back, or {accept}.")),
+        Some(shortfall) => check::ACKNOWLEDGED_COMMITS_ARE_KEPT.blocked(format!(
                 "commits in epoch {} were confirmed by ANY {} ({}); pledged nodes: {}; {shortfall} more needed",
                 quorum.epoch,
                 quorum.k,
                 replica_names(quorum.members.iter().copied().collect()),
                 node_names(state, pledged.keys().copied()),
-            ),
-            format!("Bring back {primary} or {missing}, or {accept}."),
-        ),
+            ), format!("Bring back {primary} or {missing}, or {accept}.")),
     }
 }

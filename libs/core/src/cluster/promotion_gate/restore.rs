@@ -6,20 +6,19 @@
 
 use super::super::{Cause, ClusterState, EpochChange, Release, RestorePhase};
 use super::{accepted_loss, keeps_same_holder};
+use crate::catalog::check;
 use crate::reason::Reason;
 
 /// During an in-place restore, only the restored node may be promoted: after the operator has committed the restore,
 /// and at the position that was inspected.
 pub(super) fn no_restore_in_progress(state: &ClusterState, change: &EpochChange) -> Reason {
-    const ID: &str = "no-restore-in-the-way";
     let Some(running) = &state.restores.running else {
         return match change.cause {
-            Cause::Restore => Reason::blocked(
-                ID,
+            Cause::Restore => check::NO_RESTORE_IN_THE_WAY.waiting(
                 "no in-place restore is in progress",
                 "No action is needed. The restore has ended.",
             ),
-            _ => Reason::passed(ID, "no in-place restore is in progress"),
+            _ => check::NO_RESTORE_IN_THE_WAY.passed("no in-place restore is in progress"),
         };
     };
     let name = state.name_of(running.node);
@@ -33,18 +32,16 @@ pub(super) fn no_restore_in_progress(state: &ClusterState, change: &EpochChange)
         && running.phase == RestorePhase::Committing
         && change.from == running.epoch;
     if is_restore_grant && inspected.is_some() && pledged_position == inspected {
-        return Reason::passed(
-            ID,
-            format!("node \"{name}\" is at the position where the restore was committed"),
-        );
+        return check::NO_RESTORE_IN_THE_WAY.passed(format!(
+            "node \"{name}\" is at the position where the restore was committed"
+        ));
     }
     if is_restore_grant {
         let at = pledged_position.map_or_else(
             || "an unknown position".to_owned(),
             |pledged_position| pledged_position.to_string(),
         );
-        return Reason::blocked(
-            ID,
+        return check::NO_RESTORE_IN_THE_WAY.waiting(
             format!("node \"{name}\" is at {at}, but the restore was committed at a different position"),
             format!(
                 "Wait for node \"{name}\" to reach the recovery target again, or run \"pgctl restore \
@@ -52,8 +49,7 @@ pub(super) fn no_restore_in_progress(state: &ClusterState, change: &EpochChange)
             ),
         );
     }
-    Reason::blocked(
-        ID,
+    check::NO_RESTORE_IN_THE_WAY.blocked(
         format!(
             "an in-place restore is in progress on node \"{name}\" ({})",
             running.phase.name()
@@ -65,21 +61,18 @@ pub(super) fn no_restore_in_progress(state: &ClusterState, change: &EpochChange)
 /// Checks that no compared WAL position is from before an in-place restore. Such positions are ahead of the restored
 /// one, but must not count.
 pub(super) fn data_is_on_restored_timeline(state: &ClusterState, change: &EpochChange) -> Reason {
-    const ID: &str = "data-is-on-the-restored-line";
     let Some(restored) = state.restores.restored else {
-        return Reason::passed(ID, "no in-place restore restricts the timeline");
+        return check::DATA_IS_ON_THE_RESTORED_LINE.passed("no in-place restore restricts the timeline");
     };
     if keeps_same_holder(state, change) || change.cause == Cause::Restore {
-        return Reason::passed(
-            ID,
-            format!(
-                "node \"{}\" continues with its own data",
-                state.name_of(change.to)
-            ),
-        );
+        return check::DATA_IS_ON_THE_RESTORED_LINE.passed(format!(
+            "node \"{}\" continues with its own data",
+            state.name_of(change.to)
+        ));
     }
     if change.cause == Cause::ManualFailover && accepted_loss(state, change).is_some() {
-        return Reason::passed(ID, "the operator accepted the loss of the restored data");
+        return check::DATA_IS_ON_THE_RESTORED_LINE
+            .passed("the operator accepted the loss of the restored data");
     }
     let unrestored = change.released.iter().find(|(node, release)| {
         release
@@ -87,15 +80,11 @@ pub(super) fn data_is_on_restored_timeline(state: &ClusterState, change: &EpochC
             .is_some_and(|position| !state.restores.position_counts(**node, position))
     });
     match unrestored {
-        None => Reason::passed(
-            ID,
-            format!(
-                "all relevant WAL positions are on timeline {} or later",
-                restored.timeline
-            ),
-        ),
-        Some((node, _)) => Reason::blocked(
-            ID,
+        None => check::DATA_IS_ON_THE_RESTORED_LINE.passed(format!(
+            "all relevant WAL positions are on timeline {} or later",
+            restored.timeline
+        )),
+        Some((node, _)) => check::DATA_IS_ON_THE_RESTORED_LINE.blocked(
             format!(
                 "node \"{}\" still has the data from before the restore",
                 state.name_of(*node)

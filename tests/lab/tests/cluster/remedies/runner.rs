@@ -254,8 +254,9 @@ impl Runner {
             }
             prefix = rest;
         }
-        let printed =
-            printed_command(&seen.hint, prefix).with_context(|| format!("not in the hint: {}", seen.hint))?;
+        let printed = printed_command(&seen.hint, prefix)
+            .or_else(|| printed_command(&seen.detail, prefix))
+            .with_context(|| format!("not in the hint: {}", seen.hint))?;
         let command = match prefix.starts_with(char::is_uppercase) {
             true => "sql $NODE \"$PRINTED\"",
             // An operator would confirm the prompt.

@@ -1,0 +1,62 @@
+//! Finds the value that the running server has for a setting, and where that value comes from.
+
+use super::conf::INCLUDE_FILE;
+use crate::{PgError, UserSettings};
+use agent_ports::EffectiveSetting;
+
+/// Selects the value and the file of the parameter `$NAME`, whether it awaits a restart, and the roles and databases
+/// that set it. If this session has a value of its own, the files and the built-in default stand in for the server's.
+const SQL: &str = "SELECT CASE WHEN own THEN coalesce(f.setting, boot_val) ELSE current_setting($NAME, true) END, \
+      CASE WHEN own OR s.name IS NULL THEN f.sourcefile ELSE coalesce(s.sourcefile, nullif(source, 'default')) END, pending_restart, \
+      (SELECT string_agg(concat_ws(' in ', 'role ' || quote_ident(rolname), 'database ' || quote_ident(datname), \
+                                   CASE WHEN (setrole, setdatabase) = (0, 0) THEN 'all roles' END), ', ') \
+       FROM pg_db_role_setting LEFT JOIN pg_roles r ON r.oid = setrole LEFT JOIN pg_database d ON d.oid = setdatabase, \
+            unnest(setconfig) c WHERE lower(split_part(c, '=', 1)) = $NAME AND coalesce(rolname !~ '^pgctl_', true)) \
+    FROM (SELECT) one LEFT JOIN pg_settings s ON lower(s.name) = $NAME \
+    LEFT JOIN (SELECT * FROM pg_file_settings WHERE lower(name) = $NAME ORDER BY seqno DESC LIMIT 1) f ON true, \
+    coalesce(source IN ('client', 'session', 'user', 'database', 'database user', 'global'), false) own";
+
+impl UserSettings<'_> {
+    /// Describes the parameter `name`, in lowercase, or the entries of `hba` or `ident`. Secrets are redacted.
+    ///
+    /// # Errors
+    /// The server did not answer.
+    pub async fn effective(self, name: &str) -> Result<EffectiveSetting, PgError> {
+        let mut local = self.config.parameters.keys();
+        let applied = self.last_operator_settings();
+        if let Some(entries) = [("hba", applied.hba), ("ident", applied.ident)]
+            .into_iter()
+            .find(|it| it.0 == name)
+        {
+            let is_entry = |line: &&String| !line.trim_start().starts_with('#');
+            let is_local = name == "hba" && self.config.hba.iter().any(|line| is_entry(&line));
+            return Ok(EffectiveSetting {
+                value: Vec::from_iter(entries.1.iter().filter(is_entry).map(|it| redact::text(it)))
+                    .join("\n"),
+                source: if is_local { "node.toml" } else { "cluster" }.to_owned(),
+                ..EffectiveSetting::default()
+            });
+        }
+        let rows = self
+            .instance
+            .sessions()
+            .run_sql(&SQL.replace("$NAME", &pg_quote::literal(name)))
+            .await?;
+        let column = |index: usize| rows.first().and_then(|row| row.get(index)?.as_deref());
+        let source = match column(1) {
+            None if column(0).is_none() => "nowhere",
+            None => "default",
+            Some(file) if file.ends_with("/postgresql.auto.conf") => "ALTER SYSTEM",
+            Some(file) if !file.ends_with(&format!("/{INCLUDE_FILE}")) => file,
+            _ if local.any(|it| it.eq_ignore_ascii_case(name)) => "node.toml",
+            _ if applied.parameters.contains_key(name) => "cluster",
+            _ => "agent",
+        };
+        Ok(EffectiveSetting {
+            value: redact::setting(name, column(0).unwrap_or_default()),
+            source: source.to_owned(),
+            pending_restart: column(2) == Some("t"),
+            overridden_for: column(3).unwrap_or_default().to_owned(),
+        })
+    }
+}
