@@ -228,8 +228,3 @@ fn other_sections(config: &NodeConfig) -> Vec<Entry> {
         ("log.format", text(format)),
     ]
 }
-
-#[cfg(test)]
-pub(super) fn dumped_keys(config: &NodeConfig) -> Vec<String> {
-    effective(config).into_iter().map(|(key, _)| key).collect()
-}

@@ -5,7 +5,7 @@
 //! accept writes, a *pledge* is a node's durable commitment not to support a replaced primary, and a *witness* is a
 //! member without PostgreSQL.
 
-use agent_core::cluster::{SETTING_KEYS, Settings};
+use agent_core::cluster::SETTING_KEYS;
 use agent_core::shared_config::SharedBy;
 
 /// Whether nodes may differ in a key.
@@ -19,19 +19,16 @@ pub(super) enum Scope {
     Cluster,
 }
 
-/// A configuration key and its documentation.
+/// A configuration key.
 pub(super) struct Key {
     pub(super) name: String,
     pub(super) scope: Scope,
     /// A description of the valid values.
     pub(super) allowed: String,
-    /// The default value, or a description of it.
-    pub(super) default: String,
-    pub(super) doc: String,
 }
 
 /// The keys outside `[bootstrap]`, as (name, scope, valid values, default, documentation).
-const KEYS: &[(&str, Scope, &str, &str, &str)] = &[
+pub(super) const KEYS: &[(&str, Scope, &str, &str, &str)] = &[
     (
         "node.name",
         Scope::Node,
@@ -487,20 +484,15 @@ const KEYS: &[(&str, Scope, &str, &str, &str)] = &[
 
 /// Returns every key, in documentation order.
 pub(super) fn all() -> Vec<Key> {
-    let defaults = Settings::default();
-    let node_keys = KEYS.iter().map(|(name, scope, allowed, default, doc)| Key {
+    let node_keys = KEYS.iter().map(|(name, scope, allowed, ..)| Key {
         scope: *scope,
         name: (*name).to_owned(),
         allowed: (*allowed).to_owned(),
-        default: (*default).to_owned(),
-        doc: (*doc).to_owned(),
     });
     let bootstrap_keys = SETTING_KEYS.iter().map(|setting| Key {
         scope: Scope::Cluster,
         name: format!("bootstrap.{}", setting.name),
         allowed: setting.allowed.to_owned(),
-        default: setting.value(&defaults),
-        doc: setting.doc.to_owned(),
     });
     node_keys.chain(bootstrap_keys).collect()
 }

@@ -20,7 +20,6 @@ mod model;
 mod pooler;
 mod problem;
 mod reader;
-mod reference;
 mod secrets;
 mod server;
 mod shared;
@@ -44,7 +43,6 @@ pub use model::{
     Cluster, ClusterMember, Fencing, Listener, Log, LogFormat, Node, NodeConfig, Postgres, Security,
 };
 pub use problem::{ConfigError, Problem};
-pub use reference::reference;
 
 use reader::Reader;
 use std::collections::BTreeMap;

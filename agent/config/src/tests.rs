@@ -1,6 +1,8 @@
 //! Tests how `node.toml` and its environment overrides are loaded and validated. Most tests start from the valid file
 //! `FULL`, change one thing, and check the resulting value or the reported problem.
 
+mod reference;
+
 use super::*;
 use agent_core::cluster::SyncMode;
 use agent_core::timing::TimingProfile;
@@ -432,7 +434,10 @@ fn a_dump_shows_every_key_that_is_declared() {
         .map(|key| key.name)
         .filter(|key| key != "bootstrap.timing" && !pki_keys.contains(&key.as_str()))
         .collect();
-    let dumped = dump::dumped_keys(&loaded.config);
+    let dumped: Vec<String> = dump::effective(&loaded.config)
+        .into_iter()
+        .map(|(key, _)| key)
+        .collect();
     assert_eq!(dumped, declared);
 }
 
@@ -440,7 +445,7 @@ fn a_dump_shows_every_key_that_is_declared() {
 #[test]
 fn reference() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/config.md");
-    let page = super::reference();
+    let page = reference::page();
     if std::env::var_os("PGCTL_BLESS").is_some() {
         std::fs::write(&path, &page).expect("docs/ can be written");
     }

@@ -45,7 +45,7 @@ mod restore;
 mod retention;
 mod store;
 #[cfg(test)]
-mod test_backup;
+mod test_support;
 mod timestamp;
 mod verify;
 mod wal;
@@ -94,7 +94,7 @@ pub use restore::tablespaces::{
 };
 pub use restore::target_search::{check_commit_after_target, plan_with_wal_search};
 pub use restore::timeline_choice::{Ambiguous, TimelineNote};
-pub use restore::{Destination, RestoreStats, restore, restore_delta, restore_into};
+pub use restore::{Destination, RestoreStats, restore, restore_into};
 pub use retention::expiry::single_backup::{
     DeletionPlan, Obstacle, RunningWork, delete_backup, plan_deletion,
 };

@@ -15,6 +15,8 @@
 
 mod marker;
 mod mounts;
+#[cfg(test)]
+mod test_support;
 
 use crate::config::RepositoryConfig;
 use crate::error::{EncodeError, Error, KeyError};
@@ -137,26 +139,6 @@ impl Repository {
         // The ballast is reserved disk space that can be freed when the volume is full.
         repository.refill_ballast().await;
         Ok(repository)
-    }
-
-    /// Opens a repository in a store that a test provides.
-    #[cfg(test)]
-    pub(crate) async fn from_store(inner: Arc<dyn object_store::ObjectStore>) -> Result<Repository, Error> {
-        Repository::from_store_with_config(&RepositoryConfig::directory("memory", "/"), inner).await
-    }
-
-    /// Like `from_store`, with the name and key from `config`. The location in `config` is ignored.
-    #[cfg(test)]
-    pub(crate) async fn from_store_with_config(
-        config: &RepositoryConfig,
-        inner: Arc<dyn object_store::ObjectStore>,
-    ) -> Result<Repository, Error> {
-        let store = Store::from_object_store(&config.name, inner);
-        let marker = match read_marker(&store).await? {
-            Some(marker) => marker,
-            None => initialize(&store, config).await?,
-        };
-        Repository::from_marker(config, store, marker).await
     }
 
     async fn from_marker(

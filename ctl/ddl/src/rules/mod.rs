@@ -4,10 +4,8 @@ mod columns;
 mod constraints;
 mod impact;
 mod others;
-mod reference;
 
 pub use impact::user_impact;
-pub use reference::reference;
 
 use crate::analysis::Severity;
 use std::sync::LazyLock;

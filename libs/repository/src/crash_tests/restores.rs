@@ -3,7 +3,7 @@
 //! `crash_at_each_call` aborts the restore at one store call after another, and checks the directory after each crash.
 
 use super::*;
-use crate::restore::restore_delta;
+use crate::test_support::backup::restore_delta;
 use parking_lot::Mutex;
 
 #[tokio::test]

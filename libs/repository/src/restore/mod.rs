@@ -176,31 +176,6 @@ pub async fn restore_into(
     .await
 }
 
-/// Calls [`restore`] with `delta`.
-pub async fn restore_delta(
-    repository: &Repository,
-    backup: &BackupMetadata,
-    data_dir: &Path,
-    mappings: &[TablespaceMapping],
-    progress: impl FnMut(u64),
-    prepare_recovery: impl FnOnce(&Path) -> io::Result<()>,
-) -> Result<RestoreStats, Error> {
-    let (delta, seed) = (true, None);
-    restore(
-        repository,
-        backup,
-        Destination {
-            data_dir,
-            mappings,
-            delta,
-            seed,
-        },
-        progress,
-        prepare_recovery,
-    )
-    .await
-}
-
 /// Extracts the tar archives of `chain` in order, without using block indexes.
 async fn extract_archives(
     repository: &Repository,

@@ -11,9 +11,11 @@ use crate::error::{DestinationError, Error, Refusal, TablespaceError};
 use crate::format::envelope::{Kind, hash};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
+use crate::restore::restore_into;
 use crate::restore::tablespaces::{TablespaceMapping, TablespaceRemap, map_tablespaces, restored_sizes};
-use crate::restore::{restore_delta, restore_into};
-use crate::test_backup::{TABLESPACE_DIR as VERSION, control_file, copy_directory, write_file};
+use crate::test_support::backup::{
+    TABLESPACE_DIR as VERSION, control_file, copy_directory, restore_delta, write_file,
+};
 use crate::verify::verify;
 use pg_formats::{Lsn, SystemId};
 use std::fs;

@@ -5,8 +5,6 @@ pub(super) mod ballast;
 pub(super) mod bucket;
 pub(super) mod cloud;
 pub(super) mod early_flush;
-#[cfg(test)]
-pub(super) mod faulty_store;
 pub(super) mod io_timeout;
 pub(super) mod permissions;
 
@@ -426,7 +424,7 @@ fn timeout_error(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::faulty_store::FaultyStore;
+    use crate::test_support::faulty_store::FaultyStore;
     use object_store::memory::InMemory;
 
     #[test]

@@ -17,7 +17,7 @@ use crate::format::rekey::rekey;
 use crate::inspect::inspect;
 use crate::retention::expiry::expire;
 use crate::retention::{RetentionPeriod, RetentionPolicy};
-use crate::test_backup::{CopiedBackup, control_file, copy_directory, write_file};
+use crate::test_support::backup::{CopiedBackup, control_file, copy_directory, write_file};
 use crate::wal::wal_name::{Segment, WalName};
 use crate::wal::{WalFileContent, WalSource};
 use crate::{Secret, wal::page_header};

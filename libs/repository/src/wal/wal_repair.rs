@@ -141,7 +141,7 @@ pub(crate) async fn copy_to_quarantine(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::faulty_store::{FaultyStore, keys};
+    use crate::test_support::faulty_store::{FaultyStore, keys};
     use crate::wal::page_header::tests::segment_file;
     use crate::wal::wal_name::{Segment, WalName};
     use object_store::memory::InMemory;

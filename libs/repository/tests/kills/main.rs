@@ -8,15 +8,15 @@
 
 mod faulty_store;
 mod invariants;
-#[path = "../../src/test_backup.rs"]
+#[path = "../../src/test_support/backup.rs"]
 mod test_backup;
 mod test_data;
 mod workload;
 
 // `test_backup` imports these from the crate root.
 use repository::{
-    BackupIdentity, BackupMetadata, BackupWriter, BlockReuse, CopiedFiles, CopyOptions, Error, Repository,
-    WalRange, backups, chain,
+    BackupIdentity, BackupMetadata, BackupWriter, BlockReuse, CopiedFiles, CopyOptions, Destination, Error,
+    Repository, RestoreStats, TablespaceMapping, WalRange, backups, chain, restore,
 };
 use std::collections::BTreeMap;
 use std::fs;

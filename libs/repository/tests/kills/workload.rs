@@ -10,10 +10,11 @@
 //! * `rekeying N`, then `rekeyed N`, for a rotation to encryption key number N.
 //! * `pinning ID`, then `pinned ID`. A pin exempts a backup from retention.
 
+use crate::test_backup::restore_delta;
 use crate::test_data::{Workspace, backup_wal, copy_backup, entries_for, incarnation, segment, source};
 use repository::{
     Dump, DumpWriter, Error, Pin, Repository, RetentionPeriod, RetentionPolicy, Secret, backups, expire,
-    expire_dumps, finish_backup, pin, pins, rekey, restore_delta, restore_into, unpin,
+    expire_dumps, finish_backup, pin, pins, rekey, restore_into, unpin,
 };
 use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};

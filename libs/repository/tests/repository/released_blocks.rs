@@ -2,8 +2,8 @@
 
 use pg_formats::SystemId;
 use repository::{
-    IncarnationKey, Repository, RepositoryConfig, backups, latest_record, owner, restore_delta, restore_into,
-    verify,
+    Destination, IncarnationKey, Repository, RepositoryConfig, backups, latest_record, owner, restore,
+    restore_into, verify,
 };
 use std::collections::BTreeMap;
 use std::fs;
@@ -99,7 +99,13 @@ async fn check_backups(fixture: &str) {
             fs::create_dir(&fresh).expect("create the destination");
             let restored = restore_into(&repository, backup, &fresh, &[], |_| (), |_| Ok(())).await;
             restored.expect(&backup.id);
-            let restored = restore_delta(&repository, backup, &delta, &[], |_| (), |_| Ok(())).await;
+            let destination = Destination {
+                data_dir: &delta,
+                mappings: &[],
+                delta: true,
+                seed: None,
+            };
+            let restored = restore(&repository, backup, destination, |_| (), |_| Ok(())).await;
             restored.expect(&backup.id);
             for directory in [&fresh, &delta] {
                 let mut found = Hashes::new();

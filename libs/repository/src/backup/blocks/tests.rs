@@ -12,7 +12,7 @@ use crate::format::codec::Codec;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::restore::{Destination, RestoreStats, restore};
-use crate::test_backup::{CopiedBackup, LABEL, control_file, copy_directory, write_file};
+use crate::test_support::backup::{CopiedBackup, LABEL, control_file, copy_directory, write_file};
 use crate::verify::verify;
 use pg_formats::SystemId;
 use std::collections::BTreeMap;

@@ -296,7 +296,7 @@ mod tests {
     use crate::dump::DumpWriter;
     use crate::retention::RetentionPeriod;
     use crate::retention::expiry::{ExpiryReport, expire};
-    use crate::store::faulty_store::{FaultyStore, keys};
+    use crate::test_support::faulty_store::{FaultyStore, keys};
     use object_store::ObjectStore;
     use object_store::memory::InMemory;
     use pg_formats::SystemId;

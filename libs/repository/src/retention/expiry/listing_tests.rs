@@ -2,7 +2,7 @@
 
 use super::faults_tests::{back_up, days_from_now, incarnation, open, policy};
 use super::{RetentionSnapshot, expire};
-use crate::store::faulty_store::keys;
+use crate::test_support::faulty_store::keys;
 use crate::wal::wal_name::Segment;
 use object_store::memory::InMemory;
 use object_store::{ObjectStoreExt, PutPayload};

@@ -1,8 +1,9 @@
-//! Backs up a directory for a test, with the calls that the agent makes. `tests/kills` includes this file too.
+//! Backs up and restores a directory for a test, with the calls that the agent makes. `tests/kills` includes this
+//! file too.
 
 use crate::{
-    BackupIdentity, BackupMetadata, BackupWriter, BlockReuse, CopiedFiles, CopyOptions, Error, Repository,
-    WalRange, backups, chain,
+    BackupIdentity, BackupMetadata, BackupWriter, BlockReuse, CopiedFiles, CopyOptions, Destination, Error,
+    Repository, RestoreStats, TablespaceMapping, WalRange, backups, chain, restore,
 };
 use pg_formats::{Lsn, SystemId, TimelineId};
 use std::fs;
@@ -78,4 +79,29 @@ impl CopiedBackup {
         }];
         self.writer.finish_copy(self.files, LABEL, &wal, ended_ms).await
     }
+}
+
+/// Calls [`restore`] with `delta`.
+pub(crate) async fn restore_delta(
+    repository: &Repository,
+    backup: &BackupMetadata,
+    data_dir: &Path,
+    mappings: &[TablespaceMapping],
+    progress: impl FnMut(u64),
+    prepare_recovery: impl FnOnce(&Path) -> std::io::Result<()>,
+) -> Result<RestoreStats, Error> {
+    let (delta, seed) = (true, None);
+    restore(
+        repository,
+        backup,
+        Destination {
+            data_dir,
+            mappings,
+            delta,
+            seed,
+        },
+        progress,
+        prepare_recovery,
+    )
+    .await
 }

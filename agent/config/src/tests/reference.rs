@@ -1,6 +1,7 @@
 //! Generates the configuration reference, `docs/config.md`.
 
-use super::keys::{self, Scope};
+use crate::keys::{self, KEYS, Scope};
+use agent_core::cluster::{SETTING_KEYS, Settings};
 use agent_core::shared_config::SharedBy;
 use std::fmt::Write;
 
@@ -25,11 +26,11 @@ is either per node or [shared](installation.md#settings-that-must-match).
 ";
 
 /// Returns the contents of `docs/config.md`.
-#[must_use]
-pub fn reference() -> String {
+pub(super) fn page() -> String {
     let mut page = HEAD.to_owned();
     let mut section = String::new();
     for key in keys::all() {
+        let (default, doc) = default_and_doc(&key.name);
         let head = key.name.split('.').next().unwrap_or_default().to_owned();
         if head != section {
             section = head;
@@ -37,9 +38,9 @@ pub fn reference() -> String {
             let _ = writeln!(page, "## `[{section}]`\n");
         }
         let _ = writeln!(page, "### `{}`\n", key.name);
-        let _ = writeln!(page, "{}\n", wrap(&key.doc, ""));
+        let _ = writeln!(page, "{}\n", wrap(doc, ""));
         let _ = writeln!(page, "{}", wrap(&format!("- allowed: {}", key.allowed), "  "));
-        let _ = writeln!(page, "- default: {}", key.default);
+        let _ = writeln!(page, "- default: {default}");
         if let Some(scope) = describe_scope(key.scope) {
             let _ = writeln!(page, "- scope: {scope}");
         }
@@ -72,4 +73,16 @@ fn wrap(text: &str, indent: &str) -> String {
         }
     }
     lines.join("\n")
+}
+
+/// Returns a key's default value, or a description of it, and its documentation.
+fn default_and_doc(name: &str) -> (String, &'static str) {
+    if let Some((.., default, doc)) = KEYS.iter().find(|key| key.0 == name) {
+        return ((*default).to_owned(), doc);
+    }
+    let setting = SETTING_KEYS
+        .iter()
+        .find(|setting| name.strip_prefix("bootstrap.") == Some(setting.name));
+    let setting = setting.expect("every other key should be a cluster setting");
+    (setting.value(&Settings::default()), setting.doc)
 }
