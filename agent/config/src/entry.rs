@@ -4,10 +4,10 @@
 //! Invariant: an error never contains a value that could be a secret.
 
 use super::closest_match;
-use super::reader::scalar;
-use ::config::{Value, ValueKind};
+use super::reader::{Reader, scalar};
+use ::config::{Map, Value, ValueKind};
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use units::{Unit, ValueError};
 
 /// The fields of an entry, by name.
@@ -68,16 +68,6 @@ fn suggestion(closest: Option<&str>) -> String {
         .unwrap_or_default()
 }
 
-pub(super) fn reject_unknown_fields(fields: &Table, allowed: &[&'static str]) -> Result<(), EntryError> {
-    match fields.keys().find(|field| !allowed.contains(&field.as_str())) {
-        None => Ok(()),
-        Some(field) => Err(EntryError::UnknownField {
-            name: field.clone(),
-            closest: closest_match(field, allowed.iter().copied()),
-        }),
-    }
-}
-
 /// Reads an optional field that must be a nonempty string on one line.
 pub(super) fn text(fields: &Table, key: &str) -> Result<Option<String>, EntryError> {
     match fields.get(key).map(|value| &value.kind) {
@@ -117,4 +107,46 @@ pub(super) fn absolute(key: &'static str, program: &str) -> Result<PathBuf, Entr
             program: program.to_owned(),
         })
     }
+}
+
+/// Returns an entry's fields. Fails for the first one, in alphabetical order, that is not `allowed`.
+pub(super) fn known_fields(
+    given: &Map<String, Value>,
+    allowed: &[&'static str],
+) -> Result<Table, EntryError> {
+    let fields: Table = given.clone().into_iter().collect();
+    match fields.keys().find(|field| !allowed.contains(&field.as_str())) {
+        None => Ok(fields),
+        Some(field) => Err(EntryError::UnknownField {
+            name: field.clone(),
+            closest: closest_match(field, allowed.iter().copied()),
+        }),
+    }
+}
+
+/// Parses each entry of the list `key`. Records a problem in `reader` for each invalid one.
+pub(super) fn entries<T>(
+    reader: &mut Reader,
+    key: &str,
+    parse: fn(&Value) -> Result<T, EntryError>,
+) -> Vec<T> {
+    let mut valid = Vec::new();
+    for (index, entry) in reader.list(key).iter().enumerate() {
+        match parse(entry) {
+            Ok(parsed) => valid.push(parsed),
+            Err(error) => reader.add_problem(key, format!("entry {}: {error}", index + 1)),
+        }
+    }
+    valid
+}
+
+/// Formats an entry's fields for `--dump-config`.
+pub(super) fn table_to_toml(fields: Vec<(&str, toml::Value)>) -> toml::Value {
+    let fields = fields.into_iter().map(|(key, value)| (key.to_owned(), value));
+    toml::Value::Table(fields.collect())
+}
+
+/// Formats the field `command` for `--dump-config`.
+pub(super) fn command_to_toml(program: &Path, arguments: &[String]) -> toml::Value {
+    [&[program.display().to_string()], arguments].concat().into()
 }

@@ -7,7 +7,9 @@
 //! * `devices`: the means of powering off other nodes (STONITH). Each is a fence agent (a program such as
 //!   `fence_ipmilan`, unrelated to pgctl's agent), a command, or an HTTP call.
 
-use super::entry::{EntryError, Table, absolute, reject_unknown_fields, seconds, text};
+use super::entry::{
+    EntryError, Table, absolute, command_to_toml, entries, known_fields, seconds, table_to_toml, text,
+};
 use super::reader::{Reader, scalar};
 use super::{FenceDevice, FenceMethod, FencePolicy, Fencing, HttpCall, is_secret};
 use ::config::{Value, ValueKind};
@@ -60,21 +62,13 @@ pub(super) fn fencing(reader: &mut Reader) -> Fencing {
             0
         }
     };
-    let entries = reader.list(DEVICES);
-    let mut devices = Vec::new();
-    for (index, entry) in entries.iter().enumerate() {
-        match device(entry) {
-            Ok(device) => devices.push(device),
-            Err(error) => reader.add_problem(DEVICES, format!("entry {}: {error}", index + 1)),
-        }
-    }
     Fencing {
         kernel_lease,
         watchdog,
         watchdog_device,
         watchdog_timeout_s,
         suspend: Duration::from_secs(suspend_s),
-        devices,
+        devices: entries(reader, DEVICES, device),
     }
 }
 
@@ -93,11 +87,7 @@ fn device(entry: &Value) -> Result<FenceDevice, EntryError> {
             example: "{ node = \"n1\", agent = \"/usr/sbin/fence_ipmilan\" }",
         });
     };
-    let fields: Table = fields
-        .iter()
-        .map(|(key, value)| (key.clone(), value.clone()))
-        .collect();
-    reject_unknown_fields(&fields, &FIELDS)?;
+    let fields = known_fields(fields, &FIELDS)?;
     let node = text(&fields, "node")?.ok_or(EntryError::MissingNode)?;
     // The delay may be from 0 to `DELAY_MAX` seconds.
     let delay = seconds(&fields, "delay_s", 0, DELAY_MAX)?.unwrap_or(0);
@@ -155,11 +145,7 @@ fn http_call(value: &Value) -> Result<HttpCall, EntryError> {
             "a table such as { url = \"http://pdu/3/off\", status_url = \"http://pdu/3\" }",
         ));
     };
-    let fields: Table = fields
-        .iter()
-        .map(|(key, value)| (key.clone(), value.clone()))
-        .collect();
-    reject_unknown_fields(&fields, &HTTP_FIELDS)?;
+    let fields = known_fields(fields, &HTTP_FIELDS)?;
     let method = text(&fields, "method")?.unwrap_or_else(|| "POST".to_owned());
     if !["GET", "POST", "PUT", "PATCH", "DELETE"].contains(&method.as_str()) {
         return Err(EntryError::invalid(
@@ -237,52 +223,45 @@ fn string_table(fields: &Table, key: &str) -> Result<BTreeMap<String, String>, E
 
 /// Formats the devices for `--dump-config`, with possible secrets redacted.
 pub(super) fn to_toml(devices: &[FenceDevice]) -> toml::Value {
-    let toml_string = |text: &str| toml::Value::String(text.to_owned());
     let redacted = |table: &BTreeMap<String, String>| {
         let masked = table.iter().map(|(name, value)| {
             let value = if is_secret(name) { redact::MASK } else { value };
-            (name.clone(), toml_string(value))
+            (name.clone(), value.into())
         });
         toml::Value::Table(masked.collect())
     };
-    let entries = devices.iter().map(|device| {
-        let mut entry = toml::Table::new();
-        entry.insert("node".to_owned(), toml_string(&device.node));
+    let tables = devices.iter().map(|device| {
         let delay = i64::try_from(device.delay.as_secs()).unwrap_or_default();
-        entry.insert("delay_s".to_owned(), toml::Value::Integer(delay));
+        let mut entry = vec![("node", device.node.as_str().into()), ("delay_s", delay.into())];
         match &device.method {
             FenceMethod::Agent { program, options } => {
-                entry.insert("agent".to_owned(), toml_string(&program.display().to_string()));
-                entry.insert("options".to_owned(), redacted(options));
+                entry.push(("agent", program.display().to_string().into()));
+                entry.push(("options", redacted(options)));
             }
             FenceMethod::Command { program, arguments } => {
-                let mut list = vec![toml_string(&program.display().to_string())];
-                list.extend(arguments.iter().map(|word| toml_string(word)));
-                entry.insert("command".to_owned(), toml::Value::Array(list));
+                entry.push(("command", command_to_toml(program, arguments)));
             }
             FenceMethod::Http(call) => {
-                let mut http = toml::Table::new();
-                http.insert("method".to_owned(), toml_string(&call.method));
-                http.insert("url".to_owned(), toml_string(&call.url));
-                http.insert("expect".to_owned(), toml::Value::Integer(call.expect.into()));
-                http.insert("status_url".to_owned(), toml_string(&call.status_url));
-                http.insert(
-                    "status_expect".to_owned(),
-                    toml::Value::Integer(call.status_expect.into()),
-                );
+                let mut http = vec![
+                    ("method", call.method.as_str().into()),
+                    ("url", call.url.as_str().into()),
+                    ("expect", i64::from(call.expect).into()),
+                    ("status_url", call.status_url.as_str().into()),
+                    ("status_expect", i64::from(call.status_expect).into()),
+                ];
                 if let Some(text) = &call.status_contains {
-                    http.insert("status_contains".to_owned(), toml_string(text));
+                    http.push(("status_contains", text.as_str().into()));
                 }
                 if let Some(file) = &call.ca_file {
-                    http.insert("ca_file".to_owned(), toml_string(&file.display().to_string()));
+                    http.push(("ca_file", file.display().to_string().into()));
                 }
-                http.insert("headers".to_owned(), redacted(&call.headers));
-                entry.insert("http".to_owned(), toml::Value::Table(http));
+                http.push(("headers", redacted(&call.headers)));
+                entry.push(("http", table_to_toml(http)));
             }
         }
-        toml::Value::Table(entry)
+        table_to_toml(entry)
     });
-    toml::Value::Array(entries.collect())
+    toml::Value::Array(tables.collect())
 }
 
 #[cfg(test)]

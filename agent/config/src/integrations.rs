@@ -3,7 +3,9 @@
 
 use super::IpNet;
 use super::closest_match;
-use super::entry::{EntryError, absolute, reject_unknown_fields, seconds, text};
+use super::entry::{
+    EntryError, absolute, command_to_toml, entries, known_fields, seconds, table_to_toml, text,
+};
 use super::reader::{Reader, scalar};
 use ::config::{Value, ValueKind};
 use pg_client::Target;
@@ -84,14 +86,7 @@ pub struct Hook {
 }
 
 pub(super) fn hooks(reader: &mut Reader) -> Vec<Hook> {
-    let mut hooks = Vec::new();
-    for (index, entry) in reader.list(HOOKS).iter().enumerate() {
-        match hook(entry) {
-            Ok(hook) => hooks.push(hook),
-            Err(error) => reader.add_problem(HOOKS, format!("entry {}: {error}", index + 1)),
-        }
-    }
-    hooks
+    entries(reader, HOOKS, hook)
 }
 
 /// Parses one entry of `[[hooks.run]]`.
@@ -101,11 +96,7 @@ fn hook(entry: &Value) -> Result<Hook, EntryError> {
             example: "{ on = [\"promotion\"], command = [\"/usr/local/sbin/notify\"] }",
         });
     };
-    let fields: BTreeMap<String, Value> = fields
-        .iter()
-        .map(|(key, value)| (key.clone(), value.clone()))
-        .collect();
-    reject_unknown_fields(&fields, &FIELDS)?;
+    let fields = known_fields(fields, &FIELDS)?;
     let strings = |key: &str| match fields.get(key).map(|value| &value.kind) {
         Some(ValueKind::Array(strings)) => strings.iter().map(scalar).collect::<Option<Vec<String>>>(),
         _ => None,
@@ -201,29 +192,18 @@ pub(super) fn poolers(reader: &mut Reader) -> Vec<Target> {
 }
 
 pub(super) fn hooks_to_toml(hooks: &[Hook]) -> toml::Value {
-    let text = |text: &str| toml::Value::String(text.to_owned());
-    let number = |number: u64| toml::Value::Integer(i64::try_from(number).unwrap_or(i64::MAX));
-    let entries = hooks.iter().map(|hook| {
-        let command = [text(&hook.program.display().to_string())].into_iter();
-        let command = command.chain(hook.arguments.iter().map(|word| text(word)));
-        let fields = [
-            (
-                "on",
-                toml::Value::Array(hook.on.iter().map(|event| text(event.name())).collect()),
-            ),
-            ("command", toml::Value::Array(command.collect())),
-            ("timeout_s", number(hook.timeout.as_secs())),
-            ("tries", number(hook.tries.into())),
-            ("wait", toml::Value::Boolean(hook.wait)),
-        ];
-        toml::Value::Table(
-            fields
-                .into_iter()
-                .map(|(key, value)| (key.to_owned(), value))
-                .collect(),
-        )
+    let tables = hooks.iter().map(|hook| {
+        let events: Vec<&str> = hook.on.iter().map(|event| event.name()).collect();
+        let timeout_s = i64::try_from(hook.timeout.as_secs()).unwrap_or(i64::MAX);
+        table_to_toml(vec![
+            ("on", events.into()),
+            ("command", command_to_toml(&hook.program, &hook.arguments)),
+            ("timeout_s", timeout_s.into()),
+            ("tries", hook.tries.into()),
+            ("wait", hook.wait.into()),
+        ])
     });
-    toml::Value::Array(entries.collect())
+    toml::Value::Array(tables.collect())
 }
 
 /// Formats the poolers for `--dump-config`, without passwords.

@@ -36,21 +36,13 @@ pub enum ConfigError {
     #[error("{file} is not valid TOML: {detail}")]
     Syntax { file: String, detail: String },
     /// The file has invalid or missing values. All of them are listed.
-    #[error("{} in the configuration:\n{}", format_count(problems), format_list(problems))]
+    #[error("{} in the configuration:\n{}", units::counted(problems.len(), "error"), format_list(problems))]
     Invalid { problems: Vec<Problem> },
 }
 
 impl ConfigError {
     /// The exit code for an invalid configuration (`EX_USAGE`).
     pub const EXIT_CODE: u8 = 64;
-}
-
-fn format_count(problems: &[Problem]) -> String {
-    if problems.len() == 1 {
-        "1 error".to_owned()
-    } else {
-        format!("{} errors", problems.len())
-    }
 }
 
 fn format_list(problems: &[Problem]) -> String {
