@@ -6,7 +6,6 @@ use super::identity::IdentityStore;
 use super::node::Node;
 use super::wire;
 use sha2::{Digest, Sha256};
-use std::fmt::Write;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 
@@ -72,17 +71,7 @@ impl RpcContext {
 /// Returns the hexadecimal SHA-256 of a member list sorted by name. Nodes bootstrap a cluster together only if their
 /// hashes match.
 fn members_hash(sorted: &[InitialMember]) -> String {
-    hex(&Sha256::digest(wire::to_json(&sorted)))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes
-        .iter()
-        .fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-            // Writing into a `String` cannot fail.
-            let _ = write!(text, "{byte:02x}");
-            text
-        })
+    format!("{:x}", Sha256::digest(wire::to_json(&sorted)))
 }
 
 #[cfg(test)]

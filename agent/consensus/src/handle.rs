@@ -230,12 +230,7 @@ impl ConsensusHandle {
         };
         let identity = &self.node.identity;
         let request = peer::ForwardRequest {
-            route: Some(peer::Route {
-                cluster_id: identity.cluster_id.clone(),
-                from: identity.node_id.0,
-                to: leader.0,
-                agent_version: env!("CARGO_PKG_VERSION").to_owned(),
-            }),
+            route: Some(wire::route(&identity.cluster_id, identity.node_id.0, leader.0)),
             deadline_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
             change: Some(change.to_message()),
         };

@@ -100,16 +100,8 @@ async fn reconcile_once(node: &Node) -> Result<bool, ProposalFailure> {
             MembershipStep::Admit { node: new } => match state.members.get(&new) {
                 Some(member) if agent_responds(node, new, member).await => {
                     tracing::info!(node = %new, name = member.name, "adding node to the Raft group");
-                    let raft_node = RaftNode {
-                        name: member.name.clone(),
-                        peer: member.peer.clone(),
-                    };
-                    change(
-                        node,
-                        &metrics,
-                        ChangeMembers::AddNodes(BTreeMap::from([(new.0, raft_node)])),
-                    )
-                    .await?;
+                    let nodes = BTreeMap::from([(new.0, RaftNode::from(member))]);
+                    change(node, &metrics, ChangeMembers::AddNodes(nodes)).await?;
                     true
                 }
                 _ => false,

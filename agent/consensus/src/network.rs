@@ -69,12 +69,7 @@ pub struct PeerNetwork {
 
 impl PeerNetwork {
     fn route(&self) -> Option<peer::Route> {
-        Some(peer::Route {
-            cluster_id: self.shared.cluster_id.clone(),
-            from: self.shared.me,
-            to: self.target,
-            agent_version: env!("CARGO_PKG_VERSION").to_owned(),
-        })
+        Some(wire::route(&self.shared.cluster_id, self.shared.me, self.target))
     }
 
     /// Returns the address that the peer announced last.

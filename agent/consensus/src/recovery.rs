@@ -105,11 +105,8 @@ pub(super) fn complete(state_dir: &Path, name: &str, directory: &mut dyn Directo
 
 /// Builds the snapshot with which every survivor starts.
 fn first_snapshot(state: &ClusterState) -> io::Result<Snapshot> {
-    let nodes = state.members.iter().map(|(id, member)| {
-        let (name, peer) = (member.name.clone(), member.peer.clone());
-        (id.0, RaftNode { name, peer })
-    });
-    let nodes: BTreeMap<u64, RaftNode> = nodes.collect();
+    let members = state.members.iter();
+    let nodes: BTreeMap<u64, RaftNode> = members.map(|(id, member)| (id.0, member.into())).collect();
     let membership =
         Membership::new(vec![nodes.keys().copied().collect()], nodes).map_err(io::Error::other)?;
     // No node has ID zero, so none takes itself for the leader that wrote this entry.

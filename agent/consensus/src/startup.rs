@@ -132,8 +132,9 @@ impl ConsensusStartup {
     /// # Errors
     /// Fails if the state directory is a copy, or if its location record cannot be read or written.
     pub async fn reject_if_clone(&self, incarnation: u64) -> Result<(), CloneError> {
-        let reporter = tokio::spawn(log_wait_reasons(self.context.watch_wait_reasons()));
-        let _reporter = AbortOnDrop(reporter.abort_handle());
+        // Dropping the set aborts the task.
+        let mut reporter = tokio::task::JoinSet::new();
+        reporter.spawn(log_wait_reasons(self.context.watch_wait_reasons()));
         let log = self.store.content();
         let state = raft_timing::stored_state(&self.view, &log).unwrap_or_default();
         let last_index = log.last().map_or(0, |id| id.index).max(self.view.applied_index());
@@ -146,8 +147,9 @@ impl ConsensusStartup {
     /// # Errors
     /// Fails if the identity cannot be written or Raft does not start.
     pub async fn join_or_bootstrap(self) -> Result<ConsensusHandle, StartError> {
-        let reporter = tokio::spawn(log_wait_reasons(self.context.watch_wait_reasons()));
-        let _reporter = AbortOnDrop(reporter.abort_handle());
+        // Dropping the set aborts the task.
+        let mut reporter = tokio::task::JoinSet::new();
+        reporter.spawn(log_wait_reasons(self.context.watch_wait_reasons()));
 
         let identity = join::obtain_identity(&self.context).await?;
         // Unless `config.timing` fixes them, Raft's timeouts follow the timing of the PostgreSQL primary's lease. That
@@ -225,15 +227,7 @@ async fn initialize(node: &Node, identity: &Identity) -> Result<(), StartError> 
     let initial_members: BTreeMap<u64, RaftNode> = identity
         .founding_members
         .iter()
-        .map(|(node_id, member)| {
-            (
-                node_id.0,
-                RaftNode {
-                    name: member.name.clone(),
-                    peer: member.peer.clone(),
-                },
-            )
-        })
+        .map(|(node_id, member)| (node_id.0, RaftNode::from(member)))
         .collect();
     // Another initial member may have started an election meanwhile, which has initialized this node.
     if node
@@ -265,13 +259,5 @@ async fn log_wait_reasons(mut waiting_for: watch::Receiver<Vec<String>>) {
                 tracing::warn!("waiting: {reason}");
             }
         }
-    }
-}
-
-struct AbortOnDrop(tokio::task::AbortHandle);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
     }
 }

@@ -172,7 +172,7 @@ impl<C: PgctlRaftTypes> RaftStateMachine<C> for StateMachine {
                     let sets: Vec<_> = membership
                         .get_joint_config()
                         .iter()
-                        .map(|set| set.iter().copied().map(super::types::to_node_id).collect())
+                        .map(|set| set.iter().copied().map(agent_core::ids::NodeId).collect())
                         .collect();
                     Arc::make_mut(&mut self.state).apply_voters(entry.log_id.index, &sets);
                     self.membership = StoredMembership::new(Some(entry.log_id), membership);

@@ -1,7 +1,7 @@
 //! pgctl's type parameters for openraft.
 
-use agent_core::cluster::{Applied, Command, Rejected};
-use agent_core::ids::NodeId;
+use agent_core::cluster::{Applied, Command, Member, Rejected};
+
 use openraft::{ChangeMembers, RaftTypeConfig};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -108,7 +108,11 @@ pub struct RaftNode {
     pub peer: String,
 }
 
-/// Converts a Raft node ID into a `NodeId`.
-pub(super) fn to_node_id(raft: u64) -> NodeId {
-    NodeId(raft)
+impl From<&Member> for RaftNode {
+    fn from(member: &Member) -> RaftNode {
+        RaftNode {
+            name: member.name.clone(),
+            peer: member.peer.clone(),
+        }
+    }
 }

@@ -253,6 +253,16 @@ pub(super) fn decode_snapshot(message: peer::Snapshot) -> Result<Snapshot, WireE
     })
 }
 
+/// Addresses a message from node `from` to node `to` of a cluster.
+pub(super) fn route(cluster_id: &str, from: u64, to: u64) -> peer::Route {
+    peer::Route {
+        cluster_id: cluster_id.to_owned(),
+        from,
+        to,
+        agent_version: env!("CARGO_PKG_VERSION").to_owned(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -148,10 +148,7 @@ pub(super) async fn execute(
     let worker = job.worker_session(step).await?;
     let key = PrimaryKey::load(&worker, spec.table).await?;
     let backfill_started = Instant::now();
-    let mut report = StepReport {
-        epoch: job.epoch,
-        ..StepReport::default()
-    };
+    let mut report = job.new_report();
     let mut entry = match ledger_entry {
         Some(entry) => entry,
         None => begin(job, number, &worker, &key, spec).await?,

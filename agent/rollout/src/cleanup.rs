@@ -20,17 +20,14 @@ pub(super) async fn clean_up(job: &Job, number: u32) -> Result<(), StepFailure> 
     let mut remaining_changes = String::new();
     if let Some(entry) = ledger::entry(&agent, job, number).await? {
         let worker = job.worker_session(step).await?;
-        worker
-            .rows("SET lock_timeout = 0; SET statement_timeout = 0")
-            .await?;
+        worker.rows(super::sql::DISABLE_TIMEOUTS).await?;
         if entry.complete || concurrent::settle_aborted_step(job, &worker, &agent, step).await? {
             worker.rows(&ledger::mark_complete_sql(job, number)).await?;
             ledger::confirm(&mut agent, job, number).await?;
             let report = StepReport {
-                epoch: job.epoch,
                 rows: entry.rows,
                 note: "completed before the rollout was aborted".to_owned(),
-                ..StepReport::default()
+                ..job.new_report()
             };
             return job.record_done(number, report).await;
         }
@@ -109,8 +106,7 @@ async fn revert_step(job: &Job, number: u32) -> Result<(), StepFailure> {
                 worker.rows(&ledger::delete_sql(job, number)).await?;
             }
             StepClass::CreateIndex { table, index, .. } => {
-                let sql = "SET lock_timeout = 0; SET statement_timeout = 0";
-                worker.rows(sql).await?;
+                worker.rows(super::sql::DISABLE_TIMEOUTS).await?;
                 let find_index = format!(
                     "SELECT i.indexrelid::pg_catalog.regclass::text FROM pg_catalog.pg_index i \
                      JOIN pg_catalog.pg_class c ON c.oid = i.indexrelid WHERE i.indrelid = {}::oid AND c.relname = \

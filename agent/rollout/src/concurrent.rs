@@ -14,7 +14,7 @@ use super::ledger;
 use super::lock_monitor;
 use super::lock_queue::LockQueue;
 use super::sql::{Db, field};
-use super::step_state::{self, IndexSpec, IndexState};
+use super::step_state::{self, IndexState, index_state};
 use agent_core::cluster::{RolloutStep, StepClass, StepReport};
 use agent_core::rollout::{SqlErrorClass, classify_sqlstate};
 use agent_ports::SqlError;
@@ -37,14 +37,9 @@ pub(super) async fn execute(
     started_earlier: bool,
 ) -> Result<StepReport, StepFailure> {
     let worker = job.worker_session(step).await?;
-    worker
-        .rows("SET lock_timeout = 0; SET statement_timeout = 0")
-        .await?;
+    worker.rows(super::sql::DISABLE_TIMEOUTS).await?;
     let started = Instant::now();
-    let mut report = StepReport {
-        epoch: job.epoch,
-        ..StepReport::default()
-    };
+    let mut report = job.new_report();
     // On the first attempt, the catalogs show the state from before the step. A missing object is then an error, and an
     // identical index is not this step's work.
     if !started_earlier && let Some(why) = missing_object_error(&worker, step).await? {
@@ -170,28 +165,6 @@ async fn remaining_work(worker: &Db, step: &RolloutStep) -> Result<RemainingWork
         },
         StepClass::Outside | StepClass::Transaction | StepClass::Backfill { .. } => RemainingWork::Run(sql),
     })
-}
-
-/// Returns the state of the index that the step builds. `Done` means that a valid index with the same definition
-/// exists. A step that builds no index gets `Absent`.
-async fn index_state(worker: &Db, class: &StepClass) -> Result<IndexState, StepFailure> {
-    let StepClass::CreateIndex {
-        table,
-        index,
-        unique,
-        definition,
-        ..
-    } = class
-    else {
-        return Ok(IndexState::Absent);
-    };
-    let spec = IndexSpec {
-        table,
-        index,
-        unique: *unique,
-        definition,
-    };
-    step_state::find_index_state(worker, spec).await
 }
 
 /// Returns an error message if a step that has not started yet would remove an object that does not exist.

@@ -158,10 +158,9 @@ async fn execute_step(job: &Job, number: u32) -> Result<StepReport, StepFailure>
     let ledger_entry = ledger::entry(&agent_session, job, number).await?;
     if let Some(entry) = ledger_entry.as_ref().filter(|entry| entry.complete) {
         return Ok(StepReport {
-            epoch: job.epoch,
             rows: entry.rows,
             note: "already completed".to_owned(),
-            ..StepReport::default()
+            ..job.new_report()
         });
     }
     let step = job.step(number)?;

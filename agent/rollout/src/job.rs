@@ -79,6 +79,14 @@ pub(super) struct Job {
 }
 
 impl Job {
+    /// Returns the report of a step that has done nothing yet.
+    pub fn new_report(&self) -> StepReport {
+        StepReport {
+            epoch: self.epoch,
+            ..StepReport::default()
+        }
+    }
+
     pub fn step(&self, number: u32) -> Result<&RolloutStep, StepFailure> {
         let step = self.rollout.plan.steps.get(number as usize);
         step.ok_or_else(|| StepFailure::Indeterminate(format!("step {number} does not exist")))

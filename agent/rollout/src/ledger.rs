@@ -28,6 +28,9 @@ const CREATE_VIEWS: &str = include_str!("ledger_views.sql");
 /// earlier releases can write and which only the rollout role can read.
 const NEEDS_VIEWS: &str = "SELECT EXISTS (SELECT FROM pg_publication WHERE puballtables) \
     AND to_regclass('pgctl.rollout_steps') IS NULL AND to_regclass('pgctl.versions') IS NULL";
+
+/// Tests whether the ledger has been created.
+const EXISTS: &str = "SELECT to_regclass('pgctl.rollout_steps') IS NOT NULL";
 /// Checks that superusers own the schema and its tables. A less privileged owner could add triggers that would run with
 /// the agent's privileges.
 const OWNED_BY_SUPERUSER: &str = "SELECT coalesce(bool_and(r.rolsuper), false) FROM (\
@@ -104,10 +107,7 @@ pub(super) async fn entry(db: &Db, job: &Job, step: u32) -> Result<Option<Entry>
 
 /// Returns whether the step may have had any effect. A backfill counts only after its first batch.
 pub(super) async fn may_have_effect(agent: &Db, job: &Job, step: u32) -> Result<bool, StepFailure> {
-    if !agent
-        .query_bool("SELECT to_regclass('pgctl.rollout_steps') IS NOT NULL")
-        .await?
-    {
+    if !agent.query_bool(EXISTS).await? {
         return Ok(false);
     }
     let sql = format!(
@@ -119,10 +119,7 @@ pub(super) async fn may_have_effect(agent: &Db, job: &Job, step: u32) -> Result<
 
 /// Counts the consecutive completed steps, starting from the first.
 pub(super) async fn completed(agent: &Db, job: &Job) -> Result<u32, StepFailure> {
-    if !agent
-        .query_bool("SELECT to_regclass('pgctl.rollout_steps') IS NOT NULL")
-        .await?
-    {
+    if !agent.query_bool(EXISTS).await? {
         return Ok(0);
     }
     let sql = format!(

@@ -10,6 +10,9 @@ use units::HumanDuration;
 /// query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// Lets a session wait for locks and run statements without a time limit.
+pub(super) const DISABLE_TIMEOUTS: &str = "SET lock_timeout = 0; SET statement_timeout = 0";
+
 /// A session connected to the rollout's database.
 pub(super) struct Db {
     session: Box<dyn SqlSession>,

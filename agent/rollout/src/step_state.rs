@@ -5,6 +5,7 @@
 
 use super::job::StepFailure;
 use super::sql::{Db, field, first_value, literal, regclass_sql};
+use agent_core::cluster::StepClass;
 
 /// The state of the index that a step builds.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,24 +19,19 @@ pub(super) enum IndexState {
     Conflicting(String),
 }
 
-/// The index that a step builds, as SQL fragments.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct IndexSpec<'a> {
-    pub table: &'a str,
-    pub index: &'a str,
-    pub unique: bool,
-    pub definition: &'a str,
-}
-
-/// Returns the state of the index. To compare definitions in the server's normalized form, this builds the same index
-/// on an empty temporary copy of the table.
-pub(super) async fn find_index_state(worker: &Db, spec: IndexSpec<'_>) -> Result<IndexState, StepFailure> {
-    let IndexSpec {
+/// Returns the state of the index that a step builds, or `Absent` if it builds none. To compare definitions in the
+/// server's normalized form, this builds the same index on an empty temporary copy of the table.
+pub(super) async fn index_state(worker: &Db, class: &StepClass) -> Result<IndexState, StepFailure> {
+    let StepClass::CreateIndex {
         table,
         index,
         unique,
         definition,
-    } = spec;
+        ..
+    } = class
+    else {
+        return Ok(IndexState::Absent);
+    };
     // The columns are the index's quoted name (0), whether it is usable (1), whether it is unique (2), and its
     // definition (3).
     let find_index = format!(
@@ -54,7 +50,7 @@ pub(super) async fn find_index_state(worker: &Db, spec: IndexSpec<'_>) -> Result
         return Ok(IndexState::Invalid(field(row, 0).to_owned()));
     }
     // Build the wanted index on a temporary *twin* of the table, read its definition, and roll back.
-    let kind = if unique { "UNIQUE INDEX" } else { "INDEX" };
+    let kind = if *unique { "UNIQUE INDEX" } else { "INDEX" };
     let twin = format!(
         "BEGIN; CREATE TEMPORARY TABLE pgctl_twin ON COMMIT DROP AS SELECT * FROM {table} WITH NO DATA; \
          CREATE {kind} pgctl_twin_index ON pg_temp.pgctl_twin {definition}"
@@ -69,7 +65,7 @@ pub(super) async fn find_index_state(worker: &Db, spec: IndexSpec<'_>) -> Result
     worker.rows("ROLLBACK").await?;
     let (existing_definition, twin) = (field(row, 3), twin?);
     let matches_step = definition_suffix(existing_definition) == definition_suffix(&twin)
-        && (field(row, 2) == "t") == unique;
+        && (field(row, 2) == "t") == *unique;
     Ok(if matches_step {
         IndexState::Done
     } else {

@@ -27,10 +27,7 @@ pub(super) async fn execute(
 ) -> Result<StepReport, StepFailure> {
     let worker = job.worker_session(step).await?;
     let queue = LockQueue::new(job, agent, &worker, step).await?;
-    let mut report = StepReport {
-        epoch: job.epoch,
-        ..StepReport::default()
-    };
+    let mut report = job.new_report();
     loop {
         job.ensure_running()?;
         let timeout = if step.may_wait_for_locks {

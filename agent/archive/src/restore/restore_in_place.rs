@@ -21,7 +21,7 @@ use agent_core::cluster::{ClusterState, Command, RestoreCommand, RestorePoint, R
 use agent_core::ids::RequestId;
 use agent_ports::grpc_error::refuse;
 use agent_ports::wall_time::stamp;
-use agent_ports::{ActiveRecoveryPlan, Consensus, PlannedRestore, ProposeError};
+use agent_ports::{Consensus, PlannedRestore, ProposeError};
 use pg_formats::{SystemId, TimelineId};
 use proto::archive::{RestoreClusterReply, RestoreClusterRequest, RestoreClusterTarget};
 use repository::{
@@ -76,11 +76,6 @@ impl Archive {
             }
         }
         Err(last_error)
-    }
-
-    /// Sets the plan by which WAL is served to the restored server, or clears it with `None`.
-    pub(crate) fn recover_in_place(&self, plan: Option<ActiveRecoveryPlan>) -> Result<(), RestoreError> {
-        self.recovering.set(plan)
     }
 
     /// Maps a tablespace to its location on this node.

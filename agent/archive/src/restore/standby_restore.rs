@@ -278,7 +278,7 @@ impl Restores for Archive {
     }
 
     fn set_recovery_plan(&self, plan: Option<ActiveRecoveryPlan>) -> Result<(), PortError> {
-        self.recover_in_place(plan).map_err(PortError::from)
+        self.recovering.set(plan).map_err(PortError::from)
     }
 }
 

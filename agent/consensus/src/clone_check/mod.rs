@@ -298,13 +298,8 @@ async fn record_event(
         .filter(|(_, reply)| reply.cluster_id == claim.cluster_id && reply.start_id != claim.start_id);
     for (address, reply) in agents {
         let request = peer::ForwardRequest {
-            route: Some(peer::Route {
-                cluster_id: claim.cluster_id.clone(),
-                // No node has this ID. The refused agent must not impersonate its original.
-                from: 0,
-                to: reply.node_id,
-                agent_version: env!("CARGO_PKG_VERSION").to_owned(),
-            }),
+            // No node has the ID 0. The refused agent must not impersonate its original.
+            route: Some(crate::wire::route(&claim.cluster_id, 0, reply.node_id)),
             deadline_ms: u64::try_from(EVENT_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
             change: Some(change.clone()),
         };

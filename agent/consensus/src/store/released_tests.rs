@@ -4,7 +4,7 @@
 use super::content::LogContent;
 use super::frame::{self, FrameRead, HEADER_LEN};
 use super::{LOG_FILE, SNAPSHOT_FILE, snapshot_file};
-use crate::types::{Payload, to_node_id};
+use crate::types::Payload;
 use crate::wire;
 use agent_core::cluster::ClusterState;
 use prost::Message;
@@ -71,7 +71,7 @@ fn check_log(release: &str) {
             Payload::Membership(membership) => {
                 let sets = membership.get_joint_config().iter();
                 let sets: Vec<_> = sets
-                    .map(|set| set.iter().copied().map(to_node_id).collect())
+                    .map(|set| set.iter().copied().map(agent_core::ids::NodeId).collect())
                     .collect();
                 state.apply_voters(index, &sets);
             }

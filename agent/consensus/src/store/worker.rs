@@ -63,7 +63,7 @@ impl DiskJobs {
     /// Queues a job. Its callback is called even if the writer has exited.
     pub(super) fn send(&self, task: Task) {
         if let Err(mpsc::error::SendError(Job(task))) = self.0.send(Job(task)) {
-            task.done()(Err(io::Error::other("the Raft store is closed")));
+            task.done()(Err(Closed::error()));
         }
     }
 
