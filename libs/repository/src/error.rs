@@ -228,6 +228,14 @@ impl Error {
     }
 }
 
+/// Turns the error for a file that does not exist into `None`.
+pub(crate) fn ignore_not_found<T>(result: std::io::Result<T>) -> std::io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

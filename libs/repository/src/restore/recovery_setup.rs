@@ -10,7 +10,7 @@
 
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::config::RepositoryConfig;
-use crate::error::Error;
+use crate::error::{Error, ignore_not_found};
 use crate::format::layout::{IncarnationKey, MARKER};
 use crate::repository::Repository;
 use crate::restore::recovery::{OPEN_RECORD_FILE, RecoveryPlan};
@@ -288,13 +288,6 @@ impl RestorePlan {
 /// The file that `restore_command` reads instead of `node.toml`.
 fn handover_config(data: &Path) -> PathBuf {
     data.join(HANDOVER_DIR).join("repository.toml")
-}
-
-fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        other => other.map(Some),
-    }
 }
 
 /// Returns the last quoted value of the setting `name` in the text of a configuration file.

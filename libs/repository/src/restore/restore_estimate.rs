@@ -17,24 +17,17 @@ use units::Size;
 /// The measurements in the result of a restore drill (a test restore). A drill runs with little memory at the lowest
 /// priority, so a real restore is rarely slower.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
 pub struct DrillSpeed {
-    #[serde(default)]
     id: String,
-    #[serde(default)]
     node: String,
-    #[serde(default)]
     succeeded: bool,
-    #[serde(default)]
     began_unix_ms: i64,
     /// The time taken to restore `bytes`.
-    #[serde(default)]
     restore_ms: u64,
-    #[serde(default)]
     bytes: u64,
     /// The time taken to replay `wal_segments`.
-    #[serde(default)]
     recovery_ms: u64,
-    #[serde(default)]
     wal_segments: u64,
 }
 

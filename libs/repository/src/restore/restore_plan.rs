@@ -30,14 +30,6 @@ pub enum RecoveryTarget {
     Name(String),
 }
 
-impl RecoveryTarget {
-    /// Returns the target for a time in Unix milliseconds.
-    #[must_use]
-    pub fn time_ms(ms: i64) -> RecoveryTarget {
-        RecoveryTarget::Time(ms.saturating_mul(1_000))
-    }
-}
-
 /// A restore request. `backup` and `timeline` are set if the operator has chosen them.
 #[derive(Debug, Clone, Copy)]
 pub struct RestoreRequest<'a> {

@@ -104,11 +104,7 @@ pub async fn pin(repository: &Repository, incarnation: &IncarnationKey, pin: &Pi
             Refusal::NoSuchBackup,
         )
     };
-    let backup_exists = async || match repository.header(&incarnation.backup(&pin.backup)).await {
-        Ok(_) => Ok(true),
-        Err(error) if error.is_missing() => Ok(false),
-        Err(error) => Err(error),
-    };
+    let backup_exists = async || repository.exists(&incarnation.backup(&pin.backup)).await;
     if !backup_exists().await? {
         return Err(missing_backup());
     }

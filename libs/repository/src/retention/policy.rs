@@ -75,49 +75,30 @@ impl From<RetentionPeriod> for String {
 
 /// The retention policy of one repository. A backup is kept if any rule keeps it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, default)]
 pub struct RetentionPolicy {
     /// Keeps this many full backups (1 to 10000), with their incremental backups and all WAL since the oldest.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub last: Option<u32>,
     /// Keeps every point in time within this period restorable.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub within: Option<RetentionPeriod>,
     /// Keeps one backup for each of the `daily` most recent UTC days that have a backup. Such a backup keeps only the
     /// WAL that it needs to become consistent.
-    #[serde(default)]
     pub daily: u32,
     /// Like `daily`, for weeks beginning on Monday.
-    #[serde(default)]
     pub weekly: u32,
     /// Like `daily`, for months.
-    #[serde(default)]
     pub monthly: u32,
     /// Like `daily`, for years.
-    #[serde(default)]
     pub yearly: u32,
     /// The delay between marking an expired object and deleting it. The default is 24h.
-    #[serde(default = "grace")]
     pub grace: RetentionPeriod,
     /// How long quarantined (damaged or conflicting) objects and diverged WAL (from past a timeline fork) are kept. The
     /// default is 90d.
-    #[serde(default = "aside")]
     pub aside: RetentionPeriod,
     /// How long the result of a restore drill is kept after the drill, if its backup is gone. The default is 365d.
-    #[serde(default = "evidence")]
     pub evidence: RetentionPeriod,
-}
-
-fn grace() -> RetentionPeriod {
-    RetentionPeriod { ms: DAY_MS }
-}
-
-fn aside() -> RetentionPeriod {
-    RetentionPeriod { ms: 90 * DAY_MS }
-}
-
-fn evidence() -> RetentionPeriod {
-    RetentionPeriod { ms: 365 * DAY_MS }
 }
 
 impl Default for RetentionPolicy {
@@ -130,9 +111,9 @@ impl Default for RetentionPolicy {
             weekly: 0,
             monthly: 0,
             yearly: 0,
-            grace: grace(),
-            aside: aside(),
-            evidence: evidence(),
+            grace: RetentionPeriod { ms: DAY_MS },
+            aside: RetentionPeriod { ms: 90 * DAY_MS },
+            evidence: RetentionPeriod { ms: 365 * DAY_MS },
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::backup::tar::{Entry, EntryKind};
 use crate::backup::uploads::UploadTargets;
-use crate::error::{Error, SourceError};
+use crate::error::{Error, SourceError, ignore_not_found};
 use crate::restore::delta_restore::CONTROL_FILE;
 use crate::restore::tablespaces::{PG_TBLSPC, split_path};
 use crate::wal::wal_name::WalName;
@@ -11,7 +11,7 @@ use pg_formats::backup_exclusions::{is_emptied, is_omitted};
 use pg_formats::tar_header::NAME_MAX;
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -50,14 +50,6 @@ pub(super) struct Lister<'a> {
 fn is_required(path: &str) -> bool {
     let top = path.split_once('/').map_or(path, |(top, _)| top);
     REQUIRED_DIRECTORIES.contains(&top) || path == "PG_VERSION"
-}
-
-/// Converts "not found" to `None`.
-pub(super) fn unless_vanished<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 impl Lister<'_> {
@@ -174,7 +166,7 @@ impl Lister<'_> {
             let mut children = Vec::new();
             for child in fs::read_dir(path)? {
                 let child = child?;
-                children.extend(unless_vanished(child.metadata())?.map(|it| (child.file_name(), it)));
+                children.extend(ignore_not_found(child.metadata())?.map(|it| (child.file_name(), it)));
             }
             Ok(children)
         })?;
@@ -192,7 +184,7 @@ impl Lister<'_> {
         work: impl FnOnce(&Path) -> io::Result<T>,
     ) -> Result<Option<T>, Error> {
         let path = self.data_dir.join(path);
-        unless_vanished(os_account::scope(|| work(&path))).map_err(Error::file(action, &path))
+        ignore_not_found(os_account::scope(|| work(&path))).map_err(Error::file(action, &path))
     }
 
     fn text(&self, name: &std::ffi::OsStr) -> Result<String, Error> {

@@ -4,12 +4,12 @@
 //! number, so the workers need not wait for each other. A batch may turn out smaller than planned.
 
 use super::CopyJob;
-use super::listing::unless_vanished;
 use super::source_file::SourceFile;
 use super::tar_entry::archived_size;
 use crate::backup::blocks::{BLOCK, PART_BYTES};
 use crate::backup::tar::EntryKind;
 use crate::error::Error;
+use crate::error::ignore_not_found;
 use pg_formats::relation_file;
 use std::ops::Range;
 use std::sync::Arc;
@@ -71,7 +71,7 @@ impl Planner {
                 // Another file may have been replaced since it was listed, and must not be cut off.
                 EntryKind::File => {
                     let path = job.options.data_dir.join(&entry.path);
-                    let found = unless_vanished(os_account::scope(|| std::fs::metadata(&path)));
+                    let found = ignore_not_found(os_account::scope(|| std::fs::metadata(&path)));
                     let Some(metadata) = found.map_err(Error::file("stat", &path))? else {
                         self.next += 1;
                         continue;

@@ -3,8 +3,8 @@
 //! WAL replay repeats every such change since the start of the backup. So a file is copied with the size that it had at
 //! some time after the start, bytes that have gone since are stored as zeros, and a torn page is read again.
 
-use super::listing::unless_vanished;
 use super::stamp::{self, Clocks};
+use crate::error::ignore_not_found;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use pg_formats::page::PageCheck;
 use pg_formats::relation_file;
@@ -44,7 +44,7 @@ pub(super) struct SourceFile {
 impl SourceFile {
     /// Opens `path` with the rights of the server's account. Returns `None` if it has vanished.
     pub(super) fn open(data_dir: &Path, path: &str, boot_id: Option<&str>) -> io::Result<Option<SourceFile>> {
-        let Some(file) = unless_vanished(os_account::open(data_dir.join(path)))? else {
+        let Some(file) = ignore_not_found(os_account::open(data_dir.join(path)))? else {
             return Ok(None);
         };
         let (clocks, metadata) = (Clocks::read(), file.metadata()?);

@@ -272,3 +272,10 @@ fn skips_incremental_backup_without_parent() {
     let named = plan(&backups, &inventory, &RecoveryTarget::Latest, Some("new"), None);
     assert_eq!(named, Err(PlanError::BrokenChain("new".to_owned())));
 }
+
+impl RecoveryTarget {
+    /// Returns the target for a time in Unix milliseconds.
+    pub(crate) fn time_ms(ms: i64) -> RecoveryTarget {
+        RecoveryTarget::Time(ms.saturating_mul(1_000))
+    }
+}
