@@ -366,8 +366,7 @@ impl Analyzer<'_> {
                 Effect::rewriting()
             }
             TableAction::Inherit { parent, .. } => {
-                let parent = self.catalog.resolve(parent);
-                self.lock(&parent, ShareUpdateExclusive);
+                self.lock_relation(parent, ShareUpdateExclusive);
                 Effect::brief(AccessExclusive)
             }
             TableAction::Other => Effect::brief(AccessExclusive),

@@ -9,9 +9,7 @@
 //! suggested SQL.
 
 use super::alter::Effect;
-use super::lock::LockMode::{
-    AccessExclusive, AccessShare, RowShare, ShareRowExclusive, ShareUpdateExclusive,
-};
+use super::lock::LockMode::{AccessExclusive, RowShare, ShareRowExclusive, ShareUpdateExclusive};
 use super::safe_sql::{Replacement, SafeSql};
 use super::{Analyzer, Severity};
 use crate::model::{Constraint, ConstraintKind, Name, identifier, quote, quote_list};
@@ -333,9 +331,5 @@ impl Analyzer<'_> {
             Severity::Danger
         };
         self.add_relation_finding(relation, "H77", severity, message, String::new());
-    }
-
-    pub(super) fn read_lock(&mut self, relation: &Name) {
-        self.lock(relation, AccessShare);
     }
 }

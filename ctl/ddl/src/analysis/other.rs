@@ -68,8 +68,7 @@ impl Analyzer<'_> {
                 owned_by: Some(table),
                 ..
             } => {
-                let table = self.catalog.resolve(table);
-                self.lock(&table, AccessShare);
+                self.lock_relation(table, AccessShare);
             }
             StatementKind::AlterSequence { sequence, what } => {
                 let sequence = self.catalog.resolve(sequence);
@@ -88,8 +87,7 @@ impl Analyzer<'_> {
                 };
                 self.lock(&sequence, mode);
                 if let SequenceAction::OwnedBy(Some(table)) = what {
-                    let table = self.catalog.resolve(table);
-                    self.lock(&table, AccessShare);
+                    self.lock_relation(table, AccessShare);
                 }
                 if !consequence.is_empty() {
                     let message = format!("{sequence} is {consequence}.");
@@ -149,8 +147,7 @@ impl Analyzer<'_> {
                 ..
             } => {
                 for table in tables {
-                    let table = self.catalog.resolve(table);
-                    self.lock(&table, ShareUpdateExclusive);
+                    self.lock_relation(table, ShareUpdateExclusive);
                 }
                 if *all_tables || !tables.is_empty() {
                     let message = format!(
@@ -162,20 +159,17 @@ impl Analyzer<'_> {
             }
             StatementKind::CreateStatistics { table: Some(table) }
             | StatementKind::Comment { table: Some(table) } => {
-                let table = self.catalog.resolve(table);
-                self.lock(&table, ShareUpdateExclusive);
+                self.lock_relation(table, ShareUpdateExclusive);
             }
             StatementKind::Analyze { tables } | StatementKind::Vacuum { tables } => {
                 for table in tables {
-                    let table = self.catalog.resolve(table);
-                    self.lock(&table, ShareUpdateExclusive);
+                    self.lock_relation(table, ShareUpdateExclusive);
                 }
             }
             // `GRANT` locks its tables only from PostgreSQL 18 on.
             StatementKind::Grant { tables } if self.context.version >= 18 => {
                 for table in tables {
-                    let table = self.catalog.resolve(table);
-                    self.lock(&table, AccessShare);
+                    self.lock_relation(table, AccessShare);
                 }
             }
             StatementKind::Insert { table, reads, .. } => {
@@ -209,8 +203,7 @@ impl Analyzer<'_> {
                 // The query has a locking clause, such as `FOR UPDATE`.
                 if *locking {
                     for table in reads {
-                        let table = self.catalog.resolve(table);
-                        self.lock(&table, RowShare);
+                        self.lock_relation(table, RowShare);
                     }
                 }
             }
@@ -264,7 +257,7 @@ impl Analyzer<'_> {
     }
 
     /// Like `lock`, but takes the name as it was written, and resolves its schema first.
-    fn lock_relation(&mut self, table: &Name, mode: LockMode) {
+    pub(super) fn lock_relation(&mut self, table: &Name, mode: LockMode) {
         let table = self.catalog.resolve(table);
         self.lock(&table, mode);
     }

@@ -7,7 +7,7 @@
 //! `danger_with_fix` also offers that SQL as an automatic fix, which replaces the statement. Its last argument, the
 //! blocker, is the reason why the statement cannot be replaced, if there is one.
 
-use super::lock::LockMode::{AccessExclusive, Share, ShareRowExclusive, ShareUpdateExclusive};
+use super::lock::LockMode::{AccessExclusive, AccessShare, Share, ShareRowExclusive, ShareUpdateExclusive};
 use super::{Analyzer, Severity};
 use crate::model::{ConstraintKind, DroppedKind, Name, Statement, StatementKind, identifier, quote};
 use crate::parse::{insert_concurrently as with_concurrently, key_names, without_if_not_exists};
@@ -32,13 +32,11 @@ impl Analyzer<'_> {
         let new_table = self.catalog.qualify_new(table);
         // The tables in `LIKE` clauses and those that the statement queries are only read.
         for source in like {
-            let source = self.catalog.resolve(source);
-            self.read_lock(&source);
+            self.lock_relation(source, AccessShare);
         }
         self.lock_for_reading(reads);
         for parent in inherits {
-            let parent = self.catalog.resolve(parent);
-            self.lock(&parent, ShareUpdateExclusive);
+            self.lock_relation(parent, ShareUpdateExclusive);
         }
         // A foreign key locks the table that it references (`parent`), unless that is the new table itself.
         let all_constraints = constraints

@@ -336,20 +336,9 @@ fn transaction(sql: Vec<String>, locks: Vec<(String, String)>, undo: Vec<String>
 /// Builds a step without locks, settings or undo statements. It has no source file, so its path and line are empty.
 fn basic_step(sql: Vec<String>, class: Class) -> Step {
     Step {
-        path: String::new(),
-        line: 0,
         sql,
-        settings: Vec::new(),
         class,
-        locks: Vec::new(),
-        may_wait_for_locks: true,
-        undo: Vec::new(),
-        rewrites: Vec::new(),
-        scans: Vec::new(),
-        findings: Vec::new(),
-        rewritten: false,
-        parts_before: 0,
-        atomicity: Vec::new(),
+        ..Step::empty("", 0)
     }
 }
 

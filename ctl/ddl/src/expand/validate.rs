@@ -526,7 +526,7 @@ pub(super) fn identity_of(column: &ColumnFacts, schema: &str) -> Option<Identity
             "BY DEFAULT"
         }
         .to_owned(),
-        twin: truncated_name(&format!("{PREFIX}{sequence}")),
+        twin: identifier::truncate(&format!("{PREFIX}{sequence}")).to_owned(),
         sequence,
         options: column.sequence_options.clone().unwrap_or_default(),
     })
@@ -535,8 +535,4 @@ pub(super) fn identity_of(column: &ColumnFacts, schema: &str) -> Option<Identity
 /// Returns the name of the CHECK constraint that forbids NULL in a shadow column.
 pub(super) fn not_null_check_name(shadow: &str) -> String {
     format!("pgctl_nn_{}", shadow.strip_prefix(PREFIX).unwrap_or(shadow))
-}
-
-fn truncated_name(name: &str) -> String {
-    identifier::truncate(name).to_owned()
 }

@@ -177,27 +177,13 @@ impl<'o> Session<'o> {
             }
         }
         // Find the tables that this statement locks against writes. New tables have no other users, so skip them.
-        let locks_on_existing_relations: Vec<(Name, LockMode)> = analysis
+        let write_locked: Vec<Name> = analysis
             .locks
             .iter()
-            .filter(|(name, _)| !catalog.is_new(name))
-            .map(|(name, mode)| (name.clone(), *mode))
-            .collect();
-        let write_locked: Vec<Name> = locks_on_existing_relations
-            .iter()
-            .filter(|(name, mode)| {
-                *mode >= LockMode::ShareRowExclusive && !catalog.indexes.contains_key(name)
-            })
+            .filter(|(name, _)| !catalog.is_new(name) && !catalog.indexes.contains_key(name))
+            .filter(|(_, mode)| **mode >= LockMode::ShareRowExclusive)
             .map(|(name, _)| name.clone())
             .collect();
-        let mut report = |rule, severity, message: String, safe_sql: &str| {
-            analysis.findings.push(Finding {
-                rule,
-                severity,
-                message,
-                safe_sql: safe_sql.to_owned(),
-            });
-        };
         // H75: a transaction that has locked a table should not go on to lock another one or to write rows.
         if self.in_transaction() {
             let writes_rows = matches!(
@@ -272,12 +258,7 @@ impl<'o> Session<'o> {
                 "All of {table} is written to WAL, which causes replication lag, and standby queries are canceled when the \
                  lock is replayed."
             );
-            analysis.findings.push(Finding {
-                rule: "H78",
-                severity: Severity::Advice,
-                message,
-                safe_sql: String::new(),
-            });
+            report("H78", Severity::Advice, message, "");
         }
     }
 

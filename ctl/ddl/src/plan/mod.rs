@@ -59,7 +59,7 @@ pub struct Step {
 
 impl Step {
     /// Returns a transaction without statements.
-    fn empty(path: &str, line: usize) -> Step {
+    pub(crate) fn empty(path: &str, line: usize) -> Step {
         Step {
             path: path.to_owned(),
             line,

@@ -53,10 +53,8 @@ fn note(backup: &BackupSummary) -> String {
     if let Some(parent) = &backup.parent {
         notes.push(format!("incremental, based on {parent}"));
     }
-    match backup.tablespaces.len() {
-        0 => {}
-        1 => notes.push("1 tablespace".to_owned()),
-        many => notes.push(format!("{many} tablespaces")),
+    if !backup.tablespaces.is_empty() {
+        notes.push(units::counted(backup.tablespaces.len(), "tablespace"));
     }
     if let Some(at) = backup.expires_unix_ms {
         notes.push(format!("expires {}", utc(milliseconds(at))));

@@ -55,23 +55,12 @@ pub fn estimate_step(step: &Step, traced: Option<&Traced>, schema: &SchemaReply)
             .sum::<u64>()
     };
     // `not_traced` holds the reason why the trial run skipped the step, and is empty if the step ran.
-    let rewrites = traced
-        .filter(|trace| trace.not_traced.is_empty())
-        .map_or(&step.rewrites, |trace| &trace.rewrites);
-    let scans: Vec<String> = match traced.filter(|trace| trace.not_traced.is_empty()) {
-        Some(traced) => traced
-            .scans
-            .iter()
-            .filter(|name| !rewrites.contains(name))
-            .cloned()
-            .collect(),
-        None => step
-            .scans
-            .iter()
-            .filter(|name| !rewrites.contains(name))
-            .cloned()
-            .collect(),
+    let (rewrites, scans) = match traced.filter(|trace| trace.not_traced.is_empty()) {
+        Some(trace) => (&trace.rewrites, &trace.scans),
+        None => (&step.rewrites, &step.scans),
     };
+    let mut scans = scans.clone();
+    scans.retain(|name| !rewrites.contains(name));
     let mut estimate = StepEstimate {
         irreversible: step.undo.is_empty()
             && !matches!(step.class, Class::CreateIndex { .. } | Class::NonTransactional),

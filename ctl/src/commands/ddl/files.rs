@@ -16,6 +16,8 @@ pub struct Source {
 }
 
 /// The reason why a file could not be read, and the 1-based line.
+#[derive(Debug, thiserror::Error)]
+#[error("{reason}")]
 pub struct ReadError {
     pub line: usize,
     pub reason: String,
@@ -27,12 +29,6 @@ impl ReadError {
             line: 1,
             reason: reason.to_string(),
         }
-    }
-}
-
-impl std::fmt::Display for ReadError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.reason)
     }
 }
 

@@ -258,8 +258,8 @@ fn fix(texts: &[(String, String)], analyzed: &[AnalyzedFile]) -> Result<(), Fail
         }
         std::fs::write(path, new)
             .map_err(|error| Failure::local(format!("could not write file \"{path}\": {error}")))?;
-        let noun = if count == 1 { "statement" } else { "statements" };
-        eprintln!("pgctl: {path}: rewrote {count} {noun}; review the file before running it");
+        let statements = units::counted(count, "statement");
+        eprintln!("pgctl: {path}: rewrote {statements}; review the file before running it");
     }
     Ok(())
 }

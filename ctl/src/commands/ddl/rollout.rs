@@ -177,29 +177,15 @@ pub fn show(format: Format, status: &Status) -> Result<(), Failure> {
     // finished steps.
     let rows = rollout.steps.iter().enumerate().map(|(number, step)| {
         let done = step.state == "done";
-        let if_done = |value: u64, unit: &str| {
-            if done {
-                format!("{value} {unit}")
-            } else {
-                "-".to_owned()
-            }
-        };
+        let if_done = |text: String| output::or_dash(done.then_some(text));
         vec![
             (number + 1).to_string(),
             step.state.clone(),
             step.class.clone(),
-            if done {
-                format_duration(step.took_ms)
-            } else {
-                "-".to_owned()
-            },
-            if_done(u64::from(step.tries), "tries"),
-            if_done(step.stall_ms, "ms"),
-            if step.rows > 0 {
-                step.rows.to_string()
-            } else {
-                "-".to_owned()
-            },
+            if_done(format_duration(step.took_ms)),
+            if_done(format!("{} tries", step.tries)),
+            if_done(format!("{} ms", step.stall_ms)),
+            output::or_dash((step.rows > 0).then_some(step.rows)),
             output::text_or_dash(&step.note),
             step.title.clone(),
         ]

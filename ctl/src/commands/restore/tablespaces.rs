@@ -84,16 +84,11 @@ pub(super) fn check(
     })?;
     for space in disk_space(Some(data_dir), planned, places)? {
         if space.free_bytes < space.needed_bytes {
-            let places: Vec<String> = space
-                .places
-                .iter()
-                .map(|path| path.display().to_string())
-                .collect();
             return Err(refused(
                 "no-room",
                 format!(
                     "not enough disk space for {}: {} free, at least {} required",
-                    places.join(", "),
+                    list_places(&space),
                     bytes(space.free_bytes),
                     bytes(space.needed_bytes)
                 ),
@@ -178,16 +173,17 @@ pub(super) fn describe(mappings: &[TablespaceMapping]) -> impl Iterator<Item = S
 
 pub(super) fn describe_disk_space(spaces: &[FileSystemSpace]) -> impl Iterator<Item = String> {
     spaces.iter().map(|space| {
-        let paths: Vec<String> = space
-            .places
-            .iter()
-            .map(|path| path.display().to_string())
-            .collect();
         format!(
             "space     at least {} required, {} free: {}",
             bytes(space.needed_bytes),
             bytes(space.free_bytes),
-            paths.join(", ")
+            list_places(space)
         )
     })
+}
+
+/// Lists the directories that share a file system.
+fn list_places(space: &FileSystemSpace) -> String {
+    let places = space.places.iter().map(|path| path.display().to_string());
+    places.collect::<Vec<_>>().join(", ")
 }

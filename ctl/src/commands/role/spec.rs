@@ -151,51 +151,39 @@ impl RoleSpec {
 
     /// Appends the rules for one login: its existence, attributes, limits and group memberships.
     fn login(&self, login: &str, definition: &Login, rules: &mut Vec<Rule>) {
+        let role = quote_identifier(login);
         let attribute_check_sql = |column: &str, value: &str| {
             format!(
                 "SELECT {column} = {value} FROM pg_roles WHERE rolname = {}",
                 literal(login)
             )
         };
-        rules.push(rule(
-            role_exists_sql(login),
-            format!("CREATE ROLE {} LOGIN", quote_identifier(login)),
-        ));
+        rules.push(rule(role_exists_sql(login), format!("CREATE ROLE {role} LOGIN")));
         rules.push(rule(
             attribute_check_sql("rolcanlogin", "true"),
-            format!("ALTER ROLE {} LOGIN", quote_identifier(login)),
+            format!("ALTER ROLE {role} LOGIN"),
         ));
-        // Logins in the role file never need administrative attributes. The replacements put the ORed columns in
-        // parentheses: `SELECT (a OR b) = false`.
+        // Logins in the role file never need administrative attributes.
         let no_privileges = "NOSUPERUSER NOCREATEROLE NOCREATEDB NOBYPASSRLS";
         rules.push(rule(
             attribute_check_sql(
-                "rolsuper OR rolcreaterole OR rolcreatedb OR rolbypassrls",
+                "(rolsuper OR rolcreaterole OR rolcreatedb OR rolbypassrls)",
                 "false",
-            )
-            .replacen("SELECT ", "SELECT (", 1)
-            .replacen(" = false", ") = false", 1),
-            format!("ALTER ROLE {} {no_privileges}", quote_identifier(login)),
+            ),
+            format!("ALTER ROLE {role} {no_privileges}"),
         ));
         if let Some(until) = &definition.until {
             let time = format!("{}::timestamptz", literal(until));
             rules.push(rule(
                 attribute_check_sql("coalesce(rolvaliduntil, 'infinity')", &time),
-                format!(
-                    "ALTER ROLE {} VALID UNTIL {}",
-                    quote_identifier(login),
-                    literal(until)
-                ),
+                format!("ALTER ROLE {role} VALID UNTIL {}", literal(until)),
             ));
         }
         if let Some(connections) = definition.connections {
             let connections = connections.to_string();
             rules.push(rule(
                 attribute_check_sql("rolconnlimit", &connections),
-                format!(
-                    "ALTER ROLE {} CONNECTION LIMIT {connections}",
-                    quote_identifier(login)
-                ),
+                format!("ALTER ROLE {role} CONNECTION LIMIT {connections}"),
             ));
         }
         let all: Vec<&String> = self.databases.keys().collect();
