@@ -38,9 +38,15 @@ pub(super) async fn explanation(consensus: &dyn Consensus, overview: &dyn Overvi
         }
     });
     // A removed node has no entry among the members, and its only check says that it was removed.
-    let own = state.was_removed(consensus.node_id()).then(|| overview.explain_node());
+    let own = state
+        .was_removed(consensus.node_id())
+        .then(|| overview.explain_node());
     wire::Explanation {
-        cluster: cluster.into_iter().chain(own.unwrap_or_default()).map(cluster_status::gate).collect(),
+        cluster: cluster
+            .into_iter()
+            .chain(own.unwrap_or_default())
+            .map(cluster_status::gate)
+            .collect(),
         cluster_unreachable: unreachable,
         nodes: nodes.collect(),
     }

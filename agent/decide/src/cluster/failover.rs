@@ -190,9 +190,15 @@ fn grant_or_wait(
     let Some(change) = candidate::best_grant(view, round, why) else {
         let detail = "failover is waiting for a data node to pledge and report its WAL position";
         let is_unrestored = |(node, release): (&NodeId, &agent_core::cluster::Release)| {
-            release.position.is_some_and(|it| !view.state.restores.position_counts(*node, it))
+            release
+                .position
+                .is_some_and(|it| !view.state.restores.position_counts(*node, it))
         };
-        let restored = view.state.restores.restored.filter(|_| round.released.iter().any(is_unrestored));
+        let restored = view
+            .state
+            .restores
+            .restored
+            .filter(|_| round.released.iter().any(is_unrestored));
         let reason = match (restored, view.state.fenced.keys().find(|node| **node != ended.holder)) {
             (Some(restored), _) => check::DATA_IS_ON_THE_RESTORED_LINE.blocked(
                 "the pledged nodes still have the data from before the restore",

@@ -34,5 +34,5 @@ as_postgres() { on "$1" setpriv --reuid "$SERVER_UID" --regid "$SERVER_GID" --in
 set_key() { /usr/bin/python3 -B "$SCENARIOS/set_key.py" "$(conf "$1")" "${@:2}"; }
 
 # Printed commands use these. NODE is the node that the problem concerns.
-sudo() { "$@"; }
+sudo() { if [ "$1" = -u ]; then runuser -u "$2" -- "${@:3}"; else "$@"; fi; }
 systemctl() { [ "$*" = "reload pgctl-agent" ] && kill -HUP "$(agent_pid "$NODE")"; }
