@@ -74,7 +74,9 @@ groups:
       - alert: PgctlStandbyBehind
         expr: >-
           pgctl_postgres_replay_lag_bytes
-          and on (scope, name) label_replace(pgctl_cluster_problem{problem="standby-behind"}, "name", "$1", "member", "(.*)")
+          and on (scope, name) label_replace(
+            max by (scope, member) (pgctl_cluster_problem{problem="standby-behind"}), "name", "$1", "member", "(.*)"
+          )
         for: 5m
         labels: { severity: ticket }
         annotations:

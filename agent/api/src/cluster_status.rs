@@ -143,7 +143,7 @@ impl StatusInputs<'_> {
     }
 
     fn primary_wal_end(&self) -> Option<Lsn> {
-        let holder = self.state.holder?;
+        let holder = self.state.holder.filter(|it| !self.evidence.is_silent(*it))?;
         match &self.report(holder)?.pg.as_ref()?.server {
             Server::Primary(primary) => Some(primary.position.lsn),
             _ => None,
@@ -162,7 +162,8 @@ impl StatusInputs<'_> {
             Some(Server::Standby(standby)) => Some(standby),
             _ => None,
         };
-        let primary_wal_end = self.primary_wal_end();
+        // The lag needs two current positions.
+        let primary_wal_end = self.primary_wal_end().filter(|_| !self.evidence.is_silent(node));
         let lag_of = |standby_lsn: Option<Lsn>| {
             primary_wal_end
                 .zip(standby_lsn)

@@ -157,7 +157,7 @@ mod tests {
         ];
         let status = from_propose_error(ProposeError::Rejected(Rejected::Gate { checks: gates }));
         assert!(
-            status.message().contains("b: two of three are gone"),
+            status.message().contains("lease-valid: two of three are gone"),
             "{}",
             status.message()
         );

@@ -74,18 +74,20 @@ async fn report_gaps(archive: Weak<Archive>) {
             let begun = Instant::now();
             view.differences.mark_backups(&archive).await;
             let found = search_gaps(&archive, &mut searches).await;
-            let interval = found.as_ref().map_or(REPORT_INTERVAL, |_| GAP_SEARCH_INTERVAL);
-            if let Some(found) = found {
-                archive.reports.send_modify(|report| {
-                    report.missing_segments = found.missing_segments;
+            // Spend at most about 0.5% of the time on searches that succeed.
+            let interval = found.as_ref().map_or(2 * REPORT_INTERVAL, |_| {
+                GAP_SEARCH_INTERVAL.max(200 * begun.elapsed())
+            });
+            next_search_at = Some(Instant::now() + interval);
+            archive.reports.send_modify(|report| {
+                report.missing_segments = found.as_ref().and_then(|found| found.missing_segments);
+                if let Some(found) = found {
                     report.recoverable = found.recoverable;
                     report.listed_at = Some(agent_ports::wall_time::stamp());
                     report.damaged_nodes = found.damaged_nodes;
                     report.unreliable_backup = found.unreliable_backup;
-                });
-            }
-            // Spend at most about 0.5% of the time searching.
-            next_search_at = Some(Instant::now() + interval.max(200 * begun.elapsed()));
+                }
+            });
         }
         drop(archive);
         tokio::time::sleep(REPORT_INTERVAL).await;

@@ -290,6 +290,7 @@ fn member_row(context: &RequestContext<'_>, node: NodeId, member: &Member) -> Va
         if state.holder != Some(node) {
             let lag = context
                 .reported_primary_lsn()
+                .filter(|_| !context.primary_is_silent())
                 .zip(position)
                 .map(|(primary_lsn, member_position)| primary_lsn.bytes_since(member_position.lsn));
             row.insert("lag".to_owned(), lag.map_or(json!("unknown"), |lag| json!(lag)));

@@ -442,6 +442,12 @@ impl<'a> RequestContext<'a> {
         self.reported_primary_lsn().max(from_receiver)
     }
 
+    /// Returns whether the lease holder's report is too old to compute a lag from.
+    pub(super) fn primary_is_silent(&self) -> bool {
+        let holder = self.snapshot.state.holder;
+        holder.is_some_and(|it| self.evidence().is_silent(it))
+    }
+
     /// Returns the end of WAL from the lease holder's latest report, if its server is a primary.
     pub(super) fn reported_primary_lsn(&self) -> Option<Lsn> {
         let (_, report) = self.snapshot.view.reports.get(&self.snapshot.state.holder?)?;

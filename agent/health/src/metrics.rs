@@ -291,7 +291,8 @@ fn server(page: &mut MetricsPage, context: &RequestContext<'_>) {
                 "1 if replay is paused.",
                 from_bool(view.replay_paused),
             );
-            if let Some(end) = context.primary_lsn(view) {
+            let is_known = view.receiver.is_some() || !context.primary_is_silent();
+            if let Some(end) = context.primary_lsn(view).filter(|_| is_known) {
                 let lag = end.bytes_since(view.replay);
                 page.gauge(
                     "pgctl_postgres_replay_lag_bytes",

@@ -141,11 +141,7 @@ pub async fn run(
         Verb::Get { key } => get::run(&ctx()?, key).await,
         Verb::Set { assignments } => {
             let assignments = parse(assignments)?;
-            let ctx = ctx()?;
-            let settings = read(&ctx).await?;
-            change(&ctx, settings.version, assignments.clone()).await?;
-            outcome::list_removed_entries(&settings, &assignments);
-            Ok(())
+            assign(&ctx()?, assignments).await
         }
         Verb::Unset { keys } => {
             let unset = |key: &String| Assignment {
@@ -153,9 +149,7 @@ pub async fn run(
                 value: String::new(),
                 unset: true,
             };
-            let ctx = ctx()?;
-            let settings = read(&ctx).await?;
-            change(&ctx, settings.version, keys.iter().map(unset).collect()).await
+            assign(&ctx()?, keys.iter().map(unset).collect()).await
         }
         Verb::History => history::history(&ctx()?).await,
         Verb::Diff { from, to } => history::diff(&ctx()?, *from, *to).await,
@@ -179,6 +173,13 @@ pub(super) async fn read(ctx: &CommandContext) -> Result<Settings, Failure> {
 pub(super) async fn read_from(session: &Session) -> Result<Settings, Failure> {
     let rpc = async |mut client: Client| client.get_settings(GetSettingsRequest {}).await;
     session.call(Intent::Read, rpc).await
+}
+
+async fn assign(ctx: &CommandContext, assignments: Vec<Assignment>) -> Result<(), Failure> {
+    let settings = read(ctx).await?;
+    change(ctx, settings.version, assignments.clone()).await?;
+    outcome::list_removed_entries(&settings, &assignments);
+    Ok(())
 }
 
 /// Applies the assignments to the settings of `version`, which the caller has just read, and reports the effect.

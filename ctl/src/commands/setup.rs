@@ -7,6 +7,7 @@
 mod machine;
 mod network;
 mod node_file;
+mod prerequisites;
 mod previous_settings;
 mod rebuild;
 mod repositories;
@@ -233,6 +234,7 @@ async fn configure_first_node(args: &InitArgs) -> Result<NodeFile, Failure> {
     // Each `None` here and in the next call means that there is no existing cluster to join.
     let mut file = NodeFile::new(config, node, cluster_name, machine::address(node, None)?, None)?;
     network::check_ports(&file, None).await?;
+    prerequisites::check(&file, &BTreeMap::new())?;
     let expected = repositories::Expected {
         known: &BTreeMap::new(),
         system_id: file.system_id().map(|id| id.to_string()),
@@ -254,8 +256,9 @@ async fn configure_first_node(args: &InitArgs) -> Result<NodeFile, Failure> {
         }
     }
     let mut initial = previous_settings::adopt(&mut file)?;
+    initial.is_new = initial.state.settings.is_empty();
     file.move_hba_entries(&mut initial.state.settings);
-    if initial != InitialState::default() {
+    if !initial.state.settings.is_empty() {
         new_files.push(initial_state_file(node, &initial)?);
     }
     file.install()?;
@@ -326,6 +329,7 @@ pub async fn join(globals: Globals, args: &JoinArgs) -> Result<(), Failure> {
         None => configure_joining_node(&args.options, &member, (&session, &cluster), &record).await?,
     };
     let state = record?.unwrap_or_default().state;
+    prerequisites::check(&file, &state.settings)?;
     file.check_allows(node, state.settings.get(HBA))?;
     let expected = repositories::Expected {
         known: &state.repositories,

@@ -53,22 +53,17 @@ fn remedy(remedy: &Remedy) -> String {
 }
 
 fn describe(entry: &Entry, shows_summary: bool) -> String {
-    let summary = (shows_summary && !entry.summary.is_empty()).then(|| format!("*{}.*", entry.summary));
+    let summary = (shows_summary && !entry.summary.is_empty()).then(|| format!("\"{}\".", entry.summary));
     let remedies = Vec::from_iter(entry.remedies.iter().map(remedy)).join(", or ");
-    let remedies = (!remedies.is_empty()).then(|| format!("Remedy: {remedies}."));
-    // A command on a line of its own is too long to repeat.
-    let hint = entry.hint("NODE");
-    let hint = hint.lines().next().filter(|it| {
-        !entry
-            .remedies
-            .iter()
-            .any(|remedy| remedy.time_limit().as_deref() == Some(it.trim()))
-    });
+    let mut remedy = format!("Remedy: {remedies}.");
+    // A command on a line of its own is too long to repeat. The quoted parts of a hint are names and commands.
+    if let Some(hint) = entry.hint.lines().next() {
+        remedy += &format!(" {}", hint.replace("{node}", "NODE").replace('"', "`"));
+    }
     let parts = [
         summary.as_deref(),
         Some(entry.description),
-        hint,
-        remedies.as_deref(),
+        (!remedies.is_empty()).then_some(&remedy),
     ];
     wrap("", &Vec::from_iter(parts.into_iter().flatten()).join(" "))
 }

@@ -32,14 +32,14 @@ r#"SELECT format('the prepared transaction %L of %I has been open since %s', gid
 ),
 // The slot is at or before the last promotion if it retains a segment of an earlier timeline.
 (finding::SLOT_LEFT_BEHIND,
-r"SELECT format('the consumer of physical slot %I is disconnected, and has not followed the last promotion', slot_name),
-                  'Restart the consumer and read its log. If it has WAL that the failover discarded, reset it (barman receive-wal --reset) and take a new base backup.'
+r#"SELECT format('the consumer of physical slot %I is disconnected, and has not followed the last promotion', slot_name),
+                  format('Restart the consumer and read its log. If it has WAL that the failover discarded, reset it (barman receive-wal --reset) and take a new base backup. If it is gone, run "SELECT pg_drop_replication_slot(%L)".', slot_name)
            FROM pg_replication_slots
            WHERE slot_type = 'physical' AND NOT active AND slot_name NOT LIKE 'pgctl\_%'
              AND CASE WHEN pg_is_in_recovery() OR restart_lsn IS NULL THEN false ELSE EXISTS (
                  SELECT FROM pg_ls_waldir(), pg_walfile_name(restart_lsn) AS needed
                  WHERE name ~ '^[0-9A-F]{24}' AND left(name, 8) < left(needed, 8)
-                   AND substr(name, 9, 16) >= right(needed, 16)) END",
+                   AND substr(name, 9, 16) >= right(needed, 16)) END"#,
 ),
 (finding::SLOT_WAL,
 concat!(
@@ -65,7 +65,9 @@ r#"SELECT 'the WAL summarizer is failing; it retains WAL and blocks a promotion 
 ),
 (finding::AUTOVACUUM_OFF,
 r#"SELECT format('%s is off: dead rows are not removed automatically', name),
-                   format('Turn it on; in a cluster, run "pgctl config set postgres.%s=on".', name)
-            FROM unnest(ARRAY['autovacuum', 'track_counts']) AS name WHERE current_setting(name) = 'off'"#,
+                   CASE WHEN (SELECT sourcefile ~ 'auto.conf$' FROM pg_settings s WHERE s.name = n.name)
+                        THEN 'Remove it from postgresql.auto.conf on each server, and reload; in a cluster, run "pgctl reload".'
+                        ELSE format('Turn it on; in a cluster, run "pgctl config set postgres.%s=on".', name) END
+            FROM unnest(ARRAY['autovacuum', 'track_counts']) AS n (name) WHERE current_setting(name) = 'off'"#,
 ),
 ];

@@ -271,7 +271,9 @@ fn describe(
             "An attempt has made no progress. Check the server log of node \"{target}\" and its connection to node \
              \"{source}\", or run \"pgctl failover --to {source}\"."
         ),
-        None => format!("No action is needed. Node \"{target}\" is promoted once it has this WAL."),
+        None => check::TARGET_HAS_CAUGHT_UP.with_time_limit(&format!(
+            "Wait. Node \"{target}\" is promoted once it has this WAL."
+        )),
     };
     check::TARGET_HAS_CAUGHT_UP.blocked(
         format!(

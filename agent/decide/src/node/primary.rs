@@ -37,7 +37,7 @@ pub(super) fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
         Server::Down if view.data_is_damaged() => Decision::wait(
             "data-broken",
             check::DATA_IS_WHOLE.waiting(
-                "pg_rewind was interrupted",
+                view.pg.diverged.as_deref().unwrap_or("pg_rewind was interrupted"),
                 "Wait for another node to become primary.",
             ),
         ),

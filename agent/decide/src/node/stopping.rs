@@ -13,13 +13,13 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     if view.pg.server.phase() != Some(ServerPhase::Stopping) {
         return None;
     }
-    let reason = |hint| check::SERVER_IS_NOT_STOPPING.blocked("PostgreSQL is shutting down", hint);
+    let (entry, detail) = (check::SERVER_IS_NOT_STOPPING, "PostgreSQL is shutting down");
     // Sessions survive in a smart shutdown. They may write only under the lease, even during a pause.
     let writes_without_lease = standby::was_writable(view) && !view.has_lease();
     let is_requested = view.state.fenced.contains_key(&view.me);
     if view.state.pause.is_some() && !writes_without_lease && !is_requested {
         let hint = "The cluster is paused. If the shutdown does not end, run \"pg_ctl stop -m fast\" or \"pgctl resume\".";
-        return Some(Decision::wait("paused", reason(hint)));
+        return Some(Decision::wait("paused", entry.blocked(detail, hint)));
     }
     let limit = Duration::from_millis(view.state.settings.hang_after_ms);
     let is_stalled =
@@ -31,7 +31,8 @@ pub(super) fn decide(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     } else {
         Decision::idle("server-stopping")
     };
-    Some(decision.with_reason(reason(
+    Some(decision.with_reason(entry.waiting(
+        detail,
         "No action is needed. The agent kills the server if the shutdown stalls, and then starts it again.",
     )))
 }

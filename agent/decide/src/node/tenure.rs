@@ -81,8 +81,8 @@ impl Tenure {
     pub(super) fn reason(&self) -> Reason {
         let ending = "Wait for the next primary to be chosen.";
         match self {
-            Tenure::ShutDown { why, .. } => check::HOLDER_MAY_KEEP_LEASE.blocked(*why, ending),
-            Tenure::Release { why, .. } => check::HOLDER_MAY_KEEP_LEASE.blocked(why, ending),
+            Tenure::ShutDown { why, .. } => check::HOLDER_MAY_KEEP_LEASE.waiting(*why, ending),
+            Tenure::Release { why, .. } => check::HOLDER_MAY_KEEP_LEASE.waiting(why, ending),
             Tenure::Restart(_) => {
                 check::HOLDER_MAY_KEEP_LEASE.passed("in progress: restarting the primary in place")
             }

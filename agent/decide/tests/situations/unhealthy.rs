@@ -476,11 +476,7 @@ fn hung_standby_is_only_reported() {
         2,
     );
     pg.probes = hung(60_000);
-    assert_only_reported(
-        &node_view(N2, &state, pg),
-        "server-works",
-        &["restart PostgreSQL"],
-    );
+    assert_only_reported(&node_view(N2, &state, pg), "server-works", &["pgctl restart n2"]);
 }
 
 #[test]

@@ -173,7 +173,12 @@ impl NodeProblems<'_> {
         causes.extend(pg.and_then(|pg| pg.last_error.clone()));
         causes.dedup();
         let problem = self.problem(problem::NOT_STREAMING, &causes.join("; "));
-        let remedy = blocked.first().map_or(&problem.remedy, |it| &it.next).clone();
+        // Between two attempts, no check is blocked.
+        let remedy = match (blocked.first(), pg.and_then(|pg| pg.last_error.as_ref())) {
+            (Some(check), _) => check.next.clone(),
+            (None, Some(_)) => "Fix this error. The agent retries automatically.".to_owned(),
+            (None, None) => problem.remedy.clone(),
+        };
         self.push(problem.with_remedy(remedy));
     }
 

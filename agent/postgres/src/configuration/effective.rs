@@ -5,13 +5,15 @@ use crate::{PgError, UserSettings};
 use agent_ports::EffectiveSetting;
 
 /// Selects the value and the file of the parameter `$NAME`, whether it awaits a restart, and the roles and databases
-/// that set it. If this session has a value of its own, the files and the built-in default stand in for the server's.
+/// that set it, and its value for all roles. If this session has a value of its own, the files and the built-in default stand in for the server's.
 const SQL: &str = "SELECT CASE WHEN own THEN coalesce(f.setting, boot_val) ELSE current_setting($NAME, true) END, \
       CASE WHEN own OR s.name IS NULL THEN f.sourcefile ELSE coalesce(s.sourcefile, nullif(source, 'default')) END, pending_restart, \
-      (SELECT string_agg(concat_ws(' in ', 'role ' || quote_ident(rolname), 'database ' || quote_ident(datname), \
-                                   CASE WHEN (setrole, setdatabase) = (0, 0) THEN 'all roles' END), ', ') \
+      (SELECT string_agg(concat_ws(' in ', 'role ' || quote_ident(rolname), 'database ' || quote_ident(datname)), ', ') \
        FROM pg_db_role_setting LEFT JOIN pg_roles r ON r.oid = setrole LEFT JOIN pg_database d ON d.oid = setdatabase, \
-            unnest(setconfig) c WHERE lower(split_part(c, '=', 1)) = $NAME AND coalesce(rolname !~ '^pgctl_', true)) \
+            unnest(setconfig) c WHERE lower(split_part(c, '=', 1)) = $NAME \
+       AND coalesce(rolname !~ '^pgctl_', datname IS NOT NULL)), \
+      (SELECT substr(c, length($NAME) + 2) FROM pg_db_role_setting, unnest(setconfig) c \
+       WHERE lower(split_part(c, '=', 1)) = $NAME AND (setrole, setdatabase) = (0, 0)) \
     FROM (SELECT) one LEFT JOIN pg_settings s ON lower(s.name) = $NAME \
     LEFT JOIN (SELECT * FROM pg_file_settings WHERE lower(name) = $NAME ORDER BY seqno DESC LIMIT 1) f ON true, \
     coalesce(source IN ('client', 'session', 'user', 'database', 'database user', 'global'), false) own";
@@ -44,6 +46,7 @@ impl UserSettings<'_> {
             .await?;
         let column = |index: usize| rows.first().and_then(|row| row.get(index)?.as_deref());
         let source = match column(1) {
+            _ if column(4).is_some() => "ALTER ROLE ALL",
             None if column(0).is_none() => "nowhere",
             None => "default",
             Some(file) if file.ends_with("/postgresql.auto.conf") => "ALTER SYSTEM",
@@ -53,7 +56,7 @@ impl UserSettings<'_> {
             _ => "agent",
         };
         Ok(EffectiveSetting {
-            value: redact::setting(name, column(0).unwrap_or_default()),
+            value: redact::setting(name, column(4).or(column(0)).unwrap_or_default()),
             source: source.to_owned(),
             pending_restart: column(2) == Some("t"),
             overridden_for: column(3).unwrap_or_default().to_owned(),

@@ -190,7 +190,7 @@ impl ServerProcess {
                     format!("the server exited unexpectedly with exit status {code}")
                 }
                 Some(WaitStatus::Signaled(_, signal, _)) => format!("the server was terminated by {signal}"),
-                _ => "the server exited unexpectedly".to_owned(),
+                _ => "the server has stopped, but not at the agent's request".to_owned(),
             };
             *self.last_unexpected_exit.lock() = Some(description);
             // The exit counts as a crash only if it came soon after this agent started the server, and the agent did

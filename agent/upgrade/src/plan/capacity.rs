@@ -138,10 +138,12 @@ pub(crate) async fn checks(
         .filter(|budget| retained_wal_bytes > *budget)
         .map(|budget| {
             format!(
-                "at {} per second, the initial copy may retain {} of WAL; the limit is {}",
+                "at {} per second, the initial copy may retain {} of WAL; the limit is {}; run \
+                 \"pgctl config set slot_budget_bytes={}\"",
                 Size(wal_bytes_per_second),
                 Size(retained_wal_bytes),
-                Size(budget)
+                Size(budget),
+                retained_wal_bytes.saturating_mul(2)
             )
         });
 

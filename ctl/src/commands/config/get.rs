@@ -65,7 +65,11 @@ pub(super) async fn run(ctx: &CommandContext, key: &str) -> Result<(), Failure> 
             false => (
                 "setting-not-set",
                 format!("\"{key}\" is not set for the cluster; {}", notes.join("; ")),
-                "To give it one value on all nodes, use \"pgctl config set\".",
+                match of_primary.as_ref().map(|it| it.source.as_str()) {
+                    Some("nowhere") => "The primary has no such parameter. Check the spelling.",
+                    Some("agent") => "The agent chooses this value; see docs/operations.md.",
+                    _ => "To give it one value on all nodes, use \"pgctl config set\".",
+                },
             ),
             true => (
                 "unknown-setting",

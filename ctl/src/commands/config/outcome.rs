@@ -80,6 +80,11 @@ async fn warn_if_shadowed(ctx: &CommandContext, key: &str, servers: &[&Member]) 
         if source.starts_with('/') && !found.pending_restart {
             effect::warn(&format!("file \"{source}\" overrides \"{key}\" on {node}"));
         }
+        if server.holder && source == "ALTER ROLE ALL" {
+            effect::warn(&format!(
+                "\"{key}\" has no effect until you run \"ALTER ROLE ALL RESET {name}\""
+            ));
+        }
         if server.holder && !owners.is_empty() {
             effect::warn(&format!(
                 "ALTER ROLE or ALTER DATABASE overrides \"{key}\" for {owners}"

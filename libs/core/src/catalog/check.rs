@@ -33,7 +33,7 @@ entries! {
     CONNECTIONS_ARE_FREE = "connections-are-free", [Manual], "has no free connections";
     /// No replication slot of an external consumer is invalidated, retains more WAL than the volume has free, or is
     /// inactive and has used half of `slot_budget_bytes`. Reconnect the consumer, or drop its slot on the primary.
-    CONSUMERS_KEEP_UP = "consumers-keep-up", [Manual], "has a replication slot that is far behind or lost";
+    CONSUMERS_KEEP_UP = "consumers-keep-up", [Command, Manual], "has a replication slot that is far behind or lost";
     /// An empty node can be initialized from a backup or another standby. No action needed. The node is copied from the
     /// primary, and the message explains why.
     COPY_SPARES_THE_PRIMARY = "copy-spares-the-primary", [WaitForWork];
@@ -42,7 +42,7 @@ entries! {
     CREATOR_CHOSEN = "creator-chosen", [WaitForChecks];
     /// The data directory is a PostgreSQL data directory with the right version, owner and permissions. Follow the
     /// hint. The agent has not modified the directory.
-    DATA_DIRECTORY_USABLE = "data-directory-usable", [Manual];
+    DATA_DIRECTORY_USABLE = "data-directory-usable", [Command, Manual];
     /// The new cluster of a major upgrade has received its data directory. Wait for `pg_upgrade`. Run `pgctl upgrade
     /// status` on the old cluster.
     DATA_IS_BROUGHT = "data-is-brought", [Command];
@@ -53,8 +53,9 @@ entries! {
     /// only copy. If it is permanently lost, `pgctl failover --to NODE --accept-data-loss` returns to the data from
     /// before the restore.
     DATA_IS_ON_THE_RESTORED_LINE = "data-is-on-the-restored-line", [Manual];
-    /// No rewind or copy was interrupted. No action needed. The node is reinitialized once there is a primary.
-    DATA_IS_WHOLE = "data-is-whole", [WaitForWork];
+    /// No rewind or copy was interrupted, and the data has not diverged. No action needed. The node is reinitialized
+    /// once there is a primary.
+    DATA_IS_WHOLE = "data-is-whole", [WaitForChecks];
     /// Every data node has reported the state of its data directory. Start the named agents. Fix a data directory that
     /// cannot be read, or move it away.
     DATA_NODES_REPORTED = "data-nodes-reported", [Manual];
@@ -81,7 +82,7 @@ entries! {
     FENCING_WORKS = "fencing-works", [Manual];
     /// The guard process is running and has confirmed the lease. The agent starts the guard automatically. Check its
     /// log for the cause, such as a process limit or a full or read-only state directory.
-    GUARD_IS_UP = "guard-is-up", [Wait(30)];
+    GUARD_IS_UP = "guard-is-up", [Wait(30), Manual];
     /// The primary has reported its timeline history, so this node can detect divergence. Wait for the primary's first
     /// report after promotion.
     HISTORY_KNOWN = "history-known", [WaitForChecks];
@@ -91,7 +92,7 @@ entries! {
     /// The lease holder's server serves clients, a step toward that is making progress, or the cluster is paused. See
     /// [Keeping the lease](failover.md#keeping-the-lease). The node releases its lease, and a failover follows. If no
     /// node can take over, fix the reported problem or restore a standby.
-    HOLDER_MAY_KEEP_LEASE = "holder-may-keep-lease", [Manual];
+    HOLDER_MAY_KEEP_LEASE = "holder-may-keep-lease", [WaitForChecks, Manual];
     /// This node can run its [hooks](operations.md#hooks), and those of its last event succeeded.
     HOOKS_SUCCEED = "hooks-succeed", [Manual], "has a hook that failed";
     /// The last long operation on the data directory, such as a rewind or copy, succeeded. Fix the reported error. The
@@ -99,7 +100,7 @@ entries! {
     LAST_ATTEMPT_CAME_OFF = "last-attempt-came-off", [Manual];
     /// A majority of the voters is no longer bound to the lease holder. Wait. Within one promise duration, either the
     /// promises expire or the lease is renewed.
-    LEASE_OVER = "lease-over", [Wait(30)];
+    LEASE_OVER = "lease-over", [Wait(30), Manual];
     /// A majority of the voters has confirmed the lease holder's epoch. Start the stopped agents, or restore the
     /// network between them.
     LEASE_VALID = "lease-valid", [Wait(30), Manual];
@@ -125,7 +126,7 @@ entries! {
     /// only after the source has stopped accepting writes.
     NO_OTHER_SITE_IS_FOLLOWED = "no-other-site-is-followed", [Wait(30), Command, Manual];
     /// No in-place restore is in progress. Check `pgctl restore --status`, then finish with `--commit` or `--abort`.
-    NO_RESTORE_IN_THE_WAY = "no-restore-in-the-way", [WaitForWork, Manual];
+    NO_RESTORE_IN_THE_WAY = "no-restore-in-the-way", [WaitForWork, Command, Manual];
     /// The cluster is not stopped for `pg_upgrade` or replaced by the new version. Check `pgctl upgrade status`. To
     /// return to this cluster, run `pgctl upgrade abort` before the new version serves clients, or `pgctl upgrade
     /// rollback` afterward.
@@ -141,7 +142,7 @@ entries! {
     /// With `stonith = required`, the old primary is proven to be powered off, or has reported its server stopped.
     /// Repair the fence device (see `fence-device-works`), or bring back the old primary's agent. If you have verified
     /// that the machine is off, run `pgctl fence confirm NODE`.
-    OLD_HOLDER_IS_OFF = "old-holder-is-off", [Wait(90)];
+    OLD_HOLDER_IS_OFF = "old-holder-is-off", [Wait(90), Command];
     /// In a switchover, the old primary has shut down cleanly. Wait. Its agent logs the sessions that block the
     /// shutdown.
     OLD_PRIMARY_STOPPED = "old-primary-stopped", [Wait(60)];
@@ -185,7 +186,7 @@ entries! {
     RAFT_LEADER_IS_REACHED = "raft-leader-is-reached", [Manual];
     /// The standby is replaying its WAL. The data is intact. The message names the cause: a configured delay, paused
     /// replay or a conflicting query.
-    REPLAY_GOES_ON = "replay-goes-on", [Manual];
+    REPLAY_GOES_ON = "replay-goes-on", [Command, Manual];
     /// In the last 30 s, the agent could check the primary for transaction ID wraparound, waiting WAL files, lagging
     /// slots and unsafe subscriptions. Check the server log, and look for locks on system catalogs.
     RISKS_ARE_KNOWN = "risks-are-known", [Manual], "cannot be checked for outage risks";
@@ -206,7 +207,7 @@ entries! {
     SERVER_IS_BACK = "server-is-back", [WaitForWork];
     /// PostgreSQL is not in a shutdown that the agent did not begin. The agent kills the server if the shutdown stalls,
     /// and starts it again. While the cluster is paused, run `pg_ctl stop -m fast` or `pgctl resume`.
-    SERVER_IS_NOT_STOPPING = "server-is-not-stopping", [Manual];
+    SERVER_IS_NOT_STOPPING = "server-is-not-stopping", [Wait(60), Command];
     /// The running server has the version of the installed binaries. No action needed. The agent restarts it if it
     /// cannot stream otherwise.
     SERVER_RUNS_ITS_PROGRAMS = "server-runs-its-programs", [Wait(30)];
@@ -231,9 +232,9 @@ entries! {
     SETTINGS_TAKE_EFFECT = "settings-take-effect", [Manual], "has settings that are not in effect";
     /// The standby's replication slot on the primary is usable. Wait. The primary's agent recreates it within seconds.
     /// An active slot is freed when its connection closes.
-    SLOT_IS_READY = "slot-is-ready", [Wait(30)];
+    SLOT_IS_READY = "slot-is-ready", [Wait(30), Manual];
     /// The standby's WAL does not extend past the point where the primary's timeline forked. No action needed. The
-    /// standby is rewound after one minute.
+    /// standby is rewound after 10 s, or a minute in a standby cluster.
     STANDBY_IS_ON_THE_LINE = "standby-is-on-the-line", [Wait(90)];
     /// The standby is streaming from the primary. See the other blocked checks. The agent reinitializes the standby
     /// only if that fixes the cause, such as unavailable WAL. After 60 s, it restarts a standby that waits for WAL
@@ -249,7 +250,7 @@ entries! {
         "has a subscription that can lose rows in a failover";
     /// A [rehearsal](failover.md#switchover) has shown that writes will stop only briefly. Wait; the primary keeps
     /// serving. After an abort, fix the reported obstacle, reduce the write load or raise `switchover_deadline_ms`.
-    SWITCHOVER_IS_QUICK = "switchover-is-quick", [WaitForWork];
+    SWITCHOVER_IS_QUICK = "switchover-is-quick", [WaitForWork, Manual];
     /// The last change of the synchronous set is complete. Wait until a connected standby confirms the WAL marker or is
     /// removed from the set.
     SYNCHRONOUS_SET_SETTLED = "synchronous-set-settled", [Wait(30)];
@@ -259,7 +260,7 @@ entries! {
     /// The node to be promoted has the WAL of the other pledged nodes. Wait while it [catches
     /// up](failover.md#choice-of-the-new-primary). If it makes no progress, read its server log, and check that it can
     /// reach the source's PostgreSQL port.
-    TARGET_HAS_CAUGHT_UP = "target-has-caught-up", [Manual];
+    TARGET_HAS_CAUGHT_UP = "target-has-caught-up", [WaitForWork, Command];
     /// The target is in the synchronous set. Wait. It joins automatically once it streams.
     TARGET_IN_SYNC = "target-in-sync", [Wait(30), Command];
     /// No pledged node has more WAL than the target. Wait. In a failover the target catches up, or the coordinator
@@ -282,7 +283,7 @@ entries! {
     /// The target and a majority of the voters can release the lease as soon as the old primary stops. Wait. A
     /// restarted agent releases nothing for one promise duration (2.3 s by default). The old primary keeps serving
     /// meanwhile.
-    VOTERS_MAY_RELEASE = "voters-may-release", [Wait(30)];
+    VOTERS_MAY_RELEASE = "voters-may-release", [Wait(30), Manual];
     /// On a primary without a pgctl repository, no WAL has waited over 10 s for a failing `archive_command`, or over 5
     /// minutes for any reason. Correct the command. The server log has its error.
     WAL_IS_ARCHIVED = "wal-is-archived", [Manual], "is not archiving its WAL";

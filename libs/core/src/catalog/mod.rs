@@ -8,7 +8,10 @@ use crate::reason::Reason;
 /// Defines a constant for each entry, and `ALL`. A line has the name, the ID, the remedies, and optionally the summary
 /// and the hint.
 macro_rules! entries {
-    ($($(#[doc = $doc:literal])* $name:ident = $id:literal, $remedies:expr $(, $summary:literal $(, $hint:literal)?)?;)*) => {
+    ($(
+        $(#[doc = $doc:literal])*
+        $name:ident = $id:literal, $remedies:expr $(, $summary:literal $(, $hint:literal)?)?;
+    )*) => {
         $(pub const $name: &super::Entry = &super::Entry {
             id: $id,
             remedies: &$remedies,
@@ -43,8 +46,8 @@ pub struct Entry {
     pub remedies: &'static [Remedy],
     /// One line without paths or values, which may be shown without authentication. For a node, it follows the name.
     pub summary: &'static str,
-    /// Empty if the hint depends on the facts.
-    hint: &'static str,
+    /// Empty if the hint depends on the facts. `{node}` stands for a node's name.
+    pub hint: &'static str,
     /// The text of the reference page, in Markdown.
     pub description: &'static str,
     private: (),

@@ -36,7 +36,7 @@ entries! {
     GENERATED_IDENTITY = "generated-identity", [Manual], "no replica identity contains a generated column",
         "Updates of these tables would fail. Use a primary key or REPLICA IDENTITY USING INDEX without generated \
          columns, or use --pg-upgrade.";
-    IN_PROGRESS = "in-progress", [Manual], "no upgrade is in progress",
+    IN_PROGRESS = "in-progress", [Command], "no upgrade is in progress",
         "See \"pgctl upgrade status\". Another upgrade can neither start nor be rehearsed meanwhile.";
     INITIAL_COPY = "initial-copy", [Manual], "the method suits the size of the databases",
         "Add --copy-files. It is much faster than copying rows, and rebuilds no indexes.";
@@ -78,7 +78,7 @@ entries! {
          asks you to accept them, and you must refresh them afterward.";
     REMOVED_FEATURES = "removed-features", [Manual], "the cluster uses no feature that the new version has removed",
         "PostgreSQL 19 does not support these. Replace or remove them first.";
-    REPLICA_IDENTITY = "replica-identity", [Manual], "updates and deletes can be replicated",
+    REPLICA_IDENTITY = "replica-identity", [Command, Manual], "updates and deletes can be replicated",
         "Add a primary key, or run ALTER TABLE ... REPLICA IDENTITY USING INDEX with a unique index on NOT NULL \
          columns. A small table can use REPLICA IDENTITY FULL, unless a column is generated or, like json, has no \
          equality operator. A deferrable key does not count.";
@@ -123,8 +123,8 @@ entries! {
         "Their rows are not copied, and the cutover asks you to accept that.";
     WAL_LEVEL = "wal-level", [Command], "wal_level is logical",
         "Run \"pgctl config set postgres.wal_level=logical\", then \"pgctl restart --pending\".";
-    WAL_RATE = "wal-rate", [Manual], "the WAL written during the initial copy fits slot_budget_bytes",
+    WAL_RATE = "wal-rate", [Command, Manual], "the WAL written during the initial copy fits slot_budget_bytes",
         "Increase slot_budget_bytes, or start under less load. Otherwise the copy starts again.";
     WATCHDOG = "watchdog", [Manual], "the new cluster has every fencing layer",
-        "Provide the device, or change \"fencing.watchdog\" in node.toml.";
+        "Provide the device, or change \"fencing.watchdog\" in node.toml, and restart the agent.";
 }

@@ -10,15 +10,15 @@ entries! {
     /// `dump restore --file` has written a directory-format dump as a tar file. You choose the database.
     RESTORE_EXTRACT_DUMP = "restore-extract-dump", [Command];
     /// `restore --into` has restored a cluster that has settings, which only `pgctl init` restores.
-    RESTORE_INIT_FROM_REPOSITORY = "restore-init-from-repository", [Command];
+    RESTORE_INIT_FROM_REPOSITORY = "restore-init-from-repository", [Manual];
     /// An in-place restore has reached its target, and waits for `--commit`, `--step` or `--abort`.
-    RESTORE_INSPECT = "restore-inspect", [Command];
+    RESTORE_INSPECT = "restore-inspect", [Command, Manual];
     /// `dump restore --file` has written a custom-format dump. You choose the database.
     RESTORE_LOAD_DUMP = "restore-load-dump", [Command];
     /// `dump restore --file` has written the roles and tablespaces.
     RESTORE_LOAD_GLOBALS = "restore-load-globals", [Command];
     /// `restore --commit` has queued a full backup.
-    RESTORE_QUEUED_BACKUP = "restore-queued-backup", [Command];
+    RESTORE_QUEUED_BACKUP = "restore-queued-backup", [Manual];
     /// `restore --into` has written the directory. The `pg_ctl` command starts its server.
     RESTORE_START_SERVER = "restore-start-server", [Command];
     /// A rollback after `pg_upgrade` would lose all writes since.
@@ -36,5 +36,5 @@ entries! {
     /// No check of `upgrade plan` blocks.
     UPGRADE_START = "upgrade-start", [Command];
     /// The new cluster has failed over before its extensions were updated.
-    UPGRADE_UPDATE_EXTENSIONS = "upgrade-update-extensions", [Command];
+    UPGRADE_UPDATE_EXTENSIONS = "upgrade-update-extensions", [Manual];
 }

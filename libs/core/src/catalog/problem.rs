@@ -12,13 +12,13 @@ entries! {
     ARCHIVING_LATE = "archiving-late", [Manual], "is not archiving its WAL",
         "Fix the cause. PostgreSQL retries within a minute. \"pgctl wal status\" shows the state of each repository.";
     /// There is no evidence either way, as during a change of primary.
-    AVAILABILITY_UNKNOWN = "availability-unknown", [WaitForChecks], "it is not known whether clients can write",
+    AVAILABILITY_UNKNOWN = "availability-unknown", [WaitForChecks, Manual], "it is not known whether clients can write",
         "Wait. \"pgctl explain\" shows what the cluster is waiting for.";
     /// See [comparison with the primary](backup.md#comparison-with-the-primary).
     BACKUP_DIFFERS = "backup-differs", [Command], "a restored backup differs from the primary",
         "Run \"pgctl backup create --node {node}\", then \"pgctl backup drill\". Check each standby with the drill's \
          option --standby.";
-    BACKUP_FAILED = "backup-failed", [Command], "the last scheduled backup failed",
+    BACKUP_FAILED = "backup-failed", [Command, Manual], "the last scheduled backup failed",
         "Fix the cause, and run \"pgctl backup create\".";
     /// The newest backup is over two days old, and no schedule explains that.
     BACKUP_OLD = "backup-old", [Command], "the newest backup is old",
@@ -39,13 +39,13 @@ entries! {
     /// Over 90% of the connections that clients may open are in use.
     CONNECTIONS_NEARLY_USED = "connections-nearly-used", [Manual], "has few free connections",
         "Terminate idle sessions, use a connection pooler, or increase \"max_connections\".";
-    DATA_DAMAGED = "data-damaged", [Command], "had damaged data at its last backup",
+    DATA_DAMAGED = "data-damaged", [Command, Manual], "had damaged data at its last backup",
         "Mount any missing volume. Otherwise make an intact node the primary, and run \"pgctl reinit {node}\". Then \
          run \"pgctl backup create --node {node}\".";
     /// Less than 10% of the volume is free.
     DISK_NEARLY_FULL = "disk-nearly-full", [Manual], "has a nearly full data or WAL volume",
         "Free or add space. \"pgctl doctor\" finds WAL that replication slots or archiving retain.";
-    DRILL_FAILED = "drill-failed", [Command], "the last scheduled restore drill failed",
+    DRILL_FAILED = "drill-failed", [Command, Manual], "the last scheduled restore drill failed",
         "Fix the cause, and run \"pgctl backup drill\".";
     DUMP_FAILED = "dump-failed", [Manual], "the last scheduled dump failed",
         "Fix the cause. This is reported until a scheduled dump succeeds.";
@@ -64,7 +64,8 @@ entries! {
     LOSS_IS_UNKNOWN = "loss-is-unknown", [Manual], "the cluster is not known to survive the loss of",
         "Keep each of these nodes running until the cause is fixed.";
     /// Without the agents whose state volumes fail, there is no majority.
-    MAJORITY_AT_RISK = "majority-at-risk", [Manual], "the majority of the agents depends on the failing state volume of",
+    MAJORITY_AT_RISK = "majority-at-risk", [Manual],
+        "the majority of the agents depends on the failing state volume of",
         "Fix these volumes now. Failover and changes to the cluster need a majority.";
     /// Some procedures stop after an error.
     NEEDS_OPERATOR = "needs-operator", [Command], "a procedure needs an operator";
@@ -126,7 +127,7 @@ entries! {
     /// See [`configuration-is-valid`](#configuration-is-valid).
     TAKEOVER_CONFIGURATION = "takeover-configuration", [Manual], "would not start with its configuration files";
     /// See [`data-directory-usable`](#data-directory-usable).
-    TAKEOVER_DATA_DIRECTORY = "takeover-data-directory", [Manual], "would not start from its data directory";
+    TAKEOVER_DATA_DIRECTORY = "takeover-data-directory", [Command, Manual], "would not start from its data directory";
     /// See [`fencing-works`](#fencing-works).
     TAKEOVER_FENCING = "takeover-fencing", [Manual], "cannot use a configured fencing mechanism";
     /// See [`hooks-succeed`](#hooks-succeed).
@@ -146,7 +147,7 @@ entries! {
         "cannot write to its state directory, or has little space there";
     /// See [`tls-files-load`](#tls-files-load).
     TAKEOVER_TLS = "takeover-tls", [Manual], "cannot load its TLS key or certificate";
-    TAKEOVER_UNKNOWN = "takeover-unknown", [Manual], "has takeover checks without a result",
+    TAKEOVER_UNKNOWN = "takeover-unknown", [Command, Manual], "has takeover checks without a result",
         "If this persists, check the agent's log on that node.";
     /// See [`virtual-ip-works`](#virtual-ip-works).
     TAKEOVER_VIRTUAL_IP = "takeover-virtual-ip", [Manual], "cannot take the virtual IP";
@@ -154,9 +155,11 @@ entries! {
     UNAVAILABLE = "unavailable", [WaitForChecks, Command, Manual], "clients cannot write",
         "Run \"pgctl explain\", and follow its hints.";
     /// After the cutover, the summary is that the upgrade can no longer be rolled back.
-    UPGRADE_AT_RISK = "upgrade-at-risk", [Command, Manual], "replication between the clusters of the upgrade has stopped",
-        "Fix this error on the subscribing cluster's primary. If the upgrade is paused, then run \"pgctl upgrade resume\".";
-    VERIFICATION_FAILED = "verification-failed", [Manual], "the last scheduled backup verification failed",
+    UPGRADE_AT_RISK = "upgrade-at-risk", [Command, Manual],
+        "replication between the clusters of the upgrade has stopped",
+        "Fix this error on the subscribing cluster's primary. If the upgrade is paused, then run \"pgctl upgrade \
+         resume\".";
+    VERIFICATION_FAILED = "verification-failed", [Command, Manual], "the last scheduled backup verification failed",
         "Fix the cause; \"pgctl backup verify --repair\" uses any intact copy. This is reported until a scheduled \
          verification succeeds.";
     WATCHDOG_MISSING = "watchdog-missing", [Manual], "lacks its required watchdog",

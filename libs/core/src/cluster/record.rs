@@ -89,7 +89,7 @@ pub struct RecordId {
     pub hash: String,
 }
 
-/// The state with which a cluster starts if its data directory comes from an earlier cluster.
+/// The state with which a cluster starts: that of an earlier cluster, or the options of `pgctl init`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct InitialState {
@@ -98,6 +98,9 @@ pub struct InitialState {
     pub former_cluster_ids: Vec<String>,
     /// Whether to take a full backup as soon as possible.
     pub needs_backup: bool,
+    /// The settings come from no earlier cluster, so they are part of version 0.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_new: bool,
 }
 
 impl InitialState {
@@ -222,10 +225,18 @@ impl ClusterState {
         }
         let mut imported = self.clone();
         // The only member has proposed this command, so it supports the level.
-        let needs_more = !super::Settings::are_known_to_level_4(&initial.state.settings);
+        let needs_more = initial.is_new || !super::Settings::are_known_to_level_4(&initial.state.settings);
         let level = if needs_more { SERVICE_LEVEL } else { RECORD_LEVEL };
         imported.raise_level(level, self.auto_standbys, at)?;
-        imported.merge_portable(&initial.state, at)?;
+        if initial.is_new {
+            for (key, value) in &initial.state.settings {
+                let assigned = imported.settings.assign(key, value);
+                assigned.map_err(|error| conflict("bad-settings", error.to_string()))?;
+            }
+            imported.reschedule(&self.settings, at);
+        } else {
+            imported.merge_portable(&initial.state, at)?;
+        }
         imported
             .former_cluster_ids
             .clone_from(&initial.former_cluster_ids);

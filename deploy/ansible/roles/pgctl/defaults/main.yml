@@ -21,6 +21,7 @@ pgctl_postgresql_version: ""
 pgctl_extra_packages: []
 
 # Cluster settings, with the keys of "pgctl config set". postgres.hba and postgres.ident also take a list of entries.
+# postgres.hba replaces the entry that "pgctl init" has stored. If you remove the key later, no client can connect.
 # A key that you remove is reset. Settings that the role has never set are left alone.
 pgctl_settings: {}
 # Whether to perform pending restarts. Otherwise they are only reported. An update of PostgreSQL always restarts.
