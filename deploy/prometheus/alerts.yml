@@ -176,7 +176,7 @@ groups:
           problem: "upgrade-at-risk"
           action: "Run `pgctl upgrade status`."
       - alert: PgctlCheckFailing
-        expr: pgctl_check_failing{check=~"poolers-respond|virtual-ip-works|ports-are-forwarded|passwords-applied|hooks-succeed|commits-reach-another-site|wal-is-archived|wraparound-is-distant|consumers-keep-up|certificates-last|subscriptions-are-safe|risks-are-known|autovacuum-off|old-transaction|prepared|slot-left-behind|slot-wal|slot-xmin|wal-summarizer"} == 1
+        expr: pgctl_check_failing{check=~"poolers-respond|virtual-ip-works|ports-are-forwarded|passwords-applied|hooks-succeed|commits-reach-another-site|wal-is-archived|wraparound-is-distant|consumers-keep-up|certificates-last|subscriptions-are-safe|risks-are-known|autovacuum-off|old-transaction|prepared|slot-wal|slot-xmin|wal-summarizer"} == 1
         for: 5m
         labels: { severity: ticket }
         annotations:

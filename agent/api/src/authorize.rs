@@ -276,7 +276,6 @@ pub(crate) fn required_role(path: &str) -> (Role, String) {
             | "Events"
             | "PreviewFailover"
             | "GetSettings"
-            | "GetEffectiveSetting"
             | "GetPastSettings"
             | "CheckSettings"
             | "GetAccesses"
@@ -291,7 +290,7 @@ pub(crate) fn required_role(path: &str) -> (Role, String) {
         (
             "pgctl.control.v1.Control",
             "Switchover" | "PlanSwitchover" | "Failover" | "Pause" | "Resume" | "Maintenance" | "FenceNode"
-            | "UnfenceNode" | "TestFence" | "RestartServers" | "ReloadServer" | "CopyAnew",
+            | "UnfenceNode" | "TestFence" | "RestartServers" | "ReloadServer" | "CopyAnew" | "GetEffectiveSetting",
         )
         | ("pgctl.archive.v1.Archive", "CreateBackup" | "Drill" | "CompareStandby" | "CreateDump")
         // The service requires an administrator for the kinds that only an administrator can start.

@@ -75,9 +75,10 @@ async fn report_gaps(archive: Weak<Archive>) {
             view.differences.mark_backups(&archive).await;
             let found = search_gaps(&archive, &mut searches).await;
             // Spend at most about 0.5% of the time on searches that succeed.
-            let interval = found.as_ref().map_or(2 * REPORT_INTERVAL, |_| {
-                GAP_SEARCH_INTERVAL.max(200 * begun.elapsed())
-            });
+            let interval = match found {
+                Some(_) => GAP_SEARCH_INTERVAL.max(200 * begun.elapsed()),
+                None => (10 * begun.elapsed()).clamp(3 * REPORT_INTERVAL, 20 * REPORT_INTERVAL),
+            };
             next_search_at = Some(Instant::now() + interval);
             archive.reports.send_modify(|report| {
                 report.missing_segments = found.as_ref().and_then(|found| found.missing_segments);

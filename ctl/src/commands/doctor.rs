@@ -113,6 +113,19 @@ const CHECKS: &[Check] = &[
            AND (SELECT size IN (43, 86) FROM pg_ls_waldir() WHERE name LIKE '%.history' ORDER BY name DESC OFFSET 1 LIMIT 1)",
     ),
     server(
+        finding::SLOT_LEFT_BEHIND.id,
+        Severity::Warning,
+        // The slot is at or before the last promotion if it retains a segment of an earlier timeline.
+        r#"SELECT format('the consumer of physical slot %I is disconnected, and has not followed the last promotion', slot_name),
+                  format('Restart the consumer and read its log. If it has WAL that the failover discarded, reset it (barman receive-wal --reset) and take a new base backup. If it is gone, run "SELECT pg_drop_replication_slot(%L)".', slot_name)
+           FROM pg_replication_slots
+           WHERE slot_type = 'physical' AND NOT active AND slot_name NOT LIKE 'pgctl\_%'
+             AND CASE WHEN pg_is_in_recovery() OR restart_lsn IS NULL THEN false ELSE EXISTS (
+                 SELECT FROM pg_ls_waldir(), pg_walfile_name(restart_lsn) AS needed
+                 WHERE name ~ '^[0-9A-F]{24}' AND left(name, 8) < left(needed, 8)
+                   AND substr(name, 9, 16) >= right(needed, 16)) END"#,
+    ),
+    server(
         finding::SLOT_UNUSED.id,
         Severity::Note,
         r#"SELECT format('physical replication slot %I has no consumer, and retains WAL', slot_name),
@@ -192,6 +205,6 @@ const CHECKS: &[Check] = &[
         Severity::Danger,
         "SELECT format('sequence %I.%I has used %s%% of its range', schemaname, sequencename, round(100 * last_value::numeric / max_value)),
                 format('First change each column that uses it to bigint. Then run \"ALTER SEQUENCE %I.%I AS bigint NO MAXVALUE\".', schemaname, sequencename)
-         FROM pg_sequences WHERE increment_by > 0 AND NOT cycle AND last_value::numeric > 0.8 * max_value",
+         FROM pg_sequences WHERE increment_by > 0 AND NOT cycle AND last_value::numeric - greatest(min_value, 0) > 0.8 * (max_value::numeric - greatest(min_value, 0))",
     ),
 ];

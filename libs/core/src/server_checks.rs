@@ -1,73 +1,74 @@
-//! The queries that both `pgctl doctor` and the primary's agent run. Each row is a finding and its hint.
+//! The queries that both `pgctl doctor` and the primary's agent run. Each row is a finding and its hint. If a third
+//! column is true, the finding is expected or is reported otherwise, and only `doctor` shows it.
+//!
+//! They avoid the views that join `pg_authid`, because a lock on it would delay the agent's session.
 
 use crate::catalog::{Entry, finding};
 
 /// The share of the clients' connections above which few are free.
 pub const MAX_CONNECTIONS_PERCENT: u64 = 90;
 
-/// Selects the hint for a row of `pg_replication_slots` that retains too much.
+/// Selects the hint and the third column for a row of `pg_replication_slots` that retains too much.
 macro_rules! slot_hint {
     () => {
         r#"CASE WHEN current_setting('pgctl.clients', true) IS NOT NULL AND pg_is_in_recovery()
                 THEN 'Keep this slot: agents copy the primary''s slots for failover. Run pgctl doctor on the primary.'
-                WHEN slot_name ~ '^(pgctl|upgrade)_' THEN 'This slot belongs to a node or to an upgrade. Fix what "pgctl status" shows for it.'
-                ELSE format('Reconnect its consumer, or run "SELECT pg_drop_replication_slot(%L)".', slot_name) END"#
+                WHEN slot_name ~ '^(pgctl|upgrade|pg)_' THEN 'This slot belongs to a node or to an upgrade. Fix what "pgctl status" shows for it.'
+                ELSE format('Reconnect its consumer, or run "SELECT pg_drop_replication_slot(%L)".', slot_name) END,
+           slot_name ~ '^(pgctl|upgrade|pg)_'"#
     };
 }
 
-pub const SERVER_CHECKS: [(&Entry, &str); 7] = [
-// pgctl's own sessions belong to backups, rollouts and upgrades, which report their own problems.
-(finding::OLD_TRANSACTION,
-r#"SELECT format('process %s of %s has had a transaction open since %s', pid, usename, date_trunc('second', xact_start)),
-                   format('Run "SELECT pg_terminate_backend(%s)", and consider setting idle_in_transaction_session_timeout.', pid)
-            FROM pg_stat_activity
-            WHERE backend_type = 'client backend' AND application_name NOT LIKE 'pgctl%' AND usename NOT LIKE 'pgctl\_%'
+pub const SERVER_CHECKS: [(&Entry, &str); 6] = [
+    // pgctl's own sessions belong to backups, rollouts and upgrades, which report their own problems.
+    (
+        finding::OLD_TRANSACTION,
+        r#"SELECT format('process %s of %s has had a transaction open since %s', pid, pg_get_userbyid(usesysid), date_trunc('second', xact_start)),
+                   format('Run "SELECT pg_terminate_backend(%s)", and consider setting idle_in_transaction_session_timeout.', pid),
+                   application_name = 'pg_dump' OR pg_get_userbyid(usesysid) LIKE 'pgctl\_%' OR query ~* '^\s*vacuum'
+            FROM pg_stat_get_activity(NULL)
+            WHERE backend_type = 'client backend' AND application_name NOT LIKE 'pgctl%'
               AND (xact_start < now() - interval '1 hour'
-                   OR state LIKE 'idle in transaction%' AND state_change < now() - interval '10 minutes')"#,
-),
-(finding::PREPARED,
-r#"SELECT format('the prepared transaction %L of %I has been open since %s', gid, owner, date_trunc('second', prepared)),
-                   format('In database %I of the primary, run "COMMIT PREPARED %L" or "ROLLBACK PREPARED %2$L", as its transaction manager has decided.', database, gid)
-            FROM pg_prepared_xacts WHERE prepared < now() - interval '10 minutes'"#,
-),
-// The slot is at or before the last promotion if it retains a segment of an earlier timeline.
-(finding::SLOT_LEFT_BEHIND,
-r#"SELECT format('the consumer of physical slot %I is disconnected, and has not followed the last promotion', slot_name),
-                  format('Restart the consumer and read its log. If it has WAL that the failover discarded, reset it (barman receive-wal --reset) and take a new base backup. If it is gone, run "SELECT pg_drop_replication_slot(%L)".', slot_name)
-           FROM pg_replication_slots
-           WHERE slot_type = 'physical' AND NOT active AND slot_name NOT LIKE 'pgctl\_%'
-             AND CASE WHEN pg_is_in_recovery() OR restart_lsn IS NULL THEN false ELSE EXISTS (
-                 SELECT FROM pg_ls_waldir(), pg_walfile_name(restart_lsn) AS needed
-                 WHERE name ~ '^[0-9A-F]{24}' AND left(name, 8) < left(needed, 8)
-                   AND substr(name, 9, 16) >= right(needed, 16)) END"#,
-),
-(finding::SLOT_WAL,
-concat!(
-        "SELECT format('inactive replication slot %I retains %s of WAL', slot_name, pg_size_pretty(held)), ",
-        slot_hint!(),
-        " FROM pg_replication_slots,
-               pg_wal_lsn_diff(CASE WHEN pg_is_in_recovery() THEN pg_last_wal_receive_lsn() ELSE pg_current_wal_lsn() END, restart_lsn) AS held
-          WHERE NOT active AND held > 1024 * 1024 * 1024::bigint"
+                   OR state LIKE 'idle in transaction%' AND state_change < now() - interval '10 minutes')
+            ORDER BY xact_start"#,
     ),
-),
-(finding::SLOT_XMIN,
-concat!(
-        "SELECT format('replication slot %I retains dead rows of the last %s million transactions', slot_name,
-                       greatest(age(xmin), age(catalog_xmin)) / 1000000), ",
-        slot_hint!(),
-        " FROM pg_replication_slots WHERE greatest(age(xmin), age(catalog_xmin)) > 10000000"
+    (
+        finding::PREPARED,
+        r#"SELECT format('the prepared transaction %L of %I has been open since %s', gid, pg_get_userbyid(ownerid), date_trunc('second', prepared)),
+                   format('In database %I of the primary, run "COMMIT PREPARED %L" or "ROLLBACK PREPARED %2$L", as its transaction manager has decided.', datname, gid)
+            FROM pg_prepared_xact() JOIN pg_database d ON d.oid = dbid WHERE prepared < now() - interval '10 minutes' ORDER BY prepared"#,
     ),
-),
-(finding::WAL_SUMMARIZER,
-r#"SELECT 'the WAL summarizer is failing; it retains WAL and blocks a promotion of this server',
+    (
+        finding::SLOT_WAL,
+        concat!(
+            "SELECT format('inactive replication slot %I retains %s of WAL', slot_name, pg_size_pretty(held)), ",
+            slot_hint!(),
+            " FROM pg_replication_slots,
+                   pg_wal_lsn_diff(CASE WHEN pg_is_in_recovery() THEN pg_last_wal_receive_lsn() ELSE pg_current_wal_lsn() END, restart_lsn) AS held
+              WHERE NOT active AND held > 1024 * 1024 * 1024::bigint"
+        ),
+    ),
+    (
+        finding::SLOT_XMIN,
+        concat!(
+            "SELECT format('replication slot %I retains dead rows of the last %s million transactions', slot_name,
+                           greatest(age(xmin), age(catalog_xmin)) / 1000000), ",
+            slot_hint!(),
+            " FROM pg_replication_slots WHERE greatest(age(xmin), age(catalog_xmin)) > 10000000"
+        ),
+    ),
+    (
+        finding::WAL_SUMMARIZER,
+        r#"SELECT 'the WAL summarizer is failing; it retains WAL and blocks a promotion of this server',
                    'Turn summarize_wal off; in a cluster, run "pgctl config set postgres.summarize_wal=off". pgctl does not use WAL summaries.'
-            FROM pg_stat_activity WHERE wait_event = 'WalSummarizerError'"#,
-),
-(finding::AUTOVACUUM_OFF,
-r#"SELECT format('%s is off: dead rows are not removed automatically', name),
+            FROM pg_stat_get_activity(NULL) WHERE wait_event = 'WalSummarizerError'"#,
+    ),
+    (
+        finding::AUTOVACUUM_OFF,
+        r#"SELECT format('%s is off: dead rows are not removed automatically', name),
                    CASE WHEN (SELECT sourcefile ~ 'auto.conf$' FROM pg_settings s WHERE s.name = n.name)
                         THEN 'Remove it from postgresql.auto.conf on each server, and reload; in a cluster, run "pgctl reload".'
                         ELSE format('Turn it on; in a cluster, run "pgctl config set postgres.%s=on".', name) END
             FROM unnest(ARRAY['autovacuum', 'track_counts']) AS n (name) WHERE current_setting(name) = 'off'"#,
-),
+    ),
 ];

@@ -262,13 +262,19 @@ pub(super) fn position_is_valid(view: &CoordinatorView<'_>, node: NodeId, releas
     })
 }
 
+/// Returns whether a restore has just been aborted, and no epoch was granted since.
+fn follows_aborted_restore(view: &CoordinatorView<'_>) -> bool {
+    let latest = view.state.history.back().zip(view.state.restores.past.last());
+    latest.is_some_and(|(grant, past)| {
+        !past.committed && grant.granted_at < past.at && view.wall.0.abs_diff(past.at.0) < RETURN_TIMEOUT_MS
+    })
+}
+
 /// Returns the last primary while it should be promoted again for the sake of its logical slots: for a short time after
 /// the whole cluster was stopped or a restore was aborted, or after a crash if no standby has all of them.
 pub(super) fn returning_primary(view: &CoordinatorView<'_>) -> Option<NodeId> {
-    let granted_at = view.state.history.back()?.granted_at;
-    let after_abort = view.state.restores.past.last().is_some_and(|past| {
-        !past.committed && granted_at < past.at && view.wall.0.abs_diff(past.at.0) < RETURN_TIMEOUT_MS
-    });
+    view.state.history.back()?;
+    let after_abort = follows_aborted_restore(view);
     let after_stop = view.memory.was_stopped
         && view
             .memory
@@ -436,17 +442,8 @@ fn grant_among(
             EpochRecord::CLEAN_SHUTDOWN_MARKER
         );
     }
-    // The primary was stopped on request, too, if a restore has been aborted since its grant.
-    let aborted = view.state.restores.past.last().filter(|it| !it.committed);
-    let granted_at = view.state.history.back().map(|record| record.granted_at);
-    if change.cause == Cause::Failover
-        && view.state.holder == Some(to)
-        && aborted.map(|it| it.at) > granted_at
-    {
-        (change.cause, change.why) = (
-            Cause::Switchover,
-            format!("{why}, for a restore that was aborted"),
-        );
+    if follows_aborted_restore(view) && view.state.holder == Some(to) {
+        change.why = format!("{why}, for a restore that was aborted");
     }
     let loss_accepted = manual_failover.is_some_and(|manual_failover| manual_failover.accept_data_loss);
     let is_async_failover = manual_failover.is_none() && view.state.settings.sync_mode == SyncMode::Async;

@@ -64,9 +64,13 @@ pub(super) fn known(evidence: &Evidence<'_>) -> Backups {
 
 pub(super) fn problems(evidence: &Evidence<'_>) -> Vec<Problem> {
     let state = evidence.state;
-    let mut problems = listed(evidence).map_or_else(Vec::new, |archive| of_repositories(evidence, archive));
+    let mut problems = Vec::new();
     let primary = evidence.holder_report().filter(|_| !state.is_standby_cluster());
     if let Some(archive) = primary.and_then(|report| report.archive.as_ref()) {
+        // The last listing's problems remain while the next one fails.
+        if archive.missing_segments.is_some() || archive.listed_at.is_some() {
+            problems = of_repositories(evidence, archive);
+        }
         if archive.missing_segments.is_none() && archive.repository_errors.is_empty() {
             problems.push(Problem::new(problem::BACKUPS_UNKNOWN).with_severity(Severity::Unknown));
         }

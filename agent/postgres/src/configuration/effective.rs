@@ -6,7 +6,8 @@ use agent_ports::EffectiveSetting;
 
 /// Selects the value and the file of the parameter `$NAME`, whether it awaits a restart, and the roles and databases
 /// that set it, and its value for all roles. If this session has a value of its own, the files and the built-in default stand in for the server's.
-const SQL: &str = "SELECT CASE WHEN own THEN coalesce(f.setting, boot_val) ELSE current_setting($NAME, true) END, \
+const SQL: &str = "SELECT CASE WHEN own OR s.name IS NULL AND f.name IS NOT NULL THEN coalesce(f.setting, boot_val) \
+        ELSE current_setting($NAME, true) END, \
       CASE WHEN own OR s.name IS NULL THEN f.sourcefile ELSE coalesce(s.sourcefile, nullif(source, 'default')) END, pending_restart, \
       (SELECT string_agg(concat_ws(' in ', 'role ' || quote_ident(rolname), 'database ' || quote_ident(datname)), ', ') \
        FROM pg_db_role_setting LEFT JOIN pg_roles r ON r.oid = setrole LEFT JOIN pg_database d ON d.oid = setdatabase, \

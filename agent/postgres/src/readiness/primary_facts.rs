@@ -11,6 +11,8 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 const SQL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How many findings of one check are reported.
+const MAX_FINDINGS: usize = 5;
 const SERVER_SQL: &str = "SELECT datname, greatest(age(datfrozenxid), mxid_age(datminmxid)), \
     current_setting('autovacuum_freeze_max_age'), current_setting('archive_mode') <> 'off' \
     FROM pg_database WHERE datconnlimit <> -2 ORDER BY 2 DESC LIMIT 1";
@@ -58,8 +60,10 @@ pub fn primary_facts(
         .filter_map(|mut row| Some((row.pop()??, row.pop()??)));
     let mut findings = Vec::new();
     for (entry, sql) in SERVER_CHECKS {
-        for row in query("check the server", sql)? {
-            let [Some(found), Some(hint)] = row.as_slice() else {
+        let mut rows = query("check the server", sql)?;
+        rows.retain(|row| row.get(2).is_none_or(|it| it.as_deref() != Some("t")));
+        for row in rows.iter().take(MAX_FINDINGS) {
+            let [Some(found), Some(hint), ..] = row.as_slice() else {
                 return Err(unexpected());
             };
             findings.push(entry.blocked(found, hint));

@@ -87,7 +87,9 @@ pub(super) async fn run(ctx: &CommandContext, key: &str) -> Result<(), Failure> 
         return output::json(&json);
     }
     // The cluster's value keeps its spelling. While a restart is pending, the source is still that of the old value.
-    let overriding = of_primary.filter(|it| it.source != "cluster" && !it.pending_restart);
+    // The list of entries can be edited and stored again, so it never includes those of `node.toml`.
+    let overriding =
+        of_primary.filter(|it| it.source != "cluster" && !it.pending_restart && wanted != "postgres.hba");
     output::line(overriding.as_ref().map_or(&setting.value, |it| &it.value))?;
     notes
         .iter()

@@ -29,8 +29,7 @@ entries! {
     /// The consumer of a logical slot can [receive commits that a failover discards](failover.md#exposed-slots).
     SLOT_EXPOSED = "slot-exposed", [Manual];
     /// The consumer of a physical slot is disconnected, and its slot is still on an earlier timeline.
-    SLOT_LEFT_BEHIND = "slot-left-behind", [Command, Manual],
-        "has a WAL receiver that did not follow the last promotion";
+    SLOT_LEFT_BEHIND = "slot-left-behind", [Command, Manual];
     /// A physical slot has no consumer.
     SLOT_UNUSED = "slot-unused", [Command];
     /// An inactive slot retains over 1 GiB of WAL.

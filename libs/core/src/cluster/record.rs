@@ -220,7 +220,8 @@ impl ClusterState {
         if self.members.len() != 1 {
             return Err(conflict(
                 "bad-settings",
-                "only a cluster of one node can import settings",
+                "only a cluster of one node can import settings; to start with several members, delete this file, and \
+                 list the clients in \"postgres.hba\" of node.toml",
             ));
         }
         let mut imported = self.clone();
