@@ -189,7 +189,7 @@ async fn lease_ms(ctx: &CommandContext) -> Result<u64, Failure> {
         .ok_or_else(|| Failure::refused("failed", "the agent did not report \"timing.lease_ms\""))
 }
 
-/// Raises HAProxy's `fall` count, so that it terminates sessions only after the primary's checks have failed for longer
+/// Raises HAProxy's `fall` count, so that it sends new connections to a primary until its checks have failed for longer
 /// than the lease (the time-limited permission to be primary). The checks repeat every 500 ms, and the shipped
 /// configuration has `fall 8`.
 fn adjust_checks_for_lease(haproxy: &str, lease_ms: u64) -> String {
@@ -283,12 +283,12 @@ mod tests {
             "    server b 10.1.0.2:5433 check port 8010",
         ];
         assert_eq!(text.matches("server pgctl:hold ").count(), 1);
-        assert_eq!(servers[..2], expected_lines);
+        assert_eq!(servers[..4], [expected_lines; 2].concat());
         assert_eq!(
-            servers[2..].join(""),
+            servers[4..].join(""),
             expected_lines.map(|line| format!("{line} tcp-ut 10s")).concat()
         );
-        // Each of the two server blocks has one line fewer than the shipped three-node example.
-        assert_eq!(text.lines().count() + 2, HAPROXY.lines().count());
+        // Each of the three server blocks has one line fewer than the shipped three-node example.
+        assert_eq!(text.lines().count() + 3, HAPROXY.lines().count());
     }
 }

@@ -119,7 +119,7 @@ async fn statistics(socket: &Path) -> Result<String> {
     Ok(text)
 }
 
-/// Fails unless every server of the `primary` backend has a settled check result.
+/// Fails unless every server of the backends `agents` and `primary` has a settled check result.
 fn ensure_all_checked(csv: &str) -> Result<()> {
     let mut lines = csv.lines();
     let names: Vec<&str> = lines
@@ -145,7 +145,7 @@ fn ensure_all_checked(csv: &str) -> Result<()> {
         let fields: Vec<&str> = line.split(',').collect();
         let field = |i: usize| fields.get(i).copied().unwrap_or_default();
         // Skip the backend's summary row, and the placeholder server that holds connections while there is no primary.
-        if field(proxy) != "primary" || matches!(field(server), "BACKEND" | "pgctl:hold") {
+        if !matches!(field(proxy), "agents" | "primary") || matches!(field(server), "BACKEND" | "pgctl:hold") {
             continue;
         }
         servers_found += 1;
@@ -245,7 +245,7 @@ mod tests {
             adapt_config(SHIPPED, &[backend], address(7001), address(7002), "/x/y.sock").expect("adapts");
         assert_eq!(
             text.matches("server x1 127.0.0.1:6001 check port 6002").count(),
-            2
+            3
         );
         assert!(text.contains("server pgctl:hold 127.0.0.1:1 backup"));
         assert!(text.contains("check port 6002 tcp-ut 10s"));

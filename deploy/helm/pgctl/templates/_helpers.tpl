@@ -54,7 +54,7 @@ securityContext:
   capabilities: { drop: [ALL] }
 {{- end }}
 
-{{/* HAProxy's configuration. deploy/haproxy/haproxy.cfg explains the timeouts and checks. */}}
+{{/* HAProxy's configuration. deploy/haproxy/haproxy.cfg explains the timeouts. */}}
 {{- define "pgctl.haproxy" -}}
 global
     maxconn {{ int .Values.proxy.maxConnections }}

@@ -40,7 +40,7 @@ async fn health(primary: Arc<AtomicBool>) -> Result<(SocketAddr, JoinHandle<()>)
 
 #[tokio::test]
 #[allow(clippy::disallowed_methods, reason = "an independent client")]
-async fn holds_connections_and_closes_sessions_only_for_dead_nodes() -> Result<()> {
+async fn holds_connections_and_closes_sessions_only_after_a_change_of_primary() -> Result<()> {
     const PORT: &str = "SELECT inet_server_port()";
     let lab = Lab::new()?;
     let (a, b) = (
@@ -65,6 +65,16 @@ async fn holds_connections_and_closes_sessions_only_for_dead_nodes() -> Result<(
 
     // Demote `a`. While there is no primary, HAProxy holds new connections, and passes them on once `b` is promoted.
     is_primary[0].store(false, Ordering::Relaxed);
+    wait_until("readers reach the former primary", DEADLINE, || async {
+        ensure!(sql::value(proxy.read_only, PORT).await? == a.address.port().to_string());
+        Ok(())
+    })
+    .await?;
+    // Neither a 503 nor an agent that stays unreachable ends a session while there is no successor.
+    session.batch_execute(PORT).await?;
+    agents[0].abort();
+    // Together with the next wait, this exceeds the time after which the agent counts as down.
+    tokio::time::sleep(Duration::from_secs(3)).await;
     let held = wait_until("a new connection is held", DEADLINE, || async {
         let mut attempt = Box::pin(config.connect(NoTls));
         let pending = timeout(Duration::from_secs(2), &mut attempt).await.is_err();
@@ -72,20 +82,12 @@ async fn holds_connections_and_closes_sessions_only_for_dead_nodes() -> Result<(
         Ok(attempt)
     })
     .await?;
+    session.batch_execute(PORT).await?;
     is_primary[1].store(true, Ordering::Relaxed);
     let (client, connection) = held.await?;
     tokio::spawn(connection);
     let port: i32 = client.query_one(PORT, &[]).await?.get(0);
     assert_eq!(port, i32::from(b.address.port()));
-    wait_until("readers reach the former primary", DEADLINE, || async {
-        ensure!(sql::value(proxy.read_only, PORT).await? == a.address.port().to_string());
-        Ok(())
-    })
-    .await?;
-
-    // A 503 terminates no session, but an agent that stays unreachable does.
-    session.batch_execute(PORT).await?;
-    agents[0].abort();
     assert!(
         timeout(DEADLINE, closed).await.is_ok(),
         "the session is still open"
