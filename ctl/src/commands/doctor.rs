@@ -106,7 +106,7 @@ const CHECKS: &[Check] = &[
         Severity::Warning,
         // The role may not read files, so the two forms of a placeholder history file are recognized by their sizes.
         "SELECT format('%s has no history file for a timeline ID that the last promotion skipped, so a restore of an earlier backup stops at that promotion', application_name),
-                'Take a new base backup, or restore with a numeric recovery_target_timeline (docs/external-backup-tools.md).'
+                'Take a new base backup, or restore with a numeric recovery_target_timeline (docs/external-backup-tools.md). This is reported until the next promotion.'
          FROM pg_stat_replication
          WHERE application_name IN ('pg_receivewal', 'barman_receive_wal') AND current_setting('pgctl.clients', true) IS NOT NULL
            AND (current_setting('archive_mode') = 'off' OR current_setting('archive_command') LIKE '%pgctl-wal%')

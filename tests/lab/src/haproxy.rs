@@ -145,7 +145,8 @@ fn ensure_all_checked(csv: &str) -> Result<()> {
         let fields: Vec<&str> = line.split(',').collect();
         let field = |i: usize| fields.get(i).copied().unwrap_or_default();
         // Skip the backend's summary row, and the placeholder server that holds connections while there is no primary.
-        if !matches!(field(proxy), "agents" | "primary") || matches!(field(server), "BACKEND" | "pgctl:hold") {
+        if !matches!(field(proxy), "agents" | "primary") || matches!(field(server), "BACKEND" | "pgctl:hold")
+        {
             continue;
         }
         servers_found += 1;

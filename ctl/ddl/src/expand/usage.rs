@@ -6,9 +6,11 @@ use super::facts::State;
 use super::{Expansion, Keep, NO_UNDO, Table, literal, transaction};
 use crate::plan::Step;
 
-/// The maximum number of steps into which the polling is split. Splitting keeps each step short and lets the rollout
-/// pause between steps.
-const MAX_WATCH_STEPS: u64 = 40;
+/// How much of the plan's size limit the polling may take. It is split into as many steps as fit, which keeps each one
+/// short and lets the rollout pause between them.
+const MAX_WATCH_BYTES: u64 = 24_000;
+/// The approximate size of one step, without its list of tables.
+const WATCH_BLOCK_BYTES: u64 = 2_000;
 /// The minimum duration of a polling step.
 const MIN_WATCH_SECONDS: u64 = 10;
 /// Application names of sessions that do not count as usage.
@@ -24,11 +26,6 @@ pub fn watch(expansion: &Expansion, tables: &[Table], keep: Keep, seconds: u64, 
     if state == State::Expanding || tables.iter().all(|table| table.without_view) {
         return Vec::new();
     }
-    // Divide the time evenly among the steps, but make none shorter than the minimum or longer than the total.
-    let step_seconds = seconds
-        .div_ceil(MAX_WATCH_STEPS)
-        .max(MIN_WATCH_SECONDS)
-        .min(seconds.max(1));
     // These become the SQL rows `pair(base, version)`: a table or partition, and the view of the new version.
     let table_view_pairs: Vec<String> = tables
         .iter()
@@ -45,6 +42,12 @@ pub fn watch(expansion: &Expansion, tables: &[Table], keep: Keep, seconds: u64, 
             })
         })
         .collect();
+    // Divide the time evenly among the steps, but make none shorter than the minimum or longer than the total.
+    let step_bytes = WATCH_BLOCK_BYTES + table_view_pairs.concat().len() as u64;
+    let step_seconds = seconds
+        .div_ceil((MAX_WATCH_BYTES / step_bytes).max(1))
+        .max(MIN_WATCH_SECONDS)
+        .min(seconds.max(1));
     // `condition` selects the locks `l` that show use of the version to be removed. For the old version, that is a lock
     // on a table by a session without a lock on its view. For the new version, it is a lock on the view.
     let (removed_version, condition) = match keep {

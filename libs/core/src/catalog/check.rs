@@ -6,7 +6,7 @@ use super::Remedy::{Command, Manual, Wait, WaitForChecks, WaitForWork};
 entries! {
     /// Every commit that may have been acknowledged is on a node that has pledged. Bring back one of the named nodes,
     /// or [fail over manually](failover.md#manual-failover).
-    ACKNOWLEDGED_COMMITS_ARE_KEPT = "acknowledged-commits-are-kept", [Manual];
+    ACKNOWLEDGED_COMMITS_ARE_KEPT = "acknowledged-commits-are-kept", [WaitForWork, Command, Manual];
     /// Another node can take over before the primary restarts. Fix the reported cause. Or run `pgctl restart --cancel`
     /// and repeat the restart with `--in-place`, which interrupts writes while the primary restarts.
     ANOTHER_NODE_TAKES_OVER = "another-node-takes-over", [WaitForChecks, Command];
@@ -20,7 +20,7 @@ entries! {
     CERTIFICATES_LAST = "certificates-last", [Command], "has a certificate that expires soon";
     /// The node is reachable at its address, and would accept the same clients as the primary. Remove the difference
     /// that the message names. This is a [takeover check](monitoring.md#takeover-checks).
-    CLIENTS_ARE_ACCEPTED = "clients-are-accepted", [Manual];
+    CLIENTS_ARE_ACCEPTED = "clients-are-accepted", [Command, Manual];
     /// The next node to restart is reporting, and commits do not currently depend on it. Get another standby streaming
     /// (see `pgctl list`), or cancel the remaining restarts with `pgctl restart --cancel`.
     COMMITS_GO_ON_MEANWHILE = "commits-go-on-meanwhile", [WaitForChecks];
@@ -28,7 +28,7 @@ entries! {
     COMMITS_REACH_ANOTHER_SITE = "commits-reach-another-site", [Manual], "commits without a copy at another site";
     /// PostgreSQL and the agent would start with their configuration files as they are on disk. Correct the file that
     /// the message names. This is a [takeover check](monitoring.md#takeover-checks).
-    CONFIGURATION_IS_VALID = "configuration-is-valid", [Manual];
+    CONFIGURATION_IS_VALID = "configuration-is-valid", [Command, Manual];
     /// A connection slot is available to clients. Terminate idle sessions, add a pooler or raise `max_connections`.
     CONNECTIONS_ARE_FREE = "connections-are-free", [Manual], "has no free connections";
     /// No replication slot of an external consumer is invalidated, retains more WAL than the volume has free, or is
@@ -79,7 +79,7 @@ entries! {
     FENCE_DEVICE_WORKS = "fence-device-works", [Wait(90)];
     /// The fencing mechanisms that the node relies on are usable. Follow the hint. This is a [takeover
     /// check](monitoring.md#takeover-checks).
-    FENCING_WORKS = "fencing-works", [Manual];
+    FENCING_WORKS = "fencing-works", [Command, Manual];
     /// The guard process is running and has confirmed the lease. The agent starts the guard automatically. Check its
     /// log for the cause, such as a process limit or a full or read-only state directory.
     GUARD_IS_UP = "guard-is-up", [Wait(30), Manual];
@@ -133,7 +133,7 @@ entries! {
     NO_UPGRADE_IN_THE_WAY = "no-upgrade-in-the-way", [Command, Manual];
     /// The node has not been removed from the cluster. Stop its agent. To add the node again, empty its `state_dir` and
     /// run `pgctl member add`.
-    NODE_IS_A_MEMBER = "node-is-a-member", [Command];
+    NODE_IS_A_MEMBER = "node-is-a-member", [Manual];
     /// The node is not manually fenced. Resolve the reported reason, then run `pgctl unfence NODE`.
     NOT_FENCED_BY_HAND = "not-fenced-by-hand", [Command];
     /// A majority of every voter set has released the old epoch, so the old primary cannot write. Start a majority of
@@ -260,7 +260,7 @@ entries! {
     /// The node to be promoted has the WAL of the other pledged nodes. Wait while it [catches
     /// up](failover.md#choice-of-the-new-primary). If it makes no progress, read its server log, and check that it can
     /// reach the source's PostgreSQL port.
-    TARGET_HAS_CAUGHT_UP = "target-has-caught-up", [WaitForWork, Command];
+    TARGET_HAS_CAUGHT_UP = "target-has-caught-up", [WaitForWork, Command, Manual];
     /// The target is in the synchronous set. Wait. It joins automatically once it streams.
     TARGET_IN_SYNC = "target-in-sync", [Wait(30), Command];
     /// No pledged node has more WAL than the target. Wait. In a failover the target catches up, or the coordinator
@@ -275,7 +275,7 @@ entries! {
     TIMELINES_WERE_GRANTED = "timelines-were-granted", [Wait(30)];
     /// PostgreSQL and the agent can load their keys and certificates, and the certificates are valid now. Correct the
     /// file, and run `pgctl reload`. This is a [takeover check](monitoring.md#takeover-checks).
-    TLS_FILES_LOAD = "tls-files-load", [Manual];
+    TLS_FILES_LOAD = "tls-files-load", [Command, Manual];
     /// The standby has the primary's major version. Give the node binaries and data of that version.
     VERSIONS_MATCH = "versions-match", [Manual];
     /// The node can assign the [virtual IP](clients.md#virtual-ip).
@@ -289,7 +289,7 @@ entries! {
     WAL_IS_ARCHIVED = "wal-is-archived", [Manual], "is not archiving its WAL";
     /// `pg_resetwal` has not run on the data directory. Start another data node, or [accept the
     /// loss](disaster-recovery.md#after-pg_resetwal).
-    WAL_IS_INTACT = "wal-is-intact", [Manual];
+    WAL_IS_INTACT = "wal-is-intact", [Command, Manual];
     /// The WAL that the standby needs next is available. Repair the archive (`pgctl repo`) or `restore_command`, unless
     /// the message says that the standby will be reinitialized.
     WAL_IS_TO_BE_HAD = "wal-is-to-be-had", [WaitForWork, Manual];

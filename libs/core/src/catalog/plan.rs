@@ -66,7 +66,7 @@ entries! {
          cutover cannot start until every consumer has caught up, so drop unused slots. With --pg-upgrade from version \
          16 or earlier, recreate the slots.";
     OWN_ARCHIVE = "own-archive", [Manual], "no other program archives the WAL",
-        "Each cluster needs its own archive. Check the new cluster's archive settings before it writes to this one.";
+        "These settings are not copied. Each cluster needs its own archive, so configure one for the new cluster.";
     PRELOADED_LIBRARIES = "preloaded-libraries", [Manual], "no unknown library can start background workers",
         "Before the start, make sure that these libraries run no jobs. The cutover asks you to accept each.";
     PREPARED_TRANSACTIONS = "prepared-transactions", [Command], "there are no prepared transactions",

@@ -29,7 +29,7 @@ entries! {
     BACKUPS_UNKNOWN = "backups-unknown", [Wait(30)], "the backups have not been listed",
         "Wait. If this persists, \"pgctl wal status\" shows the state of each repository.";
     /// Two nodes differ in a [shared key](config.md) of `node.toml`.
-    CONFIGURATION_DIFFERS = "configuration-differs", [Manual], "differs from",
+    CONFIGURATION_DIFFERS = "configuration-differs", [Command, Manual], "differs from",
         "Make these keys of node.toml, and the files that they name, equal on both nodes, and run \"sudo systemctl \
          reload pgctl-agent\". A parameter can also come from ALTER SYSTEM: remove it from postgresql.auto.conf, run \
          \"pgctl reload\", and use \"pgctl config set\". List an intended difference in \"node.overrides\".";
@@ -123,13 +123,13 @@ entries! {
     /// See [`binaries-run`](#binaries-run).
     TAKEOVER_BINARIES = "takeover-binaries", [Manual], "cannot run its PostgreSQL binaries";
     /// See [`clients-are-accepted`](#clients-are-accepted).
-    TAKEOVER_CLIENTS = "takeover-clients", [Manual], "cannot accept all of the cluster's clients";
+    TAKEOVER_CLIENTS = "takeover-clients", [Command, Manual], "cannot accept all of the cluster's clients";
     /// See [`configuration-is-valid`](#configuration-is-valid).
-    TAKEOVER_CONFIGURATION = "takeover-configuration", [Manual], "would not start with its configuration files";
+    TAKEOVER_CONFIGURATION = "takeover-configuration", [Command, Manual], "would not start with its configuration files";
     /// See [`data-directory-usable`](#data-directory-usable).
     TAKEOVER_DATA_DIRECTORY = "takeover-data-directory", [Command, Manual], "would not start from its data directory";
     /// See [`fencing-works`](#fencing-works).
-    TAKEOVER_FENCING = "takeover-fencing", [Manual], "cannot use a configured fencing mechanism";
+    TAKEOVER_FENCING = "takeover-fencing", [Command, Manual], "cannot use a configured fencing mechanism";
     /// See [`hooks-succeed`](#hooks-succeed).
     TAKEOVER_HOOKS = "takeover-hooks", [Manual], "cannot run a hook";
     /// See [`libraries-load`](#libraries-load).
@@ -146,7 +146,7 @@ entries! {
     TAKEOVER_STATE_VOLUME = "takeover-state-volume", [Manual],
         "cannot write to its state directory, or has little space there";
     /// See [`tls-files-load`](#tls-files-load).
-    TAKEOVER_TLS = "takeover-tls", [Manual], "cannot load its TLS key or certificate";
+    TAKEOVER_TLS = "takeover-tls", [Command, Manual], "cannot load its TLS key or certificate";
     TAKEOVER_UNKNOWN = "takeover-unknown", [Command, Manual], "has takeover checks without a result",
         "If this persists, check the agent's log on that node.";
     /// See [`virtual-ip-works`](#virtual-ip-works).
