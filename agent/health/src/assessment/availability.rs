@@ -68,7 +68,9 @@ fn accepts_writes(evidence: &Evidence<'_>) -> Available {
     let state = evidence.state;
     if let Some(why) = &state.clients.refused {
         let problem = outage("this cluster is rejecting clients during a major upgrade").with_cause(why);
-        return Err(problem.with_remedy("Run \"pgctl upgrade status\", which names the cluster that serves them."));
+        return Err(
+            problem.with_remedy("Run \"pgctl upgrade status\", which names the cluster that serves them.")
+        );
     }
     let holder = state
         .holder

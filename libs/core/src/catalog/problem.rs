@@ -125,7 +125,8 @@ entries! {
     /// See [`clients-are-accepted`](#clients-are-accepted).
     TAKEOVER_CLIENTS = "takeover-clients", [Command, Manual], "cannot accept all of the cluster's clients";
     /// See [`configuration-is-valid`](#configuration-is-valid).
-    TAKEOVER_CONFIGURATION = "takeover-configuration", [Command, Manual], "would not start with its configuration files";
+    TAKEOVER_CONFIGURATION = "takeover-configuration", [Command, Manual],
+        "would not start with its configuration files";
     /// See [`data-directory-usable`](#data-directory-usable).
     TAKEOVER_DATA_DIRECTORY = "takeover-data-directory", [Command, Manual], "would not start from its data directory";
     /// See [`fencing-works`](#fencing-works).

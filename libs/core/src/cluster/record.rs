@@ -99,7 +99,7 @@ pub struct InitialState {
     /// Whether to take a full backup as soon as possible.
     pub needs_backup: bool,
     /// The settings come from no earlier cluster, so they are part of version 0.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_new: bool,
 }
 
