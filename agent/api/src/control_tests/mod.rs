@@ -51,7 +51,7 @@ async fn get_cluster_reports_member_states() {
         states,
         [
             ("primary", "running", None),
-            ("standby", "silent", Some(0x100)),
+            ("standby", "silent", None),
             ("standby", "streaming", Some(0)),
             ("witness", "unknown", None)
         ]
