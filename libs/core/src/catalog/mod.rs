@@ -1,7 +1,7 @@
 //! Everything that pgctl can report as wrong, with the kind of its remedy. `docs/reasons.md` is generated from the
 //! entries and their comments, and `tests/lab/tests/cluster/remedies` provokes each one and follows its remedy.
 //!
-//! Only this module can create an [`Entry`], and reports are built from entries. The IDs are released names.
+//! Reports are built from entries, which other crates cannot create. The IDs are released names.
 
 use crate::reason::Reason;
 
@@ -18,7 +18,6 @@ macro_rules! entries {
             summary: concat!($($summary)?),
             hint: concat!($($($hint)?)?),
             description: concat!($($doc, "\n"),*),
-            private: (),
         };)*
         pub const ALL: &[&super::Entry] = &[$($name),*];
     };
@@ -40,6 +39,7 @@ pub fn node_problems() -> impl Iterator<Item = &'static Entry> {
 
 /// One thing that pgctl can report.
 #[derive(Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Entry {
     pub id: &'static str,
     /// The kinds of remedy that its hints can name.
@@ -50,7 +50,6 @@ pub struct Entry {
     pub hint: &'static str,
     /// The text of the reference page, in Markdown.
     pub description: &'static str,
-    private: (),
 }
 
 /// What an operator does about an entry.

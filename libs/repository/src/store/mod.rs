@@ -263,32 +263,27 @@ impl Store {
         (Arc::clone(&self.inner), Path::from(key))
     }
 
-    /// Runs a read with the default timeout. Returns `None` if the object does not exist.
-    async fn read_if_present<T: Send + 'static>(
-        &self,
-        key: &str,
-        read: impl Future<Output = object_store::Result<T>> + Send + 'static,
-    ) -> Result<Option<T>, Error> {
-        match self.with_default_timeout("read", key, read).await? {
-            Ok(found) => Ok(Some(found)),
-            Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(self.store_error("read", key)(error)),
-        }
-    }
-
     /// Reads a whole object. Returns `None` if the store reports that it does not exist, which an unmounted or wrong
     /// store also does.
     pub(crate) async fn get(&self, key: &str) -> Result<Option<Bytes>, Error> {
         let (inner, path) = self.client_and_path(key);
         let get = async move { inner.get(&path).await?.bytes().await };
-        self.read_if_present(key, get).await
+        match self.with_default_timeout("read", key, get).await? {
+            Ok(object) => Ok(Some(object)),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(self.store_error("read", key)(error)),
+        }
     }
 
     /// Like [`Store::get`], for a range of bytes.
     pub(crate) async fn range(&self, key: &str, range: std::ops::Range<u64>) -> Result<Option<Bytes>, Error> {
         let (inner, path) = self.client_and_path(key);
         let get = async move { inner.get_range(&path, range).await };
-        self.read_if_present(key, get).await
+        match self.with_default_timeout("read", key, get).await? {
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(self.store_error("read", key)(error)),
+        }
     }
 
     /// Returns up to `max_bytes` leading bytes of an object, and its total size.
@@ -308,7 +303,11 @@ impl Store {
             let object_bytes = result.meta.size;
             Ok((result.bytes().await?, object_bytes))
         };
-        self.read_if_present(key, get).await
+        match self.with_default_timeout("read", key, get).await? {
+            Ok(found) => Ok(Some(found)),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(self.store_error("read", key)(error)),
+        }
     }
 
     /// Lists every object under `prefix`, sorted by key. The timeout applies to each page, because the listing can be
