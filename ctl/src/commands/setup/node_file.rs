@@ -7,6 +7,7 @@ use crate::failure::Failure;
 use crate::local_node::{self, text};
 use crate::new_file::NewFile;
 use crate::pg_tools::PostgresSection;
+use agent_core::cluster::InitialState;
 use proto::control::Cluster;
 use repository::RepositoryConfig;
 use std::collections::BTreeMap;
@@ -245,7 +246,15 @@ impl NodeFile {
         };
         let name = options.name.clone().unwrap_or_else(machine::name);
         let state_dir = options.state_dir()?;
-        if std::fs::read_dir(&state_dir).is_ok_and(|mut entries| entries.next().is_some()) {
+        // An `init` whose agent never started has left only its options. They must not apply to this node.
+        let count_entries = || std::fs::read_dir(&state_dir).map_or(0, Iterator::count);
+        let initial = state_dir.join(InitialState::FILE);
+        let pending = limits::read(&initial).ok();
+        let pending = pending.and_then(|json| serde_json::from_slice::<InitialState>(&json).ok());
+        if count_entries() == 1 && pending.is_some_and(|it| it.is_new) {
+            std::fs::remove_file(&initial).ok();
+        }
+        if count_entries() > 0 {
             let message = format!(
                 "state directory \"{}\" belongs to an earlier node",
                 state_dir.display()
