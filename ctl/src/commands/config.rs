@@ -170,6 +170,15 @@ pub(super) async fn read(ctx: &CommandContext) -> Result<Settings, Failure> {
     read_from(&ctx.session).await
 }
 
+/// Returns the value of a numeric setting.
+pub(super) async fn read_number(ctx: &CommandContext, key: &str) -> Result<u64, Failure> {
+    let mut settings = read(ctx).await?.settings.into_iter();
+    let value = settings
+        .find(|setting| setting.key == key)
+        .and_then(|setting| setting.value.parse().ok());
+    value.ok_or_else(|| Failure::refused("failed", format!("the agent did not report \"{key}\"")))
+}
+
 pub(super) async fn read_from(session: &Session) -> Result<Settings, Failure> {
     let rpc = async |mut client: Client| client.get_settings(GetSettingsRequest {}).await;
     session.call(Intent::Read, rpc).await

@@ -14,6 +14,9 @@ use serde::Serialize;
 use std::path::{Path, PathBuf};
 
 /// Print a multi-host libpq connection string for the cluster
+///
+/// Its TCP timeouts end a session about when a dead primary has been replaced. They also end a COPY whose server stops
+/// reading for that long, so append tcp_user_timeout=0 for bulk loads.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -122,15 +125,16 @@ async fn print_cluster_dsn(
     dsn_format: &DsnFormat,
 ) -> Result<(), Failure> {
     let hosts = servers(ctx, options).await?;
+    let timeouts = tcp_timeouts(super::config::read_number(ctx, "timing.promise_ms").await?);
     let dsn = match dsn_format.driver {
         Some(driver) => {
             for warning in drivers::warnings(driver, options.role) {
                 eprintln!("warning: {warning}");
             }
-            drivers::connection_string(driver, &hosts, options)
+            drivers::connection_string(driver, &hosts, options, &timeouts)
         }
-        None if dsn_format.uri => uri(&hosts, options),
-        None => keywords(&hosts, options),
+        None if dsn_format.uri => uri(&hosts, options, &timeouts),
+        None => keywords(&hosts, options, &timeouts),
     };
     match ctx.format {
         Format::Json => output::json(&Dsn { dsn }),
@@ -138,12 +142,13 @@ async fn print_cluster_dsn(
     }
 }
 
-/// Returns the cluster's connection string in libpq keyword/value format.
+/// Returns the cluster's connection string in libpq keyword/value format. It has no TCP timeouts, because psql also
+/// loads dumps.
 ///
 /// # Errors
 /// Fails if no agent responds, or if no server has reported its address yet.
 pub(super) async fn connection_string(ctx: &CommandContext, options: &DsnOptions) -> Result<String, Failure> {
-    Ok(keywords(&servers(ctx, options).await?, options))
+    Ok(keywords(&servers(ctx, options).await?, options, &[]))
 }
 
 /// Returns the servers' hosts and ports. With `--tls`, it also updates the CA certificate file.
@@ -195,8 +200,26 @@ fn target_session_attrs(role: Role) -> &'static str {
 /// The time in seconds after which a client skips an unresponsive server.
 const CONNECT_TIMEOUT: u32 = 2;
 
+/// Returns the libpq options with which the kernel notices a dead machine.
+///
+/// `tcp_user_timeout` is as long as it can be without delaying the client. Linux starts to count at the first
+/// retransmission, after 400 ms. The next connection then waits as long again for the dead host, but at least 1 s and
+/// at most `CONNECT_TIMEOUT`. By then a successor should serve: up to 600 ms after the voters' promises have expired.
+fn tcp_timeouts(promise_ms: u64) -> [String; 3] {
+    let both_waits = promise_ms.saturating_add(600 - 400);
+    let dead_host = (both_waits / 2).clamp(1_000, u64::from(CONNECT_TIMEOUT) * 1_000);
+    // A shorter timeout would not survive the loss of two packets.
+    let timeout = both_waits.saturating_sub(dead_host).max(400);
+    [
+        format!("tcp_user_timeout={timeout}"),
+        // A client that waits for a reply sends nothing else that could go unacknowledged.
+        "keepalives_idle=1".to_owned(),
+        "keepalives_interval=1".to_owned(),
+    ]
+}
+
 /// Formats the connection string in libpq's keyword/value format.
-fn keywords(hosts: &[(String, String)], args: &DsnOptions) -> String {
+fn keywords(hosts: &[(String, String)], args: &DsnOptions, timeouts: &[String]) -> String {
     let names: Vec<&str> = hosts
         .iter()
         .map(|(host, _)| host.trim_matches(['[', ']']))
@@ -226,7 +249,7 @@ fn keywords(hosts: &[(String, String)], args: &DsnOptions) -> String {
             quoted(&absolute(file))
         ));
     }
-    words.join(" ")
+    [&words, timeouts].concat().join(" ")
 }
 
 /// Quotes a connection string value where necessary. Paths are always quoted, because scripts may depend on that.
@@ -238,7 +261,7 @@ fn quoted(value: &str) -> String {
     }
 }
 
-fn uri(hosts: &[(String, String)], args: &DsnOptions) -> String {
+fn uri(hosts: &[(String, String)], args: &DsnOptions, timeouts: &[String]) -> String {
     let mut options = format!(
         "target_session_attrs={}&connect_timeout={CONNECT_TIMEOUT}",
         target_session_attrs(args.role)
@@ -246,7 +269,7 @@ fn uri(hosts: &[(String, String)], args: &DsnOptions) -> String {
     if args.role == Role::Balanced {
         options.push_str("&load_balance_hosts=random");
     }
-    uri_with(hosts, args, &options)
+    [&[uri_with(hosts, args, &options)], timeouts].concat().join("&")
 }
 
 /// A URI whose query consists of `options` and the TLS options.
@@ -336,9 +359,21 @@ mod tests {
     #[test]
     fn lists_all_servers_with_primary_first() {
         assert_eq!(
-            keywords(&hosts(&cluster()), &args(Role::Primary, None, None)),
-            "host=n2,n1 port=5432,5432 target_session_attrs=read-write connect_timeout=2"
+            keywords(
+                &hosts(&cluster()),
+                &args(Role::Primary, None, None),
+                &tcp_timeouts(2_300)
+            ),
+            "host=n2,n1 port=5432,5432 target_session_attrs=read-write connect_timeout=2 tcp_user_timeout=1250 \
+             keepalives_idle=1 keepalives_interval=1"
         );
+    }
+
+    #[test]
+    fn tcp_timeout_follows_the_timing_profile() {
+        for (promise_ms, timeout) in [(610, 400), (1_000, 400), (2_300, 1_250), (9_000, 7_200)] {
+            assert_eq!(tcp_timeouts(promise_ms)[0], format!("tcp_user_timeout={timeout}"));
+        }
     }
 
     #[test]
@@ -346,17 +381,25 @@ mod tests {
         assert_eq!(quoted("/etc/main.crt"), "'/etc/main.crt'");
         let args = args(Role::Replica, Some("my db"), Some("o'neil"));
         assert!(
-            keywords(&hosts(&cluster()), &args)
+            keywords(&hosts(&cluster()), &args, &[])
                 .contains(r"dbname='my db' user='o\'neil' target_session_attrs=prefer-standby")
         );
-        assert!(uri(&hosts(&cluster()), &args).starts_with("postgresql://o%27neil@n2:5432,n1:5432/my%20db?"));
+        assert!(
+            uri(&hosts(&cluster()), &args, &[]).starts_with("postgresql://o%27neil@n2:5432,n1:5432/my%20db?")
+        );
     }
 
     #[test]
     fn each_driver_gets_its_own_form() {
         let hosts = hosts(&cluster());
-        let for_driver =
-            |driver, role| drivers::connection_string(driver, &hosts, &args(role, Some("app"), Some("ann")));
+        let for_driver = |driver, role| {
+            drivers::connection_string(
+                driver,
+                &hosts,
+                &args(role, Some("app"), Some("ann")),
+                &tcp_timeouts(2_300),
+            )
+        };
         assert_eq!(
             for_driver(Driver::Jdbc, Role::Balanced),
             "jdbc:postgresql://n2:5432,n1:5432/app?user=ann&targetServerType=any&loadBalanceHosts=true&connectTimeout=2&sslResponseTimeout=1000"
@@ -366,7 +409,7 @@ mod tests {
             "Host=n2:5432,n1:5432;Database=app;Username=ann;Target Session Attributes=read-write;Timeout=2"
         );
         let single =
-            drivers::connection_string(Driver::Dotnet, &hosts[..1], &args(Role::Primary, None, None));
+            drivers::connection_string(Driver::Dotnet, &hosts[..1], &args(Role::Primary, None, None), &[]);
         assert_eq!(single, "Host=n2:5432;Timeout=2");
         assert!(
             for_driver(Driver::Node, Role::Primary)
@@ -379,6 +422,8 @@ mod tests {
                 uri.starts_with("postgresql://ann@n2:5432,n1:5432/app?target_session_attrs=read-write"),
                 "{uri}"
             );
+            // The other drivers would send these options to the server, which rejects them.
+            assert_eq!(uri.contains("&tcp_user_timeout=1250&"), driver == Driver::Python);
         }
     }
 
@@ -425,7 +470,7 @@ mod tests {
             });
             let args = args(Role::Any, Some(&dbname), Some(&user));
             if let [(host, port)] = hosts.as_slice() {
-                let found = parse_conninfo(&keywords(&hosts, &args));
+                let found = parse_conninfo(&keywords(&hosts, &args, &[]));
                 let expected = [
                     ("host", host.trim_matches(['[', ']'])),
                     ("port", port.as_str()),
@@ -437,7 +482,7 @@ mod tests {
                 let expected: Vec<(String, String)> =
                     expected.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
                 prop_assert_eq!(found, expected);
-                let uri = uri(&hosts, &args);
+                let uri = uri(&hosts, &args, &[]);
                 prop_assert_eq!(uri.matches('?').count(), 1, "{}", uri);
                 prop_assert!(uri.chars().all(|c| c.is_ascii_graphic()), "{}", uri);
             }

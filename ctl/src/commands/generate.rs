@@ -64,7 +64,10 @@ enum Program {
 pub async fn run(ctx: impl Fn() -> Result<CommandContext, Failure>, args: &Args) -> Result<(), Failure> {
     let cluster = async || ctx()?.session.cluster().await;
     let text = match args.program {
-        Program::Haproxy => adjust_checks_for_lease(&haproxy(&cluster().await?)?, lease_ms(&ctx()?).await?),
+        Program::Haproxy => {
+            let lease_ms = super::config::read_number(&ctx()?, "timing.lease_ms").await?;
+            adjust_checks_for_lease(&haproxy(&cluster().await?)?, lease_ms)
+        }
         Program::Pgbouncer => pgbouncer(args),
         Program::Prometheus => prometheus(&cluster().await?),
         Program::Alerts => ALERTS.to_owned(),
@@ -179,14 +182,6 @@ fn servers(cluster: &Cluster) -> impl Iterator<Item = &Member> {
 /// The rest of a node's `server` line after the addresses. `None` for other lines, including the backup server's.
 fn node_options(line: &str) -> Option<&str> {
     line.split_once(" check port 8008").map(|(_, options)| options)
-}
-
-async fn lease_ms(ctx: &CommandContext) -> Result<u64, Failure> {
-    let settings = super::config::read(ctx).await?.settings;
-    let lease = settings.iter().find(|setting| setting.key == "timing.lease_ms");
-    lease
-        .and_then(|setting| setting.value.parse().ok())
-        .ok_or_else(|| Failure::refused("failed", "the agent did not report \"timing.lease_ms\""))
 }
 
 /// Raises HAProxy's `fall` count, so that it sends new connections to a primary until its checks have failed for longer

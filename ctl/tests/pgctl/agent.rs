@@ -160,9 +160,15 @@ impl Control for Agent {
             default: "1".to_owned(),
             ..wire::Setting::default()
         };
+        let promise = wire::Setting {
+            key: "timing.promise_ms".to_owned(),
+            value: "2300".to_owned(),
+            default: "2300".to_owned(),
+            ..wire::Setting::default()
+        };
         Ok(Response::new(wire::Settings {
             version: 7,
-            settings: vec![setting],
+            settings: vec![setting, promise],
         }))
     }
     async fn change_settings(

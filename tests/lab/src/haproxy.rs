@@ -11,6 +11,7 @@ use tokio::net::UnixStream;
 
 use crate::DEADLINE;
 use crate::children::{self, Lifetime};
+use crate::cluster::Cluster;
 use crate::condition::wait_until;
 use crate::lab::Lab;
 
@@ -40,6 +41,18 @@ pub struct Backend {
 }
 
 impl Haproxy {
+    /// Starts HAProxy for the data nodes of `cluster`.
+    pub async fn in_front_of(cluster: &Cluster) -> Result<Haproxy> {
+        let backends = cluster.data_nodes().map(|node| {
+            Ok(Backend {
+                name: node.name().to_owned(),
+                postgres: node.pg_address()?,
+                http: node.http_address(),
+            })
+        });
+        Haproxy::start(cluster.lab(), &backends.collect::<Result<Vec<_>>>()?).await
+    }
+
     /// Starts HAProxy and waits until it has checked every server. Until then, it treats all of them as primaries.
     pub async fn start(lab: &Lab, backends: &[Backend]) -> Result<Haproxy> {
         let dir = lab.dir().join("haproxy");

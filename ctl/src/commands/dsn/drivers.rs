@@ -24,12 +24,18 @@ pub(super) enum Driver {
     Dotnet,
 }
 
-pub(super) fn connection_string(driver: Driver, hosts: &[(String, String)], args: &DsnOptions) -> String {
+/// `tcp_timeouts` are libpq options, so only a driver that uses libpq gets them.
+pub(super) fn connection_string(
+    driver: Driver,
+    hosts: &[(String, String)],
+    args: &DsnOptions,
+    tcp_timeouts: &[String],
+) -> String {
     // pgx, Postgres.js and asyncpg send unknown options to the server, which rejects the connection.
     let timeout = format!("connect_timeout={CONNECT_TIMEOUT}");
     let target = format!("target_session_attrs={}", target_session_attrs(args.role));
     match driver {
-        Driver::Python => uri(hosts, args),
+        Driver::Python => uri(hosts, args, tcp_timeouts),
         Driver::Asyncpg => uri_with(hosts, args, &target),
         Driver::Go => uri_with(hosts, args, &format!("{target}&{timeout}")),
         Driver::Node => {
@@ -53,6 +59,12 @@ pub(super) fn warnings(driver: Driver, role: Role) -> Vec<&'static str> {
     if driver == Driver::Asyncpg {
         warnings
             .push("asyncpg cannot skip a server that does not respond; consider \"pgctl generate haproxy\"");
+    }
+    if driver != Driver::Python {
+        warnings.push(
+            "this driver can wait for many minutes on a machine that has lost power; give the application a \
+             timeout, or use \"pgctl generate haproxy\"",
+        );
     }
     if role == Role::Balanced && matches!(driver, Driver::Go | Driver::Node | Driver::Asyncpg) {
         warnings

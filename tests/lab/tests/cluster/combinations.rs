@@ -7,7 +7,7 @@ use crate::cli_helpers::{member, run_pgctl, wait_for_explanation};
 use crate::fixture::{RECOVERY_TIMEOUT, start_with_goods, wait_for_value};
 use crate::plain::PlainServer;
 use anyhow::{Context, Result, ensure};
-use lab::{Backend, Cluster, Haproxy, Lab, Node, Pgbouncer, sql, wait_until};
+use lab::{Cluster, Haproxy, Lab, Node, Pgbouncer, sql, wait_until};
 use nix::sys::signal::Signal;
 use std::net::SocketAddr;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
@@ -66,14 +66,7 @@ async fn switchover_pauses_only_own_pools_and_always_resumes_them() -> Result<()
     }
     start_with_goods(&mut cluster).await?;
     // Clients connect through PgBouncer to HAProxy, which routes them to the primary.
-    let backends = cluster.data_nodes().map(|node| {
-        Ok(Backend {
-            name: node.name().to_owned(),
-            postgres: node.pg_address()?,
-            http: node.http_address(),
-        })
-    });
-    let proxy = Haproxy::start(&lab, &backends.collect::<Result<Vec<_>>>()?).await?;
+    let proxy = Haproxy::in_front_of(&cluster).await?;
     let unrelated_server = PlainServer::new(&lab, "other").await?;
     let database_entry = |name: &str, to: SocketAddr| {
         format!(

@@ -2,7 +2,7 @@
 
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};
-use lab::{Backend, Cluster, Haproxy, Lab, Pgbouncer, wait_until};
+use lab::{Cluster, Haproxy, Lab, Pgbouncer, wait_until};
 use nix::sys::signal::Signal;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::ExitStatusExt;
@@ -24,14 +24,7 @@ async fn pooled_clients_see_no_error_during_switchover() -> Result<()> {
         config.poolers = format!("pgbouncer = [\"host=127.0.0.1 port={port} user=pgctl\"]").parse()?;
     }
     let fixture = Fixture::from_cluster(cluster).await?;
-    let backends = fixture.cluster.data_nodes().map(|node| {
-        Ok(Backend {
-            name: node.name().to_owned(),
-            postgres: node.pg_address()?,
-            http: node.http_address(),
-        })
-    });
-    let proxy = Haproxy::start(&lab, &backends.collect::<Result<Vec<_>>>()?).await?;
+    let proxy = Haproxy::in_front_of(&fixture.cluster).await?;
     let generated = fixture.cluster.pgctl_ok(&["generate", "pgbouncer"]).await?;
     let pooler = Pgbouncer::start(&lab, lab.host("pooler")?, port, proxy.read_write, &generated).await?;
 

@@ -7,6 +7,7 @@ mod access;
 mod adoption;
 mod agent_upgrade;
 mod agents;
+mod applications;
 mod archive;
 mod archive_kills;
 mod assessment;
