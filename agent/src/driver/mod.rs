@@ -32,6 +32,7 @@ pub mod publisher;
 pub mod recovery;
 mod reinit;
 mod replay_conflicts;
+mod report_codec;
 pub mod reporter;
 mod restore;
 mod restore_marker;

@@ -7,6 +7,7 @@
 //! stopped. Before the next grant, nodes pledge durably never to support an earlier epoch again. See `docs/safety.md`.
 
 use super::data_state::DataStateFile;
+use super::report_codec::ReportCodec;
 use super::restore_marker::RestoreMarkerFile;
 use super::rounds::Rounds;
 use super::single_flight::SingleFlight;
@@ -47,6 +48,7 @@ pub struct Node {
     pub lease: Lease,
     /// The latest status report of each node.
     pub reports: Reports,
+    pub(super) report_codec: ReportCodec,
     /// The progress of the procedures that this node is executing.
     pub meters: agent_runner::Meters,
     /// `None` on a witness, which is a node without PostgreSQL.
@@ -165,6 +167,7 @@ impl Node {
             consensus,
             lease,
             reports: Reports::new(clock),
+            report_codec: ReportCodec::default(),
             meters: Default::default(),
             readiness: Results::new(clock, server.is_some()),
             server: server.map(|(instance, fencer)| ManagedServer {

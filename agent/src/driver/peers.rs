@@ -24,6 +24,8 @@ pub(super) enum PeerError {
     /// A JSON field of the request or the reply is invalid.
     #[error(transparent)]
     Json(#[from] serde_json::Error),
+    #[error("the report omits details that this node does not have")]
+    UnknownDetails,
     #[error("empty response")]
     EmptyReply,
     /// The other agent replied with this error message.

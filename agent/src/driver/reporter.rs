@@ -19,6 +19,7 @@ use proto::supervision::{AgedReport, ReportRequest};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
+use tonic::Code;
 
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(3);
 /// The minimum interval between two reports to all members.
@@ -195,9 +196,18 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     let mut state = node.consensus.watch();
     let mut leader_absence = LeaderAbsence::default();
     let mut last_broadcast = std::time::Instant::now();
+    // The IDs of the details that the leader has listed in its last reply.
+    let mut known = Vec::new();
     loop {
         let earliest_next_report = tokio::time::Instant::now() + MIN_REPORT_INTERVAL;
-        let sent = send(&node, &peers).await;
+        let has_omitted_details = !known.is_empty();
+        let mut sent = send(&node, &peers, &mut known).await;
+        if has_omitted_details
+            && matches!(&sent, Err(PeerError::Status(status)) if status.code() == Code::InvalidArgument)
+        {
+            // Another agent is the leader now, or it has restarted.
+            sent = send(&node, &peers, &mut known).await;
+        }
         let is_follower = node.consensus.raft_leader().is_some_and(|id| id != node.id());
         leader_absence.record(node.consensus.leads() || (is_follower && sent.is_ok()));
         if let Some((since, _)) = leader_absence.current {
@@ -236,6 +246,7 @@ fn broadcast(node: &Node, peers: &Peers) {
         let request = ReportRequest {
             envelope: Some(envelope(&state, node.id(), *member)),
             report: report.clone(),
+            ..ReportRequest::default()
         };
         if let Some(mut client) = peers.client(&state, *member) {
             tokio::spawn(async move {
@@ -248,24 +259,35 @@ fn broadcast(node: &Node, peers: &Peers) {
 }
 
 /// Records this node's report locally. If another node is the Raft leader, sends it there and records the reply.
-async fn send(node: &Arc<Node>, peers: &Peers) -> Result<(), PeerError> {
+async fn send(node: &Arc<Node>, peers: &Peers, known: &mut Vec<u64>) -> Result<(), PeerError> {
     node.readiness
         .report_error(Check::StateVolume, node.consensus.write_error());
     let own_report = report(node);
     node.reports.record(own_report.clone(), Duration::ZERO);
     let state = node.consensus.state();
     node.reports.retain_members(|id| state.members.contains_key(&id));
+    node.report_codec
+        .retain_members(|id| state.members.contains_key(&id));
     let Some(leader) = node.consensus.raft_leader().filter(|leader| *leader != node.id()) else {
         return Ok(());
     };
     let mut client = peers.client(&state, leader).ok_or(PeerError::UnknownAddress)?;
+    let (report, details) = node.report_codec.encode(own_report, &std::mem::take(known))?;
     let request = ReportRequest {
         envelope: Some(envelope(&state, node.id(), leader)),
-        report: serde_json::to_vec(&own_report)?,
+        report,
+        details,
+        known_details: node.report_codec.known(),
     };
     let reply = call_with_timeout(REPORT_TIMEOUT, client.report(request)).await?;
-    for AgedReport { age_ms, report } in reply.reports {
-        let report: NodeReport = serde_json::from_slice(&report)?;
+    *known = reply.known_details;
+    for AgedReport {
+        age_ms,
+        report,
+        details,
+    } in reply.reports
+    {
+        let report = node.report_codec.decode(&report, details)?;
         if report.node != node.id() && report.node != NodeId(0) {
             node.reports.record(report, Duration::from_millis(age_ms));
         }

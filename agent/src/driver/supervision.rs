@@ -77,7 +77,9 @@ impl Supervision for SupervisionService {
     async fn report(&self, request: Request<ReportRequest>) -> Result<Response<ReportReply>, Status> {
         let request = request.into_inner();
         let from = self.check_envelope(request.envelope.as_ref())?;
-        let report: NodeReport = serde_json::from_slice(&request.report)
+        let codec = &self.node.report_codec;
+        let report = codec
+            .decode(&request.report, request.details)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         if report.node != from {
             return Err(Status::invalid_argument(
@@ -90,10 +92,7 @@ impl Supervision for SupervisionService {
             let (mut state, now) = (self.node.lock_state(), self.node.clock.now());
             state.stranded.record(from, now);
             state.stranded_reports.reports.insert(from, (now, report.into()));
-            return Ok(Response::new(ReportReply {
-                taken,
-                reports: Vec::new(),
-            }));
+            return Ok(Response::new(ReportReply::default()));
         }
         self.node.reports.record(report, Duration::ZERO);
         let now = self.node.clock.now();
@@ -101,14 +100,19 @@ impl Supervision for SupervisionService {
         let others = view.reports.iter().filter(|(id, _)| **id != from);
         let aged = others.filter_map(|(_, (at, report))| {
             let age_ms = u64::try_from(now.since(*at).as_millis()).unwrap_or(u64::MAX);
+            let (report, details) = codec
+                .encode(NodeReport::clone(report), &request.known_details)
+                .ok()?;
             Some(AgedReport {
                 age_ms,
-                report: serde_json::to_vec(report).ok()?,
+                report,
+                details,
             })
         });
         Ok(Response::new(ReportReply {
             taken,
             reports: aged.collect(),
+            known_details: codec.known(),
         }))
     }
 

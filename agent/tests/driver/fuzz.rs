@@ -11,7 +11,7 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 use proto::supervision::supervision_client::SupervisionClient;
 use proto::supervision::{
-    BoundRequest, Envelope, ExplainRequest, FenceRequest, ReleaseRequest, ReportRequest,
+    BoundRequest, DetailsVersion, Envelope, ExplainRequest, FenceRequest, ReleaseRequest, ReportRequest,
 };
 
 /// A node ID that no member has.
@@ -79,7 +79,12 @@ pub async fn assert_fuzzing_is_harmless(nodes: &Nodes) {
                 0 => client
                     .report(ReportRequest {
                         envelope,
-                        report: bytes,
+                        report: bytes.clone(),
+                        details: (number % 2 == 0).then_some(DetailsVersion {
+                            id: number,
+                            rest: bytes,
+                        }),
+                        known_details: vec![number],
                     })
                     .await
                     .map(drop),
