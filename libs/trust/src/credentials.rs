@@ -16,7 +16,7 @@ use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
@@ -77,6 +77,7 @@ struct LoadedCredentials {
     server: Option<Arc<ServerConfig>>,
     /// The cluster secrets in the file; empty for a user credential or an external PKI.
     secrets: Vec<Secret>,
+    server_ca_pem: Arc<OnceLock<String>>,
 }
 
 impl Credentials {
@@ -200,13 +201,21 @@ impl Credentials {
     /// Returns the CA certificates of the cluster's PostgreSQL servers in PEM format; empty without a cluster secret.
     #[must_use]
     pub fn server_ca_pem(&self) -> String {
-        let secrets = self.loaded().secrets;
+        let LoadedCredentials {
+            secrets,
+            server_ca_pem,
+            ..
+        } = self.loaded();
         let authorities = secrets
             .iter()
             .filter_map(|secret| ClusterCa::for_servers(secret).ok());
-        authorities
-            .map(|authority| authority.certificate().pem())
-            .collect()
+        let pem = server_ca_pem.get_or_init(|| authorities.map(|it| it.certificate().pem()).collect());
+        pem.clone()
+    }
+
+    /// Returns the trusted CAs. Each reload makes a new `Arc`.
+    pub(crate) fn roots(&self) -> Arc<RootCertStore> {
+        self.loaded.read().roots.clone()
     }
 
     fn loaded(&self) -> LoadedCredentials {
@@ -240,6 +249,7 @@ impl LoadedCredentials {
             )?;
             return Ok(LoadedCredentials {
                 file_stamps,
+                server_ca_pem: Arc::default(),
                 client,
                 server: None,
                 roots: roots(&credential.authorities)?,
@@ -273,6 +283,7 @@ impl LoadedCredentials {
         };
         Ok(LoadedCredentials {
             file_stamps,
+            server_ca_pem: Arc::default(),
             client: client_config(&roots, vec![certificate], key)?,
             server,
             roots,
@@ -298,6 +309,7 @@ impl LoadedCredentials {
         let key = private_key(&files.key)?;
         Ok(LoadedCredentials {
             file_stamps,
+            server_ca_pem: Arc::default(),
             server: Some(server_config(&roots, chain.clone(), key.clone_key())?),
             client: client_config(&roots, chain, key)?,
             roots,

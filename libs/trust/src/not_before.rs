@@ -52,6 +52,12 @@ pub fn imminent_expiration(pem: &[u8], now_ms: u64) -> Option<Timestamp> {
         .filter(|_| is_imminent)
 }
 
+/// Returns whether `now_ms` is known to be within the validity period.
+pub(crate) fn is_valid_at(certificate: &[u8], now_ms: u64) -> bool {
+    let period = validity(certificate).and_then(|(start, end)| Some(time_ms(start)?..=time_ms(end)?));
+    period.is_some_and(|period| period.contains(&now_ms))
+}
+
 /// The start of the validity period, in milliseconds since 1970.
 pub(crate) fn unix_ms(certificate: &[u8]) -> Option<u64> {
     time_ms(validity(certificate)?.0)

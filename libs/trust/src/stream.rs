@@ -1,7 +1,9 @@
 //! A TCP stream with or without TLS.
 
 use crate::Credentials;
-use rustls::pki_types::UnixTime;
+use crate::not_before::is_valid_at;
+use rustls::RootCertStore;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -26,6 +28,8 @@ const VERIFY_INTERVAL: Duration = Duration::from_secs(2);
 pub struct TlsConnection {
     stream: TlsStream<TcpStream>,
     verifier: Option<(Arc<Credentials>, Interval)>,
+    /// The CAs with which the signatures of the peer's chain were last verified.
+    verified_with: Option<Arc<RootCertStore>>,
 }
 
 impl Stream {
@@ -42,6 +46,7 @@ impl Stream {
         Stream::Tls(Box::new(TlsConnection {
             stream: stream.into(),
             verifier,
+            verified_with: None,
         }))
     }
 }
@@ -52,8 +57,21 @@ impl TlsConnection {
             && interval.poll_tick(cx).is_ready()
         {
             let chain = self.stream.get_ref().1.peer_certificates().unwrap_or_default();
-            let verified = credentials.verify_chain(chain, UnixTime::now());
+            let (roots, now) = (credentials.roots(), UnixTime::now());
+            // The result can change only with the CAs, or when a certificate leaves its validity period.
+            let is_current =
+                |certificate: &CertificateDer<'_>| is_valid_at(certificate, now.as_secs() * 1_000);
+            if self
+                .verified_with
+                .as_ref()
+                .is_some_and(|known| Arc::ptr_eq(known, &roots))
+                && chain.iter().all(is_current)
+            {
+                continue;
+            }
+            let verified = credentials.verify_chain(chain, now);
             verified.map_err(|error| io::Error::new(io::ErrorKind::PermissionDenied, error))?;
+            self.verified_with = Some(roots);
         }
         Ok(())
     }
