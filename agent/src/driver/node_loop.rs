@@ -17,6 +17,7 @@ use super::retry_log::warn_if;
 use super::rounds::IDLE_INTERVAL;
 use super::state::BackgroundTask;
 use crate::integrations::HookEvent;
+use crate::lease::LeaseStatus;
 use agent_core::cluster::{ClusterState, Command, Membership};
 use agent_core::ids::Epoch;
 use agent_core::time::MonoTime;
@@ -69,6 +70,8 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     let mut last_epoch = Epoch(0);
     let mut prefer_streaming_until = None;
     let mut action_task = ActionTask::default();
+    // Whether the last decision needed nothing, and no event has occurred since.
+    let mut is_idle = false;
     loop {
         let now = node.clock.now();
         node.heartbeat.send_replace(now);
@@ -76,7 +79,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         let applied_index = node.consensus.applied_index();
         let cluster_state = state_updates.borrow_and_update().clone();
         // Mark the current values as seen, so that only later changes wake the loop.
-        lease.borrow_and_update();
+        let seen_lease = *lease.borrow_and_update();
         postmaster.borrow_and_update();
         // If this node was chosen as primary, tell the instance which WAL position it had then (`granted_at`).
         server.instance.standby().set_granted(
@@ -86,7 +89,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
         );
         // This describes the actions that are still running from an earlier decision, if any.
         let running_actions = action_task.describe(&node);
-        let pg = observe_server(&node, server, now, running_actions.is_some()).await;
+        let pg = observe_server(&node, server, now, running_actions.is_some(), is_idle).await;
         // A new epoch means a change of primary, unless it is the first one that this agent sees.
         if cluster_state.epoch != last_epoch {
             prefer_streaming_until =
@@ -146,13 +149,31 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
             }
         }
         // Sleep until something changes. When the running actions finish, they set the remaining sleep time.
+        let needs_nothing = sleep == IDLE_INTERVAL
+            && running_actions.is_none()
+            && action_task.describe(&node).is_none()
+            && cluster_state.switchover.is_none();
+        // The renewal of a valid lease changes no decision of an idle node.
+        let is_event = |new: &LeaseStatus| {
+            let renewed = LeaseStatus {
+                deadline: new.deadline,
+                renewed: new.renewed,
+                kill_at: new.kill_at,
+                ..seen_lease
+            };
+            *new != seen_lease && !(needs_nothing && seen_lease.valid() && new.valid() && *new == renewed)
+        };
+        is_idle = false;
         let keep_running = loop {
             tokio::select! {
-                () = tokio::time::sleep(sleep) => break true,
+                () = tokio::time::sleep(sleep) => {
+                    is_idle = needs_nothing;
+                    break true;
+                }
                 pause = action_task.finished() => sleep = pause,
                 () = node.wake_loop.notified() => break true,
                 changed = state_updates.changed() => break changed.is_ok(),
-                _ = lease.changed() => break true,
+                _ = lease.wait_for(is_event) => break true,
                 _ = postmaster.changed() => break true,
                 _ = stop.wait_for(|stop| *stop) => break false,
             }
@@ -177,6 +198,7 @@ async fn observe_server(
     server: &ManagedServer,
     now: MonoTime,
     action_running: bool,
+    is_idle: bool,
 ) -> PgObservation {
     if action_running
         && server.instance.postmaster().borrow().is_none()
@@ -188,6 +210,7 @@ async fn observe_server(
     // A holder without a recorded `promotion` is still being promoted. That needs the answer, so wait longer for it.
     let mut pg = match state.holder.is_some() && state.promotion.is_none() {
         true => server.instance.observer().observe_with_long_timeout().await,
+        false if is_idle => server.instance.observer().observe_changes().await,
         false => server.instance.observer().observe().await,
     };
     // Add the health probes' results and, during bootstrap, the end of WAL that a scan of the files has found.

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The server forks a process for each connection, and may log it.
-const CONNECT_INTERVAL: Duration = Duration::from_secs(3);
+const CONNECT_INTERVAL: Duration = Duration::from_secs(10);
 /// Long enough for one retransmission.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 const MAX_REPORT_AGE: Duration = Duration::from_secs(2);
@@ -84,7 +84,11 @@ impl Group for PortChecks {
         "ready-ports"
     }
 
-    fn run(&mut self, node: &Arc<Node>, _: bool) -> Readiness {
+    fn run(&mut self, node: &Arc<Node>, afresh: bool) -> Readiness {
+        // A repair must show at once.
+        if afresh || !node.readiness.unreachable().is_empty() {
+            self.unreachable.clear();
+        }
         let (state, view) = (node.consensus.state(), node.reports.view());
         node.readiness
             .set_unreachable(self.test_others(node, &state, &view));

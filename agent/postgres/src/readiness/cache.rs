@@ -94,7 +94,7 @@ impl<T> Entry<T> {
 }
 
 /// Hashes `key` and the metadata of `paths`. The change time also reflects a new owner, mode or ACL.
-fn fingerprint(key: &impl Hash, paths: &[PathBuf]) -> u64 {
+pub(crate) fn fingerprint(key: &impl Hash, paths: &[PathBuf]) -> u64 {
     let mut hasher = DefaultHasher::new();
     key.hash(&mut hasher);
     // Returns whether access to a file was denied.

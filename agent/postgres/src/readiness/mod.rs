@@ -22,6 +22,7 @@ mod running_server;
 mod trial_start;
 
 pub use cache::Cached;
+pub(crate) use cache::fingerprint;
 pub use primary_facts::primary_facts;
 pub use replay::ReplayMonitor;
 

@@ -12,6 +12,7 @@ use crate::{ControlQueries, Instance, PgError};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::time::{Duration, Instant};
@@ -43,9 +44,24 @@ pub(crate) struct Connected {
     /// The postmaster's process ID.
     pub postmaster: i32,
     pub session: Session,
-    /// The status query, once it has been prepared.
-    pub status: Option<Statement>,
+    statements: BTreeMap<&'static str, Statement>,
     opened: Instant,
+}
+
+impl Connected {
+    /// Prepares `sql`, once per session.
+    pub(crate) async fn prepared(
+        &mut self,
+        action: &'static str,
+        sql: &'static str,
+    ) -> Result<Statement, PgError> {
+        Ok(match self.statements.entry(sql) {
+            Entry::Occupied(entry) => entry.get().clone(),
+            Entry::Vacant(entry) => entry
+                .insert(self.session.prepare(action, sql, NO_TIMEOUT).await?)
+                .clone(),
+        })
+    }
 }
 
 /// One session that runs one operation at a time.
@@ -132,7 +148,7 @@ impl PersistentSession {
         Ok(slot.insert(Connected {
             postmaster,
             session,
-            status: None,
+            statements: BTreeMap::new(),
             opened: Instant::now(),
         }))
     }

@@ -5,18 +5,19 @@
 //! observation therefore takes at most about a second, whatever the state of the server and its disk. Facts that are
 //! needed from one observation to the next are kept in the `ObservationCache`, which is the `Observer`'s `memory`.
 
+mod disk;
 mod phase;
 mod server_state;
+mod unchanged;
 
 use crate::configuration::pending_restart::PendingRestart;
-use crate::data_directory::control_file::{ControlData, StandbyLimits};
+use crate::data_directory::control_file::StandbyLimits;
 use crate::data_directory::data_dir::{DataDirCondition, inspect};
-use crate::data_directory::data_id::{self, DataIdentity};
-use crate::data_directory::{rewind, wal_reset};
+use crate::data_directory::data_id;
+use crate::data_directory::rewind;
 use crate::processes::binary_updates::{InstalledFiles, RunningCode, inspect_in_background};
 use crate::processes::proc_table::Process;
 use crate::processes::write_progress::WriteProgress;
-use crate::replication::logical_slots::consumer_slots;
 use crate::replication::stream_monitor::StandbyStatus;
 use crate::sql::session::NO_TIMEOUT;
 use crate::sql::status_query::{STATUS_SQL, StatusRow};
@@ -24,15 +25,17 @@ use crate::wal::timeline_marks;
 use crate::{Observer, PgError};
 use agent_core::ids::DataId;
 use agent_core::timeline_mark::TimelineMarks;
-use agent_core::view::{MissingSlots, PgObservation, Server, ServerPhase, WalReset};
+use agent_core::view::{MissingSlots, PgObservation, Server, ServerPhase};
+use disk::DiskObservation;
 use futures::FutureExt;
 use parking_lot::Mutex;
 use pg_formats::{Position, TimelineId};
 use phase::{PostmasterStatus, Unanswered};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::time::{Duration, Instant};
+use unchanged::Baseline;
 
 /// How long the server may take to respond.
 const SERVER_TIMEOUT: Duration = Duration::from_millis(600);
@@ -41,6 +44,10 @@ const DISK_TIMEOUT: Duration = Duration::from_millis(300);
 /// The timeout of each query with which a standby determines its WAL position during a failover. It reports that
 /// position with its *pledge* to stop following the old primary, so the answer is needed however busy the standby is.
 pub(crate) const PLEDGE_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// `None` if no server is running. The error is `None` if the postmaster is stopped by a signal, and was therefore not
+/// asked.
+type QueryResult = Option<Result<StatusRow, Option<Unanswered>>>;
 
 /// State that is kept between observations. Where a field stores a process ID, its fact holds only for that postmaster.
 #[derive(Default)]
@@ -55,6 +62,8 @@ pub(crate) struct ObservationCache {
     pub(crate) installed: InstalledFiles,
     /// The last observation of the disk, and its time. It is reported while the disk does not respond.
     last_disk: Mutex<Option<(Instant, DiskObservation)>>,
+    /// The last complete observation, if the server responded.
+    baseline: Mutex<Option<Baseline>>,
     /// This node's WAL position at the time when it was granted the primary role.
     pub(crate) granted: Mutex<Option<Position>>,
     /// The postmaster and timeline of a requested promotion.
@@ -74,36 +83,6 @@ pub(crate) struct ObservationCache {
     progress: Mutex<Option<(i32, WriteProgress)>>,
     /// Allows one disk access at a time, so that a hung disk does not exhaust the blocking threads.
     disk: Arc<tokio::sync::Mutex<()>>,
-}
-
-/// The part of an observation that comes from the disk.
-#[derive(Clone, Default)]
-struct DiskObservation {
-    /// Set if the disk did not respond, so that this repeats an earlier observation.
-    age_ms: Option<u64>,
-    control: Option<ControlData>,
-    /// The condition of the data directory, if no server is running.
-    condition: Option<DataDirCondition>,
-    /// How the last server exited, if that was unexpected.
-    unexpected_exit: Option<String>,
-    /// The ID that pgctl stores in the data directory, and whether the data is marked as diverged, which means that it
-    /// must be rewound or replaced.
-    data_identity: DataIdentity,
-    /// Whether the directory is a backup that no server has recovered yet.
-    unrecovered: bool,
-    wal_reset: Option<WalReset>,
-    /// Whether a tool other than pgctl set the directory up as a standby.
-    external_standby: bool,
-    /// The names of the replication slots on disk. `None` if they could not be listed.
-    slot_names: Option<Vec<String>>,
-    consumer_slots: std::collections::BTreeMap<String, bool>,
-    /// The status in the running server's `postmaster.pid`.
-    postmaster_status: Option<PostmasterStatus>,
-    /// Whether the files of the running server were deleted.
-    files_deleted: bool,
-    /// The values that were set with `ALTER SYSTEM`, if a server is running.
-    alter_system: std::collections::BTreeMap<String, String>,
-    timeline_marks: Option<TimelineMarks>,
 }
 
 impl ObservationCache {
@@ -158,25 +137,39 @@ impl Observer<'_> {
     /// Observes the server, in at most about a second. As a side effect, this starts monitoring a server that it finds
     /// running, and gives a running server's data directory an ID if it has none.
     pub async fn observe(self) -> PgObservation {
-        self.observe_within(SERVER_TIMEOUT).await
+        self.observe_within(SERVER_TIMEOUT, None).await
+    }
+
+    /// Like `Observer::observe`, but much cheaper while only WAL positions move. Facts that neither show in those nor
+    /// in the metadata of the main files can be a second old, so use it only while nothing is in progress.
+    pub async fn observe_changes(self) -> PgObservation {
+        let begun = Instant::now();
+        let confirmed = self.confirm_baseline().await;
+        self.observe_within(SERVER_TIMEOUT.saturating_sub(begun.elapsed()), confirmed)
+            .await
     }
 
     /// Like `Observer::observe`, but waits longer for a slow server. Use it during a change of primary, which needs the
     /// answer.
     pub async fn observe_with_long_timeout(self) -> PgObservation {
-        self.observe_within(PLEDGE_QUERY_TIMEOUT).await
+        self.observe_within(PLEDGE_QUERY_TIMEOUT, None).await
     }
 
-    /// Observes the disk and the server, and combines the results. `timeout` limits the server's response.
-    async fn observe_within(self, timeout: Duration) -> PgObservation {
+    /// Observes the disk and the server, unless their state is `confirmed`, and combines the results. `timeout` limits
+    /// the server's response.
+    async fn observe_within(self, timeout: Duration, confirmed: Option<Baseline>) -> PgObservation {
         // Unless a job is working on the data directory, look for a server that an earlier agent or an operator
         // started.
         if self.instance.data_directory().job().is_none() && self.instance.process().pid().is_none() {
             self.instance.lifecycle().adopt().await;
         }
-        let (disk, server) = tokio::join!(self.observe_disk(), self.observe_server(timeout));
+        let (disk, server, interpreted) = match confirmed {
+            Some(baseline) => (baseline.disk, Some(Ok(baseline.status)), Some(baseline.server)),
+            None => Box::pin(self.read_all(timeout)).await,
+        };
         let DiskObservation {
             age_ms: disk_age_ms,
+            stamps: _,
             control,
             condition,
             unexpected_exit,
@@ -212,7 +205,7 @@ impl Observer<'_> {
             (None, Some(_)) if postmaster_status == Some(PostmasterStatus::Stopping) => Server::Starting {
                 phase: ServerPhase::Stopping,
             },
-            (None, Some(Ok(status))) => self.interpret(status).await,
+            (None, Some(Ok(_))) => interpreted.unwrap_or_else(disk_is_silent),
             (None, Some(Err(Some(failure)))) => self.classify_failure(&failure, postmaster_status),
             (None, Some(Err(None))) => Server::Unresponsive {
                 why: "the postmaster is stopped by a signal and accepts no connections".to_owned(),
@@ -221,9 +214,7 @@ impl Observer<'_> {
                 Some(DataDirCondition::Absent) => Server::NoData,
                 Some(DataDirCondition::Usable | DataDirCondition::HalfRewound(_)) => Server::Down,
                 Some(DataDirCondition::Unusable(why)) => Server::Unusable { why },
-                None => Server::Unresponsive {
-                    why: "the disk of the data directory is not responding".to_owned(),
-                },
+                None => disk_is_silent(),
             },
         };
         // Add what depends on the role: why a standby is not streaming, which of the primary's logical slots it lacks,
@@ -289,6 +280,28 @@ impl Observer<'_> {
             timeline_marks,
             files_deleted,
         }
+    }
+
+    /// Reads the disk and queries the server. Also returns what the server's response means, if the disk responds.
+    async fn read_all(self, timeout: Duration) -> (DiskObservation, QueryResult, Option<Server>) {
+        let (begun, postmaster) = (Instant::now(), self.instance.process().pid());
+        let (disk, response) = tokio::join!(self.observe_disk(), self.observe_server(timeout));
+        let status = response.as_ref().and_then(|result| result.as_ref().ok());
+        let server = match status {
+            Some(status) => self.interpret(status.clone()).await,
+            None => None,
+        };
+        *self.memory.baseline.lock() = status
+            .cloned()
+            .zip(server.clone())
+            .map(|(status, server)| Baseline {
+                begun,
+                postmaster,
+                disk: disk.clone(),
+                status,
+                server,
+            });
+        (disk, response, server)
     }
 
     /// Returns the data directory's ID. `None` if it is missing, has no ID or has diverged, or if the disk does not
@@ -386,19 +399,10 @@ impl Observer<'_> {
             .control_queries()
             .with_control(action, deadline, move |control_session| {
                 async move {
-                    // The statement is prepared once per session.
-                    let status = match &mut control_session.status {
-                        Some(status) => status,
-                        unprepared => unprepared.insert(
-                            control_session
-                                .session
-                                .prepare(action, STATUS_SQL, NO_TIMEOUT)
-                                .await?,
-                        ),
-                    };
+                    let status = control_session.prepared(action, STATUS_SQL).await?;
                     let row = control_session
                         .session
-                        .query_one(action, status, &[&query_pending_restart], NO_TIMEOUT)
+                        .query_one(action, &status, &[&query_pending_restart], NO_TIMEOUT)
                         .await?;
                     Ok((control_session.postmaster, row))
                 }
@@ -432,9 +436,7 @@ impl Observer<'_> {
         Ok(status)
     }
 
-    /// Queries the server's status. Returns `None` if no server is running. The error is `None` if the postmaster is
-    /// stopped by a signal, and was therefore not asked.
-    async fn observe_server(self, timeout: Duration) -> Option<Result<StatusRow, Option<Unanswered>>> {
+    async fn observe_server(self, timeout: Duration) -> QueryResult {
         let pid = self.instance.process().pid()?;
         let postmaster = self.instance.process().postmaster_process();
         if postmaster.as_ref().is_some_and(Process::is_stopped) {
@@ -457,87 +459,6 @@ impl Observer<'_> {
     /// Returns whether postmaster `pid` has ever served a session of the agent.
     pub(crate) fn has_served(self, pid: i32) -> bool {
         self.memory.connected.load(Ordering::SeqCst) == pid
-    }
-
-    /// Reads the data directory. If the disk does not respond, repeats what the directory last contained.
-    async fn observe_disk(self) -> DiskObservation {
-        let started = Instant::now();
-        let instance = self.instance.clone();
-        let postmaster = self.instance.process().pid();
-        let observed = self
-            .with_disk_timeout(move || {
-                let data_dir = &instance.config().data_dir;
-                // Read the status first, so that the control file is at least as new.
-                let postmaster_status = postmaster.and_then(|pid| PostmasterStatus::read(data_dir, pid));
-                let control = instance.data_directory().control_data().ok().flatten();
-                let timeline_marks = control.and_then(|it| {
-                    timeline_marks::read(data_dir, it.file.timeline, it.file.newest_timeline()).ok()
-                });
-                let external_standby = crate::server::adopt::is_external_standby(data_dir);
-                let mut slot_names = crate::replication::logical_slots::slot_names(data_dir);
-                if let Some(names) = &mut slot_names {
-                    names.retain(|name| !crate::replication::external_slots::is_builtin(name));
-                }
-                let consumer_slots = consumer_slots(data_dir, instance.major(), control.as_ref());
-                // A running server's data directory gets an ID if it has none. The remaining fields describe a stopped
-                // one.
-                if let Some(pid) = postmaster {
-                    let data_identity = identity_of_running_server(data_dir, control.is_some());
-                    return DiskObservation {
-                        control,
-                        data_identity,
-                        external_standby,
-                        consumer_slots,
-                        slot_names,
-                        postmaster_status,
-                        timeline_marks,
-                        alter_system: instance.user_settings().alter_system_values(),
-                        files_deleted: control.is_none() && phase::files_are_deleted(pid),
-                        ..DiskObservation::default()
-                    };
-                }
-                let unexpected_exit = instance.process().last_unexpected_exit().map(|how| {
-                    let (output, log) = instance.server_logs().log_tail();
-                    format!("{how}; the last lines of {}: {output}", log.display())
-                });
-                DiskObservation {
-                    control,
-                    condition: Some(instance.observer().condition()),
-                    unexpected_exit,
-                    data_identity: data_id::read(data_dir),
-                    unrecovered: data_id::is_unrecovered(data_dir),
-                    wal_reset: control
-                        .filter(|it| it.is_reset)
-                        .map(|_| wal_reset::observe(data_dir)),
-                    external_standby,
-                    slot_names,
-                    consumer_slots,
-                    timeline_marks,
-                    ..DiskObservation::default()
-                }
-            })
-            .await;
-        let mut last = self.memory.last_disk.lock();
-        if let Some(observed) = observed {
-            *last = Some((started, observed.clone()));
-            return observed;
-        }
-        let age_ms = last
-            .as_ref()
-            .map(|(at, _)| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX));
-        let last = last.clone().map(|(_, disk)| disk).unwrap_or_default();
-        DiskObservation {
-            age_ms,
-            control: last.control,
-            data_identity: last.data_identity,
-            unrecovered: last.unrecovered,
-            slot_names: last.slot_names,
-            consumer_slots: last.consumer_slots,
-            alter_system: last.alter_system,
-            // An external standby cannot be ruled out, so the node must not be promoted at bootstrap.
-            external_standby: true,
-            ..DiskObservation::default()
-        }
     }
 
     /// Returns whether the data directory is absent, usable, left inconsistent by a rewind, or otherwise unusable.
@@ -574,17 +495,8 @@ impl Observer<'_> {
     }
 }
 
-/// Returns the identity of a running server's data directory, and assigns one if it has none. Nothing is written to a
-/// directory without a control file: it may have been emptied, and must stay empty to be replaced by a new copy.
-fn identity_of_running_server(data_dir: &Path, has_control_file: bool) -> DataIdentity {
-    if !has_control_file {
-        return data_id::read(data_dir);
+fn disk_is_silent() -> Server {
+    Server::Unresponsive {
+        why: "the disk of the data directory is not responding".to_owned(),
     }
-    data_id::ensure(data_dir).unwrap_or_else(|error| {
-        tracing::warn!(
-            %error,
-            "could not write the identity marker of the data directory; the node does not count as in sync"
-        );
-        data_id::read(data_dir)
-    })
 }

@@ -194,6 +194,17 @@ impl Session {
             .await
     }
 
+    pub async fn query(
+        &self,
+        action: &'static str,
+        statement: &Statement,
+        parameters: &[&(dyn ToSql + Sync)],
+        deadline: Duration,
+    ) -> Result<Vec<Row>, PgError> {
+        self.with_timeout(action, deadline, self.client.query(statement, parameters))
+            .await
+    }
+
     /// Returns all rows as text, without a timeout and with the driver's error type.
     pub async fn query_without_timeout(
         &self,

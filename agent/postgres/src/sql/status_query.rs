@@ -1,4 +1,4 @@
-//! The single SQL query with which the agent polls its PostgreSQL server, and the types of its JSON result.
+//! The SQL query with which the agent polls its PostgreSQL server, and the types of its JSON result.
 //!
 //! Most fields apply only to a primary or only to a standby, and are `None` on the other.
 
@@ -12,14 +12,16 @@ use serde::Deserialize;
 /// settings that wait for a restart, which is expensive.
 ///
 /// Reading `pg_file_settings` updates `pending_restart` in this session, so the list includes changes that no reload
-/// has seen yet. A condition without a column of `pg_settings` is evaluated first.
+/// has seen yet. Each such change shows there as an error, so `pg_settings`, which is slow, is read only if there is one.
+/// A condition without a column of `pg_settings` is evaluated first.
 pub const STATUS_SQL: &str = "
 WITH me AS MATERIALIZED (SELECT pg_is_in_recovery() AS standby)
 SELECT json_build_object(
   'standby', me.standby,
+  'loaded', pg_conf_load_time()::text,
   'pending_restart', CASE WHEN $1::bool
-    THEN (WITH files AS MATERIALIZED (SELECT lower(f.name) AS name FROM pg_file_settings f)
-      SELECT json_agg(name ORDER BY name) FROM pg_settings WHERE (SELECT count(*) FROM files) >= 0 AND pending_restart
+    THEN (WITH files AS MATERIALIZED (SELECT lower(f.name) AS name, f.error FROM pg_file_settings f)
+      SELECT json_agg(name ORDER BY name) FROM pg_settings WHERE (SELECT count(error) FROM files) > 0 AND pending_restart
       -- One that was taken out again before it took effect waits for nothing.
       AND (source = 'configuration file' OR lower(name) IN (SELECT files.name FROM files))
       -- Nor does the target of a finished restore.
@@ -54,7 +56,7 @@ SELECT json_build_object(
     THEN (SELECT source IN ('configuration file', 'command line') FROM pg_settings
       WHERE name = 'default_transaction_read_only') ELSE false END,
   'standbys', CASE WHEN NOT me.standby THEN (SELECT json_agg(json_build_object(
-    'application_name', application_name, 'state', sender.state, 'sync_state', sync_state,
+    'pid', pid, 'application_name', application_name, 'state', sender.state, 'sync_state', sync_state,
     'flush', flush_lsn, 'replay', replay_lsn) ORDER BY application_name, pid)
     FROM pg_stat_get_wal_senders() sender JOIN pg_stat_get_activity(NULL) activity USING (pid)) END
 )::text FROM me";
@@ -63,6 +65,8 @@ SELECT json_build_object(
 #[derive(Debug, Clone, Deserialize)]
 pub struct StatusRow {
     pub standby: bool,
+    /// When the session last loaded the configuration.
+    pub loaded: String,
     pub pending_restart: Option<Vec<String>>,
     /// `shared_preload_libraries`, queried together with `pending_restart`.
     pub preloaded: Option<String>,
@@ -119,8 +123,9 @@ pub struct ReceiverRow {
 /// One WAL sender of a primary.
 #[derive(Debug, Clone, Deserialize)]
 pub struct SenderRow {
+    pub pid: i32,
     application_name: String,
-    state: Option<String>,
+    pub state: Option<String>,
     sync_state: Option<String>,
     pub flush: Option<Lsn>,
     replay: Option<Lsn>,

@@ -11,10 +11,14 @@ const ROUNDS: &str =
     "SELECT coalesce(sum(calls), 0) FROM pg_stat_statements WHERE query = 'SELECT pg_is_in_recovery()'";
 const LOGINS: &str = "SELECT sum(sessions) FROM pg_stat_database";
 const STATUS_PLANS: &str = "SELECT sum(plans) FROM pg_stat_statements WHERE query LIKE '%WITH me AS%'";
+const STATUS_CALLS: &str = "SELECT sum(calls) FROM pg_stat_statements WHERE query LIKE '%WITH me AS%'";
+const POSITION_CALLS: &str = "SELECT coalesce(sum(calls), 0) FROM pg_stat_statements WHERE query LIKE 'SELECT concat_ws(%, pg_conf_load_time(), pid%'";
 
-/// Returns the number of probe rounds, logins and plans of the status query so far.
+/// Returns the number of probe rounds, logins, plans and calls of the status query, and queries of the positions so far.
 async fn counters(node: &Node) -> Result<Vec<u64>> {
-    let query = format!("SELECT concat_ws(' ', ({ROUNDS}), ({LOGINS}), ({STATUS_PLANS}))");
+    let query = format!(
+        "SELECT concat_ws(' ', ({ROUNDS}), ({LOGINS}), ({STATUS_PLANS}), ({STATUS_CALLS}), ({POSITION_CALLS}))"
+    );
     let text = sql::value(node.pg_address()?, &query).await?;
     text.split(' ').map(|count| Ok(count.parse()?)).collect()
 }
@@ -41,10 +45,14 @@ async fn ensure_quiet(node: &Node, is_primary: bool) -> Result<()> {
     // Polling would itself be activity.
     tokio::time::sleep(Duration::from_secs(20)).await;
     let after = counters(node).await?;
-    let [rounds, logins, plans] = [0, 1, 2].map(|at| after[at] - before[at]);
+    let [rounds, logins, plans, complete, brief] = [0, 1, 2, 3, 4].map(|at| after[at] - before[at]);
     ensure!(
         logins > 1 && logins * 2 <= rounds && plans * 2 <= rounds,
         "{logins} logins and {plans} plans of the status query in {rounds} probe rounds"
+    );
+    ensure!(
+        complete < brief && complete * 2 > rounds,
+        "{complete} status queries and {brief} queries of the positions in {rounds} probe rounds"
     );
     let wakeups = lease_wakeups(node)? - wakeups_before;
     ensure!(

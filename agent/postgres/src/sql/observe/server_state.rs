@@ -10,13 +10,9 @@ use pg_formats::{Position, TimelineHistory};
 use std::sync::atomic::Ordering;
 
 impl Observer<'_> {
-    /// Converts `status`. This also reads timeline files, so a disk that does not respond makes the server
-    /// unresponsive.
-    pub(super) async fn interpret(self, status: StatusRow) -> Server {
+    /// Converts `status`. This also reads timeline files, and returns `None` if the disk does not respond.
+    pub(super) async fn interpret(self, status: StatusRow) -> Option<Server> {
         let instance = self.instance.clone();
-        let unresponsive = Server::Unresponsive {
-            why: "the disk of the data directory is not responding".to_owned(),
-        };
         self.with_disk_timeout(move || {
             if status.standby {
                 instance.observer().standby_state(status)
@@ -25,7 +21,6 @@ impl Observer<'_> {
             }
         })
         .await
-        .unwrap_or(unresponsive)
     }
 
     /// A standby whose end of WAL is not known yet counts as replaying. Reporting too low a position could lose an

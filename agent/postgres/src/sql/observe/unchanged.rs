@@ -1,0 +1,136 @@
+//! Repeats the last observation of a server in which only WAL positions have moved.
+//!
+//! A small query and the metadata of a few files show whether anything else has changed. Any difference, error or delay
+//! leads to a complete observation in the same round, so a failure is noticed as early as with complete ones.
+
+use super::DiskObservation;
+use crate::Observer;
+use crate::processes::proc_table::Process;
+use crate::readiness::fingerprint;
+use crate::sql::session::NO_TIMEOUT;
+use crate::sql::status_query::StatusRow;
+use agent_core::view::Server;
+use futures::FutureExt;
+use pg_formats::{Lsn, Position};
+use std::path::Path;
+use std::time::{Duration, Instant};
+use tokio_postgres::Row;
+
+/// With a round every 240 ms, every fourth observation is complete.
+const MAX_AGE: Duration = Duration::from_millis(900);
+const TIMEOUT: Duration = Duration::from_millis(50);
+/// The files whose change needs a complete observation. A directory changes when a file in it is added or replaced.
+const WATCHED: [&str; 5] = [
+    ".",
+    "postmaster.pid",
+    "global/pg_control",
+    "pg_replslot",
+    "postgresql.auto.conf",
+];
+
+/// The first column of both queries has the state that must not have changed. The others have positions.
+const STANDBY_SQL: &str = "SELECT concat_ws(' ', pg_conf_load_time(), pid, status, received_tli, \
+      CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() END), \
+    greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn())::text, pg_last_wal_replay_lsn()::text, \
+    latest_end_lsn::text, \
+    greatest(0, 1000 * extract(epoch FROM clock_timestamp() - pg_last_xact_replay_timestamp()))::bigint \
+    FROM pg_stat_get_wal_receiver()";
+/// Returns a row for each WAL sender, or one row if there is none.
+const PRIMARY_SQL: &str = "SELECT concat_ws(' ', pg_conf_load_time(), pid, state, sync_state), \
+    pg_current_wal_flush_lsn()::text, flush_lsn::text, replay_lsn::text \
+    FROM (SELECT) AS one LEFT JOIN pg_stat_get_wal_senders() ON true";
+
+/// What a complete observation of a responsive server has found.
+#[derive(Clone)]
+pub(super) struct Baseline {
+    pub(super) begun: Instant,
+    pub(super) postmaster: Option<i32>,
+    pub(super) disk: DiskObservation,
+    pub(super) status: StatusRow,
+    pub(super) server: Server,
+}
+
+/// Hashes the metadata of the files that an observation depends on most. Blocks.
+pub(super) fn file_stamps(data_dir: &Path) -> u64 {
+    fingerprint(&(), &WATCHED.map(|name| data_dir.join(name)))
+}
+
+impl Observer<'_> {
+    /// Returns the last complete observation with the current positions, if it is known to hold otherwise.
+    pub(super) async fn confirm_baseline(self) -> Option<Baseline> {
+        let postmaster = self.instance.process().pid();
+        let baseline = self.memory.baseline.lock().clone();
+        let mut baseline =
+            baseline.filter(|it| it.begun.elapsed() < MAX_AGE && it.postmaster == postmaster)?;
+        if self.memory.pending.is_due() || Process::read(postmaster?)?.is_stopped() {
+            return None;
+        }
+        let data_dir = self.config.data_dir.clone();
+        let (stamps, rows) = tokio::join!(
+            tokio::time::timeout(TIMEOUT, self.with_disk_timeout(move || file_stamps(&data_dir))),
+            self.query_positions(baseline.status.standby)
+        );
+        self.update_positions(&mut baseline, &rows?)?;
+        let is_same =
+            Some(stamps.ok()??) == baseline.disk.stamps && self.instance.process().pid() == postmaster;
+        is_same.then_some(baseline)
+    }
+
+    async fn query_positions(self, is_standby: bool) -> Option<Vec<Row>> {
+        let (action, sql) = (
+            "query the WAL positions",
+            if is_standby { STANDBY_SQL } else { PRIMARY_SQL },
+        );
+        let queries = self.instance.control_queries();
+        let rows = queries.with_control(action, TIMEOUT, move |control| {
+            async move {
+                let statement = control.prepared(action, sql).await?;
+                control.session.query(action, &statement, &[], NO_TIMEOUT).await
+            }
+            .boxed()
+        });
+        rows.await.ok()
+    }
+
+    /// Returns `None` if `rows` show another state than that of `baseline`.
+    fn update_positions(self, baseline: &mut Baseline, rows: &[Row]) -> Option<()> {
+        let lsn = |row: &Row, column: usize| row.get::<_, Option<&str>>(column)?.parse::<Lsn>().ok();
+        let find = |state: String| rows.iter().find(|row| row.get::<_, &str>(0) == state);
+        let (status, loaded) = (&baseline.status, &baseline.status.loaded);
+        match &mut baseline.server {
+            Server::Standby(standby) if !standby.replay_paused => {
+                // Only on the receiver's own timeline does a position need no history file.
+                let (pid, timeline) = (status.receiver.as_ref()?.pid, standby.position.timeline);
+                let row = find(format!("{loaded} {pid} streaming {} f", timeline.0))?;
+                let receiver = standby.receiver.as_mut().filter(|it| it.streaming)?;
+                receiver.latest_end = lsn(row, 3)?;
+                let position = Position {
+                    timeline,
+                    lsn: lsn(row, 1)?,
+                };
+                standby.position = self.instance.standby().with_partial_record(position);
+                standby.replay = lsn(row, 2)?;
+                standby.replay_age_ms = row.get::<_, Option<i64>>(4).and_then(|ms| ms.try_into().ok());
+            }
+            Server::Primary(primary) if rows.len() == primary.standbys.len().max(1) => {
+                let senders = status.standbys.as_deref().unwrap_or_default();
+                if senders.is_empty() {
+                    find(loaded.clone())?;
+                }
+                for (sender, standby) in senders.iter().zip(&mut primary.standbys) {
+                    let row = find(format!(
+                        "{loaded} {} {} {}",
+                        sender.pid,
+                        sender.state.as_ref()?,
+                        standby.sync_state
+                    ))?;
+                    (standby.flush, standby.replay) =
+                        (lsn(row, 2).unwrap_or_default(), lsn(row, 3).unwrap_or_default());
+                }
+                primary.position.lsn = rows.iter().map(|row| lsn(row, 1)).max()??;
+            }
+            _ => return None,
+        }
+        Some(())
+    }
+}
