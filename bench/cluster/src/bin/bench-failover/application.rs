@@ -7,19 +7,22 @@ use std::time::Duration;
 use anyhow::Result;
 use lab::{Backend, Haproxy, History, Lab, Mono, Target, Writer, WriterOptions};
 
+use crate::clients::Clients;
 use crate::system::System;
 
-/// The options that `docs/clients.md` recommends for an application without a timeout of its own.
-const TCP_TIMEOUTS: &str = "tcp_user_timeout=1200 keepalives_idle=1 keepalives_interval=1";
+/// Keeps the applications' numbers apart from those of the clients on every server.
+const FIRST_CLIENT: u32 = 100;
 
 /// One client for each way of connecting. A single client keeps faster ones from hiding its outage.
 pub struct Applications {
     clients: Vec<(&'static str, Writer)>,
+    /// These show when the servers accept writes again.
+    on_servers: Clients,
     _proxy: Haproxy,
 }
 
 impl Applications {
-    /// Starts HAProxy and the clients. Clients "without a timeout" wait up to `deadline` for a statement.
+    /// Starts HAProxy and the clients. They have no timeout of their own, and wait up to `deadline` for a statement.
     pub async fn start<S: System>(
         system: &S,
         primary: usize,
@@ -33,29 +36,22 @@ impl Applications {
             http,
         });
         let proxy = Haproxy::start(lab, &backends.collect::<Vec<_>>()).await?;
-        let dsn = system.dsn(primary).await?;
-        let own_timeout = WriterOptions::default().statement;
         let ways = [
-            ("DSN", Target::Dsn(dsn.clone()), own_timeout),
-            ("HAProxy", Target::One(proxy.read_write), own_timeout),
-            (
-                "DSN, TCP timeouts only",
-                Target::Dsn(format!("{dsn} {TCP_TIMEOUTS}")),
-                deadline,
-            ),
-            ("HAProxy, no timeout", Target::One(proxy.read_write), deadline),
+            ("DSN", Target::Dsn(system.dsn(primary).await?)),
+            ("HAProxy", Target::One(proxy.read_write)),
         ];
-        let clients = (1..).zip(ways).map(|(first_client, (name, target, statement))| {
+        let clients = (FIRST_CLIENT..).zip(ways).map(|(first_client, (name, target))| {
             let options = WriterOptions {
                 clients: 1,
                 first_client,
-                statement,
+                statement: deadline,
                 ..WriterOptions::default()
             };
             (name, Writer::start(target, options))
         });
         Ok(Applications {
             clients: clients.collect(),
+            on_servers: Clients::start(system.servers()),
             _proxy: proxy,
         })
     }
@@ -70,22 +66,23 @@ impl Applications {
         Ok(Mono::now())
     }
 
-    /// Stops the clients, and returns the name and the history of each.
-    pub async fn stop(self) -> Vec<(&'static str, History)> {
+    /// Stops the clients, and returns the history of those on the servers, and the name and history of each application.
+    pub async fn stop(self) -> Result<(History, Vec<(&'static str, History)>)> {
         let mut histories = Vec::new();
         for (name, client) in self.clients {
             histories.push((name, client.stop().await));
         }
-        histories
+        Ok((self.on_servers.stop().await?, histories))
     }
 }
 
-/// Returns the string that `pgctl dsn` would print for these servers. It lists the primary first.
+/// Returns the string that `pgctl dsn` would print for these servers with the default profile. It lists the primary first.
 pub fn dsn_like_pgctl(mut servers: Vec<SocketAddr>, primary: usize) -> String {
     servers[..=primary].rotate_right(1);
     let list = |part: fn(&SocketAddr) -> String| servers.iter().map(part).collect::<Vec<_>>().join(",");
     format!(
-        "host={} port={} target_session_attrs=read-write connect_timeout=2",
+        "host={} port={} target_session_attrs=read-write connect_timeout=2 tcp_user_timeout=1250 \
+         keepalives_idle=1 keepalives_interval=1",
         list(|server| server.ip().to_string()),
         list(|server| server.port().to_string()),
     )

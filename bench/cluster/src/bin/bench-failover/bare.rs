@@ -88,8 +88,17 @@ impl Bare {
         wait_until("the server starts", DEADLINE, || {
             sql::value(self.address(node), "SELECT 1")
         })
-        .await
-        .map(drop)
+        .await?;
+        // Like a manager, keep a slot for each other node on every server, so that a successor has them too.
+        for other in self
+            .hosts
+            .iter()
+            .filter(|other| other.name() != self.hosts[node].name())
+        {
+            let create = format!("SELECT pg_create_physical_replication_slot('{}')", other.name());
+            sql::query(self.address(node), &create).await?;
+        }
+        Ok(())
     }
 
     /// Replaces a node with a new standby.
@@ -99,10 +108,11 @@ impl Bare {
             fs::remove_dir_all(self.data_dir(node))?;
         }
         self.hosts[node].power_on().await?;
+        let (slot, source) = (self.hosts[node].name(), self.conninfo(primary));
         self.run_utility(
             node,
             "pg_basebackup",
-            &["-R", "-c", "fast", "-d", &self.conninfo(primary)],
+            &["-R", "-c", "fast", "-S", slot, "-d", &source],
         )?;
         self.start_server(node).await
     }

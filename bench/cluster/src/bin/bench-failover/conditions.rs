@@ -17,6 +17,8 @@ pub struct Conditions {
     pub kernel: String,
     /// The one-minute load average at the start. Above a few tenths, the results are suspect.
     pub load_at_start: f64,
+    /// The version of pgctl, with its commit.
+    pub pgctl: Option<String>,
     /// For example `postgres (PostgreSQL) 18.6 ...`.
     pub postgres: String,
     /// For example `patroni 4.1.5`. Null if Patroni was not measured.
@@ -57,6 +59,9 @@ impl Conditions {
                 .next()
                 .and_then(|first| first.parse().ok())
                 .unwrap_or(f64::NAN),
+            pgctl: lab::binaries::pgctl_binary("pgctl-agent")
+                .ok()
+                .and_then(|it| version(&it)),
             postgres: version(&postgres.join("postgres")).unwrap_or_else(|| "unknown".to_owned()),
             patroni: patroni.and_then(|dir| version(&dir.join("patroni"))),
             etcd: patroni.and_then(|_| version(Path::new("/usr/bin/etcd"))),

@@ -1,5 +1,6 @@
 //! Measures the CPU time of a cluster's agents and servers.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
 
@@ -46,6 +47,34 @@ pub fn since<S: System>(system: &S, before: &[NodeCpu]) -> Result<Vec<NodeCpu>> 
         server: now.server.saturating_sub(before.server),
     });
     Ok(used.collect())
+}
+
+/// CPU time by kind of process.
+pub type Usage = BTreeMap<&'static str, Duration>;
+
+/// Returns the CPU time that all data nodes have used so far.
+pub fn by_kind_of_process<S: System>(system: &S) -> Result<Usage> {
+    /// A part of a server process's title, and its kind.
+    const KINDS: [(&str, &str); 4] = [
+        (": walsender", "WAL senders"),
+        (": walreceiver", "WAL receivers"),
+        (": startup", "replay"),
+        ("[local]", "agents' sessions"),
+    ];
+    let mut usage = Usage::new();
+    for node in 0..system.servers().len() {
+        *usage.entry("agents").or_default() += of_processes(&system.agent_pids(node))?;
+        let processes = system.host(node).processes().into_iter();
+        for process in processes.filter(|process| process.name.starts_with("postgres")) {
+            let title = fs::read_to_string(format!("/proc/{}/cmdline", process.pid)).unwrap_or_default();
+            let kind = KINDS.iter().find(|(part, _)| title.contains(part));
+            *usage.entry(kind.map_or("other", |(_, kind)| kind)).or_default() +=
+                of_process(process.pid).unwrap_or_default();
+            *usage.entry("backends that have exited").or_default() +=
+                of_exited_children(process.pid).unwrap_or_default();
+        }
+    }
+    Ok(usage)
 }
 
 /// Returns the total CPU time of the processes. Fails if one has exited.

@@ -1,5 +1,5 @@
 //! Measures what an idle cluster costs: memory, CPU time and server log. The "store" is a separate consensus service,
-//! such as Patroni's etcd.
+//! such as Patroni's etcd. Its figures are those of one member.
 
 use std::fs;
 use std::time::Duration;
@@ -41,13 +41,17 @@ async fn measure_idle<S: System>(system: &S, duration: Duration, samples: &mut S
     let agents: Vec<Vec<i32>> = nodes.clone().map(|node| system.agent_pids(node)).collect();
     let store = system.store_pids();
     let logs_before: Vec<usize> = nodes.map(|node| server_log_bytes(system, node)).collect();
-    let (started, cpu_before, store_before) = (Mono::now(), cpu::read(system)?, cpu::of_processes(&store)?);
+    let store_cpu =
+        || -> Result<Vec<Duration>> { store.iter().map(|pid| cpu::of_processes(&[*pid])).collect() };
+    let (started, cpu_before, store_before) = (Mono::now(), cpu::read(system)?, store_cpu()?);
     tokio::time::sleep(duration).await;
-    let used = cpu::since(system, &cpu_before)?;
+    let (used, store_after) = (cpu::since(system, &cpu_before)?, store_cpu()?);
     let elapsed = Mono::now().since(started);
     let percent = |time: Duration| 100.0 * time.div_duration_f64(elapsed);
     let percents =
         |part: fn(&NodeCpu) -> Duration| -> Vec<f64> { used.iter().map(part).map(percent).collect() };
+    let members = store_after.iter().zip(store_before);
+    let store_percents: Vec<f64> = members.map(|(after, before)| percent(*after - before)).collect();
 
     if agents.iter().any(|pids| !pids.is_empty()) {
         let per_node: Result<Vec<(f64, f64)>> = agents.iter().map(|pids| memory(pids)).collect();
@@ -55,11 +59,13 @@ async fn measure_idle<S: System>(system: &S, duration: Duration, samples: &mut S
         samples.add("agent memory, resident", "MiB", median(&resident));
         samples.add("agent memory, proportional", "MiB", median(&proportional));
         let agent_cpu = percents(|node| node.agent);
-        samples.add("agent processor, idle", "% of a core", median(&agent_cpu));
+        samples.add("agent processor, idle", "% of a core", mean(&agent_cpu));
+        let together = mean(&agent_cpu) + store_percents.iter().sum::<f64>() / agents.len() as f64;
+        samples.add("agent and store processor, idle", "% of a core", together);
         let busiest = agent_cpu.into_iter().fold(0.0, f64::max);
         samples.add("agent processor, idle, busiest node", "% of a core", busiest);
     }
-    samples.add(SERVER_CPU, "% of a core", median(&percents(|node| node.server)));
+    samples.add(SERVER_CPU, "% of a core", mean(&percents(|node| node.server)));
     let logged = logs_before.iter().enumerate();
     let logged = logged.map(|(node, before)| server_log_bytes(system, node).saturating_sub(*before));
     let per_day = logged.max().unwrap_or(0) as f64 * DAY.div_duration_f64(elapsed);
@@ -69,13 +75,21 @@ async fn measure_idle<S: System>(system: &S, duration: Duration, samples: &mut S
         per_day / 1e6,
     );
     if !store.is_empty() {
-        let store_cpu = cpu::of_processes(&store)?.saturating_sub(store_before);
         let (resident, proportional) = memory(&store)?;
-        samples.add("store memory, resident", "MiB", resident);
-        samples.add("store memory, proportional", "MiB", proportional);
-        samples.add("store processor, idle", "% of a core", percent(store_cpu));
+        samples.add("store memory, resident", "MiB", resident / store.len() as f64);
+        samples.add(
+            "store memory, proportional",
+            "MiB",
+            proportional / store.len() as f64,
+        );
+        samples.add("store processor, idle", "% of a core", mean(&store_percents));
     }
     Ok(())
+}
+
+/// The leader and the primary do more than the other nodes, which a median would hide.
+fn mean(values: &[f64]) -> f64 {
+    values.iter().sum::<f64>() / values.len() as f64
 }
 
 /// Returns the resident (RSS) and proportional (PSS) memory of the processes, in MiB.

@@ -38,6 +38,7 @@ use crate::pgctl::PgctlSystem;
 use crate::sample::Samples;
 use crate::scenarios::{Plan, Scenario};
 use crate::system::{Setup, System};
+use crate::throughput::Subject;
 
 /// Compares failover, switchover, idle cost and throughput with Patroni and bare PostgreSQL.
 #[derive(Parser)]
@@ -50,7 +51,7 @@ struct Args {
         long,
         value_delimiter = ',',
         value_enum,
-        default_value = "pgctl,bare,bare-tls,pgctl-archive,pgctl-fastest,patroni"
+        default_value = "pgctl,bare,bare-tls,control,pgctl-archive,patroni"
     )]
     systems: Vec<SystemKind>,
     /// Scenarios to run.
@@ -83,9 +84,9 @@ struct Args {
     /// How long to measure an idle cluster, in seconds.
     #[arg(long, default_value_t = 25)]
     idle_for: u64,
-    /// Length of each of the six throughput samples per system and run, in seconds.
-    #[arg(long, default_value_t = 10)]
-    throughput_for: u32,
+    /// Number of throughput samples of each workload, per system and run.
+    #[arg(long, default_value_t = 20)]
+    throughput_rounds: u32,
     /// Run pgbench concurrently with the measured clients, at this many transactions per second.
     #[arg(long)]
     pgbench: Option<u32>,
@@ -103,10 +104,12 @@ enum SystemKind {
     Patroni,
     /// pgctl without a cluster secret: no TLS or authentication among agents and servers.
     PgctlOpen,
-    /// PostgreSQL without a manager, with a scripted change of primary.
+    /// PostgreSQL without a manager or TLS; only for the throughput scenario.
     Bare,
-    /// PostgreSQL without a manager, with TLS like pgctl's servers.
+    /// PostgreSQL with TLS like pgctl's servers, and a scripted change of primary instead of a manager.
     BareTls,
+    /// A second `bare-tls`, which shows the noise; only for the throughput scenario.
+    Control,
     /// pgctl with a backup repository; only for the throughput scenario.
     PgctlArchive,
     /// pgctl with the profile `lan-fastest`.
@@ -124,6 +127,7 @@ enum SystemKind {
 enum Section {
     ThreeNodes,
     TwoNodes,
+    /// The clusters of all systems run at the same time.
     Throughput,
 }
 
@@ -185,6 +189,7 @@ async fn compare(args: &Args) -> Result<()> {
         }
         // All systems complete a section before the next begins, so that compared figures are close in time.
         for section in [Section::ThreeNodes, Section::TwoNodes, Section::Throughput] {
+            let mut subjects = Vec::new();
             for &kind in &systems {
                 let mut scenarios = args.scenarios.clone();
                 scenarios.retain(|scenario| Section::of(*scenario) == section && kind.supports(*scenario));
@@ -200,10 +205,13 @@ async fn compare(args: &Args) -> Result<()> {
                     data_nodes: if section == Section::TwoNodes { 2 } else { 3 },
                     tls: kind.uses_tls(),
                 };
-                measure(kind, args, scenarios, &setup, patroni.as_deref(), &mut samples).await?;
+                subjects
+                    .extend(measure(kind, args, scenarios, &setup, patroni.as_deref(), &mut samples).await?);
                 // Write after each cluster, so that an interrupted comparison keeps its results.
                 report::write(&args.out, &conditions, &samples)?;
             }
+            throughput::compare(&mut subjects, &postgres, args.throughput_rounds, &mut samples).await?;
+            report::write(&args.out, &conditions, &samples)?;
         }
     }
     report::print(&samples);
@@ -211,7 +219,7 @@ async fn compare(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Runs the scenarios on a new cluster.
+/// Runs the scenarios on a new cluster. For the throughput scenario, returns the running cluster instead.
 async fn measure(
     kind: SystemKind,
     args: &Args,
@@ -219,25 +227,21 @@ async fn measure(
     setup: &Setup,
     patroni: Option<&Path>,
     samples: &mut Samples,
-) -> Result<()> {
+) -> Result<Option<Subject>> {
     let lab = Lab::with_hosts()?;
     let (rounds, other_rounds) = match args.patroni_rounds.filter(|_| kind.is_patroni()) {
         Some(rounds) => (rounds, None),
         None => (args.rounds, args.other_rounds),
     };
-    let background_rate = args
-        .pgbench
-        .filter(|_| !scenarios.contains(&Scenario::Throughput));
     let plan = Plan {
         lab: lab.clone(),
         scenarios,
         frozen_for: Duration::from_secs(args.frozen_for),
         settle: Duration::from_secs(args.settle),
         idle_for: Duration::from_secs(args.idle_for),
-        throughput_for: args.throughput_for,
         rounds,
         other_rounds: other_rounds.unwrap_or(rounds.div_ceil(3)),
-        pgbench: background_rate.map(|rate| Pgbench::new(&setup.postgres, rate)),
+        pgbench: args.pgbench.map(|rate| Pgbench::new(&setup.postgres, rate)),
         postgres: setup.postgres.clone(),
     };
     // The other systems run here and return. For pgctl, this only selects the timing profile.
@@ -246,9 +250,8 @@ async fn measure(
         SystemKind::PgctlFastest => "lan-fastest",
         SystemKind::PgctlFast => "lan-fast",
         SystemKind::PgctlWan => "wan",
-        SystemKind::Bare | SystemKind::BareTls => {
-            run_system(Bare::new(&lab, setup)?, kind, &plan, samples).await;
-            return Ok(());
+        SystemKind::Bare | SystemKind::BareTls | SystemKind::Control => {
+            return run_system(Bare::new(&lab, setup)?, kind, &plan, samples).await;
         }
         SystemKind::Patroni | SystemKind::PatroniTight => {
             let bin_dir = patroni.context("Patroni is not installed")?;
@@ -256,22 +259,29 @@ async fn measure(
                 SystemKind::Patroni => patroni::Timing::Default,
                 _ => patroni::Timing::Tightest,
             };
-            run_system(Patroni::new(&lab, setup, bin_dir, timing)?, kind, &plan, samples).await;
-            return Ok(());
+            return run_system(Patroni::new(&lab, setup, bin_dir, timing)?, kind, &plan, samples).await;
         }
     };
     let pgctl_system = PgctlSystem::new(&lab, setup, profile, kind == SystemKind::PgctlArchive)?;
-    run_system(pgctl_system, kind, &plan, samples).await;
-    Ok(())
+    run_system(pgctl_system, kind, &plan, samples).await
 }
 
 /// Runs one system once. A failed scenario is recorded as a result and does not stop the comparison.
-async fn run_system<S: System>(system: S, kind: SystemKind, plan: &Plan, samples: &mut Samples) {
+async fn run_system<S: System + 'static>(
+    system: S,
+    kind: SystemKind,
+    plan: &Plan,
+    samples: &mut Samples,
+) -> Result<Option<Subject>> {
+    if plan.scenarios.contains(&Scenario::Throughput) {
+        return Subject::start(kind, system, &plan.postgres).await.map(Some);
+    }
     samples.set_system(kind.label());
     if let Err(e) = scenarios::run(system, plan, samples).await {
         eprintln!("   aborted: {e:?}");
         samples.record_failure(&format!("{e:#}"));
     }
+    Ok(None)
 }
 
 impl SystemKind {
@@ -282,6 +292,7 @@ impl SystemKind {
             SystemKind::PgctlOpen => "pgctl without a secret",
             SystemKind::Bare => "bare PostgreSQL",
             SystemKind::BareTls => "bare PostgreSQL with TLS",
+            SystemKind::Control => "control",
             SystemKind::PgctlArchive => "pgctl with archiving",
             SystemKind::PgctlFastest => "pgctl lan-fastest",
             SystemKind::PgctlFast => "pgctl lan-fast",
@@ -292,12 +303,12 @@ impl SystemKind {
 
     fn supports(self, scenario: Scenario) -> bool {
         match self {
-            SystemKind::Bare => matches!(
+            SystemKind::Bare => scenario == Scenario::Throughput,
+            SystemKind::BareTls => matches!(
                 scenario,
                 Scenario::Footprint | Scenario::Switchover | Scenario::PostmasterKill | Scenario::Throughput
             ),
-            SystemKind::BareTls => scenario != Scenario::Footprint && SystemKind::Bare.supports(scenario),
-            SystemKind::PgctlArchive => scenario == Scenario::Throughput,
+            SystemKind::PgctlArchive | SystemKind::Control => scenario == Scenario::Throughput,
             _ => true,
         }
     }

@@ -21,14 +21,12 @@ pub enum Timing {
     Tightest,
 }
 
-/// The Patroni nodes and one etcd, each on its own host.
+/// The Patroni nodes and three etcd members, each on its own host.
 pub struct Patroni {
     lab: Lab,
     bin_dir: PathBuf,
     timing: Timing,
-    etcd: Host,
-    etcd_address: SocketAddr,
-    etcd_peer: SocketAddr,
+    etcd: Vec<Host>,
     nodes: Vec<PatroniNode>,
 }
 
@@ -47,8 +45,10 @@ const SCOPE: &str = "bench";
 impl Patroni {
     /// Creates a stopped cluster.
     pub fn new(lab: &Lab, setup: &Setup, bin_dir: &Path, timing: Timing) -> Result<Patroni> {
-        let etcd = lab.host("etcd")?;
-        let (etcd_address, etcd_peer) = ((etcd.ip(), 2379).into(), (etcd.ip(), 2380).into());
+        let etcd: Vec<Host> = (1..=3)
+            .map(|i| lab.host(&format!("etcd{i}")))
+            .collect::<Result<_>>()?;
+        let etcd_hosts: Vec<String> = etcd.iter().map(|host| format!("{}:2379", host.ip())).collect();
         let mut nodes = Vec::new();
         for i in 1..=setup.data_nodes {
             let host = lab.host(&format!("p{i}"))?;
@@ -60,7 +60,7 @@ impl Patroni {
                 &setup.postgres,
                 pg,
                 rest,
-                etcd_address,
+                &etcd_hosts.join(","),
                 (timing, setup.wal_level),
             );
             fs::write(&config, text).with_context(|| format!("cannot write {}", config.display()))?;
@@ -77,44 +77,44 @@ impl Patroni {
             bin_dir: bin_dir.to_owned(),
             timing,
             etcd,
-            etcd_address,
-            etcd_peer,
             nodes,
         })
     }
 
     async fn start_etcd(&mut self) -> Result<()> {
-        self.etcd.power_on().await?;
-        let data = self.etcd.dir().join("data").display().to_string();
-        let (client, peer) = (
-            format!("http://{}", self.etcd_address),
-            format!("http://{}", self.etcd_peer),
-        );
-        let initial = format!("default={peer}");
-        let args = [
-            "--data-dir",
-            &data,
-            "--listen-client-urls",
-            &client,
-            "--advertise-client-urls",
-            &client,
-            "--listen-peer-urls",
-            &peer,
-            "--initial-advertise-peer-urls",
-            &peer,
-            "--initial-cluster",
-            &initial,
-        ];
+        let url = |host: &Host, port: u16| format!("http://{}:{port}", host.ip());
+        let members = self
+            .etcd
+            .iter()
+            .map(|host| format!("{}={}", host.name(), url(host, 2380)));
+        let members = members.collect::<Vec<_>>().join(",");
         let log = self.lab.dir().join("etcd.log");
-        let etcd = Path::new("/usr/bin/etcd");
-        let _etcd_process = self.etcd.run(self.lab.servers_run_as(), &log, etcd, &args)?;
+        for host in &mut self.etcd {
+            host.power_on().await?;
+            let (client, peer) = (url(host, 2379), url(host, 2380));
+            let args = [
+                format!("--name={}", host.name()),
+                format!("--data-dir={}", host.dir().join("data").display()),
+                format!("--listen-client-urls={client}"),
+                format!("--advertise-client-urls={client}"),
+                format!("--listen-peer-urls={peer}"),
+                format!("--initial-advertise-peer-urls={peer}"),
+                format!("--initial-cluster={members}"),
+            ];
+            let args = args.each_ref().map(String::as_str);
+            let _process = host.run(self.lab.servers_run_as(), &log, Path::new("/usr/bin/etcd"), &args)?;
+        }
         wait_until("etcd is healthy", DEADLINE, || async {
-            let response = http::get(self.etcd_address, "/health", Duration::from_secs(1)).await?;
-            if response.body.contains("true") {
-                Ok(())
-            } else {
-                anyhow::bail!("unexpected health response from etcd: {}", response.body)
+            for host in &self.etcd {
+                let response = http::get((host.ip(), 2379).into(), "/health", Duration::from_secs(1)).await?;
+                anyhow::ensure!(
+                    response.body.contains("true"),
+                    "{}: {}",
+                    host.name(),
+                    response.body
+                );
             }
+            Ok(())
         })
         .await
         .with_context(|| format!("etcd's log: {}", tail(&log)))
@@ -243,7 +243,7 @@ impl System for Patroni {
     }
 
     fn store_pids(&self) -> Vec<i32> {
-        let processes = self.etcd.processes().into_iter();
+        let processes = self.etcd.iter().flat_map(Host::processes);
         processes
             .filter(|process| process.name == "etcd")
             .map(|process| process.pid)
@@ -275,7 +275,7 @@ fn yaml(
     bin_dir: &Path,
     postgres: SocketAddr,
     rest: SocketAddr,
-    etcd: SocketAddr,
+    etcd: &str,
     (timing, wal_level): (Timing, &str),
 ) -> String {
     let timing = match timing {
@@ -291,7 +291,7 @@ restapi:
   listen: {rest}
   connect_address: {rest}
 etcd3:
-  host: {etcd}
+  hosts: {etcd}
 bootstrap:
   dcs:
     {timing}

@@ -79,7 +79,8 @@ impl Samples {
                     measure: sample.measure.clone(),
                     unit: sample.unit,
                     median: 0.0,
-                    p99: 0.0,
+                    range: [0.0; 2],
+                    interval: None,
                     at_least: sample.at_least,
                     values: vec![sample.value],
                 }),
@@ -87,7 +88,11 @@ impl Samples {
         }
         for summary in &mut summaries {
             summary.median = median(&summary.values);
-            summary.p99 = percentile(&summary.values, 99);
+            let mut sorted = summary.values.clone();
+            sorted.sort_by(f64::total_cmp);
+            let without_extremes = |count: usize| [sorted[count], sorted[sorted.len() - 1 - count]];
+            summary.range = without_extremes(0);
+            summary.interval = values_outside_interval(sorted.len()).map(without_extremes);
         }
         summaries
     }
@@ -103,8 +108,10 @@ pub struct Summary {
     /// The unit, for example `ms` or `MiB`.
     pub unit: &'static str,
     pub median: f64,
-    /// The 99th percentile of the values by nearest rank: with fewer than 100 values, the largest.
-    pub p99: f64,
+    /// The smallest and the largest value.
+    pub range: [f64; 2],
+    /// The 95% confidence interval of the median. It needs six values.
+    pub interval: Option<[f64; 2]>,
     /// Whether any of the values is only a lower bound.
     pub at_least: bool,
     /// The values in the order of measurement.
@@ -122,12 +129,16 @@ pub fn median(values: &[f64]) -> f64 {
     }
 }
 
-/// Returns the smallest value that at least `percent` (1 to 100) of the values do not exceed.
-fn percentile(values: &[f64], percent: usize) -> f64 {
-    let mut sorted = values.to_vec();
-    sorted.sort_by(f64::total_cmp);
-    let rank = (sorted.len() * percent).div_ceil(100);
-    rank.checked_sub(1).map_or(f64::NAN, |i| sorted[i])
+/// Returns how many of `count` sorted values lie on each side outside the median's 95% confidence interval. The number
+/// of values below the true median is binomially distributed, whatever the distribution of the values.
+fn values_outside_interval(count: usize) -> Option<usize> {
+    let (mut exactly, mut at_most) = (0.5_f64.powf(count as f64), 0.0);
+    let is_improbable = |below: &usize| {
+        at_most += exactly;
+        exactly *= (count - below) as f64 / (below + 1) as f64;
+        at_most <= 0.025
+    };
+    (0..count / 2).take_while(is_improbable).last()
 }
 
 #[cfg(test)]
@@ -142,12 +153,9 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_values_that_were_measured() {
-        let hundred: Vec<f64> = (1..=100).rev().map(f64::from).collect();
-        assert_eq!(percentile(&hundred, 99), 99.0);
-        assert_eq!(percentile(&hundred[..30], 99), 100.0);
-        assert_eq!(percentile(&[5.0], 50), 5.0);
-        assert!(percentile(&[], 99).is_nan());
+    fn interval_has_the_ranks_of_the_sign_test() {
+        let outside = [5, 6, 8, 9, 20, 100].map(values_outside_interval);
+        assert_eq!(outside, [None, Some(0), Some(0), Some(1), Some(5), Some(39)]);
     }
 
     #[test]

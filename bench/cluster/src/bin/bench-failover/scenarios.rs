@@ -12,7 +12,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
 use lab::{History, Lab, Mono, NetworkEndpoint, Target, Verdict, Writer, WriterOptions, verify, wait_until};
 use nix::sys::signal::Signal;
@@ -22,7 +22,7 @@ use crate::clients::{self, Clients};
 use crate::pgbench::Pgbench;
 use crate::sample::Samples;
 use crate::system::System;
-use crate::{busy, footprint, health_load, throughput};
+use crate::{busy, footprint, health_load};
 
 /// The timeout for any step. The slowest known step takes well under a minute.
 const TIMEOUT: Duration = Duration::from_secs(180);
@@ -76,8 +76,6 @@ pub struct Plan {
     pub settle: Duration,
     /// How long to measure an idle cluster.
     pub idle_for: Duration,
-    /// The length of each throughput sample, in seconds.
-    pub throughput_for: u32,
     /// The number of times that the primary loses power.
     pub rounds: u32,
     /// The number of times that each other fault is repeated.
@@ -121,15 +119,13 @@ async fn run_all<S: System>(system: &mut S, plan: &Plan, samples: &mut Samples) 
     // List each scenario as often as it is to be repeated.
     let rounds = plan.scenarios.iter().flat_map(|scenario| {
         let rounds = match scenario {
-            Scenario::Footprint
-            | Scenario::Health
-            | Scenario::AgentFrozen
-            | Scenario::Busy
-            | Scenario::Throughput => 1,
+            Scenario::Busy | Scenario::Throughput => 1,
+            Scenario::Footprint | Scenario::Health => 3,
             Scenario::NodeKill => plan.rounds,
             Scenario::Switchover
             | Scenario::PostmasterKill
             | Scenario::SilentStandby
+            | Scenario::AgentFrozen
             | Scenario::Application => plan.other_rounds,
         };
         (0..rounds).map(move |_| scenario)
@@ -155,10 +151,7 @@ async fn run_scenario<S: System>(
 ) -> Result<()> {
     match scenario {
         Scenario::Footprint => footprint::measure(system, plan.idle_for, samples).await,
-        Scenario::Throughput => {
-            let primary = system.servers()[in_sync(system).await?];
-            throughput::measure(system, primary, &plan.postgres, plan.throughput_for, samples).await
-        }
+        Scenario::Throughput => bail!("throughput is compared between running clusters"),
         Scenario::Application => {
             for fault in [Fault::Switchover, Fault::PostmasterKill, Fault::NodeKill] {
                 Box::pin(application_outage(fault, system, plan, samples)).await?;
@@ -193,7 +186,7 @@ async fn run_scenario<S: System>(
 }
 
 /// Waits until all standbys are in sync, and returns the index of the primary.
-async fn in_sync<S: System>(system: &S) -> Result<usize> {
+pub async fn in_sync<S: System>(system: &S) -> Result<usize> {
     wait_until("all nodes are in sync", TIMEOUT, || system.in_sync()).await
 }
 
@@ -343,6 +336,7 @@ async fn application_outage<S: System>(
     let label = match fault {
         Fault::Switchover => {
             system.switchover(old).await?;
+            samples.add("switchover: command", "ms", ms(Mono::now().since(injected_at)));
             wait_until("another node is primary", TIMEOUT, || async {
                 ensure!(system.in_sync().await? != old);
                 Ok(())
@@ -355,15 +349,27 @@ async fn application_outage<S: System>(
     };
     let resumed = applications.wait_for_acks(WARMUP_ROWS, TIMEOUT).await;
     if fault == Fault::NodeKill {
+        let powered_on_at = Mono::now();
         power_on(system, old, plan).await?;
+        in_sync(system).await?;
+        let took = ms(Mono::now().since(powered_on_at));
+        samples.add("node kill: back in sync after power-on", "ms", took);
     }
     let (resumed, new) = (resumed?, in_sync(system).await?);
-    let histories = applications.stop().await;
+    let (on_servers, histories) = applications.stop().await?;
+    let gap = |history: &History| ms(history.longest_gap_between(injected_at, resumed).length());
+    samples.add(&format!("{label}: servers' gap"), "ms", gap(&on_servers));
     for (name, history) in &histories {
-        let gap = history.longest_gap_between(injected_at, resumed).length();
-        samples.add(&format!("{label}: application's gap, {name}"), "ms", ms(gap));
+        samples.add(&format!("{label}: application's gap, {name}"), "ms", gap(history));
+        let added = gap(history) - gap(&on_servers);
+        samples.add(
+            &format!("{label}: added to the servers' gap, {name}"),
+            "ms",
+            added,
+        );
     }
-    let all = clients::merge(histories.into_iter().map(|(_, history)| history).collect())?;
+    let histories = histories.into_iter().map(|(_, history)| history);
+    let all = clients::merge(histories.chain([on_servers]).collect())?;
     check_history("application", system, new, &all, samples).await
 }
 
