@@ -32,11 +32,16 @@ fn pending_nodes<'a>(old: &'a Cluster, current: Option<&Cluster>) -> Vec<&'a str
     members.map(|member| member.name.as_str()).collect()
 }
 
-/// Returns whether the primary (`holder`) accepts writes (`gate_open`) and every standby is streaming.
-fn is_settled(cluster: &Cluster) -> bool {
+/// Returns whether the primary (`holder`) accepts writes (`gate_open`) and every standby is streaming. A report that
+/// is older than `since_move` may describe a server that has stopped for the move.
+fn is_settled(cluster: &Cluster, since_move: Duration) -> bool {
+    let is_current = |age_ms: u64| Duration::from_millis(age_ms) < since_move;
     let is_ready = |member: &proto::control::Member| match member.holder {
         true => member.gate_open == Some(true),
-        false => member.kind == "witness" || member.state == "streaming",
+        false => {
+            member.kind == "witness"
+                || member.state == "streaming" && member.report_age_ms.is_some_and(is_current)
+        }
     };
     cluster.members.iter().any(|it| it.holder) && cluster.members.iter().all(is_ready)
 }
@@ -58,12 +63,16 @@ fn report_unsettled(cluster: Option<&Cluster>) -> Result<(), Failure> {
 pub(super) async fn wait(session: &Session, old: &Cluster) -> Result<(), Failure> {
     let (mut last_report, mut moved_at) = (Instant::now(), None);
     loop {
+        let asked_at = Instant::now();
         // Each agent is unavailable for a moment.
         let current = session.cluster().await.ok();
         let waiting = pending_nodes(old, current.as_ref());
         if waiting.is_empty() {
             let since = *moved_at.get_or_insert_with(Instant::now);
-            if current.as_ref().is_some_and(is_settled) {
+            if current
+                .as_ref()
+                .is_some_and(|it| is_settled(it, asked_at.saturating_duration_since(since)))
+            {
                 return Ok(());
             }
             if since.elapsed() > SETTLE_WITHIN {
