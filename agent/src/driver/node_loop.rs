@@ -153,7 +153,8 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
             && running_actions.is_none()
             && action_task.describe(&node).is_none()
             && cluster_state.switchover.is_none();
-        // The renewal of a valid lease changes no decision of an idle node.
+        // The renewal of a valid lease changes no decision of an idle node. With a fast profile, it sets the pace.
+        let ignores_renewals = needs_nothing && seen_lease.timing.renew() > IDLE_INTERVAL;
         let is_event = |new: &LeaseStatus| {
             let renewed = LeaseStatus {
                 deadline: new.deadline,
@@ -161,7 +162,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
                 kill_at: new.kill_at,
                 ..seen_lease
             };
-            *new != seen_lease && !(needs_nothing && seen_lease.valid() && new.valid() && *new == renewed)
+            *new != seen_lease && !(ignores_renewals && seen_lease.valid() && new.valid() && *new == renewed)
         };
         is_idle = false;
         let keep_running = loop {

@@ -62,7 +62,7 @@ pub(crate) struct ObservationCache {
     pub(crate) installed: InstalledFiles,
     /// The last observation of the disk, and its time. It is reported while the disk does not respond.
     last_disk: Mutex<Option<(Instant, DiskObservation)>>,
-    /// The last complete observation, if the server responded.
+    /// The last complete observation, if the server responded promptly.
     baseline: Mutex<Option<Baseline>>,
     /// This node's WAL position at the time when it was granted the primary role.
     pub(crate) granted: Mutex<Option<Position>>,
@@ -291,7 +291,8 @@ impl Observer<'_> {
             Some(status) => self.interpret(status.clone()).await,
             None => None,
         };
-        *self.memory.baseline.lock() = status
+        let prompt = status.filter(|_| begun.elapsed() < unchanged::TIMEOUT);
+        *self.memory.baseline.lock() = prompt
             .cloned()
             .zip(server.clone())
             .map(|(status, server)| Baseline {

@@ -11,14 +11,15 @@ use crate::sql::session::NO_TIMEOUT;
 use crate::sql::status_query::StatusRow;
 use agent_core::view::Server;
 use futures::FutureExt;
-use pg_formats::{Lsn, Position};
+use pg_formats::Lsn;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio_postgres::Row;
 
 /// With a round every 240 ms, every fourth observation is complete.
 const MAX_AGE: Duration = Duration::from_millis(900);
-const TIMEOUT: Duration = Duration::from_millis(50);
+/// A server that needs longer gets only complete observations, which then need not wait behind the small query.
+pub(super) const TIMEOUT: Duration = Duration::from_millis(50);
 /// The files whose change needs a complete observation. A directory changes when a file in it is added or replaced.
 const WATCHED: [&str; 5] = [
     ".",
@@ -98,17 +99,14 @@ impl Observer<'_> {
         let find = |state: String| rows.iter().find(|row| row.get::<_, &str>(0) == state);
         let (status, loaded) = (&baseline.status, &baseline.status.loaded);
         match &mut baseline.server {
-            Server::Standby(standby) if !standby.replay_paused => {
+            // The position of a standby that is to be promoted depends on its WAL files.
+            Server::Standby(standby) if !standby.replay_paused && self.memory.granted.lock().is_none() => {
                 // Only on the receiver's own timeline does a position need no history file.
                 let (pid, timeline) = (status.receiver.as_ref()?.pid, standby.position.timeline);
                 let row = find(format!("{loaded} {pid} streaming {} f", timeline.0))?;
                 let receiver = standby.receiver.as_mut().filter(|it| it.streaming)?;
                 receiver.latest_end = lsn(row, 3)?;
-                let position = Position {
-                    timeline,
-                    lsn: lsn(row, 1)?,
-                };
-                standby.position = self.instance.standby().with_partial_record(position);
+                standby.position.lsn = lsn(row, 1)?;
                 standby.replay = lsn(row, 2)?;
                 standby.replay_age_ms = row.get::<_, Option<i64>>(4).and_then(|ms| ms.try_into().ok());
             }
