@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
 use anyhow::{Context, Result, bail};
@@ -22,6 +22,7 @@ const SHIPPED: &str = include_str!("../../../deploy/haproxy/haproxy.cfg");
 #[derive(Debug)]
 pub struct Haproxy {
     process: Child,
+    file: PathBuf,
     lifetime: Lifetime,
     /// The address that routes to the primary.
     pub read_write: SocketAddr,
@@ -76,14 +77,9 @@ impl Haproxy {
         );
         let file = dir.join("haproxy.cfg");
         fs::write(&file, text).with_context(|| format!("cannot write {}", file.display()))?;
-        let log = File::create(dir.join("haproxy.log")).context("cannot write haproxy.log")?;
-        let mut command = children::command(program(), lab.lifetime());
-        command.arg("-db").arg("-f").arg(&file).stdin(Stdio::null());
-        command
-            .stdout(log.try_clone().context("cannot share the log")?)
-            .stderr(log);
         let mut proxy = Haproxy {
-            process: children::spawn(command)?,
+            process: spawn(&file, lab.lifetime())?,
+            file,
             lifetime: lab.lifetime(),
             read_write,
             read_only,
@@ -105,6 +101,14 @@ impl Haproxy {
         Ok(proxy)
     }
 
+    /// Replaces the process, and does not wait for the new one.
+    pub fn restart(&mut self) -> Result<()> {
+        self.process.kill()?;
+        self.process.wait()?;
+        self.process = spawn(&self.file, self.lifetime)?;
+        Ok(())
+    }
+
     /// Returns the process ID, for the demo's stop script.
     pub fn pid(&self) -> u32 {
         self.process.id()
@@ -119,6 +123,16 @@ impl Drop for Haproxy {
             let _ = self.process.wait();
         }
     }
+}
+
+fn spawn(file: &Path, lifetime: Lifetime) -> Result<Child> {
+    let log = File::create(file.with_extension("log")).context("cannot write haproxy.log")?;
+    let mut command = children::command(program(), lifetime);
+    command.arg("-db").arg("-f").arg(file).stdin(Stdio::null());
+    command
+        .stdout(log.try_clone().context("cannot share the log")?)
+        .stderr(log);
+    children::spawn(command)
 }
 
 /// Returns the CSV output of `show stat` from the admin socket.

@@ -8,8 +8,8 @@ use std::time::Duration;
 use crate::plain::PlainServer;
 use anyhow::{Result, ensure};
 use lab::{Backend, DEADLINE, Haproxy, Lab, sql, wait_until};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpListener;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_postgres::NoTls;
@@ -93,5 +93,39 @@ async fn holds_connections_and_closes_sessions_only_after_a_change_of_primary() 
         "the session is still open"
     );
     client.batch_execute(PORT).await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn sends_no_connection_to_a_standby_before_its_first_checks() -> Result<()> {
+    const PRIMARY: u8 = 2;
+    let lab = Lab::new()?;
+    let mut backends = Vec::new();
+    for number in 1..=3 {
+        // Each of these servers only sends its number.
+        let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
+        backends.push(Backend {
+            name: format!("n{number}"),
+            postgres: listener.local_addr()?,
+            http: health(Arc::new(AtomicBool::new(number == PRIMARY))).await?.0,
+        });
+        tokio::spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let _ = stream.write_u8(number).await;
+            }
+        });
+    }
+    let mut proxy = Haproxy::start(&lab, &backends).await?;
+    for _ in 0..3 {
+        proxy.restart()?;
+        let (begun, mut replies) = (std::time::Instant::now(), Vec::new());
+        while replies.len() < 30 && begun.elapsed() < DEADLINE {
+            if let Ok(mut stream) = TcpStream::connect(proxy.read_write).await {
+                replies.push(tokio::spawn(async move { stream.read_u8().await.ok() }));
+            }
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        assert_eq!(futures::future::try_join_all(replies).await?, [Some(PRIMARY); 30]);
+    }
     Ok(())
 }
