@@ -39,7 +39,7 @@ const CREATE_RETRY_DELAYS: [Duration; 4] = [
 ];
 
 /// The maximum size of one file write. Larger writes take two to ten times as long for the same data, as measured on
-/// Linux 6.18 with ext4; see `docs/benchmarks.md`.
+/// Linux 6.18 with ext4.
 pub(crate) const WRITE_MAX: usize = 1 << 20;
 
 /// The number of listing entries per page, which matches what the stores return.

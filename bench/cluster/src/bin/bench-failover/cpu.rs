@@ -52,26 +52,30 @@ pub fn since<S: System>(system: &S, before: &[NodeCpu]) -> Result<Vec<NodeCpu>> 
 /// CPU time by kind of process.
 pub type Usage = BTreeMap<&'static str, Duration>;
 
+/// The kind of the agents, their sessions, and the processes that their logins have ended.
+pub const MANAGER: &str = "manager and its sessions";
+
 /// Returns the CPU time that all data nodes have used so far.
 pub fn by_kind_of_process<S: System>(system: &S) -> Result<Usage> {
     /// A part of a server process's title, and its kind.
-    const KINDS: [(&str, &str); 4] = [
+    const KINDS: [(&str, &str); 6] = [
         (": walsender", "WAL senders"),
         (": walreceiver", "WAL receivers"),
         (": startup", "replay"),
-        ("[local]", "agents' sessions"),
+        ("[local]", MANAGER),
+        (": pgctl_", MANAGER),
+        (": postgres postgres ", "client backends"),
     ];
     let mut usage = Usage::new();
     for node in 0..system.servers().len() {
-        *usage.entry("agents").or_default() += of_processes(&system.agent_pids(node))?;
+        *usage.entry(MANAGER).or_default() += of_processes(&system.agent_pids(node))?;
         let processes = system.host(node).processes().into_iter();
         for process in processes.filter(|process| process.name.starts_with("postgres")) {
             let title = fs::read_to_string(format!("/proc/{}/cmdline", process.pid)).unwrap_or_default();
             let kind = KINDS.iter().find(|(part, _)| title.contains(part));
             *usage.entry(kind.map_or("other", |(_, kind)| kind)).or_default() +=
                 of_process(process.pid).unwrap_or_default();
-            *usage.entry("backends that have exited").or_default() +=
-                of_exited_children(process.pid).unwrap_or_default();
+            *usage.entry(MANAGER).or_default() += of_exited_children(process.pid).unwrap_or_default();
         }
     }
     Ok(usage)

@@ -84,7 +84,7 @@ struct Args {
     /// How long to measure an idle cluster, in seconds.
     #[arg(long, default_value_t = 25)]
     idle_for: u64,
-    /// Number of throughput samples of each workload, per system and run.
+    /// Number of rounds of each throughput workload in a run. A round gives each system one second.
     #[arg(long, default_value_t = 20)]
     throughput_rounds: u32,
     /// Run pgbench concurrently with the measured clients, at this many transactions per second.
@@ -210,7 +210,7 @@ async fn compare(args: &Args) -> Result<()> {
                 // Write after each cluster, so that an interrupted comparison keeps its results.
                 report::write(&args.out, &conditions, &samples)?;
             }
-            throughput::compare(&mut subjects, &postgres, args.throughput_rounds, &mut samples).await?;
+            throughput::compare(&subjects, &postgres, args.throughput_rounds, &mut samples).await?;
             report::write(&args.out, &conditions, &samples)?;
         }
     }

@@ -1,11 +1,12 @@
-//! Runs pgbench, either to its end or as a background load in addition to the measured clients.
+//! Runs pgbench, to its end, in slices, or as a background load in addition to the measured clients.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant, SystemTime};
 
-use anyhow::{Context, Result, bail};
-use tokio::process::Command;
+use anyhow::{Context, Result, bail, ensure};
+use nix::sys::signal::Signal;
+use tokio::process::{Child, Command};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
@@ -64,6 +65,69 @@ impl Pgbench {
     }
 }
 
+/// A pgbench with eight connected clients, which runs only during [`Sliced::run_for`].
+pub struct Sliced {
+    process: Child,
+    pid: i32,
+    logs: tempfile::TempDir,
+}
+
+impl Sliced {
+    /// Starts the built-in `script`, and lets it warm up.
+    pub async fn start(program: &Path, primary: SocketAddr, script: &str) -> Result<Sliced> {
+        let logs = tempfile::tempdir()?;
+        let process = command(program, &[primary])
+            .args([
+                "--client=8",
+                "--jobs=1",
+                "--protocol=prepared",
+                "--no-vacuum",
+                "--time=86400",
+                "--log",
+            ])
+            .args(["--builtin", script])
+            .current_dir(&logs)
+            .stdout(std::process::Stdio::null())
+            .spawn()?;
+        let pid = process.id().context("pgbench has exited")?.try_into()?;
+        sleep(Duration::from_secs(2)).await;
+        lab::processes::signal(pid, Signal::SIGSTOP)?;
+        Ok(Sliced { process, pid, logs })
+    }
+
+    /// Blocks while pgbench runs and the server finishes its last statements. Returns how long pgbench ran.
+    pub fn run_for(&self, slice: Duration) -> Result<Duration> {
+        let begun = Instant::now();
+        lab::processes::signal(self.pid, Signal::SIGCONT)?;
+        std::thread::sleep(slice);
+        lab::processes::signal(self.pid, Signal::SIGSTOP)?;
+        let ran = begun.elapsed();
+        std::thread::sleep(slice / 10);
+        Ok(ran)
+    }
+
+    /// Ends pgbench, and returns when each transaction ended.
+    pub async fn finish(mut self) -> Result<Vec<SystemTime>> {
+        // This signal tells pgbench that its time is over.
+        lab::processes::signal(self.pid, Signal::SIGALRM)?;
+        lab::processes::signal(self.pid, Signal::SIGCONT)?;
+        ensure!(self.process.wait().await?.success(), "pgbench has failed");
+        let log = std::fs::read_to_string(self.logs.path().join(format!("pgbench_log.{}", self.pid)))?;
+        let end = |line: &str| {
+            let mut fields = line.split(' ').skip(4).map(|field| field.parse().ok());
+            Some(
+                SystemTime::UNIX_EPOCH
+                    + Duration::from_secs(fields.next()??)
+                    + Duration::from_micros(fields.next()??),
+            )
+        };
+        log.lines()
+            .map(end)
+            .collect::<Option<_>>()
+            .context("could not parse pgbench's log")
+    }
+}
+
 /// Creates and fills pgbench's tables.
 pub async fn initialize(program: &Path, primary: SocketAddr) -> Result<()> {
     let init = run(program, primary, &["--initialize", "--scale=10", "--quiet"]);
@@ -74,7 +138,7 @@ pub async fn initialize(program: &Path, primary: SocketAddr) -> Result<()> {
 }
 
 /// Runs pgbench to its end, and returns its report.
-pub async fn run(program: &Path, primary: SocketAddr, args: &[&str]) -> Result<String> {
+async fn run(program: &Path, primary: SocketAddr, args: &[&str]) -> Result<String> {
     let output = command(program, &[primary]).args(args).output().await;
     let output = output.with_context(|| format!("cannot run {}", program.display()))?;
     if !output.status.success() {

@@ -1,21 +1,25 @@
 //! Compares pgbench's highest throughput, and the CPU time that a cluster spends on a transaction.
 //!
-//! The machine's speed drifts by more than the differences of interest. So all clusters run at the same time, pgbench
-//! visits each for a second in random order, and only samples of the same round are compared.
+//! The machine's speed changes within a second by more than the differences of interest. So all clusters run at the
+//! same time, each with a pgbench that stays connected. Only one pgbench runs at a time, for a short slice, and only
+//! the sums of the same round are compared.
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use lab::sql;
 
 use crate::cpu::{self, Usage};
+use crate::pgbench::Sliced;
 use crate::sample::Samples;
 use crate::system::System;
 use crate::{SystemKind, pgbench, scenarios};
 
+const SLICE: Duration = Duration::from_millis(50);
+const SLICES_PER_ROUND: u32 = 20;
 /// Each system with its baseline. A pair differs in one thing: nothing, the manager, TLS or archiving.
 const BASELINES: [(SystemKind, SystemKind); 6] = [
     (SystemKind::Control, SystemKind::BareTls),
@@ -37,8 +41,10 @@ pub struct Subject {
     read_cpu: Box<dyn Fn() -> Result<Usage>>,
 }
 
+/// What one subject has done in a round.
 struct Sample {
-    per_second: f64,
+    /// The time in which its pgbench ran.
+    running: Duration,
     transactions: f64,
     cpu: Usage,
 }
@@ -67,84 +73,99 @@ impl Subject {
             read_cpu: Box::new(move || cpu::by_kind_of_process(&system)),
         })
     }
-
-    async fn sample(&self, postgres: &Path, script: &str) -> Result<Sample> {
-        let options = [
-            "--client=8",
-            "--jobs=1",
-            "--protocol=prepared",
-            "--no-vacuum",
-            "--time=1",
-            script,
-        ];
-        let before = (self.read_cpu)()?;
-        let output = pgbench::run(&postgres.join("pgbench"), self.primary, &options).await?;
-        // Let the backends exit, and the standbys finish their replay.
-        tokio::time::sleep(Duration::from_millis(50)).await;
-        let mut cpu = (self.read_cpu)()?;
-        for (kind, time) in &mut cpu {
-            *time = time.saturating_sub(before.get(kind).copied().unwrap_or_default());
-        }
-        Ok(Sample {
-            per_second: number_after(&output, "tps = ")?,
-            transactions: number_after(&output, "number of transactions actually processed: ")?,
-            cpu,
-        })
-    }
 }
 
-/// Runs each workload on every subject, `rounds` times.
+/// Runs each workload on every subject for `rounds` rounds.
 pub async fn compare(
-    subjects: &mut [Subject],
+    subjects: &[Subject],
     postgres: &Path,
     rounds: u32,
     samples: &mut Samples,
 ) -> Result<()> {
-    for (label, script) in [
-        ("pgbench reads", "--builtin=select-only"),
-        ("pgbench writes", "--builtin=tpcb-like"),
-    ] {
+    if subjects.is_empty() {
+        return Ok(());
+    }
+    for (label, script) in [("pgbench reads", "select-only"), ("pgbench writes", "tpcb-like")] {
+        let mut clients = Vec::new();
+        for subject in subjects {
+            clients.push(Sliced::start(&postgres.join("pgbench"), subject.primary, script).await?);
+        }
+        let mut results = Vec::new();
         for _ in 0..rounds {
-            let order = RandomState::new();
-            subjects.sort_by_key(|subject| order.hash_one(subject.kind.label()));
-            let mut round = Vec::new();
-            for subject in subjects.iter() {
-                round.push((subject.kind, subject.sample(postgres, script).await?));
+            let begun = SystemTime::now();
+            let round = run_round(subjects, &clients)?;
+            results.push((begun..SystemTime::now(), round));
+        }
+        for (index, client) in clients.into_iter().enumerate() {
+            let ends = client.finish().await?;
+            for (period, round) in &mut results {
+                round[index].1.transactions = ends.iter().filter(|end| period.contains(end)).count() as f64;
             }
-            record_round(label, &round, samples);
+        }
+        for (period, round) in results {
+            record_round(label, &round, period.end.duration_since(period.start)?, samples);
         }
     }
     Ok(())
 }
 
-fn record_round(label: &str, round: &[(SystemKind, Sample)], samples: &mut Samples) {
+/// Gives each client the same number of slices, in random order. The transactions are counted later.
+fn run_round(subjects: &[Subject], clients: &[Sliced]) -> Result<Vec<(SystemKind, Sample)>> {
+    let mut round = Vec::new();
+    for subject in subjects {
+        let sample = Sample {
+            running: Duration::ZERO,
+            transactions: 0.0,
+            cpu: (subject.read_cpu)()?,
+        };
+        round.push((subject.kind, sample));
+    }
+    let mut order = Vec::from_iter(0..clients.len());
+    for _ in 0..SLICES_PER_ROUND {
+        let random = RandomState::new();
+        order.sort_by_key(|index| random.hash_one(index));
+        for &index in &order {
+            round[index].1.running += clients[index].run_for(SLICE)?;
+        }
+    }
+    for (subject, (_, sample)) in subjects.iter().zip(&mut round) {
+        let before = std::mem::replace(&mut sample.cpu, (subject.read_cpu)()?);
+        for (kind, time) in &mut sample.cpu {
+            *time = time.saturating_sub(before.get(kind).copied().unwrap_or_default());
+        }
+    }
+    Ok(round)
+}
+
+fn record_round(label: &str, round: &[(SystemKind, Sample)], elapsed: Duration, samples: &mut Samples) {
+    let rate = |sample: &Sample| sample.transactions / sample.running.as_secs_f64();
     for (kind, sample) in round {
         samples.set_system(kind.label());
-        samples.add(label, "transactions/s", sample.per_second);
-        for (processes, time) in &sample.cpu {
-            let micros = time.as_secs_f64() * 1e6 / sample.transactions;
-            samples.add(
-                &format!("{label}: processor per transaction, {processes}"),
-                "µs",
-                micros,
-            );
+        samples.add(label, "transactions/s", rate(sample));
+        for (&processes, time) in &sample.cpu {
+            let measure = format!("{label}: processor, {processes}");
+            // A manager's work continues between the slices, and does not depend on the number of transactions.
+            match processes {
+                cpu::MANAGER => samples.add(&measure, "% of a core", 100.0 * time.div_duration_f64(elapsed)),
+                _ => samples.add(
+                    &measure,
+                    "µs per transaction",
+                    time.as_secs_f64() * 1e6 / sample.transactions,
+                ),
+            }
         }
         let pair = BASELINES.iter().find(|(system, _)| system == kind);
         if let Some((baseline, other)) = round
             .iter()
             .find(|(other, _)| pair.is_some_and(|pair| pair.1 == *other))
         {
-            let share = 100.0 * sample.per_second / other.per_second;
-            samples.add(&format!("{label}: share of {}", baseline.label()), "%", share);
+            samples.add(
+                &format!("{label}: share of {}", baseline.label()),
+                "%",
+                100.0 * rate(sample) / rate(other),
+            );
         }
     }
-}
-
-/// Returns the number that follows `prefix` at the start of a line of pgbench's report.
-fn number_after(output: &str, prefix: &str) -> Result<f64> {
-    let rest = output.lines().find_map(|line| line.strip_prefix(prefix));
-    rest.and_then(|rest| rest.split(' ').next()?.parse().ok())
-        .with_context(|| format!("could not find \"{prefix}\" in the output of pgbench: {output}"))
 }
 
 #[cfg(test)]
@@ -153,9 +174,9 @@ mod tests {
 
     #[test]
     fn a_sample_is_compared_with_its_baseline_in_the_same_round() {
-        let sample = |per_second| Sample {
-            per_second,
-            transactions: per_second,
+        let sample = |transactions| Sample {
+            running: Duration::from_secs(1),
+            transactions,
             cpu: Usage::new(),
         };
         let mut samples = Samples::default();
@@ -164,7 +185,7 @@ mod tests {
                 (SystemKind::Pgctl, sample(90.0 * speed)),
                 (SystemKind::BareTls, sample(100.0 * speed)),
             ];
-            record_round("reads", &round, &mut samples);
+            record_round("reads", &round, Duration::from_secs(2), &mut samples);
         }
         let shares: Vec<_> = samples
             .summaries()
