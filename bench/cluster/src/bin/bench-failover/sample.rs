@@ -90,8 +90,8 @@ impl Samples {
             summary.median = median(&summary.values);
             let mut sorted = summary.values.clone();
             sorted.sort_by(f64::total_cmp);
+            summary.range = [sorted[0], sorted[sorted.len() - 1]];
             let without_extremes = |count: usize| [sorted[count], sorted[sorted.len() - 1 - count]];
-            summary.range = without_extremes(0);
             summary.interval = values_outside_interval(sorted.len()).map(without_extremes);
         }
         summaries

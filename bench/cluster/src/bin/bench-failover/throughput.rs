@@ -76,6 +76,7 @@ impl Subject {
 }
 
 /// Runs each workload on every subject for `rounds` rounds.
+#[expect(clippy::disallowed_methods, reason = "pgbench logs the system time")]
 pub async fn compare(
     subjects: &[Subject],
     postgres: &Path,
