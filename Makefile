@@ -137,6 +137,13 @@ package: ## Build a .deb, an .rpm and a tarball in target/packages; REVISION=1 F
 	@$(if $(filter file,$(origin BUILT)),$(MAKE) --no-print-directory build)
 	@scripts/package $(BUILT) $(or $(OUT),target/packages)
 
+.PHONY: repositories
+repositories: ## Build signed apt and rpm repositories in target/repositories; SIGNING_KEY=FILE PACKAGES OUT
+	@test -r '$(SIGNING_KEY)' || { echo 'Set SIGNING_KEY to a file from "gpg --export-secret-keys".' >&2; exit 64; }
+	@scripts/install-deps package
+	@$(if $(PACKAGES),,rm -rf target/packages && $(MAKE) --no-print-directory package OUT=target/packages)
+	@scripts/package-repositories $(or $(PACKAGES),target/packages) $(or $(OUT),target/repositories)
+
 .PHONY: image
 image: ## Build the container image; PG=15 IMAGE BASE BOOTSTRAP=1 ENGINE=podman|docker
 	@scripts/install-deps package
