@@ -32,7 +32,7 @@ const MIN_KEEPALIVE_WINDOW_MS: u64 = 200;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TimingProfile {
-    /// Dedicated hosts that never pause: a dead node is replaced in under a second.
+    /// Dedicated hosts that never pause: a dead node is replaced in about a second.
     LanFastest,
     /// One rack, quiet hosts: a dead node is replaced in well under two seconds.
     LanFast,
