@@ -183,7 +183,8 @@ async fn the_upgraded_cluster_is_the_same_cluster() -> Result<()> {
     let refused = fixture.cluster.pgctl(&["upgrade", "cutover", "--yes"]).await?;
     let reason = String::from_utf8_lossy(&refused.stderr);
     ensure!(
-        reason.contains("NAME: \"unlogged-table:shop:public.cache\" has rows, which are not replicated\n"),
+        reason.contains("--accept 'unlogged-table:shop:public.cache': ")
+            && reason.contains("has rows, which are not replicated\n"),
         "{reason}"
     );
     let cutover = ["upgrade", "cutover", "--yes", "--accept", "unlogged-table:shop:*"];
