@@ -78,7 +78,7 @@ proptest! {
         let narrow = crate::screen::Screen { width: Some(40), height: None };
         prop_assert!(!status::lines(&cluster, &Ok(Vec::new()), narrow).is_empty());
         for record in &cluster.history {
-            prop_assert_eq!(history::row(record).len(), 9);
+            prop_assert_eq!(&history::row(record)[1], &record.holder);
             for proof in &record.stonith {
                 prop_assert!(history::describe_power_off(record.epoch, proof).contains(&proof.device));
             }

@@ -7,6 +7,7 @@
 use super::CommandContext;
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes, or_dash};
+use crate::screen::Screen;
 use crate::wall_time::{format_duration, utc};
 use proto::control::{EpochRecord, StonithProof};
 
@@ -37,20 +38,8 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     if ctx.format == Format::Json {
         return output::json(&records);
     }
-    output::table(
-        &[
-            "EPOCH",
-            "PRIMARY",
-            "CAUSE",
-            "GRANTED",
-            "WRITABLE AFTER",
-            "TL",
-            "LSN",
-            "POSSIBLE LOSS",
-            "REASON",
-        ],
-        records.iter().map(row),
-    )?;
+    let screen = Screen::current();
+    let mut lines = table(screen, &records);
     for record in records
         .iter()
         .filter(|record| args.steps && !record.steps.is_empty())
@@ -60,23 +49,58 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
             .iter()
             .map(|step| format!("{} {} ms", step.name, step.duration_ms))
             .collect();
-        output::line(format!("epoch {}: {}", record.epoch, steps.join(", ")))?;
+        lines.extend(screen.paragraph(&format!("epoch {}: {}", record.epoch, steps.join(", "))));
     }
     if args.proof {
         for record in &records {
-            output::line(format!(
-                "\nepoch {}:\n  {}",
-                record.epoch,
-                record.proof.join("\n  ")
-            ))?;
+            lines.extend([String::new(), format!("epoch {}:", record.epoch)]);
+            lines.extend(record.proof.iter().flat_map(|check| screen.labeled("  ", check)));
         }
     }
     for record in &records {
         for proof in &record.stonith {
-            output::line(describe_power_off(record.epoch, proof))?;
+            lines.extend(screen.paragraph(&describe_power_off(record.epoch, proof)));
         }
     }
-    Ok(())
+    output::lines(&lines)
+}
+
+/// Formats one row for each epoch. If that is too wide, the columns from `TL` on move below their row.
+fn table(screen: Screen, records: &[EpochRecord]) -> Vec<String> {
+    const HEADINGS: [&str; 9] = [
+        "EPOCH",
+        "PRIMARY",
+        "CAUSE",
+        "GRANTED",
+        "WRITABLE AFTER",
+        "TL",
+        "LSN",
+        "POSSIBLE LOSS",
+        "REASON",
+    ];
+    let rows: Vec<[String; 9]> = records.iter().map(row).collect();
+    let columns =
+        |count| output::format_table(&HEADINGS[..count], rows.iter().map(|row| row[..count].to_vec()));
+    let wide = columns(HEADINGS.len());
+    if screen.fits(&wide) {
+        return wide.lines().map(str::to_owned).collect();
+    }
+    let narrow = columns(5);
+    let mut narrow = narrow.lines().map(|line| screen.paragraph(line));
+    let mut lines = narrow.next().unwrap_or_default();
+    for (first, [.., timeline, lsn, loss, reason]) in narrow.zip(&rows) {
+        let loss = if loss == "-" {
+            String::new()
+        } else {
+            format!("possible loss: {loss}; ")
+        };
+        lines.extend(first);
+        lines.extend(screen.labeled(
+            "       ",
+            &format!("{loss}timeline {timeline}, LSN {lsn}; {reason}"),
+        ));
+    }
+    lines
 }
 
 /// Describes how a failed primary's machine was powered off (STONITH).
@@ -99,12 +123,12 @@ pub(super) fn describe_power_off(epoch: u64, proof: &StonithProof) -> String {
     )
 }
 
-pub(super) fn row(record: &EpochRecord) -> Vec<String> {
+pub(super) fn row(record: &EpochRecord) -> [String; 9] {
     // The timestamps come from different nodes' clocks, so a negative difference is shown as zero.
     let took = record
         .opened_at_unix_ms
         .map(|opened| format_duration(opened.saturating_sub(record.granted_at_unix_ms)));
-    vec![
+    [
         record.epoch.to_string(),
         record.holder.clone(),
         record.cause.clone(),

@@ -64,6 +64,8 @@ fn every_view_fits_80_columns_and_keeps_its_content() {
         ("list", "END-OF-NOTE"),
         ("explain", "start n2 or n3"),
         ("events", "PgBouncer resumed"),
+        ("history --proof --steps", "350 ms"),
+        ("history", "timeline "),
         ("top --once", "problem 0"),
     ] {
         let text = on_terminal(&agent, command);
