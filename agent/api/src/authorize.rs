@@ -292,7 +292,7 @@ pub(crate) fn required_role(path: &str) -> (Role, String) {
             "Switchover" | "PlanSwitchover" | "Failover" | "Pause" | "Resume" | "Maintenance" | "FenceNode"
             | "UnfenceNode" | "TestFence" | "RestartServers" | "ReloadServer" | "CopyAnew" | "GetEffectiveSetting",
         )
-        | ("pgctl.archive.v1.Archive", "CreateBackup" | "Drill" | "CompareStandby" | "CreateDump")
+        | ("pgctl.archive.v1.Archive", "CreateBackup" | "Drill" | "CompareStandby" | "CreateDump" | "ArchiveCurrentWal")
         // The service requires an administrator for the kinds that only an administrator can start.
         | ("pgctl.procedure.v1.Procedures", "Pause" | "Resume" | "Cancel")
         | ("pgctl.rollout.v1.Rollout", "Schema" | "Versions")

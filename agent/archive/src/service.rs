@@ -275,6 +275,15 @@ impl ArchiveRpc for ArchiveService {
         Ok(Response::new(SwitchWalReply { lsn: lsn.to_string() }))
     }
 
+    async fn archive_current_wal(
+        &self,
+        _: Request<proto::archive::ArchiveCurrentWalRequest>,
+    ) -> Result<Response<proto::archive::ArchiveCurrentWalReply>, Status> {
+        let archived = self.archive()?.source.archive_current_wal().await;
+        archived.map_err(|error| Status::new(Code::FailedPrecondition, error.to_string()))?;
+        Ok(Response::new(proto::archive::ArchiveCurrentWalReply {}))
+    }
+
     async fn restore_cluster(
         &self,
         request: Request<RestoreClusterRequest>,

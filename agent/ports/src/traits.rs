@@ -223,6 +223,14 @@ pub trait BackupSource: Send + Sync + 'static {
     }
     /// Closes the current WAL segment. Works only on a primary.
     fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, PortError>>;
+    /// Commits an empty transaction, and waits until all WAL up to it is archived. Works only on a primary.
+    fn archive_current_wal(&self) -> BoxFuture<'_, Result<(), PortError>> {
+        Box::pin(async {
+            Err(PortError::retry(std::io::Error::from(
+                std::io::ErrorKind::Unsupported,
+            )))
+        })
+    }
     /// Runs a checkpoint, or a restartpoint on a standby.
     fn checkpoint(&self) -> BoxFuture<'_, Result<(), PortError>>;
     /// Returns a timeline's history, if its file is in the data directory.

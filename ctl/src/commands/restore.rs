@@ -9,6 +9,7 @@
 
 mod account;
 mod cluster_settings;
+mod current_wal;
 mod in_place;
 mod incarnation;
 mod launch;
@@ -40,7 +41,10 @@ use std::time::Instant;
 
 /// Restore a backup into a directory or in place, with point-in-time recovery (PITR)
 ///
-/// --into reads the repository directly and contacts no agent. Run it as the user that will run the server, or with
+/// If the target is too recent for the archive, the cluster's primary first archives its current WAL, even with
+/// --dry-run.
+///
+/// --into reads the repository directly and needs no agent. Run it as the user that will run the server, or with
 /// sudo, which makes that user the owner of the files. Nothing is overwritten without --delta. If the restore is
 /// interrupted, repeat the command to continue it. The restored server neither archives WAL nor streams from a primary.
 /// At the target it is promoted to a new timeline, unless --action specifies otherwise.
@@ -214,12 +218,12 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         return in_place::run(globals, args).await;
     }
     if let Some(scratch_dir) = &args.scratch {
-        return table::run(globals.output, args, scratch_dir).await;
+        return table::run(globals, args, scratch_dir).await;
     }
     let format = globals.output;
     // `which` holds the options that select the repository and the cluster. `mappings` says where each tablespace goes.
     let opened = incarnation::open(args).await?;
-    let planned = plan_restore(args, &opened).await?;
+    let planned = plan_restore(args, &opened, Some(globals)).await?;
     let mappings = tablespaces::map_locations(args, &planned)?;
     let into = match (&args.into, args.preview) {
         (Some(into), false) => into,

@@ -42,10 +42,14 @@ impl NodeSelection {
     /// Fails if the node does not exist, no node is suitable, or the agent is unreachable.
     pub async fn connect(&self, globals: &Globals) -> Result<SelectedAgent, Failure> {
         let session = globals.session()?;
-        let cluster = session.cluster().await?;
+        self.connect_in(&session, &session.cluster().await?).await
+    }
+
+    /// Like `connect`, with a session and the cluster that it has reported.
+    pub async fn connect_in(&self, session: &Session, cluster: &Cluster) -> Result<SelectedAgent, Failure> {
         let member = match &self.node {
-            Some(name) => member_by_name(&cluster, name)?,
-            None => best_member(&session, &cluster).await?,
+            Some(name) => member_by_name(cluster, name)?,
+            None => best_member(session, cluster).await?,
         };
         let unreachable = |error: RequestError| Failure::Unreachable {
             tried: vec![error.at_member(member)],

@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use pg_formats::{ControlState, Lsn, SystemId, TimelineHistory, TimelineId};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Used to run programs at idle I/O priority.
@@ -102,6 +102,38 @@ impl Backups<'_> {
         Some(format!("relation \"{relation}\" in database \"{database}\""))
     }
 
+    async fn archive_current_wal(self) -> Result<(), PgError> {
+        const TIMEOUT: Duration = Duration::from_secs(20);
+        // Recovery to a time ends at the first later commit, which an idle database would not have.
+        const COMMIT: &str =
+            "BEGIN READ WRITE; SET LOCAL synchronous_commit = local; SELECT pg_current_xact_id(); COMMIT";
+        let action = "archive the current WAL";
+        if !self.archives_wal().await? {
+            return Err(PgError::unexpected(action, "the server does not archive WAL"));
+        }
+        let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
+        session.execute(action, COMMIT, SQL_TIMEOUT).await?;
+        // If another session has switched first, this is the start of a segment, so step back one byte.
+        let end = Lsn(self.switch_segment().await?.0.saturating_sub(1));
+        let waiting = format!(
+            "SELECT min(name) FROM pg_ls_archive_statusdir() WHERE name <= pg_walfile_name('{end}') || '.ready' \
+             COLLATE \"C\" AND name LIKE '%.ready'"
+        );
+        let started = Instant::now();
+        while let Some(name) = session.text(action, &waiting, SQL_TIMEOUT).await? {
+            if started.elapsed() > TIMEOUT {
+                let file = name.trim_end_matches(".ready");
+                return Err(PgError::Deadline {
+                    action,
+                    after: TIMEOUT,
+                    why: format!("file \"{file}\" is still waiting; see \"pgctl wal status\""),
+                });
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        Ok(())
+    }
+
     async fn switch_segment(self) -> Result<Lsn, PgError> {
         // `pg_switch_wal` does nothing in an empty segment. Write a record if the archiver has failed, so that a new
         // segment makes it try again now instead of in a minute.
@@ -157,6 +189,15 @@ impl BackupSource for Instance {
 
     fn required_files(&self) -> BoxFuture<'_, Result<RequiredFiles, PortError>> {
         Box::pin(async move { self.backups().required_files().await.map_err(PortError::retry) })
+    }
+
+    fn archive_current_wal(&self) -> BoxFuture<'_, Result<(), PortError>> {
+        Box::pin(async move {
+            self.backups()
+                .archive_current_wal()
+                .await
+                .map_err(PortError::retry)
+        })
     }
 
     fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, PortError>> {

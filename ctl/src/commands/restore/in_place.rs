@@ -106,6 +106,10 @@ async fn begin(globals: &Globals, args: &Args, session: &Session, cluster: &Clus
         Some(name) => select_agent::member_by_name(cluster, name)?,
         None => primary(cluster)?,
     };
+    // Once the cluster has stopped, a step could not reach WAL that is not archived.
+    if !args.to_immediate {
+        super::current_wal::archive(session, cluster).await;
+    }
     let preview = RestoreClusterRequest {
         target: Some(target_to_proto(args)?),
         ..new_request("preview")

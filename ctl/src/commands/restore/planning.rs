@@ -1,17 +1,60 @@
 //! Plans a restore from the contents of the repository.
 
-use super::{Args, PreparedPlan, incarnation, target};
+use super::{Args, PreparedPlan, current_wal, incarnation, target};
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::repositories::{OpenedRepository, repository_failure};
 use pg_formats::TimelineId;
 use repository::{
-    BackupMetadata, Inventory, PlanError, RecoveryTarget, RestoreEstimate, RestoreRequest, Segment, chain,
-    check_commit_after_target, check_unfinished_drop, inventory, inventory_from, last_record_in,
-    latest_drill_speed, plan_with_wal_search, restored_sizes,
+    Ambiguous, BackupMetadata, Inventory, PlanError, RecoveryTarget, RestoreEstimate, RestoreRequest,
+    Segment, chain, check_commit_after_target, check_unfinished_drop, inventory, inventory_from,
+    last_record_in, latest_drill_speed, plan_with_wal_search, restored_sizes,
 };
 
-/// Chooses the backup, timeline and WAL that reach the recovery target.
-pub(super) async fn plan_restore(args: &Args, opened: &OpenedRepository) -> Result<PreparedPlan, Failure> {
+/// Why there is no plan.
+struct NoPlan {
+    failure: Failure,
+    /// Whether the target may be in WAL that is not archived yet.
+    may_be_recent: bool,
+}
+
+impl From<Failure> for NoPlan {
+    fn from(failure: Failure) -> NoPlan {
+        NoPlan {
+            failure,
+            may_be_recent: false,
+        }
+    }
+}
+
+/// Chooses the backup, timeline and WAL that reach the recovery target. If the target needs it, the cluster that
+/// `agents` reaches archives its current WAL.
+pub(super) async fn plan_restore(
+    args: &Args,
+    opened: &OpenedRepository,
+    agents: Option<&Globals>,
+) -> Result<PreparedPlan, Failure> {
+    let mut planned = plan_from_archive(args, opened).await;
+    let may_be_recent = match &planned {
+        // With --backup, the server searches for these targets.
+        Ok(_) => args.backup.is_some() && (args.to_xid.is_some() || args.to_name.is_some()),
+        Err(no_plan) => no_plan.may_be_recent,
+    };
+    if let Some(globals) = agents.filter(|_| may_be_recent)
+        && current_wal::archive_for(globals, &opened.incarnation_key).await
+    {
+        planned = plan_from_archive(args, opened).await;
+    }
+    let mut planned = planned.map_err(|no_plan| no_plan.failure);
+    if let Err(Failure::Refused { hint, .. }) = &mut planned
+        && let Some(alternatives) = incarnation::alternatives(opened).await
+    {
+        *hint = format!("{hint} {alternatives}");
+    }
+    planned
+}
+
+async fn plan_from_archive(args: &Args, opened: &OpenedRepository) -> Result<PreparedPlan, NoPlan> {
     let target = target(args)?;
     let backups = opened.backups().await?;
     // Try with only the WAL since the most likely backup, which is usually enough. List all WAL only if that fails.
@@ -33,13 +76,7 @@ pub(super) async fn plan_restore(args: &Args, opened: &OpenedRepository) -> Resu
     let wal_inventory = inventory(&opened.repository, &opened.incarnation_key)
         .await
         .map_err(repository_failure)?;
-    let mut planned = plan_from_inventory(args, opened, &target, &backups, wal_inventory).await;
-    if let Err(Failure::Refused { hint, .. }) = &mut planned
-        && let Some(alternatives) = incarnation::alternatives(opened).await
-    {
-        *hint = format!("{hint} {alternatives}");
-    }
-    planned
+    plan_from_inventory(args, opened, &target, &backups, wal_inventory).await
 }
 
 /// Names the latest target before a gap. An operator cannot derive it, because a target must be followed by a record.
@@ -68,7 +105,7 @@ async fn plan_from_inventory(
     target: &RecoveryTarget,
     backups: &[BackupMetadata],
     wal_inventory: Inventory,
-) -> Result<PreparedPlan, Failure> {
+) -> Result<PreparedPlan, NoPlan> {
     let timeline = args.timeline.map(TimelineId);
     let no_plan = |message: String, hint: &str| Failure::Refused {
         id: "no-plan".to_owned(),
@@ -104,23 +141,34 @@ async fn plan_from_inventory(
         Ok(plan) => plan,
         Err(why) => {
             let hint = gap_hint(opened, &wal_inventory, &why).await;
-            return Err(no_plan(
-                why.to_string(),
-                hint.as_deref()
-                    .unwrap_or("Check `pgctl backup list` and `pgctl wal holes`."),
-            ));
+            let hint = hint
+                .as_deref()
+                .unwrap_or("Check `pgctl backup list` and `pgctl wal holes`.");
+            return Err(NoPlan {
+                failure: no_plan(why.to_string(), hint),
+                may_be_recent: matches!(
+                    why,
+                    PlanError::TargetNotArchived { .. }
+                        | PlanError::TooLate { .. }
+                        | PlanError::Ambiguous(Ambiguous::AfterEnd { .. })
+                ),
+            });
         }
     };
     // Without --backup, a transaction ID or restore point must be found in the WAL. `target_at` is where it was found.
     let needs_search =
         args.backup.is_none() && matches!(target, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_));
     if needs_search && plan.target_at.is_none() {
-        return Err(no_plan(
+        let failure = no_plan(
             "no such restore point or transaction in the WAL archived since the oldest backup".to_owned(),
-            "If the target is recent, archive its segment with SELECT pg_switch_wal() and retry. \
+            "If the target is recent, repeat the command on a node of the running cluster. \
              If it is old, its WAL may have expired: a pin keeps only the backup, for --to-immediate. \
              Otherwise, specify --backup to let the server search for the target.",
-        ));
+        );
+        return Err(NoPlan {
+            failure,
+            may_be_recent: true,
+        });
     }
     // The chain is the chosen backup, preceded by the backups that it is based on.
     let chain = chain(backups, &plan.backup);

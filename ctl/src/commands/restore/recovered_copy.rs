@@ -156,7 +156,7 @@ impl<'a> PlannedCopy<'a> {
             },
             ..Args::default()
         };
-        let planned = plan_restore(&args, source).await?;
+        let planned = plan_restore(&args, source, None).await?;
         Ok(PlannedCopy {
             args,
             source,

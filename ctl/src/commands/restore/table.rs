@@ -11,6 +11,7 @@ use super::Args;
 use super::temp_server::RestoredServer;
 use crate::database_replacement::{self, IN_PLACE, Replacement, in_place_failure};
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::new_file::NewFile;
 use crate::output::{self, Format};
 use crate::table_restore::{self, Archive, Entry, Psql, Report, Rows, Selection, succeeded};
@@ -33,14 +34,15 @@ struct ExtractOutput {
     report: Report,
 }
 
-pub(super) async fn run(format: Format, args: &Args, parent_dir: &Path) -> Result<(), Failure> {
+pub(super) async fn run(globals: &Globals, args: &Args, parent_dir: &Path) -> Result<(), Failure> {
+    let format = globals.output;
     let (database, tables) = selection(args)?;
     // Create the output file first, so that a bad path fails before the long restore.
     let file = match &args.dump {
         Some(path) => Some((path, NewFile::create(path, 0o600)?)),
         None => None,
     };
-    let temp_server = RestoredServer::restore(args, parent_dir).await?;
+    let temp_server = RestoredServer::restore(globals, args, parent_dir).await?;
     eprintln!("extracting data with pg_dump");
     let source = Source::new(&temp_server, &database);
     let mut report = Report::default();

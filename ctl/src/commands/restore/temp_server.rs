@@ -5,6 +5,7 @@
 use super::account::Account;
 use super::{Args, plan_restore, restore, tablespaces};
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::pg_tools::PostgresSection;
 use pg_temp_server::{PORT, Purpose, TempServer, TempServerError};
 use std::path::{Path, PathBuf};
@@ -25,9 +26,13 @@ pub(super) struct RestoredServer {
 
 impl RestoredServer {
     /// Restores a backup into a new directory under `parent_dir`, and recovers it to the target.
-    pub(super) async fn restore(args: &Args, parent_dir: &Path) -> Result<RestoredServer, Failure> {
+    pub(super) async fn restore(
+        globals: &Globals,
+        args: &Args,
+        parent_dir: &Path,
+    ) -> Result<RestoredServer, Failure> {
         let repository = super::incarnation::open(args).await?;
-        let plan = plan_restore(args, &repository).await?;
+        let plan = plan_restore(args, &repository, Some(globals)).await?;
         let postgres = args.which.postgres()?;
         let account = Account::resolve(args.os_user.as_deref(), postgres.os_user.as_deref())?;
         let dir = parent_dir

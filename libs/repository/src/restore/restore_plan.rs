@@ -116,7 +116,7 @@ pub enum PlanError {
     #[error(
         "WAL archive contains no commit after {target}, so recovery cannot determine where to stop. The \
          last segment, {reach}, was archived at {until}. Omit the target to recover all archived WAL, or \
-         retry after the next segment is archived (run pg_switch_wal() on the primary)."
+         retry after the next segment is archived."
     )]
     TargetNotArchived {
         target: String,

@@ -64,8 +64,7 @@ pub enum Ambiguous {
     #[error(
         "recovery target is after the last archived commit ({}) of abandoned timeline {timeline}, and before any \
          archived commit of a later timeline. Specify --timeline {timeline} --to-lsn {last} for all archived \
-         transactions of timeline {timeline}, or --timeline {current} for the cluster's current history. If the \
-         target is recent, run pg_switch_wal() on the primary and retry.",
+         transactions of timeline {timeline}, or --timeline {current} for the cluster's current history.",
         format_micros(*.last_commit_us)
     )]
     AfterEnd {

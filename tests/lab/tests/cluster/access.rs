@@ -57,6 +57,7 @@ const OPERATOR: &[&str] = &[
     "Archive/Drill",
     "Archive/CompareStandby",
     "Archive/CreateDump",
+    "Archive/ArchiveCurrentWal",
     "Procedures/Pause",
     "Procedures/Resume",
     "Procedures/Cancel",

@@ -72,6 +72,7 @@ mod procedures;
 mod production;
 mod promotion;
 mod receipts;
+mod recent_targets;
 mod redaction;
 mod regression_database;
 mod rejoin;

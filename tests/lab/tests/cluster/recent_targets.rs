@@ -1,0 +1,84 @@
+//! Tests restores to targets that are still in the primary's current WAL segment.
+
+use crate::archive::create_repository_dir;
+use crate::fixture::start_with_goods;
+use anyhow::{Result, ensure};
+use lab::{Cluster, Lab, sql};
+
+const CURRENT_SEGMENT: &str = "SELECT pg_walfile_name(pg_current_wal_insert_lsn())";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_kind_of_target_is_reached_without_a_manual_wal_switch() -> Result<()> {
+    let lab = Lab::new()?;
+    let repository = create_repository_dir(&lab)?;
+    let builder = Cluster::builder(&lab, "recent").data_nodes(1);
+    let builder = builder.repository(&repository).parameter("archive_timeout", "1h");
+    let mut cluster = builder.parameter("autovacuum", "off").build()?;
+    let (name, primary) = start_with_goods(&mut cluster).await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    sql::query(primary, "CREATE DATABASE rescue").await?;
+    let (config, scratch) = (cluster.config_path(&name), lab.dir().display().to_string());
+    let rescue = format!(
+        "host={} port={} user=postgres dbname=rescue",
+        primary.ip(),
+        primary.port()
+    );
+    let insert =
+        "WITH added AS (INSERT INTO goods SELECT max(id) + 1 FROM goods) SELECT pg_current_xact_id()";
+    let digest = "SELECT count(*) || ' ' || sum(id) FROM goods";
+
+    // Nothing commits after any of these targets.
+    let mut last_time = String::new();
+    for (option, query) in [
+        ("--to-time", "SELECT clock_timestamp()"),
+        ("--to-xid", insert),
+        ("--to-lsn", "SELECT pg_current_wal_insert_lsn()"),
+        (
+            "--to-name",
+            "SELECT 'point' FROM pg_create_restore_point('point')",
+        ),
+    ] {
+        sql::query(primary, insert).await?;
+        let target = sql::value(primary, query).await?;
+        let table = ["--scratch", &scratch, "--table", "postgres.public.goods"];
+        let load = ["--connection", &rescue, "--clean", option, &target];
+        let restore = [&["restore", "--config", &config][..], &table, &load].concat();
+        cluster.pgctl_ok(&restore).await?;
+        let restored = sql::query_in(primary, "rescue", digest).await?;
+        ensure!(
+            restored == sql::query(primary, digest).await?,
+            "{option}: {restored:?}"
+        );
+        if option == "--to-time" {
+            last_time = target;
+        }
+    }
+
+    // A target that the archive has, or another error, leaves the primary alone.
+    let segment = sql::value(primary, CURRENT_SEGMENT).await?;
+    let preview = ["restore", "--config", &config, "--dry-run", "--to-time"];
+    cluster.pgctl_ok(&[&preview[..], &[&last_time]].concat()).await?;
+    let too_early = cluster
+        .pgctl(&[&preview[..], &["2001-01-01 00:00:00+00"]].concat())
+        .await?;
+    ensure!(!too_early.status.success() && sql::value(primary, CURRENT_SEGMENT).await? == segment);
+
+    let future = cluster
+        .pgctl(&[&preview[..], &["2099-01-01 00:00:00+00"]].concat())
+        .await?;
+    let error = String::from_utf8_lossy(&future.stderr);
+    ensure!(
+        !future.status.success() && error.contains("no commit after"),
+        "{error}"
+    );
+
+    sql::query(primary, insert).await?;
+    let expected = sql::value(primary, digest).await?;
+    let time = sql::value(primary, "SELECT clock_timestamp()").await?;
+    cluster
+        .pgctl_ok(&["restore", "--in-place", "--yes", "--to-time", &time])
+        .await?;
+    cluster.pgctl_ok(&["restore", "--commit", "--yes"]).await?;
+    ensure!(sql::value(primary, digest).await? == expected);
+    Ok(())
+}
