@@ -4,6 +4,7 @@
 //! at any point. Until the checks have passed, the cluster secret is held in a `NewFile`, which deletes its file when
 //! it is dropped unless `finish` has been called.
 
+mod backups;
 mod machine;
 mod network;
 mod node_file;
@@ -35,6 +36,9 @@ use std::path::{Path, PathBuf};
 /// Detects PostgreSQL and the address, writes node.toml and the cluster secret, starts the agent, and prints the command
 /// that adds further nodes. An existing database in the data directory is adopted. On a node that is already set up, it
 /// only starts the agent and prints a new join command.
+///
+/// With --repository, it schedules backups, verification and a restore drill, and backs up a new database. Nothing is
+/// deleted until you set a retention policy.
 ///
 /// With --from-repository, it rebuilds a lost cluster: it restores the database, the settings and the shared
 /// configuration, takes over the archive, and lists what it could not restore. With --clone, it creates an independent
@@ -166,18 +170,23 @@ pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
             "the first node needs a database; add a witness with \"pgctl join --witness\"",
         ));
     }
+    let mut has_new_schedules = false;
     let (mut file, rebuilt) = if let Some(location) = &args.rebuild.from_repository {
         let (file, rebuilt) = Box::pin(rebuild::run(args, location)).await?;
         (file, Some(rebuilt))
     } else if let Some(file) = NodeFile::existing(config, node, args.cluster_name.as_deref())? {
         (file, None)
     } else {
+        has_new_schedules = node.repository.is_some();
         (configure_first_node(args).await?, None)
     };
+    // An adopted database may take hours to back up, and may need a restart before it archives.
+    let backs_up = has_new_schedules && file.system_id().is_none() && !node.no_repository_check;
     // Start the agent, and wait until the new cluster accepts writes.
     let session = open_session(&globals, file.peer()?, &file.secret_file())?;
     let is_started = service::start(&args.options)?;
-    if is_started && !args.options.no_wait {
+    let waits = is_started && !args.options.no_wait;
+    if waits {
         let needs_standby = rebuilt.as_ref().is_some_and(|it| it.needs_standby);
         wait::until_ready(&session, &session, file.name()?, |cluster, member| {
             safety::primary_is_open(cluster) || (needs_standby && member.holder && member.state == "running")
@@ -192,6 +201,10 @@ pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
         file.forbid_bootstrap()?;
         let entries = settings.settings.iter().find(|it| it.key == HBA);
         file.check_allows(node, entries.map(|it| &it.value))?;
+    }
+    if has_new_schedules {
+        let has_backup = backs_up && waits && backups::take_first(&session, file.name()?).await;
+        backups::print_schedules(&file, has_backup);
     }
     let command = format!(
         "pgctl join {} --token {}",
@@ -258,6 +271,9 @@ async fn configure_first_node(args: &InitArgs) -> Result<NodeFile, Failure> {
     let mut initial = previous_settings::adopt(&mut file)?;
     initial.is_new = initial.state.settings.is_empty();
     file.move_hba_entries(&mut initial.state.settings);
+    if node.repository.is_some() {
+        backups::add_schedules(&mut initial.state.settings);
+    }
     if !initial.state.settings.is_empty() {
         new_files.push(initial_state_file(node, &initial)?);
     }

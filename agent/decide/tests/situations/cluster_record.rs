@@ -119,3 +119,24 @@ fn only_a_new_cluster_imports_state_and_tags_wait_for_their_node() {
     new.apply(&add).unwrap();
     assert!(!new.is_auto_promotable(new.member_named("n2").unwrap().0));
 }
+
+#[test]
+fn the_schedules_of_init_yield_to_those_of_the_node_file() {
+    let mut new = bootstrapped(SyncMode::Quorum);
+    new.members.retain(|node, _| *node == N1);
+    new.settings.backup_schedule = "0 0 1 * *".to_owned();
+    let mut initial = InitialState {
+        is_new: true,
+        ..InitialState::default()
+    };
+    for key in ["backup_schedule", "verify_schedule"] {
+        initial
+            .state
+            .settings
+            .insert(key.to_owned(), "0 2 * * *".to_owned());
+    }
+    let (initial, at) = (initial.into(), WallTime(1));
+    new.apply(&Command::Import { initial, at }).unwrap();
+    assert_eq!(new.settings.backup_schedule, "0 0 1 * *");
+    assert_eq!(new.settings.verify_schedule, "0 2 * * *");
+}

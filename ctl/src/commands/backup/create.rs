@@ -4,7 +4,7 @@
 //! backup means to queue it for the cluster to take later.
 
 use crate::commands::effect;
-use crate::commands::select_agent::NodeSelection;
+use crate::commands::select_agent::{NodeSelection, SelectedAgent};
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format, bytes};
@@ -42,8 +42,8 @@ struct Ordered {
 }
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
-    let mut agent = args.through.connect(globals).await?;
-    let member = agent.member.clone();
+    let agent = args.through.connect(globals).await?;
+    let is_paused = agent.is_paused;
     let request = CreateBackupRequest {
         id: new_backup_id(),
         max_rate_kb: args.max_rate_mb.map_or(0, |mb| mb * 1024),
@@ -51,6 +51,36 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         order: args.order,
         resume: !args.no_resume,
     };
+    if let Some((progress, outcome)) = follow(agent, request).await? {
+        return print_outcome(globals.output, &progress, &outcome);
+    }
+    if is_paused {
+        effect::warn("the cluster is paused, so the backup starts after \"pgctl resume\"");
+    }
+    match globals.output {
+        Format::Json => output::json(&Ordered { ordered: true }),
+        Format::Table => {
+            output::line("backup queued; it is retried until it succeeds (see `pgctl backup schedule show`)")
+        }
+    }
+}
+
+/// Takes a full backup, and returns its ID. Prints nothing to standard output.
+pub async fn take_full(agent: SelectedAgent) -> Result<String, Failure> {
+    let id = new_backup_id();
+    let request = CreateBackupRequest {
+        id: id.clone(),
+        ..CreateBackupRequest::default()
+    };
+    follow(agent, request).await.map(|_| id)
+}
+
+/// Prints the progress of the backup until it is complete. Returns `None` if it was only queued.
+async fn follow(
+    mut agent: SelectedAgent,
+    request: CreateBackupRequest,
+) -> Result<Option<(BackupProgress, BackupOutcome)>, Failure> {
+    let (member, is_queued) = (agent.member.clone(), request.order);
     let to_failure = |status: tonic::Status| {
         Failure::from_agent_status(&status).unwrap_or_else(|| Failure::Unknown {
             message: format!(
@@ -68,25 +98,17 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         .await
         .map_err(to_failure)?
         .into_inner();
-    if !args.order {
+    if !is_queued {
         eprintln!("backing up node \"{}\" ({})", member.name, member.role);
     }
     let mut logged = Logged::default();
     while let Some(progress) = stream.message().await.map_err(to_failure)? {
         if progress.phase == "ordered" {
-            if agent.is_paused {
-                effect::warn("the cluster is paused, so the backup starts after \"pgctl resume\"");
-            }
-            return match globals.output {
-                Format::Json => output::json(&Ordered { ordered: true }),
-                Format::Table => output::line(
-                    "backup queued; it is retried until it succeeds (see `pgctl backup schedule show`)",
-                ),
-            };
+            return Ok(None);
         }
         print_progress(&progress, &mut logged);
-        if let Some(outcome) = &progress.outcome {
-            return print_outcome(globals.output, &progress, outcome);
+        if let Some(outcome) = progress.outcome.clone() {
+            return check_outcome(&progress, &outcome).map(|()| Some((progress, outcome)));
         }
     }
     Err(Failure::Unknown {
@@ -153,7 +175,8 @@ fn print_progress(backup: &BackupProgress, logged: &mut Logged) {
     }
 }
 
-fn print_outcome(format: Format, progress: &BackupProgress, outcome: &BackupOutcome) -> Result<(), Failure> {
+/// Prints the warnings of a backup that has succeeded.
+fn check_outcome(progress: &BackupProgress, outcome: &BackupOutcome) -> Result<(), Failure> {
     if std::io::stderr().is_terminal() {
         eprintln!();
     }
@@ -166,6 +189,10 @@ fn print_outcome(format: Format, progress: &BackupProgress, outcome: &BackupOutc
     for warning in &outcome.warnings {
         eprintln!("warning: {}", output::escape_control(warning));
     }
+    Ok(())
+}
+
+fn print_outcome(format: Format, progress: &BackupProgress, outcome: &BackupOutcome) -> Result<(), Failure> {
     match format {
         Format::Json => output::json(outcome),
         Format::Table => output::line(format!(

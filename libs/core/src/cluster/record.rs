@@ -230,7 +230,10 @@ impl ClusterState {
         let level = if needs_more { SERVICE_LEVEL } else { RECORD_LEVEL };
         imported.raise_level(level, self.auto_standbys, at)?;
         if initial.is_new {
-            for (key, value) in &initial.state.settings {
+            // A value from `[bootstrap]` in node.toml takes precedence.
+            let (current, defaults) = (self.settings.to_map(), super::Settings::default().to_map());
+            let settings = initial.state.settings.iter();
+            for (key, value) in settings.filter(|(key, _)| current.get(*key) == defaults.get(*key)) {
                 let assigned = imported.settings.assign(key, value);
                 assigned.map_err(|error| conflict("bad-settings", error.to_string()))?;
             }

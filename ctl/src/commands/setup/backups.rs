@@ -1,0 +1,60 @@
+//! The backups of a cluster that `pgctl init` creates with a repository: their schedules, and the first one.
+
+use super::node_file::NodeFile;
+use crate::commands::backup::create;
+use crate::commands::select_agent::NodeSelection;
+use crate::session::Session;
+use std::collections::BTreeMap;
+
+/// None of these jobs deletes anything.
+const SCHEDULES: [(&str, &str, &str); 4] = [
+    ("backup_schedule", "0 2 * * *", "a backup every day at 02:00 UTC"),
+    ("backup_full_every", "7", "one in seven is full"),
+    (
+        "verify_schedule",
+        "0 4 * * *",
+        "verification every day at 04:00 UTC",
+    ),
+    (
+        "drill_schedule",
+        "0 6 * * sun",
+        "a restore drill on Sundays at 06:00 UTC",
+    ),
+];
+
+pub(super) fn add_schedules(settings: &mut BTreeMap<String, String>) {
+    settings.extend(SCHEDULES.map(|(key, value, _)| (key.to_owned(), value.to_owned())));
+}
+
+/// Takes the first backup, and returns whether it is complete. The cluster exists either way, so a failure is a warning.
+pub(super) async fn take_first(session: &Session, node: &str) -> bool {
+    let taken = async {
+        let cluster = session.cluster().await?;
+        let agent = NodeSelection::named(node).connect_in(session, &cluster).await?;
+        create::take_full(agent).await
+    };
+    let result = taken.await;
+    match &result {
+        Ok(id) => eprintln!("The first backup, {id}, is complete."),
+        Err(failure) => eprintln!("warning: could not take the first backup: {}", failure.message()),
+    }
+    result.is_ok()
+}
+
+pub(super) fn print_schedules(file: &NodeFile, has_backup: bool) {
+    eprintln!("These jobs are scheduled; change them with \"pgctl config set\":");
+    for (key, value, meaning) in SCHEDULES {
+        eprintln!("  {:<30}{meaning}", format!("{key}='{value}'"));
+    }
+    eprintln!(
+        "Nothing is ever deleted, so the repository grows. To keep 14 days, add\n  \
+         retention = {{ within = \"14d\" }}\n\
+         to [[archive.repositories]] in {} on every node, and run\n  \
+         sudo systemctl reload pgctl-agent\n  \
+         sudo pgctl config set expire_schedule='0 3 * * *'",
+        file.path().display()
+    );
+    if !has_backup {
+        eprintln!("There is no backup yet. To take one now, run: sudo pgctl backup create");
+    }
+}
