@@ -130,7 +130,7 @@ fn pgbouncer(args: &Args) -> String {
         .unwrap_or("/etc/ssl/private/ssl-cert-snakeoil.key");
     let servers = match &args.server_ca {
         Some(ca) => format!(
-            "; The certificates do not name HAProxy's address, which rules out verify-full.\n\
+            "; The CA belongs to this cluster alone. verify-full would need 127.0.0.1 in postgres.names.\n\
              server_tls_sslmode = verify-ca\nserver_tls_ca_file = {ca}"
         ),
         None => "; To verify the servers, generate this file with --server-ca.\nserver_tls_sslmode = require"
@@ -151,6 +151,10 @@ client_tls_sslmode = require
 client_tls_cert_file = {certificate}
 client_tls_key_file = {key}
 auth_type = scram-sha-256
+; PgBouncer reads the passwords from the server. auth_file needs only the password of auth_user.
+; Create that role and the function as in the section \"PgBouncer\" of docs/clients.md.
+auth_user = pgbouncer
+auth_query = SELECT * FROM pgbouncer.get_auth($1)
 auth_file = /etc/pgbouncer/userlist.txt
 ; The agents pause PgBouncer as this user ([poolers] in node.toml). Add its password to auth_file.
 admin_users = pgctl

@@ -40,7 +40,7 @@ impl Pgbouncer {
             "listen_port" => format!("listen_port = {port}"),
             // Trust all clients, as the lab's servers do.
             "auth_type" => "auth_type = any\nunix_socket_dir =".to_owned(),
-            "auth_file" => String::new(),
+            "auth_file" | "auth_user" | "auth_query" => String::new(),
             // Some of the lab's clients have no TLS support. The systemd tests cover these settings.
             key if key.starts_with("client_tls_") => String::new(),
             _ => line.to_owned(),
