@@ -6,8 +6,20 @@ pgctl_group: pgctl
 pgctl_cluster_name: main
 # Whether a cluster may be created if no host has one. Pass it to the first run only: -e pgctl_create=true
 pgctl_create: false
-# More options for "pgctl init", such as [--repository, /srv/backups]. They are only used to create the cluster.
+# More options for "pgctl init", such as [--initdb-option=--locale=C.UTF-8]. They are only used to create the cluster.
 pgctl_init_options: []
+# The backup repository of a new cluster: a directory that all data nodes share, or s3://BUCKET/PREFIX.
+pgctl_repository: ""
+# The key that encrypts that repository: 64 hexadecimal digits, from "openssl rand -hex 32". Keep it in Ansible Vault.
+# The role never adds or replaces the key of an existing cluster.
+pgctl_repository_key: ""
+
+# The role writes these two into each node.toml, and restarts the agent. It leaves the key alone if the variable is null.
+# The retention policy of every repository, such as {within: 14d, weekly: 5}. Backups expire only if pgctl_settings
+# also has expire_schedule. {} removes the policy.
+pgctl_retention: null
+# The names and addresses of proxies and virtual IPs, for the servers' certificates (postgres.names).
+pgctl_certificate_names: null
 
 # Required: the .deb file on the control node, under the name that "make package" gave it. Another version updates
 # the nodes.

@@ -3,12 +3,14 @@
 In pgctl's JSON output, "holder" is the primary.
 """
 
+import hashlib
 import json
 import os.path
 import re
 import tomllib
 
 NODE_FILE = "/etc/pgctl/node.toml"
+KEY_FILE = "/etc/pgctl/repository.key"
 # Earlier releases lack the health assessment that updates rely on.
 OLDEST_RELEASE = (0, 4)
 
@@ -34,6 +36,20 @@ def is_supported(release):
     return tuple(int(number) for number in release.split(".")[:2]) >= OLDEST_RELEASE
 
 
+def repositories(config):
+    return config.get("archive", {}).get("repositories", [])
+
+
+def pgctl_key_files(config_text):
+    return [entry["key_file"] for entry in repositories(tomllib.loads(config_text)) if entry.get("key_file")]
+
+
+def pgctl_key_digest(key):
+    """Returns what the plan needs to know about the key: its digest, "invalid", or an empty string if there is none."""
+    key = str(key).strip().lower()
+    return key and (hashlib.sha256(key.encode()).hexdigest() if re.fullmatch("[0-9a-f]{64}", key) else "invalid")
+
+
 class Host:
     """The facts and variables of one host."""
 
@@ -41,6 +57,7 @@ class Host:
         self.facts, self.shared = facts, facts["shared"]
         self.host, self.name, self.witness = facts["host"], facts["name"], facts["witness"]
         require(not facts["errors"], "; ".join(facts["errors"]))
+        require(self.shared["pgctl_repository_key"] != "invalid", "pgctl_repository_key must be 64 hexadecimal digits.")
         self.read_versions()
         self.read_packages()
         self.config = self.read_config() if NODE_FILE in facts["files"] else None
@@ -93,6 +110,16 @@ class Host:
             ("pgctl_data_dir", data_dir and (self.facts["data_dir"].rstrip("/") or data_dir), data_dir),
         ]:
             require(wanted == actual, f'{variable} is "{wanted}", but {self.host} is set up with "{actual}".')
+        if not self.witness:
+            require(
+                repositories(config) or not self.shared["pgctl_repository"],
+                f"pgctl_repository is set, but {self.host} has no repository. Add it to each node.toml first.",
+            )
+            require(
+                self.shared["pgctl_repository_key"] in ["", *self.facts["key_digests"]],
+                f"pgctl_repository_key is not the key of a repository on {self.host}. The role never adds or replaces "
+                "the key of an existing cluster.",
+            )
         return config
 
     def is_unfinished_first_node(self):
@@ -263,6 +290,10 @@ def make_plan(inspections):
     else:
         nodes[contact.host]["options"] += ["--cluster-name", contact.shared["pgctl_cluster_name"]]
         nodes[contact.host]["options"] += contact.shared["pgctl_init_options"]
+        if contact.shared["pgctl_repository"]:
+            nodes[contact.host]["options"] += ["--repository", contact.shared["pgctl_repository"]]
+        if contact.shared["pgctl_repository_key"]:
+            nodes[contact.host]["options"] += ["--repository-key-file", KEY_FILE]
     outdated = [host for host in members if nodes[host.host]["upgrade"] or nodes[host.host]["restart"]]
     lowered = [name for member in members.values() for name in member["lowered"]]
     require(
@@ -290,4 +321,4 @@ def pgctl_plan(inspections):
 
 class FilterModule:
     def filters(self):
-        return {"pgctl_plan": pgctl_plan}
+        return {"pgctl_plan": pgctl_plan, "pgctl_key_files": pgctl_key_files, "pgctl_key_digest": pgctl_key_digest}

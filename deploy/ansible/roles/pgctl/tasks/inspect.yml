@@ -50,6 +50,19 @@
       changed_when: false
       failed_when: false
 
+    - name: Read the digests of the repository keys
+      ansible.builtin.shell:
+        cmd: |
+          set -o pipefail
+          for file in {{ pgctl_config.stdout | pgctl_key_files | map('quote') | join(' ') }}; do
+            tr -d '[:space:]' < "$file" | tr A-F a-f | sha256sum | cut -d' ' -f1
+          done
+        executable: /bin/bash
+      when: pgctl_config.rc == 0 and pgctl_repository_key | length > 0
+      register: pgctl_keys
+      changed_when: false
+      no_log: true
+
     - name: Read the cluster's state
       ansible.builtin.command: pgctl status -o json
       register: pgctl_status
@@ -64,6 +77,7 @@
       files: "{{ pgctl_files.stdout_lines }}"
       config: "{{ pgctl_config }}"
       status: "{{ pgctl_status }}"
+      key_digests: "{{ pgctl_keys.stdout_lines | default([]) }}"
       name: "{{ pgctl_node_name }}"
       witness: "{{ pgctl_witness | bool }}"
       address: "{{ pgctl_address }}"
@@ -75,6 +89,9 @@
         pgctl_cluster_name: "{{ pgctl_cluster_name }}"
         pgctl_create: "{{ pgctl_create | bool }}"
         pgctl_init_options: "{{ pgctl_init_options }}"
+        pgctl_repository: "{{ pgctl_repository }}"
+        pgctl_repository_key: "{{ pgctl_repository_key | pgctl_key_digest }}"
+        pgctl_retention: "{{ pgctl_retention }}"
         pgctl_postgresql_major: "{{ pgctl_postgresql_major | string }}"
         pgctl_postgresql_version: "{{ pgctl_postgresql_version | string }}"
         pgctl_settings: "{{ pgctl_settings | pgctl_digest }}"

@@ -31,6 +31,13 @@
           loop_control:
             loop_var: pgctl_host
 
+    - name: Change node.toml
+      ansible.builtin.include_tasks: node_file.yml
+      when:
+        - pgctl_retention is not none or pgctl_certificate_names is not none
+        - not pgctl_witness | bool
+        - not ansible_check_mode or '/etc/pgctl/node.toml' in pgctl_files.stdout_lines
+
     - name: Apply the settings
       ansible.builtin.include_tasks: settings.yml
       when: not (ansible_check_mode and pgctl_plan.create)

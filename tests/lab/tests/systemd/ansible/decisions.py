@@ -2,12 +2,14 @@
 
 import json
 import sys
+import tomllib
 import unittest
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[5] / "deploy/ansible/roles/pgctl/filter_plugins"))
 from pgctl_health import pgctl_obstacles
-from pgctl_plan import pgctl_plan
+from pgctl_node_file import pgctl_edit
+from pgctl_plan import pgctl_key_digest, pgctl_plan
 from pgctl_settings import pgctl_settings_change, pgctl_settings_errors, pgctl_settings_record
 
 
@@ -25,8 +27,9 @@ def cluster(**fields):
 def blank(name, version="15.18-1", **fields):
     shared = dict(pgctl_cluster_name="main", pgctl_create=True, pgctl_init_options=[])
     shared.update(pgctl_postgresql_major="15", pgctl_postgresql_version=version)
+    shared.update(pgctl_repository="", pgctl_repository_key="")
     variables = dict(witness=False, address="", data_dir="", options=[], extra_packages=[], shared=shared)
-    facts = dict(dpkg=dict(stdout="dpkg 1 installed"), files=[], config={}, status={}, errors=[])
+    facts = dict(dpkg=dict(stdout="dpkg 1 installed"), files=[], config={}, status={}, errors=[], key_digests=[])
     return dict(variables, **facts, host=name, name=name, package="pgctl_0.4.0-1_amd64.deb") | fields
 
 
@@ -81,6 +84,16 @@ class Plan(unittest.TestCase):
         self.assert_refused([blank("n1"), *nodes(cluster())[1:]], "still the primary")
         self.assert_refused(nodes(cluster(members=[member("n1", agent_version="0.3.0")])), "runs pgctl 0.3.0")
         self.assert_refused(nodes(cluster(members=[member("n1", version_num=140009)])), "pgctl upgrade")
+
+    def test_a_repository_or_key_that_the_cluster_lacks_is_refused(self):
+        for variable, value, text in [
+            ("pgctl_repository", "/backups", "has no repository"),
+            ("pgctl_repository_key", pgctl_key_digest("ab" * 32), "never adds or replaces"),
+            ("pgctl_repository_key", pgctl_key_digest("ab"), "64 hexadecimal digits"),
+        ]:
+            host = node("n1", cluster(members=[member("n1")]))
+            host["shared"][variable] = value
+            self.assert_refused([host], text)
 
     def test_bad_variables_are_refused(self):
         self.assert_refused([blank("n1", package="pgctl.deb")], "pgctl_package")
@@ -147,6 +160,40 @@ class Settings(unittest.TestCase):
     def test_bad_keys_and_values_are_refused(self):
         for settings in ([], {"a; b": 1}, {"timing": None}, {"postgres": {"work_mem": "1MB"}}, {"timing": ["wan"]}):
             self.assertEqual(len(pgctl_settings_errors(settings)), 1, settings)
+
+
+class NodeFile(unittest.TestCase):
+    TEXT = """[postgres] # kept
+names = [
+  "old",
+]
+hba = ["# a comment"]
+[[archive.repositories]]
+name = "near"
+[archive.repositories.retention]
+last = 1
+[[archive.repositories]]
+name = "far"
+retention = { last = 2 }
+[archive.repositories.s3]
+bucket = "b"
+"""
+
+    def test_keys_are_replaced_once_and_the_rest_is_kept(self):
+        for retention, names in [({"within": "14d"}, ["a", "::1"]), ({}, [])]:
+            edit = pgctl_edit(self.TEXT, retention, names)
+            config = tomllib.loads(edit["text"])
+            self.assertEqual(edit["error"], "")
+            self.assertEqual(config["postgres"].get("names", []), names)
+            self.assertEqual([it.get("retention", {}) for it in config["archive"]["repositories"]], [retention] * 2)
+            self.assertIn("# kept", edit["text"])
+            self.assertEqual(pgctl_edit(edit["text"], retention, names)["keys_changed"], [])
+        self.assertEqual(pgctl_edit(self.TEXT, None, None), dict(text=self.TEXT, keys_changed=[], error=""))
+
+    def test_an_edit_that_would_be_wrong_is_refused(self):
+        self.assertIn("manually", pgctl_edit('postgres.names = ["old"]', None, ["new"])["error"])
+        self.assertIn("no repository", pgctl_edit("[postgres]", {"last": 1}, None)["error"])
+        self.assertIn("must be a list", pgctl_edit("[postgres]", None, "name")["error"])
 
 
 if __name__ == "__main__":
