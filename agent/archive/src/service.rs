@@ -277,9 +277,13 @@ impl ArchiveRpc for ArchiveService {
 
     async fn archive_current_wal(
         &self,
-        _: Request<proto::archive::ArchiveCurrentWalRequest>,
+        request: Request<proto::archive::ArchiveCurrentWalRequest>,
     ) -> Result<Response<proto::archive::ArchiveCurrentWalReply>, Status> {
-        let archived = self.archive()?.source.archive_current_wal().await;
+        let archived = self
+            .archive()?
+            .source
+            .archive_current_wal(request.get_ref().commit)
+            .await;
         archived.map_err(|error| Status::new(Code::FailedPrecondition, error.to_string()))?;
         Ok(Response::new(proto::archive::ArchiveCurrentWalReply {}))
     }

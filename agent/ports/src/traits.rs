@@ -223,8 +223,8 @@ pub trait BackupSource: Send + Sync + 'static {
     }
     /// Closes the current WAL segment. Works only on a primary.
     fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, PortError>>;
-    /// Commits an empty transaction, and waits until all WAL up to it is archived. Works only on a primary.
-    fn archive_current_wal(&self) -> BoxFuture<'_, Result<(), PortError>> {
+    /// Waits until all WAL is archived, after an empty transaction if `commit` is set. Works only on a primary.
+    fn archive_current_wal(&self, _commit: bool) -> BoxFuture<'_, Result<(), PortError>> {
         Box::pin(async {
             Err(PortError::retry(std::io::Error::from(
                 std::io::ErrorKind::Unsupported,

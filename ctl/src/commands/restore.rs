@@ -138,7 +138,7 @@ pub struct Args {
     /// everything else. Includes the tablespaces that the directory links to
     #[arg(long, requires = "into")]
     delta: bool,
-    /// Show the restore plan without changing anything
+    /// Show the restore plan without changing any data
     #[arg(long = "dry-run", aliases = ["preview", "plan"])]
     preview: bool,
     /// Recovery target time, with a time zone, such as '2026-11-21 14:02:59+01'

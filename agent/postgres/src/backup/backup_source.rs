@@ -102,7 +102,7 @@ impl Backups<'_> {
         Some(format!("relation \"{relation}\" in database \"{database}\""))
     }
 
-    async fn archive_current_wal(self) -> Result<(), PgError> {
+    async fn archive_current_wal(self, commit: bool) -> Result<(), PgError> {
         const TIMEOUT: Duration = Duration::from_secs(20);
         // Recovery to a time ends at the first later commit, which an idle database would not have.
         const COMMIT: &str =
@@ -112,7 +112,9 @@ impl Backups<'_> {
             return Err(PgError::unexpected(action, "the server does not archive WAL"));
         }
         let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
-        session.execute(action, COMMIT, SQL_TIMEOUT).await?;
+        if commit {
+            session.execute(action, COMMIT, SQL_TIMEOUT).await?;
+        }
         // If another session has switched first, this is the start of a segment, so step back one byte.
         let end = Lsn(self.switch_segment().await?.0.saturating_sub(1));
         let waiting = format!(
@@ -191,10 +193,10 @@ impl BackupSource for Instance {
         Box::pin(async move { self.backups().required_files().await.map_err(PortError::retry) })
     }
 
-    fn archive_current_wal(&self) -> BoxFuture<'_, Result<(), PortError>> {
+    fn archive_current_wal(&self, commit: bool) -> BoxFuture<'_, Result<(), PortError>> {
         Box::pin(async move {
             self.backups()
-                .archive_current_wal()
+                .archive_current_wal(commit)
                 .await
                 .map_err(PortError::retry)
         })

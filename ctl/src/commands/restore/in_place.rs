@@ -108,7 +108,7 @@ async fn begin(globals: &Globals, args: &Args, session: &Session, cluster: &Clus
     };
     // Once the cluster has stopped, a step could not reach WAL that is not archived.
     if !args.to_immediate {
-        super::current_wal::archive(session, cluster).await;
+        super::current_wal::archive(session, cluster, &target(args)?).await;
     }
     let preview = RestoreClusterRequest {
         target: Some(target_to_proto(args)?),

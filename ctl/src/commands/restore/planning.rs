@@ -34,15 +34,19 @@ pub(super) async fn plan_restore(
     opened: &OpenedRepository,
     agents: Option<&Globals>,
 ) -> Result<PreparedPlan, Failure> {
-    let mut planned = plan_from_archive(args, opened).await;
-    let may_be_recent = match &planned {
-        // With --backup, the server searches for these targets.
-        Ok(_) => args.backup.is_some() && (args.to_xid.is_some() || args.to_name.is_some()),
-        Err(no_plan) => no_plan.may_be_recent,
+    let target = target(args)?;
+    let archive_current_wal = async || match agents {
+        Some(globals) => current_wal::archive_for(globals, &opened.incarnation_key, &target).await,
+        None => false,
     };
-    if let Some(globals) = agents.filter(|_| may_be_recent)
-        && current_wal::archive_for(globals, &opened.incarnation_key).await
-    {
+    // A plan would not show that these need it: the archive may have an older restore point of the same name, and with
+    // --backup, only the server searches for the target.
+    let archives_first = matches!(target, RecoveryTarget::Name(_) | RecoveryTarget::Xid(_));
+    if archives_first {
+        archive_current_wal().await;
+    }
+    let mut planned = plan_from_archive(args, opened).await;
+    if !archives_first && planned.as_ref().is_err_and(|it| it.may_be_recent) && archive_current_wal().await {
         planned = plan_from_archive(args, opened).await;
     }
     let mut planned = planned.map_err(|no_plan| no_plan.failure);
@@ -159,16 +163,13 @@ async fn plan_from_inventory(
     let needs_search =
         args.backup.is_none() && matches!(target, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_));
     if needs_search && plan.target_at.is_none() {
-        let failure = no_plan(
+        return Err(no_plan(
             "no such restore point or transaction in the WAL archived since the oldest backup".to_owned(),
             "If the target is recent, repeat the command on a node of the running cluster. \
              If it is old, its WAL may have expired: a pin keeps only the backup, for --to-immediate. \
              Otherwise, specify --backup to let the server search for the target.",
-        );
-        return Err(NoPlan {
-            failure,
-            may_be_recent: true,
-        });
+        )
+        .into());
     }
     // The chain is the chosen backup, preceded by the backups that it is based on.
     let chain = chain(backups, &plan.backup);

@@ -270,9 +270,10 @@ fn check_target_reachable(plan: &RestorePlan, inventory: &Inventory) -> Result<(
             reach: plan.reach.clone(),
         });
     }
-    // The server stops at the first commit after the target time, and fails if there is none.
+    // The server stops at the first commit after the target time, and fails if there is none. A store's timestamps can
+    // be rounded down to seconds, and come from another clock, so a close target is left to the search of the WAL.
     if let (RecoveryTarget::Time(at), Some(reach_ms)) = (&plan.target, plan.reach_ms)
-        && at / 1_000 > reach_ms
+        && at / 1_000 > reach_ms.saturating_add(5_000)
     {
         return Err(PlanError::TargetNotArchived {
             target: show_briefly(*at),

@@ -27,6 +27,10 @@ async fn every_kind_of_target_is_reached_without_a_manual_wal_switch() -> Result
         "WITH added AS (INSERT INTO goods SELECT max(id) + 1 FROM goods) SELECT pg_current_xact_id()";
     let digest = "SELECT count(*) || ' ' || sum(id) FROM goods";
 
+    // The archive also has an older restore point of the same name, before the newest backup.
+    sql::query(primary, "SELECT pg_create_restore_point('point')").await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+
     // Nothing commits after any of these targets.
     let mut last_time = String::new();
     for (option, query) in [
@@ -62,6 +66,17 @@ async fn every_kind_of_target_is_reached_without_a_manual_wal_switch() -> Result
         .pgctl(&[&preview[..], &["2001-01-01 00:00:00+00"]].concat())
         .await?;
     ensure!(!too_early.status.success() && sql::value(primary, CURRENT_SEGMENT).await? == segment);
+
+    let unused_xid = sql::value(primary, "SELECT pg_snapshot_xmax(pg_current_snapshot())").await?;
+    let mistaken = [
+        "restore",
+        "--config",
+        &config,
+        "--dry-run",
+        "--to-xid",
+        &unused_xid,
+    ];
+    ensure!(!cluster.pgctl(&mistaken).await?.status.success());
 
     let future = cluster
         .pgctl(&[&preview[..], &["2099-01-01 00:00:00+00"]].concat())
