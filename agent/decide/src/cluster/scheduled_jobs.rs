@@ -176,6 +176,14 @@ fn schedule_status(view: &CoordinatorView<'_>, kind: JobKind) -> Option<Schedule
     };
     let window_ms = settings.backup_window_minutes.saturating_mul(60_000);
     if late_ms >= window_ms {
+        // A schedule from the cluster's creation has no start time. No run was missed before the cluster existed.
+        let first_epoch = view.state.history.front().filter(|it| it.epoch.0 == 1);
+        if since == WallTime::default()
+            && first_epoch.is_none_or(|it| due < it.granted_at)
+            && !view.state.jobs.handled.contains_key(&kind)
+        {
+            return None;
+        }
         return skip(format!(
             "the job was due {} min ago, and \"backup_window_minutes\" is {}",
             late_ms / 60_000,

@@ -237,6 +237,17 @@ fn reassigns_job_of_lost_node() {
 }
 
 #[test]
+fn a_time_before_the_cluster_existed_is_not_a_missed_run() {
+    let mut state = scheduled(|_| ());
+    state.jobs.since.clear();
+    for (created, is_missed) in [(after(7 * HOUR), false), (WallTime(DUE.0 - HOUR), true)] {
+        state.history[0].granted_at = created;
+        let commands = proposed_commands(&view_at(&state, reports(), after(8 * HOUR)));
+        assert_eq!(matches!(&commands[..], [JobCommand::Skip { .. }]), is_missed);
+    }
+}
+
+#[test]
 fn sealed_claim_has_longer_timeout() {
     let mut state = scheduled(|_| ());
     let job = expect_claim(&view_at(&state, reports(), after(MINUTE)));
