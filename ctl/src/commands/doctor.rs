@@ -151,7 +151,7 @@ const CHECKS: &[Check] = &[
         Severity::Note,
         "SELECT format('a restart is required to apply %s', string_agg(name, ', ' ORDER BY name)), 
                 'Restart the server at a convenient time; in a cluster, run \"pgctl restart --pending\".'
-         FROM pg_settings WHERE pending_restart HAVING count(*) > 0",
+         FROM pg_settings WHERE pending_restart AND name !~ '^recovery_target' HAVING count(*) > 0",
     ),
     server(
         finding::COMMITS_NOT_REPLICATED.id,

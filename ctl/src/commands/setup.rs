@@ -170,18 +170,18 @@ pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
             "the first node needs a database; add a witness with \"pgctl join --witness\"",
         ));
     }
-    let mut has_new_schedules = false;
     let (mut file, rebuilt) = if let Some(location) = &args.rebuild.from_repository {
         let (file, rebuilt) = Box::pin(rebuild::run(args, location)).await?;
         (file, Some(rebuilt))
     } else if let Some(file) = NodeFile::existing(config, node, args.cluster_name.as_deref())? {
         (file, None)
     } else {
-        has_new_schedules = node.repository.is_some();
         (configure_first_node(args).await?, None)
     };
-    // An adopted database may take hours to back up, and may need a restart before it archives.
-    let backs_up = has_new_schedules && file.system_id().is_none() && !node.no_repository_check;
+    // This also holds when the command is repeated after a failure.
+    let is_new_with_repository =
+        rebuilt.is_none() && node.repository.is_some() && file.could_bootstrap_alone()?;
+    let has_data = file.system_id().is_some();
     // Start the agent, and wait until the new cluster accepts writes.
     let session = open_session(&globals, file.peer()?, &file.secret_file())?;
     let is_started = service::start(&args.options)?;
@@ -197,14 +197,20 @@ pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
         }
     }
     // A node that loses its state must not create a second cluster.
-    if let Ok(settings) = super::config::read_from(&session).await {
+    let settings = super::config::read_from(&session).await.ok();
+    if let Some(settings) = &settings {
         file.forbid_bootstrap()?;
         let entries = settings.settings.iter().find(|it| it.key == HBA);
         file.check_allows(node, entries.map(|it| &it.value))?;
     }
-    if has_new_schedules {
-        let has_backup = backs_up && waits && backups::take_first(&session, file.name()?).await;
-        backups::print_schedules(&file, has_backup);
+    if is_new_with_repository {
+        // An adopted database may take hours to back up, and may need a restart before it archives.
+        let backs_up = waits && !has_data && !node.no_repository_check;
+        let has_backup = backs_up && backups::take_first(&session, file.name()?).await;
+        backups::print_schedules(&file, settings.as_ref());
+        if !has_backup {
+            backups::print_missing_backup(has_data);
+        }
     }
     let command = format!(
         "pgctl join {} --token {}",
@@ -254,6 +260,11 @@ async fn configure_first_node(args: &InitArgs) -> Result<NodeFile, Failure> {
         may_initialize: true,
     };
     repositories::check(&file, node, &expected)?;
+    if expected.system_id.is_some() && node.repository.is_some() {
+        eprintln!(
+            "warning: the repository replaces any archive_command, so another backup tool would receive no more WAL"
+        );
+    }
     // A restored database may be meant to replace its source, which needs the new cluster's ID.
     if let Some(system_id) = &expected.system_id {
         match repositories::find_owned_archive(&file, node, system_id).await {

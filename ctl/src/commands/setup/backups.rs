@@ -4,6 +4,7 @@ use super::node_file::NodeFile;
 use crate::commands::backup::create;
 use crate::commands::select_agent::NodeSelection;
 use crate::session::Session;
+use proto::control::Settings;
 use std::collections::BTreeMap;
 
 /// None of these jobs deletes anything.
@@ -18,7 +19,7 @@ const SCHEDULES: [(&str, &str, &str); 4] = [
     (
         "drill_schedule",
         "0 6 * * sun",
-        "a restore drill on Sundays at 06:00 UTC",
+        "a drill on a standby, Sundays at 06:00 UTC",
     ),
 ];
 
@@ -41,20 +42,30 @@ pub(super) async fn take_first(session: &Session, node: &str) -> bool {
     result.is_ok()
 }
 
-pub(super) fn print_schedules(file: &NodeFile, has_backup: bool) {
+/// `settings` are the cluster's, if it is running.
+pub(super) fn print_schedules(file: &NodeFile, settings: Option<&Settings>) {
     eprintln!("These jobs are scheduled; change them with \"pgctl config set\":");
-    for (key, value, meaning) in SCHEDULES {
+    for (key, initial, meaning) in SCHEDULES {
+        let setting = settings.and_then(|all| all.settings.iter().find(|it| it.key == key));
+        let value = setting.map_or(initial, |it| &it.value);
+        let meaning = if value == initial { meaning } else { "" };
         eprintln!("  {:<30}{meaning}", format!("{key}='{value}'"));
     }
     eprintln!(
         "Nothing is ever deleted, so the repository grows. To keep 14 days, add\n  \
          retention = {{ within = \"14d\" }}\n\
          to [[archive.repositories]] in {} on every node, and run\n  \
-         sudo systemctl reload pgctl-agent\n  \
+         sudo systemctl restart pgctl-agent\n  \
          sudo pgctl config set expire_schedule='0 3 * * *'",
         file.path().display()
     );
-    if !has_backup {
-        eprintln!("There is no backup yet. To take one now, run: sudo pgctl backup create");
+}
+
+/// Says what remains to be done if `init` has taken no backup. `has_data` means that it found a database.
+pub(super) fn print_missing_backup(has_data: bool) {
+    eprintln!("No backup was taken. Once the server is running, take one:");
+    if has_data {
+        eprintln!("  sudo pgctl restart --pending    # if the server's archive_mode was not \"always\"");
     }
+    eprintln!("  sudo pgctl backup create");
 }

@@ -11,6 +11,8 @@ pub(super) const POLL: Duration = Duration::from_millis(250);
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often an unchanged reason is printed again, with its current figures.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(15);
+/// A new agent knows little of the other nodes at first, so its reasons would mislead.
+const QUIET_PERIOD: Duration = Duration::from_secs(3);
 
 /// Returns the first blocked check of the agent of node `name`, or why that agent does not answer yet.
 async fn obstacle(local: &Session, name: &str) -> Option<Gate> {
@@ -39,6 +41,7 @@ pub(super) async fn until_ready(
     is_ready: impl Fn(&Cluster, &Member) -> bool,
 ) -> Result<(), Failure> {
     let (mut last_progress_at, mut last_replayed) = (Instant::now(), None);
+    let started = Instant::now();
     let mut printed: Option<(String, Instant)> = None;
     loop {
         let cluster = session.cluster().await.unwrap_or_default();
@@ -56,9 +59,10 @@ pub(super) async fn until_ready(
             (found, trouble) => format!("{found}; last error: {trouble}"),
         };
         let key = if id.is_empty() { detail.clone() } else { id };
-        if printed
-            .as_ref()
-            .is_none_or(|(last, at)| *last != key || at.elapsed() > REPEAT_INTERVAL)
+        if started.elapsed() > QUIET_PERIOD
+            && printed
+                .as_ref()
+                .is_none_or(|(last, at)| *last != key || at.elapsed() > REPEAT_INTERVAL)
         {
             eprintln!("{name}: waiting: {}", limits::one_line(&detail));
             printed = Some((key, Instant::now()));

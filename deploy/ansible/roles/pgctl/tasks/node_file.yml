@@ -43,7 +43,7 @@
           diff: false
 
     # One agent at a time, so that the others keep their majority. PostgreSQL keeps running.
-    - name: Restart the agent
+    - name: Restart the agent  # noqa: command-instead-of-module (the marker decides, and goes only on success)
       ansible.builtin.shell:
         cmd: systemctl restart pgctl-agent && rm /run/pgctl-ansible.restart
         removes: /run/pgctl-ansible.restart
