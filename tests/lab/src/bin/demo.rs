@@ -229,6 +229,9 @@ fn print_inspection_help(cluster: &Cluster, haproxy: &Haproxy, stop_script: &Pat
     ] {
         print_detail(&format!("{pgctl} {command}"));
     }
+    if let Some(node) = cluster.data_nodes().next() {
+        print_detail(&format!("status page: http://{}/ui", node.http_address()));
+    }
     let address = haproxy.read_write;
     print_detail(&format!(
         "psql -h {} -p {} -U postgres    # the primary, through HAProxy",
