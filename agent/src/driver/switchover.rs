@@ -13,7 +13,7 @@ use super::node::{ManagedServer, Node, server_of};
 use crate::integrations::PauseError;
 use agent_core::cluster::{Command, PrimaryCondition, Switchover};
 use agent_core::ids::{NodeId, RequestId};
-use agent_core::view::{Preparation, Server};
+use agent_core::view::{Preparation, Server, is_internal_slot};
 use agent_decide::cluster::switchover_checks;
 use agent_decide::node::Outcome;
 use agent_ports::wall_time::stamp as wall;
@@ -32,6 +32,8 @@ const REHEARSAL_LIMIT_DIVISOR: u32 = 6;
 const CHECKPOINT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long clients stay paused if the coordinator does not proceed.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the target may take to copy a physical slot. Both the primary and the target look for new ones every 2 s.
+const SLOT_COPY_TIMEOUT: Duration = Duration::from_secs(6);
 
 #[derive(Debug, thiserror::Error)]
 enum PrepareError {
@@ -177,6 +179,7 @@ impl Preparer<'_> {
             .checkpoints()
             .timed_checkpoint(CHECKPOINT_STALL_TIMEOUT)
             .await?;
+        self.wait_for_slot_copies().await;
         let (begun, limit, mut previous_total) =
             (Instant::now(), self.deadline / REHEARSAL_LIMIT_DIVISOR, None);
         loop {
@@ -208,6 +211,35 @@ impl Preparer<'_> {
                 .checkpoints()
                 .timed_checkpoint(CHECKPOINT_STALL_TIMEOUT)
                 .await?;
+        }
+    }
+
+    /// Gives the target time to copy the physical slots of external receivers, which it lacks if a slot is new or its
+    /// own server has just started. A slot that it cannot copy does not prevent the switchover.
+    async fn wait_for_slot_copies(&self) {
+        let Switchover { from, to, .. } = self.switchover;
+        if from == to || self.switchover.is_emergency() {
+            return;
+        }
+        let primary = self.server.instance.observer().observe().await;
+        let mut slots = primary.slot_names.unwrap_or_default();
+        slots.retain(|name| !is_internal_slot(name) && !primary.consumer_slots.contains_key(name));
+        let begun = Instant::now();
+        while !slots.is_empty() && begun.elapsed() < SLOT_COPY_TIMEOUT && !self.is_failing() {
+            let reports = self.node.reports.view();
+            let target = reports
+                .reports
+                .get(&to)
+                .and_then(|(_, report)| report.pg.as_ref());
+            let copies = target.and_then(|pg| pg.slot_names.as_ref());
+            slots.retain(|name| copies.is_none_or(|copies| !copies.contains(name)));
+            tokio::time::sleep(POLL).await;
+        }
+        if !slots.is_empty() {
+            tracing::warn!(
+                slots = slots.join(", "),
+                "the target of the switchover lacks replication slots"
+            );
         }
     }
 

@@ -133,3 +133,22 @@ async fn a_paused_cluster_changes_nothing_until_it_is_resumed() -> Result<()> {
     fixture.finish().await?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_physical_slot_that_was_just_created_survives() -> Result<()> {
+    let lab = Lab::new()?;
+    let fixture = Fixture::start(&lab, "receiver", |cluster| cluster).await?;
+    let (cluster, mut primary) = (&fixture.cluster, &fixture.first_primary);
+    for (count, target) in (1..).zip(&fixture.standbys) {
+        let create = format!("SELECT pg_create_physical_replication_slot('receiver_{count}', true)");
+        cluster.node(primary).sql(&create).await?;
+        cluster.pgctl_ok(&["switchover", "--yes", "--to", target]).await?;
+        primary = target;
+        let kept = "SELECT count(*) FROM pg_replication_slots WHERE slot_name LIKE 'receiver%'";
+        assert_eq!(
+            lab::sql::value(cluster.node(primary).pg_address()?, kept).await?,
+            count.to_string()
+        );
+    }
+    fixture.finish().await.map(drop)
+}
