@@ -41,12 +41,23 @@ async fn a_primary_without_logins_is_replaced_only_when_allowed_and_only_once() 
     )
     .await?;
     ensure!(!cluster.pgctl(&["status", "--check"]).await?.status.success());
-    let metrics = cluster.node("w1").http("/metrics").await?.body;
+    // Each agent assesses the reports that it has. Until it knows, it must not claim that the cluster is available.
+    let available = "pgctl_cluster_available{";
+    let metrics = lab::wait_until(
+        "w1 knows whether the cluster is available",
+        RECOVERY_TIMEOUT,
+        || async {
+            let metrics = cluster.node("w1").http("/metrics").await?.body;
+            ensure!(metrics.contains(available), "{metrics}");
+            Ok(metrics)
+        },
+    )
+    .await?;
     ensure!(
         metrics.contains("pgctl_primary_overdue_ratio{")
             && metrics
                 .lines()
-                .any(|line| line.starts_with("pgctl_cluster_available{") && line.ends_with(" 0")),
+                .any(|line| line.starts_with(available) && line.ends_with(" 0")),
         "{metrics}"
     );
     assert_eq!(epoch(&cluster).await?, epoch_before);
