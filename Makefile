@@ -96,6 +96,16 @@ jepsen-bites: deps ## Disable each safety rule and check that the fault suite fa
 	  cargo build --locked --package agent --package ctl --package jepsen --bins --features agent/sabotage \
 	    --target-dir target/sabotage && tests/jepsen-style/bites
 
+.PHONY: soak
+soak: deps ## Check that a busy cluster's memory, descriptors, threads and disk use stay flat; MINUTES=60
+	@$(if $(filter file,$(origin BUILT)),$(MAKE) --no-print-directory build)
+	@servers=$$(scripts/test-servers) && PGCTL_TEST_PG_BINDIRS=$$servers PGCTL_BIN_DIR=$(abspath $(BUILT)) \
+	  PGCTL_SOAK_MINUTES=$(or $(MINUTES),60) cargo test --locked --package lab --test cluster -- --ignored --nocapture soak::
+
+.PHONY: qualify
+qualify: deps ## Run or continue the release gate, or ONLY some parts or steps; writes bench/results/qualification.json
+	@/usr/bin/python3 -B tests/runner/qualify.py $(ONLY)
+
 .PHONY: bench-failover
 bench-failover: ## Compare failover, idle cost and throughput with Patroni and bare PostgreSQL; RUNS=2 ROUNDS=15; writes bench/results/failover.json
 	@scripts/install-deps bench

@@ -71,7 +71,7 @@ AREAS = {
     "versions": "test(/^(interfaces|version_19)::/) | " + cluster("lifecycle"),
     "released": "test(released) | binary(/^released/) | " + cluster("agent_upgrade"),
     "systemd": "binary(systemd)",
-    "faults": "package(jepsen) | binary(/simulation/)",
+    "faults": "package(jepsen) | binary(/simulation/) | " + cluster("soak"),
 }
 
 # The tests that need the binaries of each release.

@@ -95,6 +95,7 @@ mod setup_fixture;
 mod shared_config;
 mod site;
 mod site_safety;
+mod soak;
 mod stalls;
 mod standby;
 mod standby_copies;

@@ -1,0 +1,57 @@
+"""Tests that the release gate accepts only complete evidence about the current source."""
+
+import tempfile
+import unittest
+from pathlib import Path
+
+import gate
+
+STEPS = {step.name: step for step in gate.steps("a")}
+
+
+class Gate(unittest.TestCase):
+    def test_a_step_needs_success_and_evidence_without_a_retry(self):
+        for exit_code, output, passed in [
+            (0, "12 passed, 0 failed\n", True),
+            (2, "12 passed, 0 failed\n", False),
+            (0, "", False),
+            (0, "12 passed, 0 failed, 3 not run\n", False),
+            (0, "Passed only on a retry: a\n12 passed, 0 failed\n", False),
+        ]:
+            self.assertEqual(gate.judge(STEPS["quick"], exit_code, output)[0], passed, output)
+        self.assertFalse(gate.judge(STEPS["soak"], 0, "soak of 5 minutes: {}")[0])
+
+    def test_results_count_only_for_their_source_and_failures_are_not_repeated_away(self):
+        step = STEPS["quick"]
+        good = dict(step=step.name, command=step.command, product="a", tests="t", passed=True)
+        bad = good | dict(passed=False)
+        for attempts, product, tests, expected in [
+            ([], "a", "t", "not run"),
+            ([good], "a", "u", "passed"),
+            ([good], "b", "t", "not run"),
+            ([good | dict(command="true")], "a", "t", "not run"),
+            ([bad, good], "a", "t", "failed"),
+            ([bad], "a", "u", "not run"),
+            ([bad, good | dict(tests="u")], "a", "u", "passed"),
+        ]:
+            self.assertEqual(gate.state(step, attempts, product, tests), expected, (attempts, product, tests))
+
+    def test_each_candidate_has_other_seeds(self):
+        commands = [{it.command for it in gate.steps(digest) if "SEED" in it.command} for digest in ("a", "b0000000")]
+        self.assertEqual((len(commands[0]), commands[0] & commands[1]), (22, set()))
+
+    def test_only_code_changes_the_digests(self):
+        with tempfile.TemporaryDirectory() as directory:
+            root = Path(directory)
+            for name, changes in [
+                ("agent/src/a.rs", [True, False]),
+                ("deploy/haproxy/haproxy.cfg", [True, False]),
+                ("scripts/package", [True, False]),
+                ("agent/tests/a.rs", [False, True]),
+                ("README.md", [False, False]),
+                ("bench/results/qualification.json", [False, False]),
+            ]:
+                before = gate.source_digests(root)
+                (root / name).parent.mkdir(parents=True, exist_ok=True)
+                (root / name).write_text("new")
+                self.assertEqual([a != b for a, b in zip(before, gate.source_digests(root))], changes, name)
