@@ -13,7 +13,7 @@ use super::node::{ManagedServer, Node, server_of};
 use crate::integrations::PauseError;
 use agent_core::cluster::{Command, PrimaryCondition, Switchover};
 use agent_core::ids::{NodeId, RequestId};
-use agent_core::view::{Preparation, Server, is_internal_slot};
+use agent_core::view::{Preparation, SLOT_PREFIX, Server};
 use agent_decide::cluster::switchover_checks;
 use agent_decide::node::Outcome;
 use agent_ports::wall_time::stamp as wall;
@@ -34,6 +34,8 @@ const CHECKPOINT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the target may take to copy a physical slot. Both the primary and the target look for new ones every 2 s.
 const SLOT_COPY_TIMEOUT: Duration = Duration::from_secs(6);
+/// By then, the primary reports each slot that can be copied.
+const SLOT_REPORT_DELAY: Duration = Duration::from_secs(3);
 
 #[derive(Debug, thiserror::Error)]
 enum PrepareError {
@@ -174,12 +176,12 @@ impl Preparer<'_> {
     /// Times a checkpoint and the target's replay of it, until together they are short enough or the deadline passes.
     async fn time_handover(&self) -> Result<(), PrepareError> {
         let instance = &self.server.instance;
+        self.wait_for_slot_copies().await;
         self.report(true, "the primary is performing a checkpoint");
         let mut checkpoint_time = instance
             .checkpoints()
             .timed_checkpoint(CHECKPOINT_STALL_TIMEOUT)
             .await?;
-        self.wait_for_slot_copies().await;
         let (begun, limit, mut previous_total) =
             (Instant::now(), self.deadline / REHEARSAL_LIMIT_DIVISOR, None);
         loop {
@@ -223,16 +225,18 @@ impl Preparer<'_> {
         }
         let primary = self.server.instance.observer().observe().await;
         let mut slots = primary.slot_names.unwrap_or_default();
-        slots.retain(|name| !is_internal_slot(name) && !primary.consumer_slots.contains_key(name));
+        slots.retain(|name| !name.starts_with(SLOT_PREFIX) && !primary.consumer_slots.contains_key(name));
         let begun = Instant::now();
         while !slots.is_empty() && begun.elapsed() < SLOT_COPY_TIMEOUT && !self.is_failing() {
+            self.report(true, "the target is copying replication slots");
             let reports = self.node.reports.view();
-            let target = reports
-                .reports
-                .get(&to)
-                .and_then(|(_, report)| report.pg.as_ref());
-            let copies = target.and_then(|pg| pg.slot_names.as_ref());
+            let observation_of = |node| reports.reports.get(&node)?.1.pg.as_ref();
+            let copies = observation_of(to).and_then(|pg| pg.slot_names.as_ref());
             slots.retain(|name| copies.is_none_or(|copies| !copies.contains(name)));
+            let reported = observation_of(from).and_then(|pg| pg.external_slots.as_ref());
+            if let Some(reported) = reported.filter(|_| begun.elapsed() > SLOT_REPORT_DELAY) {
+                slots.retain(|name| reported.contains_key(name));
+            }
             tokio::time::sleep(POLL).await;
         }
         if !slots.is_empty() {

@@ -140,11 +140,11 @@ async fn a_physical_slot_that_was_just_created_survives() -> Result<()> {
     let fixture = Fixture::start(&lab, "receiver", |cluster| cluster).await?;
     let (cluster, mut primary) = (&fixture.cluster, &fixture.first_primary);
     for (count, target) in (1..).zip(&fixture.standbys) {
-        let create = format!("SELECT pg_create_physical_replication_slot('receiver_{count}', true)");
+        let create = format!("SELECT pg_create_physical_replication_slot('pg_receiver_{count}', true)");
         cluster.node(primary).sql(&create).await?;
         cluster.pgctl_ok(&["switchover", "--yes", "--to", target]).await?;
         primary = target;
-        let kept = "SELECT count(*) FROM pg_replication_slots WHERE slot_name LIKE 'receiver%'";
+        let kept = "SELECT count(*) FROM pg_replication_slots WHERE slot_name LIKE 'pg_receiver%'";
         assert_eq!(
             lab::sql::value(cluster.node(primary).pg_address()?, kept).await?,
             count.to_string()
