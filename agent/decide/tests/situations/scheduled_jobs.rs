@@ -8,6 +8,8 @@
 //! whether it is streaming. `primary` takes a position, the LSN at which its timeline forked, its epoch (term as
 //! primary), and its standbys with their flush LSNs.
 
+mod missed_runs;
+
 use crate::fixtures::{
     N1, N2, N3, NOW, at, coordinator_view, healthy_holder, primary, report, request, serving, standby,
 };
@@ -136,18 +138,6 @@ fn standby_claims_job_once_due() {
 }
 
 #[test]
-fn ignores_runs_due_before_schedule_was_set() {
-    let mut state = scheduled(|_| ());
-    // The schedule was set one millisecond after this run was due.
-    state.jobs.since.insert(JobKind::Backup, after(1));
-    assert!(proposed_commands(&view_at(&state, reports(), after(MINUTE))).is_empty());
-    assert_eq!(
-        expect_claim(&view_at(&state, reports(), after(24 * HOUR))).due,
-        after(24 * HOUR)
-    );
-}
-
-#[test]
 fn job_is_claimed_and_run_only_once() {
     let mut state = scheduled(|_| ());
     let job = expect_claim(&view_at(&state, reports(), after(MINUTE)));
@@ -234,17 +224,6 @@ fn reassigns_job_of_lost_node() {
     );
     assert_eq!(apply(&mut state, seal(&second)), Ok(Applied::Done));
     assert!(state.jobs.running[&JobKind::Backup].sealed);
-}
-
-#[test]
-fn a_time_before_the_cluster_existed_is_not_a_missed_run() {
-    let mut state = scheduled(|_| ());
-    state.jobs.since.clear();
-    for (created, is_missed) in [(after(7 * HOUR), false), (WallTime(DUE.0 - HOUR), true)] {
-        state.history[0].granted_at = created;
-        let commands = proposed_commands(&view_at(&state, reports(), after(8 * HOUR)));
-        assert_eq!(matches!(&commands[..], [JobCommand::Skip { .. }]), is_missed);
-    }
 }
 
 #[test]
@@ -398,22 +377,6 @@ fn skips_maintenance_node_and_only_sync_standby() {
     // n2 is the only synchronous standby.
     state.sync = vec![crate::fixtures::rule(1, N1, 1, &[N2])];
     assert_eq!(expect_claim(&view_at(&state, reports(), after(MINUTE))).node, N3);
-}
-
-#[test]
-fn start_respects_jitter_and_window() {
-    let state = scheduled(|settings| settings.backup_jitter_minutes = 30);
-    let begins =
-        |minute: u64| !proposed_commands(&view_at(&state, reports(), after(minute * MINUTE))).is_empty();
-    assert!(begins(30), "the jitter is at most 30 minutes");
-    let first = (0..=30).find(|minute| begins(*minute)).expect("the job starts");
-    assert!((first..=30).all(begins), "the job must stay due");
-    let narrow = scheduled(|settings| settings.backup_window_minutes = 10);
-    let late = proposed_commands(&view_at(&narrow, reports(), after(10 * MINUTE)));
-    assert!(
-        matches!(&late[..], [JobCommand::Skip { due: DUE, .. }]),
-        "{late:?}"
-    );
 }
 
 #[test]
