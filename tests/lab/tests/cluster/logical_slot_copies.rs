@@ -1,7 +1,7 @@
 //! Tests that a standby has a logical slot only when it can decode from the consumer's position, and which node is
 //! promoted if some lack it. The slot `reader` decodes the rows of the table `noted`.
 
-use crate::cli_helpers::{events, expect_error_id, run_pgctl};
+use crate::cli_helpers::{events, run_pgctl};
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT, wait_for_value};
 use crate::logical_slot_consumers::{slot_status, wait_for_copies};
 use anyhow::{Result, ensure};
@@ -62,13 +62,25 @@ async fn expect_unprotected(fixture: &Fixture, why: &str) -> Result<()> {
     })
     .await?;
     fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    expect_error_id(
-        &fixture.cluster,
-        &["switchover", "--yes"],
-        "lacks-logical-slots",
-        &[why],
-    )
-    .await
+    // A temporary copy ends with the synchronization worker. Until that has restarted, the reason is that there is no
+    // copy. Every attempt must be refused.
+    let switchover = ["switchover", "--yes", "-o", "json"];
+    let attempt = wait_until("the refusal names the reason", RECOVERY_TIMEOUT, || async {
+        let attempt = run_pgctl(&fixture.cluster, &switchover).await?;
+        ensure!(
+            !attempt.stderr.contains("it has not been copied yet"),
+            "{attempt:?}"
+        );
+        Ok(attempt)
+    })
+    .await?;
+    ensure!(
+        attempt.code == 1
+            && attempt.stderr.contains("id: lacks-logical-slots")
+            && attempt.stderr.contains(why),
+        "{attempt:?}"
+    );
+    Ok(())
 }
 
 /// Consumes the slot until the standby has a copy.
