@@ -17,6 +17,8 @@ PROSE = re.compile(r"^(docs|bench/results)/|\.md$")
 TESTS = re.compile(r"^(bench|tests|\.ci|\.config|\.github)/|(^|/)tests/|^scripts/(?!package|build-)")
 ALL_PASSED = r"(?m)^[1-9]\d* passed, 0 failed$"
 RETRIED = "Passed only on a retry"
+# A failed test, seed, checker or soak. The record names them, because the logs stay on one machine.
+FAILURE = re.compile(r"(?m)^(Failed: .+|test \S+ \.\.\. FAILED|seed \d+(?=: )|VIOLATED +[^(\n]+(?= \()|Error: these keep .+)")
 
 
 def digest(root, names):
@@ -66,7 +68,7 @@ def judge(step, exit_code, output):
     """Returns whether the step has passed, and the evidence or the reason why it has not."""
     found = [match[0].strip() for match in re.finditer(step.evidence, output)]
     if exit_code != 0:
-        return False, f"exit code {exit_code}"
+        return False, "; ".join([f"exit code {exit_code}", *FAILURE.findall(output)])
     if RETRIED in output:
         return False, "a test passed only on a retry"
     return (True, found[-1]) if found else (False, "the output does not show a result")

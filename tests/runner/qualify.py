@@ -1,6 +1,7 @@
 """Runs or continues the release gate. Exits with 0 only if every step has passed on the current product source."""
 
 import argparse
+import fcntl
 import json
 import os
 import platform
@@ -39,7 +40,7 @@ def execute(step):
 
 
 def attempt(step, source):
-    if subprocess.check_output(["git", "status", "--porcelain", "--", ".", f":!{RECORD}"]):
+    if subprocess.check_output(["git", "status", "--porcelain", "--", ".", f":!{RECORD.parent}"]):
         sys.exit("qualify: commit your changes first, because the record names the commit")
     commit = subprocess.check_output(["git", "rev-parse", "HEAD"], text=True).strip()
     started = time.monotonic()
@@ -55,6 +56,30 @@ def attempt(step, source):
     )  # fmt: skip
 
 
+def read_attempts(path):
+    return json.loads(path.read_text())["attempts"] if path.exists() else []
+
+
+def states(attempts, source):
+    return {step.name: gate.state(step, attempts, *source) for step in gate.steps(source[0])}
+
+
+def add_attempt(path, new):
+    """Adds an attempt to the record, and keeps those that other runs have added meanwhile."""
+    directory = os.open(path.parent, os.O_RDONLY)
+    try:
+        fcntl.flock(directory, fcntl.LOCK_EX)
+        attempts = [*read_attempts(path), new]
+        steps = states(attempts, (new["product"], new["tests"]))
+        qualified = set(steps.values()) == {"passed"}
+        record = dict(qualified=qualified, product=new["product"], steps=steps, attempts=attempts)
+        draft = path.with_suffix(".new")
+        draft.write_text(json.dumps(record, indent=2) + "\n")
+        draft.replace(path)
+    finally:
+        os.close(directory)
+
+
 def main():
     os.chdir(ROOT)
     source = gate.source_digests(ROOT)
@@ -68,25 +93,17 @@ def main():
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
     LOGS.mkdir(parents=True, exist_ok=True)
-    attempts = json.loads(RECORD.read_text())["attempts"] if RECORD.exists() else []
-
-    def states():
-        return {step.name: gate.state(step, attempts, *source) for step in steps}
-
     for step in steps:
-        if states()[step.name] == "not run" and (not only or {step.part, step.name} & set(only)):
+        is_selected = not only or {step.part, step.name} & set(only)
+        if is_selected and gate.state(step, read_attempts(RECORD), *source) == "not run":
             if os.geteuid() != 0:
                 sys.exit("qualify: the gate needs root, because tests skip checks without it")
-            attempts.append(attempt(step, source))
-            qualified = set(states().values()) == {"passed"}
-            record = dict(qualified=qualified, product=source[0], steps=states(), attempts=attempts)
-            draft = RECORD.with_suffix(".new")
-            draft.write_text(json.dumps(record, indent=2) + "\n")
-            draft.replace(RECORD)
+            add_attempt(RECORD, attempt(step, source))
+    outcomes = states(read_attempts(RECORD), source)
     for outcome in ("passed", "failed", "not run"):
-        names = [name for name, state in states().items() if state == outcome]
+        names = [name for name, state in outcomes.items() if state == outcome]
         print(f"{len(names)} {outcome}" + (f": {' '.join(names)}" if names else ""))
-    qualified = set(states().values()) == {"passed"}
+    qualified = set(outcomes.values()) == {"passed"}
     print(f"The product source {source[0]} is {'qualified' if qualified else 'NOT qualified'}.")
     return 0 if qualified else 1
 

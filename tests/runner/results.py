@@ -40,7 +40,8 @@ def fingerprint(root, environment, compiler):
     digest = hashlib.sha256(repr((compiler, variables)).encode())
     for name in source_files(root):
         path = root / name
-        if path.is_file():
+        # The release gate writes its record there while tests run.
+        if path.is_file() and not name.startswith("bench/results/"):
             content = hashlib.sha256(path.read_bytes()).digest()
             digest.update(repr((name, os.access(path, os.X_OK), content)).encode())
     return digest.hexdigest()[:16]

@@ -2,9 +2,11 @@
 
 import tempfile
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import gate
+import qualify
 
 STEPS = {step.name: step for step in gate.steps("a")}
 
@@ -35,6 +37,22 @@ class Gate(unittest.TestCase):
             ([bad, good | dict(tests="u")], "a", "u", "passed"),
         ]:
             self.assertEqual(gate.state(step, attempts, product, tests), expected, (attempts, product, tests))
+
+    def test_a_failed_step_names_what_failed(self):
+        for output, expected in [
+            ("9 seeds in 1.0 s, 2 violations\nseed 4: no primary\nseed 7: no primary\n", "; seed 4; seed 7"),
+            ("Failed: lab::cluster a::b\n3 passed, 1 failed\n", "; Failed: lab::cluster a::b"),
+            ("VIOLATED   one writer (9 checked) {}\nVIOLATED; to repeat the schedule: a\n", "; VIOLATED   one writer"),
+            ("error: could not compile\n", ""),
+        ]:
+            self.assertEqual(gate.judge(STEPS["quick"], 2, output), (False, f"exit code 2{expected}"))
+
+    def test_concurrent_runs_keep_each_others_failures(self):
+        failures = [dict(step=it.name, command=it.command, product="a", tests="t", passed=False) for it in STEPS.values()]
+        with tempfile.TemporaryDirectory() as directory, ThreadPoolExecutor(8) as pool:
+            path = Path(directory, "record.json")
+            list(pool.map(lambda attempt: qualify.add_attempt(path, attempt), failures))
+            self.assertCountEqual(qualify.read_attempts(path), failures)
 
     def test_each_candidate_has_other_seeds(self):
         commands = [{it.command for it in gate.steps(digest) if "SEED" in it.command} for digest in ("a", "b0000000")]

@@ -157,6 +157,8 @@ class Results(unittest.TestCase):
                 subprocess.run(["git", "init", "--quiet", root], check=True)
             seen = [fingerprint(root, {}, "1")]
             (root / "target/built").write_text("a")
+            (root / "bench/results").mkdir(parents=True)
+            (root / "bench/results/qualification.json").write_text("{}")
             self.assertEqual(fingerprint(root, {"TERM": "dumb"}, "1"), seen[0])
             source = root / "a.rs"
             for change in [source.touch, lambda: source.write_text("a"), lambda: source.chmod(0o755)]:
