@@ -71,6 +71,8 @@ def judge(step, exit_code, output):
         return False, "; ".join([f"exit code {exit_code}", *FAILURE.findall(output)])
     if RETRIED in output:
         return False, "a test passed only on a retry"
+    if undecided := re.findall(r"(?m)^UNDECIDED +(.+?) \(", output):
+        return False, f"undecided checkers: {', '.join(undecided)}"
     return (True, found[-1]) if found else (False, "the output does not show a result")
 
 

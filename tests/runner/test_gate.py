@@ -38,6 +38,10 @@ class Gate(unittest.TestCase):
         ]:
             self.assertEqual(gate.state(step, attempts, product, tests), expected, (attempts, product, tests))
 
+    def test_a_fault_run_needs_a_verdict_from_every_checker(self):
+        for verdict, expected in [("holds", (True, "HELD")), ("UNDECIDED", (False, "undecided checkers: register"))]:
+            self.assertEqual(gate.judge(STEPS["faults-1"], 0, f"{verdict:10} register (9 checked)\nHELD\n"), expected)
+
     def test_a_failed_step_names_what_failed(self):
         for output, expected in [
             ("9 seeds in 1.0 s, 2 violations\nseed 4: no primary\nseed 7: no primary\n", "; seed 4; seed 7"),
