@@ -43,7 +43,7 @@ def steps(product):
         yield Step("suite", f"slice-{number}", f"{run_tests} --optimized full --slice {number}", ALL_PASSED)
     yield Step("suite", "ansible", "make test-ansible", r"test result: ok\. [1-9]\d* passed")
     for name in ("image", "helm"):
-        yield Step("suite", name, f"make test-{name}", r"(?m)^.+\n*\Z")
+        yield Step("suite", name, f"make test-{name}", r"(?m)^All checks passed$")
 
     yield Step("simulator", "enumerated", f"{run_tests} 'binary(simulation)'", ALL_PASSED)
     for number in range(10):
@@ -76,9 +76,19 @@ def judge(step, exit_code, output):
     return (True, found[-1]) if found else (False, "the output does not show a result")
 
 
+def attempts_at(step, attempts, product):
+    return [it for it in attempts if (it["step"], it["command"], it["product"]) == (step.name, step.command, product)]
+
+
 def state(step, attempts, product, tests):
-    """Returns "passed", "failed" or "not run". A failure stands until the product or its tests change."""
-    own = [it for it in attempts if (it["step"], it["command"], it["product"]) == (step.name, step.command, product)]
-    if any(not it["passed"] and it["tests"] == tests for it in own):
-        return "failed"
-    return "passed" if own and own[-1]["passed"] else "not run"
+    """Returns "passed", "failed" or "not run". A failure stands until the step passes with other tests."""
+    own = attempts_at(step, attempts, product)
+    if not own:
+        return "not run"
+    return "passed" if all(it["passed"] for it in own if it["tests"] in (tests, own[-1]["tests"])) else "failed"
+
+
+def is_due(step, attempts, product, tests):
+    """Returns whether the step should run. A failed one is repeated only after the tests have changed."""
+    has_failed = any(not it["passed"] and it["tests"] == tests for it in attempts_at(step, attempts, product))
+    return not has_failed and state(step, attempts, product, tests) != "passed"

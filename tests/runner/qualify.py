@@ -95,7 +95,7 @@ def main():
     LOGS.mkdir(parents=True, exist_ok=True)
     for step in steps:
         is_selected = not only or {step.part, step.name} & set(only)
-        if is_selected and gate.state(step, read_attempts(RECORD), *source) == "not run":
+        if is_selected and gate.is_due(step, read_attempts(RECORD), *source):
             if os.geteuid() != 0:
                 sys.exit("qualify: the gate needs root, because tests skip checks without it")
             add_attempt(RECORD, attempt(step, source))

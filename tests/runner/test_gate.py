@@ -22,6 +22,7 @@ class Gate(unittest.TestCase):
         ]:
             self.assertEqual(gate.judge(STEPS["quick"], exit_code, output)[0], passed, output)
         self.assertFalse(gate.judge(STEPS["soak"], 0, "soak of 5 minutes: {}")[0])
+        self.assertFalse(gate.judge(STEPS["image"], 0, "make[1]: Leaving directory\n")[0])
 
     def test_results_count_only_for_their_source_and_failures_are_not_repeated_away(self):
         step = STEPS["quick"]
@@ -33,10 +34,13 @@ class Gate(unittest.TestCase):
             ([good], "b", "t", "not run"),
             ([good | dict(command="true")], "a", "t", "not run"),
             ([bad, good], "a", "t", "failed"),
-            ([bad], "a", "u", "not run"),
+            ([bad], "a", "u", "failed"),
+            ([bad, good], "a", "u", "failed"),
             ([bad, good | dict(tests="u")], "a", "u", "passed"),
         ]:
             self.assertEqual(gate.state(step, attempts, product, tests), expected, (attempts, product, tests))
+        for attempts, tests, is_due in [([], "t", True), ([good], "u", False), ([bad], "t", False), ([bad], "u", True)]:
+            self.assertEqual(gate.is_due(step, attempts, "a", tests), is_due, (attempts, tests))
 
     def test_a_fault_run_needs_a_verdict_from_every_checker(self):
         for verdict, expected in [("holds", (True, "HELD")), ("UNDECIDED", (False, "undecided checkers: register"))]:
