@@ -11,6 +11,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use lab::{Cluster, sql, wait_until};
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::fs;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -64,7 +65,11 @@ impl Environment {
                 copy(
                     "subscriber",
                     subscriber_rows,
-                    format!("slot on {primary}: {slot:?}; log: {}", self.subscriber.log_tail()),
+                    format!(
+                        "slot on {primary}: {slot:?}; log: {}\n{}",
+                        self.subscriber.log_tail(),
+                        slot_history(cluster).await
+                    ),
                 ),
                 copy(
                     "standby cluster",
@@ -129,6 +134,37 @@ impl Environment {
         .await?;
         read_set(address).await
     }
+}
+
+/// Returns the changes of primary, and the last lines in which each node has logged the creation or loss of its slot. The
+/// report needs them, because a CI machine does not keep the logs.
+async fn slot_history(cluster: &Cluster) -> String {
+    const PHRASES: [&str; 6] = [
+        "logical replication slot",
+        "replication slots of the previous primary",
+        "rewind completed",
+        "is sync-ready now",
+        "dropped replication slot",
+        "invalidating obsolete",
+    ];
+    let history = cluster.pgctl_ok(&["history"]).await;
+    let mut lines = vec![history.unwrap_or_else(|error| error.to_string())];
+    for node in cluster.data_nodes() {
+        let server_logs = node
+            .data_dir()
+            .into_iter()
+            .flat_map(|data| fs::read_dir(data.with_extension("log")));
+        let paths = server_logs.flatten().flatten().map(|entry| entry.path());
+        for log in paths.chain([node.log_path()]).flat_map(fs::read_to_string) {
+            let matches = log.lines().filter(|line| {
+                PHRASES.iter().any(|phrase| line.contains(phrase)) && !line.contains("retrying")
+            });
+            let mut last: Vec<_> = matches.rev().take(4).collect();
+            last.reverse();
+            lines.extend(last.iter().map(|line| format!("{}: {line:.250}", node.name())));
+        }
+    }
+    lines.join("\n")
 }
 
 /// Retries an insert through `proxy` until one is acknowledged, for at most `limit`.
