@@ -74,7 +74,8 @@ pub(super) fn copy_from(
     let Some((host, port)) = state.replication_address(holder) else {
         return;
     };
-    if !server.instance.logical_slots().is_comparison_due() {
+    // Until it is promoted, `holder` takes a slot that its predecessor lacks for one that a client has dropped.
+    if state.promotion.is_none() || !server.instance.logical_slots().is_comparison_due() {
         return;
     }
     // The primary is not `outside` this cluster. It is `certified` if it presents its agent's TLS certificate.

@@ -13,7 +13,7 @@ use super::node::{ManagedServer, Node, server_conf, server_of};
 use super::restore;
 use super::state::BackgroundTask;
 use crate::integrations::HookEvent;
-use agent_core::cluster::{Cause, ClusterState, Command};
+use agent_core::cluster::{Cause, ClusterState, Command, SyncRule};
 use agent_core::ids::Epoch;
 use agent_core::time::WallTime;
 use agent_decide::node::{Conf, Grant, Outcome};
@@ -74,7 +74,14 @@ pub(super) async fn promote(
             refuse_clients: primary_conf.refuse_clients || slots.are_exposed,
             ..primary_conf.clone()
         };
-        if slots.are_exposed
+        // Consumers connect as soon as recovery ends, so `synchronized_standby_slots` must be in effect by then.
+        let standby_conf = ServerConf {
+            synchronous_standby_names: SyncRule::unsatisfiable(),
+            ..first_conf.clone()
+        };
+        if server.instance.logical_slots().has_failover_slot().await? {
+            server.instance.reloader().reconfigure(&standby_conf).await?;
+        } else if slots.are_exposed
             && let Err(error) = server.instance.reloader().reconfigure(&first_conf).await
         {
             tracing::warn!(%error, "could not reject clients during the promotion");

@@ -54,6 +54,7 @@ mod liveness;
 mod lockout;
 mod logical_slot_consumers;
 mod logical_slot_copies;
+mod logical_slot_promotions;
 mod logical_slots;
 mod lost_disks;
 mod lost_majority;

@@ -113,11 +113,20 @@ impl LogicalSlots<'_> {
         if names.is_empty() {
             return Ok(());
         }
+        tracing::info!(?names, "dropping obsolete copies of logical replication slots");
         let drop_idle =
             "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE NOT active";
         self.run(&format!("{drop_idle} AND {}", is_one_of(names)))
             .await
             .map(drop)
+    }
+
+    /// Returns whether `synchronized_standby_slots` applies to any slot of this server.
+    ///
+    /// # Errors
+    /// Fails if the data directory does not respond.
+    pub async fn has_failover_slot(self) -> Result<bool, PgError> {
+        Ok(self.stored().await?.iter().any(|slot| slot.failover))
     }
 
     async fn stored(self) -> Result<Vec<ownership::StoredSlot>, PgError> {

@@ -1,0 +1,150 @@
+//! Tests that a logical slot survives a promotion that is slow or interrupted. The slot `reader` decodes the rows of the
+//! table `noted`.
+
+use crate::cli_helpers::events;
+use crate::fixture::{RECOVERY_TIMEOUT, wait_for_value};
+use crate::logical_slot_consumers::{slot_status, wait_for_copies};
+use anyhow::{Context, Result, ensure};
+use lab::{Cluster, Lab, sql, wait_until};
+use std::time::Duration;
+
+const CREATE_SLOT: &str =
+    "SELECT pg_create_logical_replication_slot('reader', 'test_decoding', failover => true)";
+const CHANGES: &str = "SELECT coalesce(string_agg(split_part(data, 'id[integer]:', 2), ','), '') \
+    FROM pg_logical_slot_peek_changes('reader', NULL, NULL) WHERE data LIKE 'table public.noted:%'";
+
+/// Starts three nodes, of which n1 is the primary, and inserts the row 0. A promotion waits while the file `hold` exists,
+/// and creates the file `held` meanwhile.
+async fn start(lab: &Lab) -> Result<Cluster> {
+    let mut cluster = Cluster::builder(lab, "promotions")
+        .timing("default")
+        .parameter("wal_level", "logical")
+        .build()?;
+    let script = format!(
+        "cd {}; while test -e hold; do touch held; sleep 0.1; done",
+        lab.dir().display()
+    );
+    let hook = format!(
+        "run = [{{ on = ['before-promotion'], command = ['/bin/sh', '-c', '{script}'], wait = true, timeout_s = 60 }}]"
+    );
+    for name in cluster.names() {
+        cluster.node_mut(&name).config.hooks = hook.parse()?;
+    }
+    cluster.start().await?;
+    ensure!(cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await? == "n1");
+    for statement in [
+        "CREATE TABLE noted (id int)",
+        CREATE_SLOT,
+        "INSERT INTO noted VALUES (0)",
+    ] {
+        cluster.node("n1").sql(statement).await?;
+    }
+    wait_for_copies(&cluster, &["reader"]).await?;
+    Ok(cluster)
+}
+
+/// Starts a switchover, which continues without the returned process.
+fn begin_switchover(cluster: &Cluster, to: &str) -> Result<tokio::process::Child> {
+    let mut command = tokio::process::Command::from(cluster.pgctl_command()?);
+    command.args(["switchover", "--yes", "--to", to]);
+    Ok(command.kill_on_drop(true).spawn()?)
+}
+
+/// Starts a switchover to n2, and returns when that node is about to be promoted.
+async fn hold_promotion(cluster: &Cluster) -> Result<()> {
+    std::fs::write(cluster.lab().dir().join("hold"), "")?;
+    let _client = begin_switchover(cluster, "n2")?;
+    wait_until("the promotion is held", RECOVERY_TIMEOUT, || async {
+        ensure!(cluster.lab().dir().join("held").exists());
+        Ok(())
+    })
+    .await
+}
+
+fn power_off_all(cluster: &mut Cluster) -> Result<()> {
+    for name in cluster.names() {
+        cluster.node_mut(&name).power_off()?;
+    }
+    Ok(())
+}
+
+/// Inserts the row `id` on the next primary, and checks that the consumer receives all rows up to it.
+async fn expect_rows_up_to(cluster: &Cluster, id: u64) -> Result<()> {
+    let primary = cluster.node(&cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?);
+    primary.sql(&format!("INSERT INTO noted VALUES ({id})")).await?;
+    let expected: Vec<String> = (0..=id).map(|id| id.to_string()).collect();
+    assert_eq!(
+        sql::value(primary.pg_address()?, CHANGES).await?,
+        expected.join(",")
+    );
+    assert_eq!(events(cluster, "slots-lost").await?, Vec::<String>::new());
+    Ok(())
+}
+
+/// The former primary already follows its successor. If it dropped its slot now, to make room for a synchronized copy,
+/// the successor would conclude that a client had dropped it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_promotion_keeps_the_slot() -> Result<()> {
+    let lab = Lab::new()?;
+    let cluster = start(&lab).await?;
+    hold_promotion(&cluster).await?;
+    let streams = "SELECT count(*) FROM pg_stat_wal_receiver";
+    wait_for_value(cluster.node("n1").pg_address()?, streams, "1").await?;
+    // A standby compares its slots with its upstream's every 2 s.
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    std::fs::remove_file(lab.dir().join("hold"))?;
+    expect_rows_up_to(&cluster, 1).await
+}
+
+/// A consumer can connect the moment that recovery ends, and must not receive commits that no standby has.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumers_wait_for_standbys_from_the_end_of_recovery() -> Result<()> {
+    let lab = Lab::new()?;
+    let cluster = start(&lab).await?;
+    cluster.pgctl_ok(&["switchover", "--yes", "--to", "n2"]).await?;
+    let read_log = "SELECT pg_read_file(pg_current_logfile())";
+    let log = sql::value(cluster.node("n2").pg_address()?, read_log).await?;
+    let (as_standby, _) = log.split_once("received promote request").context(log.clone())?;
+    ensure!(
+        as_standby.contains(r#""synchronized_standby_slots" changed to "pgctl_n"#),
+        "{log}"
+    );
+    expect_rows_up_to(&cluster, 1).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_power_loss_during_a_switchover_keeps_the_slot() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = start(&lab).await?;
+    hold_promotion(&cluster).await?;
+    power_off_all(&mut cluster)?;
+    std::fs::remove_file(lab.dir().join("hold"))?;
+    cluster.start().await?;
+    expect_rows_up_to(&cluster, 1).await?;
+    for round in 2..6 {
+        let primary = wait_for_copies(&cluster, &["reader"]).await?;
+        let _client = begin_switchover(&cluster, if primary == "n1" { "n2" } else { "n1" })?;
+        tokio::time::sleep(Duration::from_millis((round - 1) * 400)).await;
+        power_off_all(&mut cluster)?;
+        cluster.start().await?;
+        expect_rows_up_to(&cluster, round).await.context(round)?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_a_power_loss_the_only_node_with_the_slot_is_promoted() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = start(&lab).await?;
+    // The consumer has not passed this catalog rewrite, so a standby with new data gets no copy.
+    cluster.node("n1").sql("VACUUM FULL pg_class").await?;
+    for standby in ["n2", "n3"] {
+        cluster.pgctl_ok(&["reinit", standby, "--yes"]).await?;
+    }
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    let slot = slot_status(&cluster, "reader").await?;
+    ensure!(slot["copies"] == serde_json::json!([]), "{slot}");
+    power_off_all(&mut cluster)?;
+    cluster.start().await?;
+    expect_rows_up_to(&cluster, 1).await
+}
