@@ -9,6 +9,7 @@ use crate::configuration::owned_settings::passfile;
 use crate::processes::proc_table::Process;
 use crate::sql::observe::PLEDGE_QUERY_TIMEOUT;
 use crate::sql::status_query::parse_upstream;
+use crate::wal::history_files::RESTORE_WRAPPER_END;
 use crate::{PgError, ServerConf, Standby};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -150,7 +151,10 @@ impl Standby<'_> {
     /// Kills the operator's `restore_command`, if it is running. Its shell survives and reports a missing file: see
     /// [`WalFiles::standby_restore_command`](crate::WalFiles::standby_restore_command).
     pub fn interrupt_restore_command(self) {
-        for process in self.restore_shells().iter().flat_map(descendants) {
+        // The startup process also runs `recovery_end_command`, whose death would end the server.
+        let is_wrapper = |shell: &&Process| shell.title().ends_with(RESTORE_WRAPPER_END);
+        let shells = self.restore_shells();
+        for process in shells.iter().filter(is_wrapper).flat_map(descendants) {
             process.signal(Signal::SIGKILL);
         }
     }

@@ -77,6 +77,9 @@ pub(crate) fn remove_trailing_placeholders(data_dir: &Path, current: TimelineId)
     Ok(())
 }
 
+/// Follows the operator's `restore_command`. A shell reports a death by SIGKILL as status 137 (128 + 9).
+pub(crate) const RESTORE_WRAPPER_END: &str = "status=$?; [ $status = 137 ] && exit 1; exit $status";
+
 impl WalFiles<'_> {
     /// Returns the operator's `restore_command`, restricted to WAL segments. Any promoted copy of the cluster can add a
     /// timeline to a shared archive, and a standby would follow it. The WAL receiver fetches the upstream's history
@@ -98,9 +101,8 @@ impl WalFiles<'_> {
             _ => "case %f in *.history) exit 1;; esac; ",
         };
         (conf.recovery.is_none() && !command.trim().is_empty()).then(|| {
-            // A shell reports a death by SIGKILL as status 137 (128 + 9).
             let command = pg_quote::shell_word(&command);
-            format!("{filter}/bin/sh -c {command}; status=$?; [ $status = 137 ] && exit 1; exit $status")
+            format!("{filter}/bin/sh -c {command}; {RESTORE_WRAPPER_END}")
         })
     }
 
