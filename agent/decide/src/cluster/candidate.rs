@@ -109,8 +109,9 @@ pub(super) fn best_grant(view: &CoordinatorView<'_>, round: &ReleaseRound, why: 
     // A switchover's target, or a primary that was stopped on purpose, is kept only if it passes the
     // promotion gate. Insisting on it must not leave the cluster without a primary.
     let is_final = |change: &EpochChange| {
-        (view.state.switchover.is_some() || returning_primary(view) == Some(change.to))
-            && passes_gate(view, change)
+        let switchover = view.state.switchover.as_ref();
+        let is_successor = switchover.is_some_and(|it| it.to == change.to || !lacks_slots(view, change.to));
+        (is_successor || returning_primary(view) == Some(change.to)) && passes_gate(view, change)
     };
     if chosen.as_ref().is_some_and(is_final) {
         return chosen;
@@ -418,7 +419,8 @@ fn grant_among(
     let (to, cause) = match (manual_failover, switchover) {
         (Some(manual_failover), _) => (manual_failover.to, Cause::ManualFailover),
         (None, Some(switchover)) => {
-            let to = best_candidate(view, released, Some(switchover.to))?;
+            let keeper = returning_primary(view).filter(|_| round.position_of(switchover.to).is_none());
+            let to = best_candidate(view, released, keeper.or(Some(switchover.to)))?;
             (
                 to,
                 if to == switchover.to {

@@ -4,7 +4,7 @@
 //! only ranks nodes and delays the grant, so it does not affect which commits survive.
 
 use super::{CoordinatorView, candidate};
-use agent_core::cluster::{Cause, EpochChange};
+use agent_core::cluster::{Cause, EpochChange, Switchover};
 use agent_core::ids::NodeId;
 use agent_core::view::{PgObservation, SLOT_PREFIX, Server};
 use std::cmp::Reverse;
@@ -58,12 +58,14 @@ pub(super) fn lacks_slots(view: &CoordinatorView<'_>, node: NodeId) -> bool {
     observation(view, node).is_some_and(|pg| Some(rank(pg)) < best)
 }
 
-/// Returns whether an automatic failover has not used up `slot_wait_ms`.
+/// Returns whether an automatic failover has not used up `slot_wait_ms`. A switchover counts as one while its
+/// target has pledged no position.
 fn may_wait(view: &CoordinatorView<'_>) -> bool {
     let round = view.memory.round.as_ref();
     let waited = round.map_or(Duration::ZERO, |round| view.now.since(round.started));
+    let lacks_target = |it: &Switchover| round.is_some_and(|round| round.position_of(it.to).is_none());
     view.state.manual_failover.is_none()
-        && view.state.switchover.is_none()
+        && view.state.switchover.as_ref().is_none_or(lacks_target)
         && waited < Duration::from_millis(view.state.settings.slot_wait_ms)
 }
 

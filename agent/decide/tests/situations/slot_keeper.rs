@@ -2,9 +2,9 @@
 //! crashed, and commits waited for n2 or n3.
 
 use crate::fixtures::{N1, N2, N3, at, coordinator_view, down, pledged_at, report, round, serving, standby};
-use agent_core::cluster::{ClusterState, Command, FEATURE_LEVEL, SyncMode};
-use agent_core::ids::{Epoch, NodeId};
-use agent_core::time::MonoTime;
+use agent_core::cluster::{ClusterState, Command, FEATURE_LEVEL, Switchover, SwitchoverPhase, SyncMode};
+use agent_core::ids::{Epoch, NodeId, RequestId};
+use agent_core::time::{MonoTime, WallTime};
 use agent_core::view::FenceReceipt;
 use agent_decide::cluster::{ClusterAction, CoordinatorView, decide};
 use std::collections::BTreeSet;
@@ -108,6 +108,28 @@ fn a_standby_with_the_slot_is_awaited_and_caught_up_for_a_limited_time() {
         next(&view(&state, &far_behind, &[N1, N3], 8_000)),
         Next::Grant(N2)
     );
+}
+
+#[test]
+fn a_switchover_that_has_lost_its_target_keeps_the_slot() {
+    let mut state = cluster();
+    state.switchover = Some(Switchover {
+        request: RequestId("switchover".to_owned()),
+        from: N1,
+        to: N2,
+        epoch: state.epoch,
+        phase: SwitchoverPhase::Stopping,
+        since: WallTime(0),
+    });
+    let others = [(N1, 300), (N3, 300)];
+    assert_eq!(next(&view(&state, &others, &[N1], 7_000)), Next::Grant(N1));
+    assert_eq!(next(&view(&state, &others, &[N1, N3], 7_000)), Next::Grant(N3));
+    // The target is starting, and is the only standby with the slot.
+    assert_eq!(next(&view(&state, &others, &[N1, N2], 7_000)), Next::Wait);
+    // With `--lose-slots`, the target needs none.
+    let all = [(N1, 300), (N2, 300), (N3, 300)];
+    assert_eq!(next(&view(&state, &all, &[N1], 1_000)), Next::Grant(N2));
+    assert_eq!(next(&view(&state, &all, &[N1, N3], 1_000)), Next::Grant(N2));
 }
 
 #[test]
