@@ -11,7 +11,7 @@ use agent_core::view::{
     ClusterView, PgObservation, Server, SlotObstacle, Upstream, is_internal_slot, is_table_sync_slot,
 };
 use agent_decide::node::NodeView;
-use agent_postgres::PgError;
+use agent_postgres::{LogicalSlots, PgError};
 use pg_formats::Lsn;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -198,6 +198,22 @@ pub(super) async fn after_promotion(
         tracing::warn!(%error, "could not drop the obsolete copies of logical replication slots");
     }
     slots.drop_incomplete_copies().await
+}
+
+/// Completes a promotion that ended while this node had no agent. Call it before clients are admitted.
+pub(super) async fn resume_promotion(node: &Node, server: &ManagedServer) -> Result<(), PgError> {
+    let (state, observed) = (node.consensus.state(), node.observed.borrow().clone());
+    if let (None, Some(fork), Some((_, pg))) = (state.promotion, state.granted_at, observed)
+        && let Server::Primary(primary) = &pg.server
+    {
+        // Beyond the gap, a consumer may have advanced, and its slot would seem to be ahead of the fork.
+        let lacks_gap = primary.position.lsn.bytes_since(fork.lsn) < LogicalSlots::MIN_GAP_BYTES;
+        if lacks_gap && pg.consumer_slots.values().any(|it| is_exposed(&state, *it)) {
+            server.instance.logical_slots().leave_wal_gap(fork.lsn).await?;
+        }
+        server.instance.logical_slots().drop_incomplete_copies().await?;
+    }
+    Ok(())
 }
 
 fn report(node: &Arc<Node>, kind: &str, text: &str, slots: BTreeSet<&String>) {

@@ -69,19 +69,20 @@ pub(super) async fn promote(
             wal_files.check_parent_to_be(parent, grant.timeline()).await?;
         }
         let slots = consumer_slots::before_promotion(node, server, &state).await?;
+        // Consumers connect as soon as recovery ends, so `synchronized_standby_slots` must be in effect by then.
+        let standby_conf = ServerConf {
+            synchronous_standby_names: SyncRule::unsatisfiable(),
+            ..primary_conf.clone()
+        };
+        if server.instance.logical_slots().has_failover_slot().await? {
+            server.instance.reloader().reconfigure(&standby_conf).await?;
+        }
         // A consumer that may be ahead of this server would skip a commit that precedes the gap in the WAL.
         let first_conf = ServerConf {
             refuse_clients: primary_conf.refuse_clients || slots.are_exposed,
             ..primary_conf.clone()
         };
-        // Consumers connect as soon as recovery ends, so `synchronized_standby_slots` must be in effect by then.
-        let standby_conf = ServerConf {
-            synchronous_standby_names: SyncRule::unsatisfiable(),
-            ..first_conf.clone()
-        };
-        if server.instance.logical_slots().has_failover_slot().await? {
-            server.instance.reloader().reconfigure(&standby_conf).await?;
-        } else if slots.are_exposed
+        if slots.are_exposed
             && let Err(error) = server.instance.reloader().reconfigure(&first_conf).await
         {
             tracing::warn!(%error, "could not reject clients during the promotion");

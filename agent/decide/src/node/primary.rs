@@ -147,12 +147,13 @@ fn promote(view: &NodeView<'_>, standby: &StandbyView) -> Decision<NodeAction> {
     // Until the agent requests the promotion, the server keeps an unsatisfiable synchronous rule (`standby_conf`). If
     // it is promoted manually, it acknowledges nothing, whatever the state of its agent. The writable `conf` is
     // accepted too, because the promotion may already have been requested.
-    let (standby_conf, conf) = (view.without_upstream(), writable_conf(view));
-    if !view
-        .conf
-        .as_ref()
-        .is_some_and(|current| *current == standby_conf || *current == conf)
-    {
+    let (detached, conf) = (view.without_upstream(), writable_conf(view));
+    // A previous agent may have requested it, so logical consumers must keep waiting for the standbys.
+    let standby_conf = Conf {
+        synchronous_slots: conf.synchronous_slots.clone(),
+        ..detached.clone()
+    };
+    if ![Some(&detached), Some(&standby_conf), Some(&conf)].contains(&view.conf.as_ref()) {
         let standby_conf = NodeAction::Configure {
             conf: standby_conf,
             // This change records nothing about the data's timeline history.

@@ -130,6 +130,20 @@ fn rule_is_unsatisfiable_until_promotion() {
 }
 
 #[test]
+fn a_restarted_agent_does_not_release_consumers_during_a_promotion() {
+    let mut state = serving(SyncMode::Quorum);
+    state.promotion = None;
+    let mut view = node_view(N1, &state, standby(at(1, 100), false));
+    let NodeAction::Configure { conf, .. } = decide(&view).actions.remove(0) else {
+        panic!("expected a Configure action");
+    };
+    assert_eq!(conf.synchronous_standby_names, SyncRule::unsatisfiable());
+    assert_eq!(conf.synchronous_slots, [state.slot_name(N2), state.slot_name(N3)]);
+    view.conf = Some(conf);
+    assert_eq!(decide(&view).rule, "promote");
+}
+
+#[test]
 fn a_holder_that_lost_wal_since_its_grant_is_not_promoted() {
     let mut state = serving(SyncMode::Quorum);
     state.promotion = None;

@@ -6,6 +6,7 @@ use crate::fixture::{RECOVERY_TIMEOUT, wait_for_value};
 use crate::logical_slot_consumers::{slot_status, wait_for_copies};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql, wait_until};
+use nix::sys::signal::Signal;
 use std::time::Duration;
 
 const CREATE_SLOT: &str =
@@ -147,4 +148,51 @@ async fn after_a_power_loss_the_only_node_with_the_slot_is_promoted() -> Result<
     power_off_all(&mut cluster)?;
     cluster.start().await?;
     expect_rows_up_to(&cluster, 1).await
+}
+
+/// The promotion lasts as long as `recovery_end_command`, and ends while the node has no agent.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restarted_agent_leaves_the_gap_for_a_consumer_that_is_ahead() -> Result<()> {
+    let lab = Lab::new()?;
+    let hold = lab.dir().join("hold");
+    let wait = format!("set -e; while test -e {}; do sleep 0.1; done", hold.display());
+    let mut cluster = Cluster::builder(&lab, "gap")
+        .timing("wan")
+        .sync_mode("async")
+        .data_nodes(2)
+        .witnesses(1)
+        .parameter("wal_level", "logical")
+        .parameter("recovery_end_command", &wait)
+        .build()?;
+    cluster.start().await?;
+    ensure!(cluster.wait_for_primary(RECOVERY_TIMEOUT).await? == "n1");
+    let (old, new) = (cluster.node("n1").pg_address()?, cluster.node("n2").pg_address()?);
+    wait_for_value(new, "SELECT status FROM pg_stat_wal_receiver", "streaming").await?;
+    sql::query(old, CREATE_SLOT).await?;
+    let copies = "SELECT count(*) FROM pg_replication_slots WHERE synced AND NOT temporary";
+    wait_for_value(new, copies, "1").await?;
+    let resume_lsn = sql::value(old, "SELECT pg_current_wal_lsn() + 1000000").await?;
+    std::fs::write(&hold, "")?;
+    cluster.node_mut("n1").power_off()?;
+
+    let signal_file = cluster.node("n2").data_dir()?.join("standby.signal");
+    wait_until("recovery is ending", RECOVERY_TIMEOUT, || async {
+        ensure!(!signal_file.exists());
+        Ok(())
+    })
+    .await?;
+    let postmaster = cluster.node("n2").postmaster_pid();
+    // The agent must not mistake the command for a `restore_command` that delays streaming.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    cluster.node("n2").signal_agent(Signal::SIGKILL)?;
+    std::fs::remove_file(&hold)?;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.node_mut("n2").start().await?;
+
+    ensure!(cluster.wait_for_primary(RECOVERY_TIMEOUT).await? == "n2");
+    assert_eq!(cluster.node("n2").postmaster_pid(), postmaster);
+    let beyond = format!("SELECT pg_current_wal_insert_lsn() > '{resume_lsn}'");
+    assert_eq!(sql::value(new, &beyond).await?, "t");
+    assert_eq!(sql::value(new, CHANGES).await?, "");
+    Ok(())
 }

@@ -15,10 +15,11 @@ use std::time::{Duration, Instant};
 
 const ACTION: &str = "prepare the logical replication slots for a promotion";
 const SQL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The minimum distance between the timeline switch and the first commit.
-const MIN_GAP_BYTES: u64 = 8 << 20;
 
 impl LogicalSlots<'_> {
+    /// The minimum distance between the timeline switch and the first commit.
+    pub const MIN_GAP_BYTES: u64 = 8 << 20;
+
     async fn run(self, sql: &str) -> Result<Vec<Vec<Option<String>>>, PgError> {
         self.instance
             .control_queries()
@@ -142,7 +143,7 @@ impl LogicalSlots<'_> {
         if self.stored().await?.is_empty() {
             return Ok(());
         }
-        let end = Lsn(fork.0 + MIN_GAP_BYTES);
+        let end = Lsn(fork.0 + Self::MIN_GAP_BYTES);
         // If the failover lost data, a slot copy can be ahead of this server. Drop it, so that its consumer gets an
         // error instead of silently missing changes.
         let sql = format!(
