@@ -9,7 +9,7 @@ pgctl:
     n3:
       ansible_host: 10.0.0.3
   vars:
-    pgctl_package: pgctl_0.5.0-1_amd64.deb
+    pgctl_package: pgctl_0.6.0-1_amd64.deb
     pgctl_postgresql_major: 15
     pgctl_postgresql_version: 15.18-0+deb12u1
     pgctl_settings:
