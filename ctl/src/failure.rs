@@ -28,6 +28,8 @@ pub enum Failure {
     StopRecovery { message: String },
     /// The reader of standard output has closed it. Exit code 0, so that `pgctl events | head` succeeds.
     OutputClosed,
+    /// A dry run has reached the point where the command would make changes. Exit code 0.
+    DryRunEnded,
 }
 
 /// An attempt to get a response from one agent.
@@ -108,13 +110,15 @@ impl Failure {
             | Failure::Unknown { message, .. }
             | Failure::StopRecovery { message } => message.clone(),
             Failure::Unreachable { tried } => FailedAttempt::join(tried),
-            Failure::Declined | Failure::OutputClosed | Failure::WalNotFound => String::new(),
+            Failure::Declined | Failure::OutputClosed | Failure::DryRunEnded | Failure::WalNotFound => {
+                String::new()
+            }
         }
     }
 
     pub fn code(&self) -> u8 {
         match self {
-            Failure::OutputClosed => 0,
+            Failure::OutputClosed | Failure::DryRunEnded => 0,
             Failure::Refused { .. } | Failure::WalNotFound => 1,
             Failure::Usage { .. } => 2,
             Failure::Unknown { .. } => 3,
@@ -161,6 +165,10 @@ impl Failure {
             Failure::StopRecovery { message } => {
                 eprintln!("pgctl: {message}");
                 "Recovery cannot continue. Fix the cause, then start the server again."
+            }
+            Failure::DryRunEnded => {
+                eprintln!("pgctl: dry run; nothing was changed");
+                ""
             }
             Failure::OutputClosed | Failure::WalNotFound => "",
         };

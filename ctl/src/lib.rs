@@ -20,6 +20,7 @@ mod new_file;
 mod output;
 mod ownership;
 mod pg_tools;
+mod preflight;
 mod private_output;
 mod progress;
 mod quantity;
