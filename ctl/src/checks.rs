@@ -4,6 +4,7 @@
 //! `unanswered` lists the checks that could not run.
 
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format};
 use crate::server::{Server, cause};
 use clap::ValueEnum;
@@ -100,8 +101,8 @@ impl CheckArgs {
     }
 
     /// Connects to the server that is to be checked.
-    pub async fn connect(&self) -> Result<Client, Failure> {
-        Server::parse(&self.string)?.connect(None).await
+    pub async fn connect(&self, globals: &Globals) -> Result<Client, Failure> {
+        Server::select(globals, &self.string).await?.connect(None).await
     }
 }
 
@@ -217,12 +218,12 @@ impl Report {
 /// # Errors
 /// Fails if the server is unreachable.
 pub async fn run(
-    format: Format,
+    globals: &Globals,
     args: &CheckArgs,
     checks: &[Check],
     mut others: Vec<Finding>,
 ) -> Result<ExitCode, Failure> {
-    let mut report = collect_report(args, checks).await?;
+    let mut report = collect_report(globals, args, checks).await?;
     // The primary's agent runs some of the same queries.
     others.retain(|other| {
         report
@@ -235,7 +236,7 @@ pub async fn run(
     report
         .findings
         .sort_by_key(|finding| std::cmp::Reverse(finding.severity));
-    match format {
+    match globals.output {
         Format::Json => output::json(&report)?,
         Format::Table => report.show()?,
     }
@@ -254,8 +255,13 @@ pub async fn run(
 ///
 /// # Errors
 /// Fails if the server is unreachable.
-pub async fn metrics(name: &str, args: &CheckArgs, checks: &[Check]) -> Result<ExitCode, Failure> {
-    let report = collect_report(args, checks).await?;
+pub async fn metrics(
+    globals: &Globals,
+    name: &str,
+    args: &CheckArgs,
+    checks: &[Check],
+) -> Result<ExitCode, Failure> {
+    let report = collect_report(globals, args, checks).await?;
     output::line(format!(
         "# HELP {name} Number of problems found on the server, by check."
     ))?;
@@ -286,10 +292,10 @@ pub async fn metrics(name: &str, args: &CheckArgs, checks: &[Check]) -> Result<E
     Ok(ExitCode::SUCCESS)
 }
 
-async fn collect_report(args: &CheckArgs, checks: &[Check]) -> Result<Report, Failure> {
+async fn collect_report(globals: &Globals, args: &CheckArgs, checks: &[Check]) -> Result<Report, Failure> {
     const DATABASES: &str =
         "SELECT datname::text FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY 1";
-    let server = Server::parse(&args.string)?;
+    let server = Server::select(globals, &args.string).await?;
     let client = server.connect(None).await?;
     let mut report = Report::default();
     report.run_checks(&client, None, checks).await;

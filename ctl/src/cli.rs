@@ -199,13 +199,8 @@ pub struct Cli {
     )]
     pub endpoint: Option<String>,
 
-    /// Cluster to connect to, as saved with `pgctl --cluster NAME context set`
-    #[arg(
-        long = "cluster",
-        id = "named-cluster",
-        env = "PGCTL_CLUSTER",
-        value_name = "NAME"
-    )]
+    /// Cluster to act on: the one saved with `pgctl --cluster NAME context set`, or else the one with this name
+    #[arg(long, global = true, help_heading = GLOBAL, env = "PGCTL_CLUSTER", value_name = "NAME")]
     pub cluster: Option<String>,
 
     /// File with the cluster secret or a credential (default: /etc/pgctl/cluster.key)
@@ -233,6 +228,11 @@ pub struct Cli {
 
     #[command(subcommand)]
     pub command: Command,
+}
+
+impl Cli {
+    /// The default of `--timeout`.
+    pub const TIMEOUT: Duration = Duration::from_secs(15);
 }
 
 #[derive(Debug, Subcommand)]
@@ -300,84 +300,4 @@ fn seconds(text: &str) -> Result<Duration, ArgError> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use clap::CommandFactory;
-
-    #[test]
-    fn every_command_is_in_exactly_one_group() {
-        let cli = Cli::command();
-        let visible = cli.get_subcommands().filter(|command| !command.is_hide_set());
-        let mut commands: Vec<&str> = visible.map(clap::Command::get_name).chain(["help"]).collect();
-        let mut grouped: Vec<&str> = GROUPS
-            .iter()
-            .flat_map(|(_, commands)| *commands)
-            .map(|(name, _)| *name)
-            .collect();
-        commands.sort_unstable();
-        grouped.sort_unstable();
-        assert_eq!(grouped, commands, "list each command once in GROUPS");
-    }
-
-    /// Returns every command below `command`, with its full name.
-    fn all_commands(path: &str, command: &clap::Command) -> Vec<(String, clap::Command)> {
-        let children = command.get_subcommands();
-        let below = children.flat_map(|child| all_commands(&format!("{path} {}", child.get_name()), child));
-        below.chain([(path.to_owned(), command.clone())]).collect()
-    }
-
-    #[test]
-    fn each_concept_has_one_option_name_and_keeps_its_former_names() {
-        // The option, its short form, and the names that some command has had for it.
-        let concepts: [(&str, Option<char>, &[&str]); 7] = [
-            ("dry-run", None, &["preview", "plan"]),
-            ("no-wait", None, &["detach"]),
-            ("database", Some('d'), &["dbname"]),
-            ("last", Some('n'), &["lines"]),
-            ("watch", Some('w'), &["every"]),
-            ("yes", Some('y'), &[]),
-            ("force", None, &["even-if-it-serves"]),
-        ];
-        for (path, command) in all_commands("pgctl", &Cli::command()) {
-            for arg in command.get_arguments() {
-                for (name, short, former) in concepts {
-                    let long = arg.get_long().unwrap_or_default();
-                    assert!(!former.contains(&long), "{path}: --{long} should be --{name}");
-                    assert!(long != name || arg.get_short() == short, "{path} --{name}");
-                }
-            }
-        }
-        for line in [
-            "failover --to n2 --preview",
-            "recover --preview",
-            "backup expire --preview",
-            "backup create --order",
-            "restore --preview",
-            "restore --scratch s --table t --dbname c",
-            "restore --scratch s --table t --dump f",
-            "dump restore d --dbname c --work-dir w",
-            "ddl expand --version v --plan --detach f",
-            "psql --dbname app",
-            "dsn --dbname app",
-            "logs --lines 5",
-            "top --every 5",
-            "explain --shut",
-            "site promote --even-if-it-serves",
-        ] {
-            let parsed = Cli::try_parse_from(std::iter::once("pgctl").chain(line.split(' ')));
-            assert!(parsed.is_ok(), "{line}: {parsed:?}");
-        }
-    }
-
-    #[test]
-    fn help_shows_groups_and_global_options() {
-        let help = Cli::command().render_help().to_string();
-        for expected in GROUPS
-            .iter()
-            .map(|(task, _)| *task)
-            .chain(["--endpoint", "Examples:"])
-        {
-            assert!(help.contains(expected), "{expected} is missing from:\n{help}");
-        }
-    }
-}
+mod tests;

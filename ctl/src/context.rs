@@ -86,19 +86,31 @@ pub fn path() -> Result<PathBuf, Failure> {
 pub fn load(cluster: Option<&str>) -> Result<Option<Context>, Failure> {
     let contexts = load_all()?.unwrap_or_default();
     match (contexts.get(cluster), cluster) {
-        (None, Some(name)) => {
-            let known: Vec<&str> = contexts.clusters.keys().map(String::as_str).collect();
-            Err(Failure::usage(format!(
-                "unknown cluster \"{name}\" ({}); save it with \"pgctl --cluster {name} context set HOST:PORT ...\"",
-                if known.is_empty() {
-                    "no named clusters are saved".to_owned()
-                } else {
-                    format!("known: {}", known.join(", "))
-                }
-            )))
-        }
+        (None, Some(name)) => Err(unknown_cluster(name, "it is not saved")),
         (context, _) => Ok(context),
     }
+}
+
+/// Returns the context that is saved as `name`. Without a readable context file, there is none.
+pub fn saved(name: &str) -> Option<Context> {
+    load_all().ok()??.get(Some(name))
+}
+
+/// Returns the failure for a value of `--cluster` that is not saved. `detail` says why it selects no cluster.
+pub fn unknown_cluster(name: &str, detail: &str) -> Failure {
+    let saved = match load_all() {
+        Ok(Some(contexts)) if !contexts.clusters.is_empty() => {
+            format!(
+                "known: {}",
+                Vec::from_iter(contexts.clusters.into_keys()).join(", ")
+            )
+        }
+        Ok(_) => "no named clusters are saved".to_owned(),
+        Err(failure) => failure.message(),
+    };
+    Failure::usage(format!(
+        "unknown cluster \"{name}\" ({saved}): {detail}; save it with \"pgctl --cluster {name} context set HOST:PORT ...\""
+    ))
 }
 
 /// Loads the context file, or returns `None` if it does not exist.
@@ -137,15 +149,15 @@ pub fn store(context: &Contexts) -> Result<PathBuf, Failure> {
     Ok(path)
 }
 
-/// Returns the agents to try, in order.
+/// Returns the agents to try, in order, unless `--cluster` names a saved context.
 ///
 /// # Errors
 /// Fails if `given` is not a list of `host[:port]`, or if the context file is invalid.
-pub fn endpoints(given: Option<&str>, cluster: Option<&str>) -> Result<Vec<String>, Failure> {
+pub fn endpoints(given: Option<&str>) -> Result<Vec<String>, Failure> {
     if let Some(given) = given {
         return parse(given.split(','));
     }
-    match load(cluster) {
+    match load(None) {
         Ok(Some(context)) => parse(context.endpoints.iter().map(String::as_str)),
         Ok(None) => Ok(local_endpoints(Path::new(LOCAL_ENDPOINTS_FILE))),
         Err(failure) => Err(failure),

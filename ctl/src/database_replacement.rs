@@ -4,6 +4,7 @@
 use crate::failure::Failure;
 use crate::output::escape_control;
 use crate::table_restore::Psql;
+use serde::Deserialize;
 use std::collections::BTreeSet;
 
 /// The options with which `pg_restore` replaces objects within a database that cannot be exchanged.
@@ -13,13 +14,39 @@ pub const IN_PLACE: [&str; 3] = ["--clean", "--if-exists", "--single-transaction
 pub const LOAD_HINT: &str = "If a role is missing, create it or load a dump of global objects. If an object such as a \
     materialized view cannot be loaded, select the tables with --table, or write a file with --file.";
 
-/// Selects the OID of the current database, and why it cannot be exchanged.
-const OBSTACLE: &str = "SELECT d.oid, CASE \
+const EXCHANGE: &str = "SELECT d.oid::bigint AS oid, CASE \
     WHEN datname = 'postgres' OR datistemplate THEN 'it is a maintenance or template database' \
     WHEN NOT (rolsuper OR rolcreatedb) OR NOT pg_has_role(datdba, 'USAGE') THEN 'the role must own it and have CREATEDB' \
     WHEN EXISTS (SELECT FROM pg_replication_slots WHERE datoid = d.oid) THEN 'it has a replication slot' \
-    WHEN EXISTS (SELECT FROM pg_subscription WHERE subdbid = d.oid) THEN 'it has a subscription' END \
-    FROM pg_database d, pg_roles WHERE datname = current_database() AND rolname = current_user;";
+    WHEN EXISTS (SELECT FROM pg_subscription WHERE subdbid = d.oid) THEN 'it has a subscription' END AS obstacle, \
+    (SELECT min(gid) FROM pg_prepared_xacts WHERE database = datname) AS prepared \
+    FROM pg_database d, pg_roles WHERE datname = current_database() AND rolname = current_user";
+
+/// The facts that decide how a database is replaced.
+#[derive(Deserialize)]
+pub struct Exchange {
+    oid: u32,
+    /// Why the database cannot be exchanged for a new one.
+    pub obstacle: Option<String>,
+    /// The identifier of a prepared transaction in it.
+    prepared: Option<String>,
+}
+
+/// Fails if the database of `psql` cannot be replaced in either way. A prepared transaction prevents its renaming, and
+/// its locks would block a load within it indefinitely.
+pub fn check(psql: &Psql) -> Result<Exchange, Failure> {
+    let exchange = psql.rows::<Exchange>(EXCHANGE)?.pop();
+    let exchange = exchange.ok_or_else(|| Failure::local("the destination did not describe its database"))?;
+    match &exchange.prepared {
+        None => Ok(exchange),
+        Some(gid) => Err(Failure::Refused {
+            id: "local".to_owned(),
+            message: format!("cannot replace the database: it has the prepared transaction \"{gid}\""),
+            hint: "Nothing was changed. End each transaction in pg_prepared_xacts with COMMIT PREPARED or ROLLBACK PREPARED."
+                .to_owned(),
+        }),
+    }
+}
 
 /// Lists the objects that users have created.
 const OBJECTS: &str = "SELECT DISTINCT o::text FROM pg_depend, pg_identify_object(classid, objid, 0) o \
@@ -74,15 +101,14 @@ impl Replacement {
             );
             Ok(None)
         };
-        let row = old.lines(OBSTACLE)?.concat();
-        let parsed = row
-            .split_once('|')
-            .and_then(|(oid, why)| Some((oid.parse::<u32>().ok()?, why)));
-        let old_oid = match parsed {
-            Some((oid, "")) => oid,
-            Some((_, why)) => return in_place(why),
-            None => return Err(Failure::local(format!("unexpected output from psql: {row:?}"))),
-        };
+        let Exchange {
+            oid: old_oid,
+            obstacle,
+            ..
+        } = check(old)?;
+        if let Some(why) = obstacle {
+            return in_place(&why);
+        }
         // An interrupted attempt has left the same name.
         let new_name = format!("pgctl_restore_{old_oid}");
         let create = format!(

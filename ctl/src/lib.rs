@@ -14,7 +14,9 @@ mod escape;
 mod failure;
 mod foreign_syntax;
 mod globals;
+mod inapplicable;
 mod keyboard;
+mod load_destination;
 mod local_node;
 mod new_file;
 mod output;
@@ -31,12 +33,13 @@ mod repositories;
 mod request_error;
 mod saved_firewall;
 mod screen;
+mod selected_cluster;
 mod server;
 mod session;
 mod table_restore;
 mod wall_time;
 
-use clap::{CommandFactory, Parser};
+use clap::{CommandFactory, FromArgMatches};
 use failure::Failure;
 use std::process::ExitCode;
 
@@ -61,8 +64,14 @@ pub fn main() -> ExitCode {
             .print_help();
         return help.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
-    let cli = match cli::Cli::try_parse() {
-        Ok(cli) => cli,
+    let parsed = cli::Cli::command().try_get_matches().and_then(|matches| {
+        Ok((
+            cli::Cli::from_arg_matches(&matches)?,
+            globals::Globals::new(&matches),
+        ))
+    });
+    let (cli, globals) = match parsed {
+        Ok(parsed) => parsed,
         Err(error) => match foreign_syntax::patronictl_hint(&arguments, &error) {
             Some(hint) => {
                 let error = error.to_string();
@@ -80,8 +89,8 @@ pub fn main() -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return Failure::local(format!("could not start the async runtime: {error}")).report(),
     };
-    let json = cli.output == output::Format::Json;
-    match runtime.block_on(commands::run(cli)) {
+    let json = globals.output == output::Format::Json;
+    match runtime.block_on(commands::run(&globals, cli.command)) {
         Ok(code) => code,
         Err(failure) => {
             let code = failure.report();

@@ -6,7 +6,7 @@
 
 use crate::failure::Failure;
 use crate::local_node::{self, DEFAULT_CONFIG};
-use crate::repositories::{OpenedRepository, RepositoryArgs, repository_failure};
+use crate::repositories::{OpenedRepository, Repositories, repository_failure};
 use repository::{IncarnationKey, Repository, foreign_owner};
 use serde::Deserialize;
 use std::io::ErrorKind;
@@ -31,7 +31,7 @@ impl LocalCluster {
     ///
     /// # Errors
     /// Fails if a state directory exists but cannot be read.
-    pub fn find(repository_args: &RepositoryArgs) -> Result<Option<LocalCluster>, Failure> {
+    pub fn find(repositories: &Repositories) -> Result<Option<LocalCluster>, Failure> {
         let default_state_dir = || {
             let path = std::env::var_os("PGCTL_NODE_CONFIG").map(PathBuf::from);
             let paths = path.into_iter().chain([DEFAULT_CONFIG.into()]);
@@ -40,9 +40,9 @@ impl LocalCluster {
             files.find_map(|file| state_dir(&file))
         };
         let mut ids = Vec::new();
-        if let Some(directory) = state_dir(&local_node::read(&repository_args.config)?) {
+        if let Some(directory) = state_dir(&local_node::read(&repositories.config)?) {
             read_ids(&directory, &mut ids)?;
-            if ids.is_empty() && repository_args.postgres()?.system_id().is_some() {
+            if ids.is_empty() && repositories.postgres()?.system_id().is_some() {
                 return Ok(Some(LocalCluster { ids }));
             }
         }
@@ -103,10 +103,10 @@ impl LocalCluster {
 /// # Errors
 /// Fails if another cluster owns a target, or if the owner or the local cluster cannot be determined.
 pub async fn check_owner(
-    repository_args: &RepositoryArgs,
+    repositories: &Repositories,
     targets: &[(&Repository, &IncarnationKey)],
 ) -> Result<(), Failure> {
-    let Some(local) = LocalCluster::find(repository_args)? else {
+    let Some(local) = LocalCluster::find(repositories)? else {
         return Ok(());
     };
     for (repository, key) in targets {
@@ -117,11 +117,11 @@ pub async fn check_owner(
     Ok(())
 }
 
-impl RepositoryArgs {
-    /// [`RepositoryArgs::open_each`] for a command that changes the repositories.
+impl Repositories {
+    /// [`Repositories::open_each`] for a command that changes the repositories.
     ///
     /// # Errors
-    /// As [`RepositoryArgs::open_each`] and [`check_owner`].
+    /// As [`Repositories::open_each`] and [`check_owner`].
     pub async fn open_each_to_change(&self) -> Result<Vec<OpenedRepository>, Failure> {
         let opened = self.open_each().await?;
         let targets: Vec<_> = opened

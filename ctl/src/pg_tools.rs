@@ -10,7 +10,7 @@ use pg_client::settings::{Group, OLDEST_MAJOR, options, overrides};
 use serde::Deserialize;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 /// The keys of `[postgres]` in `node.toml` that matter to a restore.
 #[derive(Default, Deserialize)]
@@ -150,6 +150,12 @@ pub fn command(program: &Path) -> Command {
 /// hold keys.
 fn is_libpq_variable(name: &str) -> bool {
     name == "PGCONNECT_TIMEOUT" || (name.starts_with("PG") && !name.contains('_'))
+}
+
+/// Fails unless `program` can be run.
+pub fn check_runs(program: &Path) -> Result<(), Failure> {
+    let ended = command(program).arg("--version").stdin(Stdio::null()).output();
+    crate::table_restore::succeeded(&format!("\"{}\"", program.display()), ended.map(|it| it.status))
 }
 
 /// Returns the major version that `postgres --version` in `bin_dir` prints, or `None` if it cannot be run.

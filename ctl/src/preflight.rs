@@ -5,9 +5,11 @@
 
 use crate::failure::Failure;
 use crate::output::{self, Format};
+use crate::repositories::OpenedRepository;
 use crate::session::Session;
 use proto::control::{Cluster, Member};
 use serde::Serialize;
+use std::collections::BTreeSet;
 use std::io::IsTerminal;
 
 /// The options of a command that deletes or replaces data.
@@ -74,6 +76,15 @@ impl Preflight {
         }
     }
 
+    /// Starts the description of changes to a cluster's backups and WAL.
+    pub fn of_archives<'a>(repositories: impl IntoIterator<Item = &'a OpenedRepository>) -> Preflight {
+        let keys = BTreeSet::from_iter(repositories.into_iter().map(|opened| &opened.incarnation_key));
+        let names = keys
+            .into_iter()
+            .map(|key| format!("{}, incarnation {}", key.cluster(), key.incarnation()));
+        Preflight::of(Vec::from_iter(names).join("; "))
+    }
+
     pub fn server(mut self, server: impl Into<String>) -> Preflight {
         self.server = Some(server.into());
         self
@@ -103,6 +114,10 @@ impl Preflight {
         self.changes
             .extend(objects.into_iter().map(|object| Change { action, object }));
         self
+    }
+
+    pub fn has_changes(&self) -> bool {
+        !self.changes.is_empty()
     }
 
     fn lines(&self) -> Vec<String> {

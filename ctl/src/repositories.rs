@@ -3,6 +3,8 @@
 //! A repository stores one or more incarnations. An incarnation is the backups and WAL of one cluster name and system
 //! identifier.
 
+mod selection;
+
 use crate::failure::Failure;
 use crate::local_node;
 use crate::output::escape_control;
@@ -12,10 +14,10 @@ use repository::{
     readable_backups,
 };
 use serde::Deserialize;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-/// Selects a repository, and the cluster whose backups are used.
-#[derive(Debug, Clone, Default, clap::Args)]
+/// The options that select a repository. They take effect through [`RepositoryArgs::select`].
+#[derive(Debug, Clone, clap::Args)]
 pub struct RepositoryArgs {
     /// Node configuration file, or any file with [[archive.repositories]] entries
     #[arg(
@@ -28,12 +30,21 @@ pub struct RepositoryArgs {
     /// Repository name, if several are configured
     #[arg(long, value_name = "NAME")]
     pub repository: Option<String>,
-    /// Cluster name [default: from the configuration file]
-    #[arg(long, value_name = "NAME")]
-    pub cluster: Option<String>,
     /// Incarnation to use if several clusters have had the same name; `pgctl repo inspect` lists them
     #[arg(long, value_name = "ID")]
     pub incarnation: Option<String>,
+}
+
+/// The selected repositories, and the cluster whose backups are used.
+#[derive(Debug, Clone)]
+pub struct Repositories {
+    pub config: PathBuf,
+    pub repository: Option<String>,
+    pub incarnation: Option<String>,
+    /// The cluster's name, unless it is the one in `config`.
+    cluster: Option<String>,
+    /// The cluster's system identifier, if its agents have reported it.
+    system_id: Option<String>,
 }
 
 /// The parts of `node.toml` that repository commands need.
@@ -99,7 +110,38 @@ impl OpenedRepository {
     }
 }
 
-impl RepositoryArgs {
+impl Repositories {
+    /// Selects all repositories of a configuration file, and its own cluster.
+    pub fn in_file(config: &Path) -> Repositories {
+        Repositories {
+            config: config.to_owned(),
+            repository: None,
+            incarnation: None,
+            cluster: None,
+            system_id: None,
+        }
+    }
+
+    /// Returns the same selection in the repository `name`, or in all repositories.
+    pub fn with_repository(&self, name: Option<&str>) -> Repositories {
+        Repositories {
+            repository: name.map(str::to_owned),
+            ..self.clone()
+        }
+    }
+
+    /// Returns the name and the system identifier of the file's own cluster, as far as they are known.
+    pub fn own_cluster(&self) -> Result<(Option<String>, Option<String>), Failure> {
+        let name = self.parse()?.cluster.map(|cluster| cluster.name);
+        Ok((name, self.postgres()?.system_id().map(|id| id.to_string())))
+    }
+
+    /// Returns whether the command line selects another cluster than the file's own.
+    pub fn selects_other_cluster(&self) -> Result<bool, Failure> {
+        let (own, _) = self.own_cluster()?;
+        Ok(own.is_some() && self.cluster.is_some() && own != self.cluster)
+    }
+
     fn parse(&self) -> Result<NodeFile, Failure> {
         let file = local_node::read(&self.config)?;
         file.try_into()
@@ -178,7 +220,7 @@ impl RepositoryArgs {
     /// Opens all configured repositories, or only the one named by `--repository`.
     ///
     /// # Errors
-    /// Fails like [`RepositoryArgs::open`] for the first repository that cannot be opened.
+    /// Fails like [`Repositories::open`] for the first repository that cannot be opened.
     pub async fn open_each(&self) -> Result<Vec<OpenedRepository>, Failure> {
         let (configs, cluster) = self.read_each()?;
         let mut opened = Vec::new();
@@ -214,7 +256,7 @@ impl RepositoryArgs {
             .await
             .map_err(repository_failure)?;
         // After a major upgrade, the cluster has one incarnation per version. Default to this node's.
-        let own_id = self.postgres()?.system_id().map(|id| id.to_string());
+        let own_id = self.system_id.clone().or(self.own_cluster()?.1);
         let own_id = own_id.filter(|id| {
             incarnations
                 .iter()

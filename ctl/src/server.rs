@@ -2,9 +2,15 @@
 //! error IDs.
 
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::local_node::LocalServer;
+use crate::selected_cluster::SelectedCluster;
 use pg_client::conninfo::{ConninfoError, Environment, Options};
 use pg_client::{Client, Rows, Target};
+
+/// Selects the name that the agent gives a server, which is that of its cluster, and the system identifier.
+const IDENTITY: &str =
+    "SELECT current_setting('cluster_name'), system_identifier::text FROM pg_control_system()";
 
 /// Completes the connection options `given` from the user's environment, and returns the target to connect to. Prints
 /// warnings to stderr.
@@ -19,11 +25,36 @@ pub fn target(given: &Options) -> Result<Target, ConninfoError> {
         .for_pooler())
 }
 
-/// The servers that a connection string specifies. The second field is set when root connects to this node's server
-/// through the Unix socket.
-pub struct Server(Target, Option<LocalServer>);
+/// Returns whether a connection string says where the server is.
+pub fn names_server(connection_string: &str) -> bool {
+    let given = Options::from_pairs([("dbname", connection_string)]);
+    given.is_ok_and(|given| {
+        ["host", "hostaddr", "port", "service"]
+            .iter()
+            .any(|name| given.get(name).is_some())
+    })
+}
+
+/// The servers that a connection string specifies.
+pub struct Server {
+    target: Target,
+    /// Set when root connects to this node's server through the Unix socket.
+    local: Option<LocalServer>,
+    /// The cluster that the server must belong to.
+    cluster: Option<SelectedCluster>,
+}
 
 impl Server {
+    /// Like [`Server::parse`], for the server that a command acts on. Each connection checks that it belongs to the
+    /// cluster of `--cluster`. `--endpoint` and `PGCTL_CLUSTER` count only if the string names no server.
+    pub async fn select(globals: &Globals, connection_string: &str) -> Result<Server, Failure> {
+        let mut server = Server::parse(connection_string)?;
+        if globals.is_typed("cluster") || !names_server(connection_string) {
+            server.cluster = globals.selected_cluster().await?;
+        }
+        Ok(server)
+    }
+
     /// Parses a connection string or a database name, without connecting. For root, the default is this node's server.
     pub fn parse(connection_string: &str) -> Result<Server, Failure> {
         let resolve = || {
@@ -41,10 +72,11 @@ impl Server {
                     given.set("dbname", "postgres".to_owned())?;
                 }
             }
-            Ok(Server(
-                target(&given)?.with_default("connect_timeout", "10"),
+            Ok(Server {
+                target: target(&given)?.with_default("connect_timeout", "10"),
                 local,
-            ))
+                cluster: None,
+            })
         };
         resolve().map_err(|error: ConninfoError| Failure::usage(error.to_string()))
     }
@@ -52,17 +84,25 @@ impl Server {
     /// Opens a session with the first suitable host, in `dbname` if specified.
     pub async fn connect(&self, dbname: Option<&str>) -> Result<Client, Failure> {
         let target = match dbname {
-            Some(dbname) => self.0.clone().with("dbname", dbname),
-            None => self.0.clone(),
+            Some(dbname) => self.target.clone().with("dbname", dbname),
+            None => self.target.clone(),
         };
         let connect = Box::pin(target.connect());
-        let connection = match &self.1 {
+        let connection = match &self.local {
             // Root connects as the server's operating system user.
             Some(local) => local.as_account(connect).await?,
             None => connect.await,
         };
         let connection = connection.map_err(connection_failure)?;
-        Client::new(connection).await.map_err(connection_failure)
+        let client = Client::new(connection).await.map_err(connection_failure)?;
+        if let Some(cluster) = &self.cluster {
+            let identity = rows(&client, IDENTITY).await?.concat();
+            let [Some(name), system_id] = identity.as_slice() else {
+                return Err(Failure::local("the server did not report its cluster"));
+            };
+            cluster.check("the server", name, system_id.as_deref())?;
+        }
+        Ok(client)
     }
 }
 

@@ -5,6 +5,7 @@
 
 use crate::failure::{FailedAttempt, Failure};
 use crate::request_error::RequestError;
+use crate::selected_cluster::Expectation;
 use proto::control::control_client::ControlClient;
 use proto::control::{Cluster, GetClusterRequest, Progress};
 use std::future::Future;
@@ -64,6 +65,8 @@ pub struct Session {
     /// The index of the agent that accepted the last write. It is tried first, because it has seen that write.
     first: Arc<AtomicUsize>,
     has_warned_stale: Arc<AtomicBool>,
+    /// The cluster that the agents must belong to, and whether that has been verified.
+    expected: Option<Arc<(Expectation, AtomicBool)>>,
 }
 
 impl Session {
@@ -75,7 +78,50 @@ impl Session {
             trust,
             first: Arc::default(),
             has_warned_stale: Arc::default(),
+            expected: None,
         }
+    }
+
+    /// Makes the first request check which cluster the agents belong to.
+    pub fn expecting(mut self, expectation: Expectation) -> Session {
+        self.expected = Some(Arc::new((expectation, AtomicBool::new(false))));
+        self
+    }
+
+    /// Omits the check of [`Session::expecting`].
+    pub fn unverified(mut self) -> Session {
+        self.expected = None;
+        self
+    }
+
+    /// Fails if the agents do not belong to the cluster that the command line selects.
+    pub async fn verify(&self) -> Result<(), Failure> {
+        if let Some((expectation, is_verified)) = self.expected.as_deref()
+            && !is_verified.load(Ordering::Relaxed)
+        {
+            Box::pin(expectation.check(self)).await?;
+            is_verified.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Asks the agents which cluster they belong to. The rest of the status can be outdated.
+    pub async fn identify(&self) -> Result<Cluster, Failure> {
+        let mut tried = Vec::new();
+        for endpoint in &self.endpoints {
+            let request = async {
+                let mut client =
+                    Client::new(self.connect(endpoint).await?).max_decoding_message_size(MAX_RESPONSE_BYTES);
+                let reply =
+                    tokio::time::timeout(self.timeout, client.get_cluster(GetClusterRequest {})).await;
+                Ok::<_, RequestError>(reply.map_err(|_| RequestError::NoResponseWithin(self.timeout))??)
+            };
+            match request.await {
+                Ok(reply) => return Ok(reply.into_inner()),
+                Err(error) => tried.push(error.at(endpoint)),
+            }
+        }
+        Err(Failure::Unreachable { tried })
     }
 
     /// Returns a session with the same credentials that contacts only `endpoint`.
@@ -91,6 +137,7 @@ impl Session {
     pub fn only(&self, endpoint: &str) -> Session {
         Session {
             has_warned_stale: self.has_warned_stale.clone(),
+            expected: self.expected.clone(),
             ..self.for_endpoint(endpoint.to_owned(), self.timeout)
         }
     }
@@ -155,6 +202,7 @@ impl Session {
         intent: Intent,
         rpc: impl AsyncFn(Channel) -> Result<Response<T>, Status>,
     ) -> Result<T, Failure> {
+        self.verify().await?;
         let deadline = Instant::now() + STARTUP_WAIT.min(self.timeout);
         loop {
             match self.try_each_agent(intent, &rpc).await {
@@ -218,6 +266,7 @@ impl Session {
         open: impl AsyncFn(Client) -> Result<Response<Streaming<Progress>>, Status>,
         mut on_progress: impl FnMut(&Progress) -> Result<(), Failure>,
     ) -> Result<Progress, Failure> {
+        self.verify().await?;
         let began = Instant::now();
         let mut opened = false;
         loop {

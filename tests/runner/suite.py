@@ -92,7 +92,7 @@ PREREQUISITES = [
         + " | test(=promotion::restarting_standby_copies_missing_slots)",
         "scripts/test-servers 13 14 15 16 17 18 19",
     ),
-    ("PGCTL_TEST_PG_EXTENSION_BINDIRS", cluster("upgrade_jobs upgrade_losses"), "scripts/extension-servers"),
+    ("PGCTL_TEST_PG_EXTENSION_BINDIRS", cluster("restored_copies upgrade_jobs upgrade_losses"), "scripts/extension-servers"),
     ("PGCTL_TEST_PG_SCHEDULER_BINDIRS", cluster("upgrade_jobs"), "scripts/extension-servers 15 17 18"),
     (
         "PGCTL_TEST_LIBPQ",

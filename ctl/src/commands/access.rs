@@ -256,7 +256,11 @@ async fn grant(globals: &Globals, name: &str, role: Role, validity: Duration) ->
     // The output contains a private key. If it is redirected to a file that all users can access, restrict that file.
     crate::private_output::restrict();
     let (secret_path, _) =
-        credentials::secret_file_path(globals.secret_file.as_deref(), globals.cluster.as_deref());
+        credentials::secret_file_path(globals.secret_file.as_deref(), globals.context_name());
+    // The default secret may be that of another cluster.
+    if globals.cluster().is_some() {
+        globals.session()?.verify().await?;
+    }
     let until = Duration::from_millis(now_ms().unsigned_abs()) + validity;
     let until_unix_ms = u64::try_from(until.as_millis()).unwrap_or(u64::MAX);
     let issue = |issued_at| {

@@ -5,7 +5,7 @@ mod log;
 use super::CommandContext;
 use crate::checks::{self, Check, Severity, database, server};
 use crate::failure::Failure;
-use crate::output::Format;
+use crate::globals::Globals;
 use std::process::ExitCode;
 
 /// Check a server for insecure settings: pg_hba.conf, passwords, roles, encryption and logging
@@ -36,12 +36,12 @@ enum Verb {
 
 pub async fn run(
     ctx: impl Fn() -> Result<CommandContext, Failure>,
-    format: Format,
+    globals: &Globals,
     args: &Args,
 ) -> Result<ExitCode, Failure> {
     match &args.verb {
         Some(Verb::Log(args)) => log::run(&ctx()?, args).await.map(|()| ExitCode::SUCCESS),
-        None => checks::run(format, &args.common, CHECKS, Vec::new()).await,
+        None => checks::run(globals, &args.common, CHECKS, Vec::new()).await,
     }
 }
 

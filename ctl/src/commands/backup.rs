@@ -148,14 +148,14 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         Verb::Create(args) => create::run(globals, args).await,
         Verb::Expire(args) => expire::run(globals, args).await,
         Verb::Delete(args) => delete::run(globals, args).await,
-        Verb::Verify(args) => verify::run(globals.output, args).await,
-        Verb::Pin(args) => pin::pin(globals.output, args).await,
-        Verb::Unpin(args) => pin::unpin(globals.output, args).await,
-        Verb::List { which } => list::list(globals, which).await,
+        Verb::Verify(args) => verify::run(globals, args).await,
+        Verb::Pin(args) => pin::pin(globals, args).await,
+        Verb::Unpin(args) => pin::unpin(globals, args).await,
+        Verb::List { which } => list::list(globals, &which.select(globals).await?).await,
         Verb::Drill(args) => drill::run(globals, args).await,
         Verb::Schedule {
             verb: ScheduleVerb::Show,
         } => schedule::show(globals).await,
-        Verb::Show { id, which } => list::show(globals, which, id).await,
+        Verb::Show { id, which } => list::show(globals, &which.select(globals).await?, id).await,
     }
 }

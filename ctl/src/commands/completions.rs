@@ -7,7 +7,7 @@ use super::{CommandContext, config};
 use crate::cli::Cli;
 use crate::failure::Failure;
 use crate::globals::Globals;
-use crate::output::{self, Format};
+use crate::output;
 use agent_core::cluster::SETTING_KEYS;
 use clap::CommandFactory;
 use clap_complete::env::Shells;
@@ -97,14 +97,8 @@ fn ask<T>(request: impl AsyncFnOnce(&CommandContext) -> Result<T, Failure>) -> O
         .ignore_errors(true)
         .try_get_matches_from(typed)
         .ok()?;
-    let globals = Globals {
-        endpoint: options.get_one("endpoint").cloned(),
-        cluster: options.get_one("named-cluster").cloned(),
-        secret_file: options.get_one("secret_file").cloned(),
-        plaintext: options.get_one("plaintext") == Some(&true),
-        output: Format::Table,
-        timeout: TIMEOUT,
-    };
+    let mut globals = Globals::new(&options);
+    globals.timeout = TIMEOUT;
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     runtime.enable_all().build().ok()?.block_on(async {
         let ctx = CommandContext {

@@ -46,7 +46,7 @@ pub fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
                 secret_file: globals.secret_file.as_deref().map(absolute).transpose()?,
             };
             let mut contexts = load_all()?.unwrap_or_default();
-            contexts.put(globals.cluster.as_deref(), context.clone());
+            contexts.put(globals.cluster(), context.clone());
             let path = store(&contexts)?;
             match format {
                 Format::Json => output::json(&context),
@@ -55,7 +55,7 @@ pub fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         }
         Verb::Show => {
             let contexts = load_all()?.unwrap_or_default();
-            let selected = load(globals.cluster.as_deref())?;
+            let selected = load(globals.cluster())?;
             let Some(context) = selected.or_else(|| contexts.clusters.values().next().cloned()) else {
                 let message = format!("no context is saved in \"{}\"", path()?.display());
                 let hint = "Run \"pgctl context set HOST:PORT ...\".".to_owned();
@@ -73,13 +73,13 @@ pub fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
                         .secret_file
                         .map(|file| format!("secret: {}", file.display()));
                     let lines = [path()?.display().to_string()].into_iter();
-                    let named_contexts = contexts.clusters.iter().filter(|_| globals.cluster.is_none());
+                    let named_contexts = contexts.clusters.iter().filter(|_| globals.cluster().is_none());
                     let named_contexts = named_contexts
                         .map(|(name, context)| format!("--cluster {name}: {}", context.endpoints.join(",")));
                     let lines: Vec<String> = lines
                         .chain(
                             contexts
-                                .get(globals.cluster.as_deref())
+                                .get(globals.cluster())
                                 .map(|it| it.endpoints)
                                 .unwrap_or_default(),
                         )

@@ -6,6 +6,8 @@ mod cluster;
 use super::CommandContext;
 use crate::checks::{self, Check, Severity, database, host, server};
 use crate::failure::Failure;
+use crate::globals::Globals;
+use crate::inapplicable::Inapplicable;
 use crate::output::{self, Format};
 use crate::saved_firewall;
 use agent_core::catalog::{finding, problem};
@@ -41,7 +43,7 @@ pub struct Args {
 
 pub async fn run(
     ctx: impl FnOnce() -> Result<CommandContext, Failure>,
-    format: Format,
+    globals: &Globals,
     args: &Args,
 ) -> Result<ExitCode, Failure> {
     let shared = SERVER_CHECKS.map(|(entry, sql)| {
@@ -58,12 +60,15 @@ pub async fn run(
     ];
     let all_checks = [&limits[..], &shared, CHECKS].concat();
     if args.metrics {
-        return checks::metrics("pgctl_doctor_findings", &args.common, &all_checks).await;
+        let with_metrics = Inapplicable("with --metrics");
+        with_metrics.warn("--threshold", globals.is_typed("threshold"));
+        with_metrics.warn("--output", globals.output == Format::Json);
+        return checks::metrics(globals, "pgctl_doctor_findings", &args.common, &all_checks).await;
     }
-    let status = cluster::status(ctx, &args.common).await?;
+    let status = cluster::status(ctx, globals, &args.common).await?;
     let findings = cluster::findings(status.as_ref());
-    let code = checks::run(format, &args.common, &all_checks, findings).await?;
-    if format == Format::Table
+    let code = checks::run(globals, &args.common, &all_checks, findings).await?;
+    if globals.output == Format::Table
         && !args.common.has_connection_string()
         && let Some(Ok(status)) = &status
     {

@@ -52,7 +52,7 @@ Examples:
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     match &args.verb {
         Verb::Create(args) => create::run(globals, args).await,
-        Verb::List { which } => list::run(globals.output, which).await,
-        Verb::Restore(args) => restore::run(globals.output, args).await,
+        Verb::List { which } => list::run(globals.output, &which.select(globals).await?).await,
+        Verb::Restore(args) => restore::run(globals, args).await,
     }
 }

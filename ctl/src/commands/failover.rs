@@ -3,7 +3,8 @@
 use super::CommandContext;
 use super::switchover::{finish, print_stage};
 use crate::failure::Failure;
-use crate::output::{self, Format, bytes, confirm, or_dash};
+use crate::output::{self, Format, bytes, or_dash};
+use crate::preflight::{Consent, Preflight, Unattended};
 use crate::session::{Intent, Session};
 use crate::wall_time::format_duration;
 use proto::control::{FailoverRequest, FailoverRisk, PreviewFailoverRequest};
@@ -26,20 +27,25 @@ pub struct Args {
     /// Promote the node even if acknowledged commits may be lost
     #[arg(long)]
     accept_data_loss: bool,
-    /// Show the possible data loss without promoting
-    #[arg(long = "dry-run", aliases = ["preview", "plan"], conflicts_with_all = ["accept_data_loss", "yes"])]
-    preview: bool,
-    /// Do not prompt for confirmation
-    #[arg(long, short = 'y')]
-    yes: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     let preview_request = PreviewFailoverRequest { to: args.to.clone() };
     let rpc =
         async |mut client: crate::session::Client| client.preview_failover(preview_request.clone()).await;
-    let risk = ctx.session.call(Intent::Read, rpc).await?;
-    if args.preview {
+    let (risk, preflight) = tokio::join!(
+        ctx.session.call(Intent::Read, rpc),
+        Preflight::of_agents(&ctx.session)
+    );
+    let risk = risk?;
+    let lost = (!risk.acknowledged_is_safe).then(|| format!("the commits that node {} lacks", risk.to));
+    let preflight = preflight
+        .change("promote", format!("node {}", risk.to))
+        .changes("discard", lost);
+    if args.consent.dry_run {
+        preflight.print();
         return match ctx.format {
             Format::Json => output::json(&risk),
             Format::Table => describe(&risk).iter().try_for_each(output::one_line),
@@ -61,7 +67,8 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     }
     // Warn about the contents of unlogged tables, which are not replicated.
     output::warn_unlogged("the failover");
-    confirm(&format!("Promote {}?", risk.to), args.yes)?;
+    let question = format!("Promote {}?", risk.to);
+    preflight.pass(ctx.format, args.consent, &question, Unattended::Refuse)?;
     let request = FailoverRequest {
         request: Session::request_id(),
         to: args.to.clone(),

@@ -2,6 +2,7 @@
 
 use super::CommandContext;
 use crate::failure::Failure;
+use crate::inapplicable::Inapplicable;
 use crate::output;
 use clap::ValueEnum;
 use proto::control::{Cluster, Member};
@@ -62,8 +63,28 @@ enum Program {
 }
 
 pub async fn run(ctx: impl Fn() -> Result<CommandContext, Failure>, args: &Args) -> Result<(), Failure> {
+    let Args {
+        program,
+        address,
+        node,
+        interface,
+        tls_cert,
+        tls_key,
+        server_ca,
+    } = args;
+    let unused = Inapplicable("on this configuration");
+    for (option, value, user) in [
+        ("--address", address, Program::Keepalived),
+        ("--node", node, Program::Keepalived),
+        ("--interface", interface, Program::Keepalived),
+        ("--tls-cert", tls_cert, Program::Pgbouncer),
+        ("--tls-key", tls_key, Program::Pgbouncer),
+        ("--server-ca", server_ca, Program::Pgbouncer),
+    ] {
+        unused.warn(option, value.is_some() && user != *program);
+    }
     let cluster = async || ctx()?.session.cluster().await;
-    let text = match args.program {
+    let text = match program {
         Program::Haproxy => {
             let lease_ms = super::config::read_number(&ctx()?, "timing.lease_ms").await?;
             adjust_checks_for_lease(&haproxy(&cluster().await?)?, lease_ms)

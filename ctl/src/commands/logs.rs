@@ -1,9 +1,11 @@
 //! `pgctl logs`: prints the agent's journal and the server's log on this node.
 
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::local_node::{self, DEFAULT_CONFIG};
 use crate::output;
 use crate::pg_tools::PostgresSection;
+use crate::repositories::Repositories;
 use nix::unistd::{Uid, User};
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -42,7 +44,11 @@ pub struct Args {
     config: PathBuf,
 }
 
-pub async fn run(args: &Args) -> Result<(), Failure> {
+pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
+    if let Some(selected) = globals.selected_cluster().await? {
+        let (name, system_id) = Repositories::in_file(&args.config).own_cluster()?;
+        selected.check("this node", &name.unwrap_or_default(), system_id.as_deref())?;
+    }
     let data_dir = if args.agent {
         None
     } else {

@@ -1,6 +1,7 @@
 //! `pgctl maintenance`: vacuums or analyzes, with throttling, the tables that autovacuum has not kept up with.
 
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format};
 use crate::server::{Server, cause, is_true};
 use crate::wall_time::parse_duration;
@@ -84,10 +85,11 @@ const STANDBYS_CAUGHT_UP: &str = "SELECT coalesce(max(pg_wal_lsn_diff(pg_current
                          FROM pg_stat_replication WHERE state = 'streaming'";
 const IS_PRIMARY: &str = "SELECT NOT pg_is_in_recovery()";
 
-pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
+pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
+    let format = globals.output;
     let run_started = Instant::now();
     let is_time_up = || args.lasts.is_some_and(|lasts| run_started.elapsed() >= lasts);
-    let server = Server::parse(&args.string)?;
+    let server = Server::select(globals, &args.string).await?;
     let client = server.connect(None).await?;
     if !query_bool(&client, IS_PRIMARY).await? {
         return Err(Failure::Refused {

@@ -60,6 +60,7 @@ mod bad_reply_tests;
 use crate::cli::{Cli, Command};
 use crate::failure::Failure;
 use crate::globals::Globals;
+use crate::inapplicable::Inapplicable;
 use crate::output::Format;
 use crate::session::Session;
 use clap::CommandFactory;
@@ -93,31 +94,44 @@ fn select_data_nodes<'a>(cluster: &'a Cluster, named: &[String]) -> Result<Vec<&
     Ok(servers.into_iter().filter(is_selected).collect())
 }
 
-/// Runs the selected command.
-pub async fn run(cli: Cli) -> Result<ExitCode, Failure> {
-    let globals = || Globals {
-        endpoint: cli.endpoint.clone(),
-        cluster: cli.cluster.clone(),
-        secret_file: cli.secret_file.clone(),
-        plaintext: cli.plaintext,
-        output: cli.output,
-        timeout: cli.timeout,
+/// Runs the selected command, and warns about the global options that it has not used.
+pub async fn run(globals: &Globals, command: Command) -> Result<ExitCode, Failure> {
+    // These commands use an option without creating a session from it.
+    let other_uses: &[&str] = match command {
+        Command::Init(_) | Command::Join(_) => &["timeout"],
+        Command::Context(_) => &["secret_file"],
+        _ => &[],
     };
+    let has_only_text = matches!(
+        command,
+        Command::Logs(_)
+            | Command::Man(_)
+            | Command::Completions(_)
+            | Command::Psql(_)
+            | Command::Generate(_)
+    );
+    Inapplicable("on this command").warn("--output", has_only_text && globals.output == Format::Json);
+    let code = Box::pin(dispatch(globals, command)).await?;
+    globals.warn_about_unused(other_uses);
+    Ok(code)
+}
+
+async fn dispatch(globals: &Globals, command: Command) -> Result<ExitCode, Failure> {
     let ctx = || {
         Ok::<_, Failure>(CommandContext {
-            session: globals().session()?,
-            format: cli.output,
+            session: globals.session()?,
+            format: globals.output,
         })
     };
-    let result = match cli.command {
+    let result = match command {
         Command::List(args) => list::run(&ctx()?, &args).await,
         Command::Topology(args) => topology::run(&ctx()?, &args).await,
         Command::Status(args) if args.nagios => {
             return safety::check(async { safety::settled_cluster(&ctx()?.session).await }.await);
         }
-        Command::Init(args) => setup::init(globals(), &args).await,
-        Command::Join(args) => setup::join(globals(), &args).await,
-        Command::Logs(args) => logs::run(&args).await,
+        Command::Init(args) => setup::init(globals, &args).await,
+        Command::Join(args) => setup::join(globals, &args).await,
+        Command::Logs(args) => logs::run(globals, &args).await,
         Command::Report(args) => report::run(&ctx()?, &args).await,
         Command::Man(args) => man::run(&args, Cli::command()),
         Command::Status(args) => status::run(&ctx()?, &args).await,
@@ -131,7 +145,7 @@ pub async fn run(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Procedure(args) => procedure::run(&ctx()?, &args).await,
         Command::Top(args) => top::run(&ctx()?, &args).await,
         Command::Generate(args) => generate::run(ctx, &args).await,
-        Command::Import(args) => import::run(cli.output, &args),
+        Command::Import(args) => import::run(globals.output, &args),
         Command::Fence(args) => fence::run(&ctx()?, &args).await,
         Command::Unfence(args) => unfence::run(&ctx()?, &args).await,
         Command::Explain(args) => explain::run(&ctx()?, &args).await,
@@ -140,33 +154,33 @@ pub async fn run(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Pause(args) => pause::run(&ctx()?, &args).await,
         Command::Resume(args) => resume::run(&ctx()?, &args).await,
         // The context is created lazily, because `config check --profile` needs no agent.
-        Command::Config(args) => config::run(ctx, cli.output, &args).await,
+        Command::Config(args) => config::run(ctx, globals.output, &args).await,
         Command::Member(args) => member::run(&ctx()?, &args).await,
         // Commands that take `globals` can also work without an agent.
-        Command::Backup(args) => backup::run(&globals(), &args).await,
-        Command::Wal(args) => wal::run(&globals(), &args).await,
-        Command::Repo(args) => repo::run(&globals(), &args).await,
-        Command::Dump(args) => dump::run(&globals(), &args).await,
-        Command::Restore(args) => restore::run(&globals(), &args).await,
-        Command::Upgrade(args) => upgrade::run(&globals(), &args).await,
+        Command::Backup(args) => backup::run(globals, &args).await,
+        Command::Wal(args) => wal::run(globals, &args).await,
+        Command::Repo(args) => repo::run(globals, &args).await,
+        Command::Dump(args) => dump::run(globals, &args).await,
+        Command::Restore(args) => restore::run(globals, &args).await,
+        Command::Upgrade(args) => upgrade::run(globals, &args).await,
         // The linter has its own exit codes and needs no agent.
-        Command::Ddl(args) => return ddl::run(&globals(), &args).await,
-        Command::Dsn(args) => dsn::run(ctx, cli.output, &args).await,
+        Command::Ddl(args) => return ddl::run(globals, &args).await,
+        Command::Dsn(args) => dsn::run(ctx, globals.output, &args).await,
         // `ping` uses the exit codes of pg_isready.
-        Command::Ping(args) => return ping::run(cli.output, &args).await,
+        Command::Ping(args) => return ping::run(globals, &args).await,
         Command::Psql(args) => psql::run(&ctx()?, &args).await,
         // Findings set the exit code, but are not errors of these commands.
-        Command::Audit(args) => return audit::run(ctx, cli.output, &args).await,
-        Command::Doctor(args) => return doctor::run(ctx, cli.output, &args).await,
-        Command::Maintenance(args) => maintenance::run(cli.output, &args).await,
-        Command::Publication(args) => publication::run(cli.output, &args).await,
-        Command::Subscription(args) => subscription::run(cli.output, &args).await,
-        Command::Role(args) => role::run(cli.output, &args).await,
-        Command::Context(args) => context::run(&globals(), &args),
-        Command::Secret(args) => secret::run(globals(), &args).await,
-        Command::Access(args) => access::run(&globals(), &args).await,
+        Command::Audit(args) => return audit::run(ctx, globals, &args).await,
+        Command::Doctor(args) => return doctor::run(ctx, globals, &args).await,
+        Command::Maintenance(args) => maintenance::run(globals, &args).await,
+        Command::Publication(args) => publication::run(globals, &args).await,
+        Command::Subscription(args) => subscription::run(globals, &args).await,
+        Command::Role(args) => role::run(globals, &args).await,
+        Command::Context(args) => context::run(globals, &args),
+        Command::Secret(args) => secret::run(globals, &args).await,
+        Command::Access(args) => access::run(globals, &args).await,
         Command::Completions(args) => completions::run(&args),
-        Command::Version(args) => version::run(ctx, cli.output, &args).await,
+        Command::Version(args) => version::run(ctx, globals.output, &args).await,
     };
     result.map(|()| ExitCode::SUCCESS)
 }

@@ -2,6 +2,7 @@
 //! pg_isready.
 
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format};
 use crate::server;
 use pg_client::Ping;
@@ -55,8 +56,16 @@ struct PingOutput {
 /// The connection timeout in seconds, as in `pg_isready`.
 const CONNECT_TIMEOUT: &str = "3";
 
-pub async fn run(format: Format, args: &Args) -> Result<ExitCode, Failure> {
+pub async fn run(globals: &Globals, args: &Args) -> Result<ExitCode, Failure> {
+    let selects_cluster = globals.is_typed("cluster") || globals.is_typed("endpoint");
     let answer = match Options::parse(&args.string).and_then(|given| server::target(&given)) {
+        // Without a login, nothing shows whether the default server belongs to that cluster.
+        Ok(_) if selects_cluster && !server::names_server(&args.string) => {
+            eprintln!(
+                "pgctl: ping cannot select a server with --cluster or --endpoint; give a connection string"
+            );
+            PingStatus::NoAttempt
+        }
         Ok(target) => match target
             .with_default("connect_timeout", CONNECT_TIMEOUT)
             .ping()
@@ -72,7 +81,7 @@ pub async fn run(format: Format, args: &Args) -> Result<ExitCode, Failure> {
         }
     };
     let (code, text) = answer.exit_code_and_text();
-    match format {
+    match globals.output {
         Format::Json => output::json(&PingOutput { answer })?,
         Format::Table => output::line(text)?,
     }

@@ -6,7 +6,8 @@ mod display;
 use super::CommandContext;
 use crate::arg_error::ArgError;
 use crate::failure::Failure;
-use crate::output::{self, Format, confirm};
+use crate::output::{self, Format};
+use crate::preflight::{Consent, Preflight, Unattended};
 use crate::progress::Progress;
 use crate::session::{Intent, Session};
 use proto::Named;
@@ -60,9 +61,8 @@ enum Command {
         /// Do not wait for the cleanup
         #[arg(long)]
         no_wait: bool,
-        /// Do not prompt for confirmation
-        #[arg(long, short = 'y')]
-        yes: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -124,9 +124,29 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
             })
             .await?
         }
-        Command::Cancel { target, no_wait, yes } => {
+        Command::Cancel {
+            target,
+            no_wait,
+            consent,
+        } => {
             let found = find(session, target).await?;
-            confirm(&format!("Cancel {}?", display::title(&found)), *yes)?;
+            let title = display::title(&found);
+            let deleted = match found.kind() {
+                _ if found.ended_unix_ms.is_some() => None,
+                Kind::Restore => Some("the restored copy; the original data returns".to_owned()),
+                Kind::Upgrade => Some("the new cluster, with its data directories".to_owned()),
+                _ => None,
+            };
+            Preflight::of_agents(session)
+                .await
+                .change("cancel", format!("{title}, {}", display::summary(&found)))
+                .changes("delete", deleted)
+                .pass(
+                    ctx.format,
+                    *consent,
+                    &format!("Cancel {title}?"),
+                    Unattended::Refuse,
+                )?;
             let request = control(found.id);
             let mut current = call_procedures(session, Intent::Write, async |mut client| {
                 client.cancel(request.clone()).await

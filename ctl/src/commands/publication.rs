@@ -2,6 +2,7 @@
 //! needs no agent.
 
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format, bytes};
 use crate::server::{Server, rows, rows_with_user_path};
 use clap::Subcommand;
@@ -99,17 +100,17 @@ const LOGICAL_SLOTS: &str = "SELECT slot_name, active, pg_wal_lsn_diff(CASE WHEN
     ELSE pg_current_wal_lsn() END, confirmed_flush_lsn)::bigint, wal_status FROM pg_replication_slots \
     WHERE slot_type = 'logical' AND database = current_database() ORDER BY 1";
 
-pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
+pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     match &args.verb {
-        Verb::Create(create) => create.run().await,
-        Verb::Show { string } => show(format, string).await,
+        Verb::Create(create) => create.run(globals).await,
+        Verb::Show { string } => show(globals, string).await,
     }
 }
 
 impl Create {
-    async fn run(&self) -> Result<(), Failure> {
+    async fn run(&self, globals: &Globals) -> Result<(), Failure> {
         // `connect(None)` uses the database that the connection string names.
-        let client = Server::parse(&self.string)?.connect(None).await?;
+        let client = Server::select(globals, &self.string).await?.connect(None).await?;
         let sql = "SELECT current_setting('server_version_num')::int / 10000, current_setting('wal_level')";
         let can_publish = match rows(&client, sql).await?.concat().as_slice() {
             [Some(major), Some(level)] => major
@@ -192,8 +193,12 @@ impl Create {
     }
 }
 
-async fn show(format: Format, connection_string: &str) -> Result<(), Failure> {
-    let client = Server::parse(connection_string)?.connect(None).await?;
+async fn show(globals: &Globals, connection_string: &str) -> Result<(), Failure> {
+    let format = globals.output;
+    let client = Server::select(globals, connection_string)
+        .await?
+        .connect(None)
+        .await?;
     let text = |value: &Option<String>| value.clone().unwrap_or_default();
     let publications = rows(&client, PUBLICATIONS).await?;
     let publications = publications.iter().map(|row| Publication {

@@ -3,7 +3,8 @@
 use super::CommandContext;
 use super::effect::{is_reporting, warn};
 use crate::failure::Failure;
-use crate::output::{self, Format, confirm};
+use crate::output::{self, Format};
+use crate::preflight::{Consent, Preflight, Unattended};
 use crate::session::{Client, Intent, NO_TIMEOUT, Session};
 use crate::wall_time::{parse_duration, utc};
 use proto::control::recovery_client::RecoveryClient;
@@ -19,16 +20,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 ///
 /// First power off the lost nodes, and start the agent on every surviving node. The nodes whose agents respond form a
 /// new cluster with the same settings and credentials. The one with the most WAL fetches any newer WAL from the
-/// repository and becomes the primary. The lost nodes must never start again with their old state directories.
+/// repository and becomes the primary. The lost nodes must never start again with their old state directories. --yes
+/// confirms that they are off, and accepts the data loss.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pgctl recover --dry-run    # only show the survivors and the possible data loss
   pgctl recover              # shows the same and prompts")]
 pub struct Args {
-    /// Show the plan without changing anything
-    #[arg(long = "dry-run", aliases = ["preview", "plan"], conflicts_with = "yes")]
-    preview: bool,
     /// Archived WAL to replay before the promotion
     #[arg(long, value_enum, value_name = "WHICH", default_value = "all")]
     repository_wal: RepositoryWal,
@@ -38,9 +37,8 @@ pub struct Args {
     /// How long to wait for replay and promotion, which continue afterward
     #[arg(long, value_name = "DURATION", default_value = "10min", value_parser = parse_duration)]
     wait: Duration,
-    /// Confirm that the lost nodes are off, and accept the data loss, without a prompt
-    #[arg(long, short = 'y')]
-    yes: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -77,13 +75,24 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     let rpc = async |channel| RecoveryClient::new(channel).plan_recovery(request.clone()).await;
     let plan = match session.call_with_channel(Intent::Read, rpc).await {
         Ok(plan) => plan,
-        Err(failure) if !args.preview && is_already_started(&session, &failure).await => {
+        Err(failure) if !args.consent.dry_run && is_already_started(&session, &failure).await => {
             eprintln!("an earlier recovery is in progress");
             return finish(ctx.format, &session, None, args.wait).await;
         }
         Err(failure) => return Err(failure),
     };
-    if args.preview {
+    let preflight = Preflight::of_agents(&ctx.session)
+        .await
+        .server(format!("{} at {}", plan.source, plan.source_peer))
+        .change(
+            "remove",
+            format!(
+                "nodes {}, with the commits that only they have",
+                plan.lost.join(", ")
+            ),
+        );
+    if args.consent.dry_run {
+        preflight.print();
         return match ctx.format {
             Format::Json => output::json(&plan),
             Format::Table => describe(&plan).iter().try_for_each(output::one_line),
@@ -97,7 +106,7 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
         "The lost nodes ({}) must be off, and must never start with their old state. Accept the loss and continue?",
         plan.lost.join(", ")
     );
-    confirm(&question, args.yes)?;
+    preflight.pass(ctx.format, args.consent, &question, Unattended::Refuse)?;
     request.plan_id.clone_from(&plan.id);
     let source = session.for_endpoint(plan.source_peer, NO_TIMEOUT);
     let rpc = async |channel| RecoveryClient::new(channel).recover(request.clone()).await;

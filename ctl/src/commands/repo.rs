@@ -8,6 +8,8 @@ mod take_over;
 
 use crate::failure::Failure;
 use crate::globals::Globals;
+use crate::inapplicable::Inapplicable;
+use crate::preflight::Consent;
 use crate::repositories::RepositoryArgs;
 use clap::Subcommand;
 use std::path::PathBuf;
@@ -65,9 +67,8 @@ Examples:
         /// ID of the new owning cluster, as shown in its agents' logs and by `pgctl status -o json`
         #[arg(long, value_name = "CLUSTER_ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
         by: String,
-        /// Do not prompt for confirmation
-        #[arg(long, short = 'y')]
-        yes: bool,
+        #[command(flatten)]
+        consent: Consent,
         #[command(flatten)]
         which: RepositoryArgs,
     },
@@ -84,16 +85,35 @@ Examples:
         #[arg(long, value_name = "FILE")]
         old_key_file: PathBuf,
         #[command(flatten)]
+        consent: Consent,
+        #[command(flatten)]
         which: RepositoryArgs,
     },
 }
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     match &args.verb {
-        Verb::Inspect { which } => inspect::run(globals.output, which).await,
+        Verb::Inspect { which } => {
+            Inapplicable("on this command").warn("--incarnation", which.incarnation.is_some());
+            inspect::run(globals.output, &which.for_any_cluster()).await
+        }
         Verb::Adopt(args) => adopt::run(globals, args).await,
-        Verb::Copy(args) => copy::run(globals.output, args).await,
-        Verb::TakeOver { by, yes, which } => take_over::run(globals.output, which, by, *yes).await,
-        Verb::Rekey { old_key_file, which } => rekey::run(globals.output, which, old_key_file).await,
+        Verb::Copy(args) => copy::run(globals, args).await,
+        Verb::TakeOver { by, consent, which } => {
+            take_over::run(globals.output, &which.select(globals).await?, by, *consent).await
+        }
+        Verb::Rekey {
+            old_key_file,
+            consent,
+            which,
+        } => {
+            rekey::run(
+                globals.output,
+                &which.select(globals).await?,
+                old_key_file,
+                *consent,
+            )
+            .await
+        }
     }
 }

@@ -6,6 +6,7 @@
 mod spec;
 
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format, confirm};
 use crate::server::{Server, cause, is_true};
 use clap::Subcommand;
@@ -65,7 +66,8 @@ struct Report {
     done: bool,
 }
 
-pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
+pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
+    let format = globals.output;
     let Verb::Apply {
         file,
         string: connection_string,
@@ -78,7 +80,7 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
             "logins need at least one section [databases.NAME]",
         ));
     }
-    let server = Server::parse(connection_string)?;
+    let server = Server::select(globals, connection_string).await?;
     let statements = apply_rules(&server, &spec, false).await?;
     if format == Format::Table {
         for statement in &statements {

@@ -2,6 +2,7 @@
 
 use crate::failure::Failure;
 use crate::globals::Globals;
+use crate::inapplicable::Inapplicable;
 use crate::output::{self, Format};
 use crate::session::{Client, Intent};
 use clap::Subcommand;
@@ -40,7 +41,7 @@ struct SecretOutput {
     secret: String,
 }
 
-pub async fn run(globals: Globals, args: &Args) -> Result<(), Failure> {
+pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     crate::private_output::restrict();
     let format = globals.output;
     let secret = match &args.verb {
@@ -49,12 +50,17 @@ pub async fn run(globals: Globals, args: &Args) -> Result<(), Failure> {
             secret.to_line()
         }
         Verb::Fetch { invitation } => {
-            let invited = Globals {
-                secret_file: Some(invitation.clone()),
-                ..globals
-            };
+            Inapplicable("with an invitation").warn("--secret-file", globals.is_typed("secret_file"));
+            let mut invited = globals.clone();
+            invited.secret_file = Some(invitation.clone());
             let rpc = async |mut client: Client| client.join(JoinRequest {}).await;
-            invited.session()?.call(Intent::Write, rpc).await?.secret
+            // An invitation may not read the cluster's status, but it is valid in only one cluster.
+            invited
+                .session()?
+                .unverified()
+                .call(Intent::Write, rpc)
+                .await?
+                .secret
         }
     };
     match format {

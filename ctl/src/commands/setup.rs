@@ -163,15 +163,24 @@ fn setup_error(message: String, hint: &str) -> Failure {
 }
 
 /// Runs `pgctl init`: writes the configuration unless it exists, starts the agent, and prints the join command.
-pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
+pub async fn init(globals: &Globals, args: &InitArgs) -> Result<(), Failure> {
     let Options { node, config, .. } = &args.options;
     if node.witness {
         return Err(Failure::usage(
             "the first node needs a database; add a witness with \"pgctl join --witness\"",
         ));
     }
+    if globals
+        .typed_cluster()
+        .is_some_and(|name| name != args.cluster_name.as_deref().unwrap_or("main"))
+    {
+        return Err(Failure::usage(
+            "cannot use option --cluster with init: name the new cluster with --cluster-name, and the source of \
+             --from-repository with --from-cluster",
+        ));
+    }
     let (mut file, rebuilt) = if let Some(location) = &args.rebuild.from_repository {
-        let (file, rebuilt) = Box::pin(rebuild::run(args, location)).await?;
+        let (file, rebuilt) = Box::pin(rebuild::run(globals.output, args, location)).await?;
         (file, Some(rebuilt))
     } else if let Some(file) = NodeFile::existing(config, node, args.cluster_name.as_deref())? {
         (file, None)
@@ -183,7 +192,7 @@ pub async fn init(globals: Globals, args: &InitArgs) -> Result<(), Failure> {
         rebuilt.is_none() && node.repository.is_some() && file.could_bootstrap_alone()?;
     let has_data = file.system_id().is_some();
     // Start the agent, and wait until the new cluster accepts writes.
-    let session = open_session(&globals, file.peer()?, &file.secret_file())?;
+    let session = open_session(globals, file.peer()?, &file.secret_file())?;
     let is_started = service::start(&args.options)?;
     let waits = is_started && !args.options.no_wait;
     if waits {
@@ -290,6 +299,7 @@ async fn configure_first_node(args: &InitArgs) -> Result<NodeFile, Failure> {
     }
     file.install()?;
     new_files.into_iter().try_for_each(NewFile::finish)?;
+    previous_settings::remove_isolation_file(&file)?;
     Ok(file)
 }
 
@@ -333,7 +343,7 @@ async fn configure_joining_node(
 }
 
 /// Runs `pgctl join`: fetches the cluster secret, writes the configuration, registers the node and starts the agent.
-pub async fn join(globals: Globals, args: &JoinArgs) -> Result<(), Failure> {
+pub async fn join(globals: &Globals, args: &JoinArgs) -> Result<(), Failure> {
     let Options { node, config, .. } = &args.options;
     // Parse the argument as an agent's address. `parse` takes and returns a list, which here has one element.
     let member = crate::context::parse([args.member.as_str()])?.concat();
@@ -345,10 +355,19 @@ pub async fn join(globals: Globals, args: &JoinArgs) -> Result<(), Failure> {
     let mut secret = None;
     if !secret_file.exists() {
         let token = args.token.read()?;
-        secret = new_secret_file(config, &fetch_secret(&globals, &member, &token, config).await?)?;
+        secret = new_secret_file(config, &fetch_secret(globals, &member, &token, config).await?)?;
     }
-    let session = open_session(&globals, &member, &secret_file)?;
+    let session = open_session(globals, &member, &secret_file)?;
     let cluster = session.cluster().await?;
+    if globals.is_typed("cluster")
+        && let Some(selected) = globals.selected_cluster().await?
+    {
+        selected.check(
+            &format!("the agent at {member}"),
+            &cluster.name,
+            Some(&cluster.system_id),
+        )?;
+    }
     // Reuse the `node.toml` of an earlier run or build a new one, and check it against the cluster.
     let record = shared::fetch_record(&cluster, &secret_file, globals.timeout).await;
     let (mut file, new_files) = match existing {

@@ -9,6 +9,7 @@ use super::{CommandContext, procedure};
 use crate::commands::safety;
 use crate::failure::Failure;
 use crate::output::{self, Format, confirm};
+use crate::preflight::{Consent, Preflight, Unattended};
 use crate::recovery_wait::RecoveryWait;
 use crate::session::{Client, Intent, Session};
 use crate::wall_time::format_duration;
@@ -84,9 +85,8 @@ struct Promote {
     /// Promote even if the other cluster may accept writes or has commits that are missing here
     #[arg(long = "force", alias = "even-if-it-serves")]
     even_if_it_serves: bool,
-    /// Do not prompt for confirmation
-    #[arg(long, short = 'y')]
-    yes: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
@@ -197,7 +197,17 @@ async fn promote(ctx: &CommandContext, args: &Promote) -> Result<(), Failure> {
             }
         );
         output::warn_unlogged("the promotion");
-        confirm(&question, args.yes)?;
+        let lost = "any commits that only the source cluster has".to_owned();
+        Preflight::of_cluster(&before)
+            .change(
+                "promote",
+                format!("this standby cluster, which follows {}", site.follows),
+            )
+            .changes("discard", args.even_if_it_serves.then_some(lost))
+            .pass(ctx.format, args.consent, &question, Unattended::Refuse)?;
+    } else if args.consent.dry_run {
+        let message = format!("cluster \"{}\" is not a standby cluster", before.name);
+        return Err(Failure::refused("not-a-standby-cluster", message));
     }
     let request = DirectSiteRequest {
         request: Session::request_id(),

@@ -4,6 +4,7 @@
 //! connection string.
 
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format, bytes};
 use crate::server::{Server, rows, rows_with_user_path};
 use clap::Subcommand;
@@ -102,17 +103,17 @@ const SEQUENCES: &str = "SELECT format('%I.%I', schemaname, sequencename), last_
     WHERE (last_value IS NOT NULL OR CASE WHEN c.relkind = 'S' THEN NOT has_sequence_privilege(c.oid, 'SELECT, USAGE') END) \
     AND schemaname !~ '^pg_' AND schemaname <> 'pgctl'";
 
-pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
+pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     match &args.verb {
-        Verb::Create(create) => create.run().await,
-        Verb::Show { string } => show(format, string).await,
-        Verb::Sequences { name, string, ahead } => sequences(name, string, *ahead).await,
+        Verb::Create(create) => create.run(globals).await,
+        Verb::Show { string } => show(globals, string).await,
+        Verb::Sequences { name, string, ahead } => sequences(globals, name, string, *ahead).await,
     }
 }
 
 impl Create {
-    async fn run(&self) -> Result<(), Failure> {
-        let subscriber = Server::parse(&self.string)?.connect(None).await?;
+    async fn run(&self, globals: &Globals) -> Result<(), Failure> {
+        let subscriber = Server::select(globals, &self.string).await?.connect(None).await?;
         let publisher = Server::parse(&self.from)?.connect(None).await?;
         // Check that the publications exist on the publisher.
         let names: Vec<String> = self
@@ -212,8 +213,12 @@ async fn wait_for_apply_worker(subscriber: &Client, subscription: &str) -> Resul
     Ok(())
 }
 
-async fn show(format: Format, connection_string: &str) -> Result<(), Failure> {
-    let client = Server::parse(connection_string)?.connect(None).await?;
+async fn show(globals: &Globals, connection_string: &str) -> Result<(), Failure> {
+    let format = globals.output;
+    let client = Server::select(globals, connection_string)
+        .await?
+        .connect(None)
+        .await?;
     // The view does not exist before PostgreSQL 15.
     let statistics = rows(&client, STATISTICS).await.unwrap_or_default();
     // Adds up a subscription's counters in the columns whose names the given filter accepts. Yields `None` if this
@@ -299,8 +304,16 @@ async fn publisher_lag(conninfo: &str, slot: &str) -> Option<u64> {
 }
 
 /// Sets each sequence on the subscriber to the publisher's value plus `ahead` increments.
-async fn sequences(subscription: &str, connection_string: &str, ahead: u32) -> Result<(), Failure> {
-    let subscriber = Server::parse(connection_string)?.connect(None).await?;
+async fn sequences(
+    globals: &Globals,
+    subscription: &str,
+    connection_string: &str,
+    ahead: u32,
+) -> Result<(), Failure> {
+    let subscriber = Server::select(globals, connection_string)
+        .await?
+        .connect(None)
+        .await?;
     let conninfo = format!(
         "SELECT subconninfo FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
          WHERE d.datname = current_database() AND s.subname = {}",

@@ -15,13 +15,17 @@
 //! `finished`.
 
 mod plan;
+mod preflight;
 mod replacement;
 mod reports;
 
 use crate::failure::Failure;
 use crate::globals::Globals;
+use crate::inapplicable::Inapplicable;
 use crate::output::{self, Format, confirm};
+use crate::preflight::{Consent, Unattended};
 use crate::session::{Intent, Session};
+use preflight::Step;
 use proto::upgrade::upgrade_client::UpgradeClient;
 use proto::upgrade::{CompareRequest, DirectRequest, StartRequest, Status, StatusRequest, UpgradeState};
 use reports::{print_cutover_result, print_finished, show};
@@ -90,7 +94,7 @@ enum Command {
     /// Exits with code 1 if a table differs.
     Compare,
     /// Abort the upgrade and remove the new cluster, before a cutover or after a rollback
-    Abort(ConfirmArgs),
+    Abort(AbortArgs),
     /// Back up the new cluster and complete the upgrade; rollback is then impossible
     Finish(AcceptArgs),
 }
@@ -137,9 +141,8 @@ struct AcceptArgs {
     /// Proceed despite the difference that an earlier attempt has named; a trailing * matches any rest (repeatable)
     #[arg(long, value_name = "NAME")]
     accept: Vec<String>,
-    /// Do not prompt for confirmation
-    #[arg(long, short = 'y')]
-    yes: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 impl AcceptArgs {
@@ -173,21 +176,30 @@ struct StartArgs {
     /// Number to add to this cluster's ports to get the new cluster's ports
     #[arg(long, value_name = "NUMBER", default_value = "1")]
     port_offset: u32,
-    #[command(flatten)]
-    answer: ConfirmArgs,
-}
-
-#[derive(Debug, Clone, Copy, clap::Args)]
-struct ConfirmArgs {
     /// Do not prompt for confirmation
     #[arg(long, short = 'y')]
     yes: bool,
+}
+
+#[derive(Debug, Clone, Copy, clap::Args)]
+struct AbortArgs {
+    #[command(flatten)]
+    consent: Consent,
 }
 
 type Client = UpgradeClient<Channel>;
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let session = globals.session()?;
+    let pass = async |step, consent: Consent, question| {
+        let mut upgrade = status(&session).await?.upgrade;
+        // A real request is checked by the Raft leader, whose state can be newer.
+        if consent.dry_run {
+            upgrade = Some(preflight::check(step, upgrade)?);
+        }
+        let preflight = preflight::describe(&session, step, upgrade.as_ref()).await;
+        preflight.pass(globals.output, consent, question, Unattended::Refuse)
+    };
     match &args.command {
         Command::Plan(args) => plan::run(globals, args).await,
         Command::Start(args) => start(globals, args).await,
@@ -212,7 +224,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
                 // Agents of release 0.3.0 do not refuse this loss.
                 output::warn_unlogged("the cutover");
             }
-            confirm(question, answer.yes)?;
+            pass(Step::Cutover, answer.consent, question).await?;
             let state = execute_request(
                 &session,
                 answer.request("cutover"),
@@ -232,8 +244,11 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             let question =
                 "Switch all clients back to the old version and lose all writes since the cutover?";
             output::warn_unlogged("the rollback");
+            Inapplicable("after --pg-upgrade").warn("--accept", !args.answer.accept.is_empty());
+            let mut consent = args.answer.consent;
             // Without `--accept-data-loss`, the agent rejects the request, so no prompt is needed.
-            confirm(question, args.answer.yes || !args.accept_data_loss)?;
+            consent.yes |= !args.accept_data_loss;
+            pass(Step::Rollback, consent, question).await?;
             // Both lists of phases are empty: success means that the upgrade no longer exists, and there is no phase
             // that indicates failure, because this rollback cannot be reverted. An agent that still shows `switched` is
             // only lagging.
@@ -242,11 +257,15 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
                 ..request("rollback")
             };
             execute_request(&session, request, &[], &[]).await?;
-            output::line("the old version is serving clients again, and the new cluster is removed")
+            let message = "the old version is serving clients again, and the new cluster is removed";
+            output::step(globals.output, message)?;
+            output::changed(globals.output, true)
         }
         // With logical replication, a rollback succeeds in phase `following`, and has failed if it stays `switched`.
         Command::Rollback(args) => {
-            confirm("Switch all clients back to the old cluster?", args.answer.yes)?;
+            Inapplicable("without --pg-upgrade").warn("--accept-data-loss", args.accept_data_loss);
+            let question = "Switch all clients back to the old cluster?";
+            pass(Step::Rollback, args.answer.consent, question).await?;
             let state = execute_request(
                 &session,
                 args.answer.request("rollback"),
@@ -265,16 +284,17 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         Command::Resume => send_command(globals, "resume").await,
         Command::Compare => compare(globals).await,
         Command::Abort(answer) => {
-            confirm("Abort the upgrade and remove the new cluster?", answer.yes)?;
+            let question = "Abort the upgrade and remove the new cluster?";
+            pass(Step::Abort, answer.consent, question).await?;
             // With no phases given, this waits until the upgrade no longer exists.
             execute_request(&session, request("abort"), &[], &[]).await?;
-            output::line("upgrade aborted; each node removes its part of the new cluster")
+            let message = "upgrade aborted; each node removes its part of the new cluster";
+            output::step(globals.output, message)?;
+            output::changed(globals.output, true)
         }
         Command::Finish(answer) => {
-            confirm(
-                "Finish the upgrade? Rollback will no longer be possible.",
-                answer.yes,
-            )?;
+            let question = "Finish the upgrade? Rollback will no longer be possible.";
+            pass(Step::Finish, answer.consent, question).await?;
             let old = session.cluster().await?;
             let state =
                 execute_request(&session, answer.request("finish"), &["finished"], &["switched"]).await?;
@@ -338,7 +358,7 @@ async fn start(globals: &Globals, args: &StartArgs) -> Result<(), Failure> {
         "Create a PostgreSQL {} cluster next to this one?",
         args.version.to
     );
-    confirm(&question, args.answer.yes)?;
+    confirm(&question, args.yes)?;
     let request = StartRequest {
         request: Session::request_id(),
         to: args.version.to,

@@ -7,6 +7,7 @@ pub mod status;
 
 use crate::failure::Failure;
 use crate::globals::Globals;
+use crate::inapplicable::Inapplicable;
 use crate::repositories::RepositoryArgs;
 use clap::Subcommand;
 use std::path::PathBuf;
@@ -61,13 +62,16 @@ enum Verb {
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     match &args.verb {
         Verb::Status => status::run(globals).await,
-        Verb::Holes { which } => holes::run(globals.output, which).await,
+        Verb::Holes { which } => holes::run(globals.output, &which.select(globals).await?).await,
         Verb::Get {
             order,
             name,
             path,
             read_ahead,
             which,
-        } => get::run(which, order, name, path, *read_ahead).await,
+        } => {
+            Inapplicable("on a restore plan").warn("--incarnation", which.incarnation.is_some());
+            get::run(&which.for_any_cluster(), order, name, path, *read_ahead).await
+        }
     }
 }

@@ -88,6 +88,9 @@ pub fn load(
         );
     }
     if clean {
+        for relation in replaced.iter().filter(|it| !absent_from_target.contains(&it.id)) {
+            eprintln!("replacing {}", output::escape_control(&relation.describe()));
+        }
         for partition in target.other_partitions(toc, &replaced)? {
             report.warn(format!(
                 "partition {partition} will be dropped: it is not part of the restored table"

@@ -112,6 +112,16 @@ impl Psql {
             .collect())
     }
 
+    /// The rows of one query, which has no final semicolon, by their column names.
+    pub fn rows<T: serde::de::DeserializeOwned>(&self, query: &str) -> Result<Vec<T>, Failure> {
+        let parse = |line: String| {
+            serde_json::from_str(&line)
+                .map_err(|_| Failure::local(format!("unexpected output from psql: {line:?}")))
+        };
+        let lines = self.lines(&format!("SELECT row_to_json(q) FROM ({query}) q;"))?;
+        lines.into_iter().map(parse).collect()
+    }
+
     fn numbers<T: std::str::FromStr>(&self, query: &str) -> Result<Vec<T>, Failure> {
         let parse = |line: String| {
             line.parse()

@@ -5,6 +5,7 @@
 
 mod agent;
 mod lint;
+mod options;
 mod ownership;
 mod repositories;
 mod views;

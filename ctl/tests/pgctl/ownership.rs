@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 /// A temporary directory with repositories, keys and configuration files.
-struct Site(tempfile::TempDir);
+pub struct Site(tempfile::TempDir);
 
 impl Site {
     /// Creates two encrypted repositories, each with a dump for every `(cluster name, system identifier, owner's
     /// cluster ID)`.
-    fn new(clusters: &[(&str, &str, &str)]) -> Site {
+    pub fn new(clusters: &[(&str, &str, &str)]) -> Site {
         let site = Site(tempfile::tempdir().expect("could not create a directory"));
         fs::write(site.path("old.key"), "0f".repeat(32)).expect("could not write the data");
         fs::write(site.path("new.key"), "1f".repeat(32)).expect("could not write the key file");
@@ -51,13 +51,13 @@ impl Site {
         site
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub fn path(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
     /// Writes a configuration file for the cluster name "main" with the key file `key`. `id` is the node's cluster ID,
     /// or `None` for a file that describes no node.
-    fn file(&self, id: Option<&str>, key: &str) -> PathBuf {
+    pub fn file(&self, id: Option<&str>, key: &str) -> PathBuf {
         let mut text = "[cluster]\nname = \"main\"\n".to_owned();
         if let Some(id) = id {
             let state = self.path(id);
@@ -78,12 +78,12 @@ impl Site {
     }
 
     /// Returns the arguments that rotate the key from `old.key` to the configured one.
-    fn rekey(&self) -> String {
+    pub fn rekey(&self) -> String {
         format!("repo rekey --old-key-file {}", self.path("old.key").display())
     }
 
     /// Returns the contents of every file in the repositories.
-    fn contents(&self) -> BTreeMap<PathBuf, Vec<u8>> {
+    pub fn contents(&self) -> BTreeMap<PathBuf, Vec<u8>> {
         let (mut directories, mut found) = (vec![self.path("repositories")], BTreeMap::new());
         while let Some(directory) = directories.pop() {
             for entry in fs::read_dir(directory).expect("could not list the directory") {

@@ -1,5 +1,9 @@
 //! Reads a server's configuration files as PostgreSQL does, with the permissions of the server's account.
 
+mod copy;
+
+pub use copy::{Activity, COPY_FILE, CopySetting, PRELOADED, copy_settings, other_libraries};
+
 use pg_formats::parse_setting;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -19,7 +19,7 @@ macro_rules! slot_hint {
     };
 }
 
-pub const SERVER_CHECKS: [(&Entry, &str); 6] = [
+pub const SERVER_CHECKS: [(&Entry, &str); 7] = [
     // pgctl's own sessions belong to backups, rollouts and upgrades, which report their own problems.
     (
         finding::OLD_TRANSACTION,
@@ -70,5 +70,15 @@ pub const SERVER_CHECKS: [(&Entry, &str); 6] = [
                         THEN 'Remove it from postgresql.auto.conf on each server, and reload; in a cluster, run "pgctl reload".'
                         ELSE format('Turn it on; in a cluster, run "pgctl config set postgres.%s=on".', name) END
             FROM unnest(ARRAY['autovacuum', 'track_counts']) AS n (name) WHERE current_setting(name) = 'off'"#,
+    ),
+    // A copy that no cluster has adopted is meant to be idle.
+    (
+        finding::RESTORED_COPY,
+        r#"SELECT format('%s is set for a restored copy, so subscriptions or scheduled jobs do not run', string_agg(name, ', ')),
+                   'If this cluster replaces production, remove pgctl.copy.conf from the data directory of each node, and run "pgctl restart". Otherwise, keep the values with pgctl config set.'
+            FROM pg_settings
+            WHERE sourcefile LIKE '%/pgctl.copy.conf' AND current_setting('pgctl.clients', true) IS NOT NULL
+              AND (name <> 'max_logical_replication_workers' OR EXISTS (SELECT FROM pg_subscription WHERE subenabled))
+            HAVING count(*) > 0"#,
     ),
 ];

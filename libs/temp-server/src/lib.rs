@@ -13,8 +13,8 @@ mod tests;
 
 pub use error::TempServerError;
 pub use pg_conf_files::file_settings;
-pub use recipe::{ISOLATION, Purpose};
-pub use stop::stop_and_remove;
+pub use recipe::{Purpose, isolation};
+pub use stop::{is_running, stop_and_remove};
 
 use pg_formats::relevant_lines;
 use std::io;
@@ -74,6 +74,11 @@ impl TempServer {
         let mut server = TempServer::in_dir(dir);
         server.remove_on_drop = Some(report);
         Ok(server)
+    }
+
+    /// Sets whether the directory is removed on drop, and how a failure to do so is reported.
+    pub fn remove_on_drop(&mut self, report: Option<ReportLeftover>) {
+        self.remove_on_drop = report;
     }
 
     /// Returns the directory of the socket.

@@ -25,8 +25,8 @@ const INHERITED: &str = "max_connections max_locks_per_transaction max_prepared_
     lc_monetary lc_numeric lc_time default_text_search_config standard_conforming_strings array_nulls xmloption \
     backslash_quote transform_null_equals check_function_bodies default_table_access_method default_tablespace";
 
-/// Keeps a server from being reachable, running jobs, or waiting for others.
-pub const ISOLATION: [(&str, &str); 15] = [
+/// Keeps a server from being reachable, running any background worker, or waiting for others.
+const ISOLATION: [(&str, &str); 12] = [
     ("listen_addresses", ""),
     ("unix_socket_permissions", "0700"),
     ("unix_socket_group", ""),
@@ -36,14 +36,20 @@ pub const ISOLATION: [(&str, &str); 15] = [
     ("lc_messages", "C"),
     ("autovacuum", "off"),
     ("max_worker_processes", "0"),
-    ("max_logical_replication_workers", "0"),
     ("synchronous_standby_names", ""),
-    ("archive_cleanup_command", ""),
-    ("recovery_end_command", ""),
     ("huge_pages", "off"),
     // A hot standby stops its recovery where the primary had higher limits.
     ("hot_standby", "off"),
 ];
+
+/// Returns the settings of every copy, and those of a temporary server. The latter make it unnecessary to leave out
+/// libraries.
+#[must_use]
+pub fn isolation() -> Vec<(&'static str, String)> {
+    let of_copy = pg_conf_files::copy_settings(&BTreeMap::new()).into_iter();
+    let own = ISOLATION.map(|(name, value)| (name, value.to_owned()));
+    of_copy.map(|it| (it.name, it.value)).chain(own).collect()
+}
 
 /// A restore adds settings to this file, and to `postgresql.auto.conf`.
 const RESTORE_FILE: &str = "pgctl.conf";
@@ -68,7 +74,9 @@ fn configuration(purpose: Purpose, production: &BTreeMap<String, String>, own: &
         ("min_wal_size", &minimum),
         ("max_wal_size", &maximum),
     ];
-    settings.extend(production.filter(|(name, _)| is_listed(name)).chain(ISOLATION));
+    let isolation = isolation();
+    settings.extend(production.filter(|(name, _)| is_listed(name)));
+    settings.extend(isolation.iter().map(|(name, value)| (*name, value.as_str())));
     if purpose != Purpose::Copy {
         settings.extend([("fsync", "off"), ("full_page_writes", "off")]);
     }

@@ -53,6 +53,12 @@ pub fn stop_and_remove(dir: &Path) -> Result<(), TempServerError> {
     }
 }
 
+/// Returns whether a process runs in a directory with the layout of [`TempServer::in_dir`](crate::TempServer::in_dir).
+#[must_use]
+pub fn is_running(dir: &Path) -> bool {
+    !processes_in(&crate::data_dir_in(dir)).is_empty()
+}
+
 /// Finds the server's processes, which have the data directory as their working directory.
 pub(crate) fn processes_in(data: &Path) -> Vec<i32> {
     let Ok(data) = data.canonicalize() else {

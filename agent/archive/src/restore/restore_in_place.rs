@@ -145,8 +145,8 @@ pub(crate) struct InPlacePlan {
 /// The plan that one repository yields.
 struct RepositoryPlan {
     planned: PlannedRestore,
-    /// The target, with the results of the WAL search filled in, so that the search is not repeated while the cluster
-    /// is down.
+    /// The target, with the results of the WAL search filled in, so that the node makes the same choices once the
+    /// cluster is down.
     target: RestoreTarget,
     tablespaces: Vec<Tablespace>,
 }
@@ -230,7 +230,7 @@ async fn plan_from_repository(
     lines.extend(
         repository::unreliable(&all_backups, &backup_metadata.id).map(|found| format!("WARNING   {found}")),
     );
-    // Store the choices of this plan in the target, so that planning it again needs no WAL search.
+    // Store the choices of this plan in the target, so that planning it again has the same result.
     let mut resolved_target = target.clone();
     if matches!(recovery_target, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_)) {
         // Without `target_at`, the search did not find the transaction or restore point.

@@ -131,6 +131,11 @@ impl Lifecycle<'_> {
         self.instance.wal_files().record_wal_location()?;
         crate::configuration::hba_repair::restore_ownership(data_dir);
         self.instance.config_files().clean_auto_conf(conf)?;
+        // A restored directory has seeded this standby cluster, which replaces its source when it is promoted.
+        let isolation = data_dir.join(pg_conf_files::COPY_FILE);
+        if conf.standby_cluster && isolation.exists() {
+            os_account::remove_file(&isolation).map_err(PgError::file("remove", &isolation))?;
+        }
         self.instance
             .user_settings()
             .disable_hba_entries_of_failed_start()?;

@@ -7,6 +7,7 @@ use crate::commands::effect;
 use crate::commands::select_agent::{NodeSelection, SelectedAgent};
 use crate::failure::Failure;
 use crate::globals::Globals;
+use crate::inapplicable::Inapplicable;
 use crate::output::{self, Format, bytes};
 use crate::progress::{self, LOG_INTERVAL};
 use crate::quantity::quantity;
@@ -42,6 +43,8 @@ struct Ordered {
 }
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
+    Inapplicable("with --no-wait, because the cluster chooses the node")
+        .warn("--node", args.order && globals.is_typed("node"));
     let agent = args.through.connect(globals).await?;
     let is_paused = agent.is_paused;
     let request = CreateBackupRequest {

@@ -6,6 +6,7 @@ use crate::commands::wal::status::fetch_archive_status;
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format, bytes};
+use crate::preflight::{Consent, Preflight, Unattended};
 use crate::repositories::{OpenedRepository, RepositoryArgs, repository_failure};
 use crate::request_error::RequestError;
 use crate::wall_time::now_ms;
@@ -17,12 +18,8 @@ pub struct Args {
     /// Backup ID, as shown by `pgctl backup list`
     #[arg(value_name = "BACKUP")]
     id: String,
-    /// Check the deletion and show the remaining recovery window, without changing anything
-    #[arg(long = "dry-run", aliases = ["preview", "plan"])]
-    preview: bool,
-    /// Do not prompt for confirmation
-    #[arg(long, short = 'y')]
-    yes: bool,
+    #[command(flatten)]
+    consent: Consent,
     #[command(flatten)]
     which: RepositoryArgs,
 }
@@ -40,9 +37,10 @@ struct Deletion<'a> {
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let id = args.id.as_str();
-    let repositories = match args.preview {
-        true => args.which.open_each().await?,
-        false => args.which.open_each_to_change().await?,
+    let (which, is_dry_run) = (args.which.select(globals).await?, args.consent.dry_run);
+    let repositories = match is_dry_run {
+        true => which.open_each().await?,
+        false => which.open_each_to_change().await?,
     };
     let running = running_work(globals, &repositories).await?;
     if !running.is_complete {
@@ -58,7 +56,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             deletions.push(Deletion {
                 repository: name,
                 backup: id,
-                preview: args.preview,
+                preview: is_dry_run,
                 plan: plan.map_err(|obstacle| refusal(id, name, &obstacle))?,
                 opened,
             });
@@ -68,13 +66,15 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         let message = format!("backup \"{id}\" does not exist: see `pgctl backup list`");
         return Err(Failure::refused("no-such-backup", message));
     }
-    if !args.preview {
+    if is_dry_run {
+        Preflight::of_archives(&repositories).print();
+    } else {
         Box::pin(execute(globals, args, &repositories, &deletions)).await?;
     }
     if globals.output == Format::Json {
         return output::json(&deletions);
     }
-    let verb = if args.preview { "would delete" } else { "deleted" };
+    let verb = if is_dry_run { "would delete" } else { "deleted" };
     let mut lines = deletions.iter().flat_map(|deletion| describe(deletion, verb));
     lines.try_for_each(output::one_line)
 }
@@ -90,12 +90,23 @@ async fn execute(
         let permitted = opened.repository.check_may_delete(&opened.incarnation_key).await;
         permitted.map_err(repository_failure)?;
     }
-    if !args.yes {
-        for line in deletions.iter().flat_map(|it| describe(it, "will delete")) {
-            eprintln!("{}", output::escape_control(&line));
-        }
-    }
-    output::confirm(&format!("Permanently delete backup \"{}\"?", args.id), args.yes)?;
+    let question = format!("Permanently delete backup \"{}\"?", args.id);
+    let described = deletions
+        .iter()
+        .fold(Preflight::of_archives(repositories), |preflight, deletion| {
+            let windows = deletion.plan.after.iter().map(format_window);
+            preflight
+                .change(
+                    "delete",
+                    format!(
+                        "{} from repository {}",
+                        backup_text(deletion),
+                        deletion.repository
+                    ),
+                )
+                .changes("keep", windows.map(|window| format!("recovery window {window}")))
+        });
+    described.pass(globals.output, args.consent, &question, Unattended::Refuse)?;
     // The confirmation can take any time.
     let running = running_work(globals, repositories).await?;
     for (index, deletion) in deletions.iter().enumerate() {
@@ -117,18 +128,25 @@ async fn execute(
     Ok(())
 }
 
-fn describe(deletion: &Deletion<'_>, verb: &str) -> Vec<String> {
-    let plan = &deletion.plan;
-    let kind = if plan.finished {
+fn backup_text(deletion: &Deletion<'_>) -> String {
+    let kind = if deletion.plan.finished {
         "backup"
     } else {
         "unfinished backup"
     };
-    let mut lines = vec![format!(
-        "repository {}: {verb} {kind} {}, {}",
-        deletion.repository,
+    format!(
+        "{kind} {}, {}",
         deletion.backup,
-        bytes(plan.stored_bytes)
+        bytes(deletion.plan.stored_bytes)
+    )
+}
+
+fn describe(deletion: &Deletion<'_>, verb: &str) -> Vec<String> {
+    let plan = &deletion.plan;
+    let mut lines = vec![format!(
+        "repository {}: {verb} {}",
+        deletion.repository,
+        backup_text(deletion)
     )];
     for (when, windows) in [("before", &plan.before), ("after", &plan.after)] {
         let none = windows.is_empty().then(|| "none".to_owned());

@@ -14,20 +14,20 @@ use super::schedule;
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format, Meter, bytes};
+use crate::preflight::{Consent, Preflight, Unattended};
 use crate::repositories::{OpenedRepository, RepositoryArgs, repository_failure};
 use crate::wall_time::{now_ms, utc};
 use repository::{
     AuxiliaryKind, ExpiringItem, ExpiryReport, KeepReason, KeptBackup, RestoreWindow, RetentionPeriod,
-    RetentionPolicy, expire_with_progress,
+    RetentionPolicy, expire, expire_with_progress,
 };
 use serde::Serialize;
 use std::sync::Mutex;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Show what would expire and the remaining recovery window, without changing anything
-    #[arg(long = "dry-run", aliases = ["preview", "plan"])]
-    preview: bool,
+    #[command(flatten)]
+    consent: Consent,
     /// Number of full backups to keep, with their incremental backups and all later WAL
     #[arg(long, short = 'n', value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     last: Option<u32>,
@@ -73,8 +73,17 @@ struct RepositoryExpiry {
     expiry: ExpiryReport,
 }
 
+/// One incarnation in one repository, with the policy that applies to it.
+struct Archive {
+    opened: OpenedRepository,
+    policy: RetentionPolicy,
+    /// Whether an aborted major upgrade has left it.
+    is_aborted: bool,
+}
+
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
-    let format = globals.output;
+    let (format, is_dry_run) = (globals.output, args.consent.dry_run);
+    let which = args.which.select(globals).await?;
     let running_backups = match schedule::running_job_ids(globals).await {
         Ok(running_backups) => running_backups,
         Err(_) => {
@@ -85,10 +94,9 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             Vec::new()
         }
     };
-    let mut results = Vec::new();
-    let repositories = match args.preview {
-        true => args.which.open_each().await?,
-        false => args.which.open_each_to_change().await?,
+    let repositories = match is_dry_run {
+        true => which.open_each().await?,
+        false => which.open_each_to_change().await?,
     };
     let mut aborted = Vec::new();
     for opened in repositories.iter().filter(|_| args.which.incarnation.is_none()) {
@@ -100,14 +108,45 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             ),
         }
     }
+    let mut archives = Vec::new();
     for (opened, is_aborted) in repositories.into_iter().map(|it| (it, false)).chain(aborted) {
-        let Some(policy) = policy(args, &opened)? else {
-            eprintln!(
+        match policy(args, &opened)? {
+            Some(policy) => archives.push(Archive {
+                opened,
+                policy,
+                is_aborted,
+            }),
+            None => eprintln!(
                 "skipping repository \"{}\": no retention policy",
                 opened.config.name
-            );
-            continue;
-        };
+            ),
+        }
+    }
+    if archives.is_empty() {
+        return Err(Failure::usage(format!(
+            "no retention policy is configured in \"{}\": add `retention = {{ within = \"14d\" }}` to \
+             [[archive.repositories]], or use an option such as --within 14d",
+            args.which.config.display()
+        )));
+    }
+    let preflight = Preflight::of_archives(archives.iter().map(|archive| &archive.opened));
+    if is_dry_run {
+        preflight.print();
+    } else {
+        let (preflight, mut consent) = (
+            with_expired(preflight, &archives, &running_backups).await?,
+            args.consent,
+        );
+        consent.yes |= !preflight.has_changes();
+        preflight.pass(format, consent, "Expire these objects?", Unattended::Proceed)?;
+    }
+    let mut results = Vec::new();
+    for Archive {
+        opened,
+        policy,
+        is_aborted,
+    } in archives
+    {
         let meter = Mutex::new(Meter::new(&opened.config.name));
         let report_progress = |text: String| {
             if let Ok(mut meter) = meter.lock() {
@@ -121,7 +160,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             &policy,
             now_ms(),
             &running_backups,
-            args.preview,
+            is_dry_run,
             &|deleted| report_progress(format!("{deleted} objects deleted")),
         )
         .await
@@ -130,21 +169,60 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         results.push(RepositoryExpiry {
             repository: opened.config.name,
             aborted_upgrade: is_aborted.then(|| opened.incarnation_key.to_string()),
-            preview: args.preview,
+            preview: is_dry_run,
             expiry,
         });
-    }
-    if results.is_empty() {
-        return Err(Failure::usage(format!(
-            "no retention policy is configured in \"{}\": add `retention = {{ within = \"14d\" }}` to \
-             [[archive.repositories]], or use an option such as --within 14d",
-            args.which.config.display()
-        )));
     }
     match format {
         Format::Json => output::json(&results),
         Format::Table => results.iter().try_for_each(print),
     }
+}
+
+/// Checks that every repository permits deletions, and adds what will expire in it.
+async fn with_expired(
+    mut preflight: Preflight,
+    archives: &[Archive],
+    running_backups: &[String],
+) -> Result<Preflight, Failure> {
+    for Archive { opened, policy, .. } in archives {
+        let (repository, incarnation) = (&opened.repository, &opened.incarnation_key);
+        let planned = Box::pin(expire(
+            repository,
+            incarnation,
+            policy,
+            now_ms(),
+            running_backups,
+            true,
+        ));
+        let planned = planned.await.map_err(repository_failure)?;
+        repository
+            .check_may_delete(incarnation)
+            .await
+            .map_err(repository_failure)?;
+        let backups = planned
+            .going
+            .iter()
+            .map(|it| format!("backup {}, {}", it.backup, bytes(it.stored_bytes)));
+        let segments = expired_segments(&planned);
+        let wal = (segments > 0).then(|| format!("{segments} WAL segments, {}", bytes(planned.wal_bytes)));
+        let others = AUXILIARY_LABELS.into_iter().filter_map(|(kind, label)| {
+            let count = planned.beside.iter().filter(|item| item.sort == kind).count();
+            (count > 0).then(|| format!("{count} {label}"))
+        });
+        let objects = backups.chain(wal).chain(others);
+        preflight = preflight.changes(
+            "expire",
+            objects.map(|it| format!("{it}, in repository {}", opened.config.name)),
+        );
+    }
+    Ok(preflight)
+}
+
+fn expired_segments(expiry: &ExpiryReport) -> u64 {
+    // Each range includes both its first and its last segment.
+    let ranges = expiry.verdict.wal.iter();
+    ranges.map(|range| range.span.last - range.span.first + 1).sum()
 }
 
 /// Returns the policy given on the command line, or else the repository's configured policy.
@@ -201,13 +279,7 @@ fn print(result: &RepositoryExpiry) -> Result<(), Failure> {
             bytes(expiring.stored_bytes)
         ))?;
     }
-    // Each range includes both its first and its last segment.
-    let segments: u64 = expiry
-        .verdict
-        .wal
-        .iter()
-        .map(|range| range.span.last - range.span.first + 1)
-        .sum();
+    let segments = expired_segments(expiry);
     if segments > 0 {
         output::line(format!(
             "  expire  WAL that is no longer needed: {segments} segments, {}",

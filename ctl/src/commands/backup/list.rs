@@ -6,14 +6,14 @@ use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::local_node::DEFAULT_CONFIG;
 use crate::output::{self, Format, bytes, escape_control, text_or_dash};
-use crate::repositories::{RepositoryArgs, repository_failure};
+use crate::repositories::{Repositories, repository_failure};
 use crate::wall_time::{format_duration, utc};
 use repository::{BackupSummary, list_backups};
 use std::path::Path;
 
 /// Returns the reason to ask an agent: the default configuration file is absent or unreadable, or names no repository.
 /// An error in that file, or any problem with another file, is reported instead.
-fn reason_to_ask_agent(which: &RepositoryArgs) -> Option<Failure> {
+fn reason_to_ask_agent(which: &Repositories) -> Option<Failure> {
     if which.config != Path::new(DEFAULT_CONFIG) {
         return None;
     }
@@ -23,7 +23,7 @@ fn reason_to_ask_agent(which: &RepositoryArgs) -> Option<Failure> {
 }
 
 /// Returns the readable backups, oldest first, and warns about the others.
-async fn summaries(globals: &Globals, which: &RepositoryArgs) -> Result<Vec<BackupSummary>, Failure> {
+async fn summaries(globals: &Globals, which: &Repositories) -> Result<Vec<BackupSummary>, Failure> {
     let list = match reason_to_ask_agent(which) {
         Some(reason) => remote_list::fetch(globals, which, &reason).await?,
         None => {
@@ -70,7 +70,7 @@ fn note(backup: &BackupSummary) -> String {
     notes.join(", ")
 }
 
-pub async fn list(globals: &Globals, which: &RepositoryArgs) -> Result<(), Failure> {
+pub async fn list(globals: &Globals, which: &Repositories) -> Result<(), Failure> {
     let summaries = summaries(globals, which).await?;
     if let Some(newest) = summaries.iter().rev().find_map(|backup| backup.warning.as_ref()) {
         eprintln!("warning: {newest}");
@@ -98,7 +98,7 @@ pub async fn list(globals: &Globals, which: &RepositoryArgs) -> Result<(), Failu
     output::table(&headings, rows)
 }
 
-pub async fn show(globals: &Globals, which: &RepositoryArgs, id: &str) -> Result<(), Failure> {
+pub async fn show(globals: &Globals, which: &Repositories, id: &str) -> Result<(), Failure> {
     let summaries = summaries(globals, which).await?;
     let backup = summaries.iter().find(|backup| backup.id == id).ok_or_else(|| {
         Failure::refused(

@@ -1,6 +1,7 @@
 //! `pgctl backup pin` and `pgctl backup unpin`. A pin exempts a backup from the retention policy.
 
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format};
 use crate::repositories::{RepositoryArgs, repository_failure};
 use crate::wall_time::{now_ms, parse_future_time, utc};
@@ -53,7 +54,8 @@ struct Unpinned {
 }
 
 /// Pins the backup in every configured repository that has it.
-pub async fn pin(format: Format, args: &PinArgs) -> Result<(), Failure> {
+pub async fn pin(globals: &Globals, args: &PinArgs) -> Result<(), Failure> {
+    let format = globals.output;
     let until_ms = parse_future_time("--until", args.until.as_deref())?;
     let new_pin = Pin {
         backup: args.id.clone(),
@@ -64,7 +66,7 @@ pub async fn pin(format: Format, args: &PinArgs) -> Result<(), Failure> {
     };
     let mut pinned = Vec::new();
     let mut errors = Vec::new();
-    for opened in args.which.open_each_to_change().await? {
+    for opened in args.which.select(globals).await?.open_each_to_change().await? {
         match pin_backup(&opened.repository, &opened.incarnation_key, &new_pin).await {
             Ok(()) => pinned.push(Pinned {
                 repository: opened.config.name,
@@ -122,9 +124,10 @@ fn check_all_copies_pinned(errors: &[Error]) -> Result<(), Failure> {
 }
 
 /// Removes the backup's pins, or its legal holds, in every selected repository. Fails if there were none.
-pub async fn unpin(format: Format, args: &UnpinArgs) -> Result<(), Failure> {
+pub async fn unpin(globals: &Globals, args: &UnpinArgs) -> Result<(), Failure> {
+    let format = globals.output;
     let mut results = Vec::new();
-    for opened in args.which.open_each_to_change().await? {
+    for opened in args.which.select(globals).await?.open_each_to_change().await? {
         let taken_off = unpin_backup(&opened.repository, &opened.incarnation_key, &args.id, args.hold)
             .await
             .map_err(repository_failure)?;

@@ -2,7 +2,7 @@
 
 use crate::failure::{FailedAttempt, Failure};
 use crate::globals::Globals;
-use crate::repositories::RepositoryArgs;
+use crate::repositories::Repositories;
 use crate::request_error::RequestError;
 use crate::session::Session;
 use pg_formats::TimelineId;
@@ -19,7 +19,7 @@ const MAX_RESPONSE_BYTES: usize = 256 << 20;
 /// Returns the list of the first agent that can read the repository. `no_config` explains why this machine cannot.
 pub(super) async fn fetch(
     globals: &Globals,
-    which: &RepositoryArgs,
+    which: &Repositories,
     no_config: &Failure,
 ) -> Result<BackupList, Failure> {
     let session = globals.session()?;
@@ -32,14 +32,8 @@ pub(super) async fn fetch(
         }
         failure
     })?;
-    if let Some(name) = which.cluster.as_ref().filter(|name| **name != cluster.name) {
-        return Err(Failure::usage(format!(
-            "the agents belong to cluster \"{}\", not \"{name}\"; specify other agents, or a file with --config",
-            cluster.name
-        )));
-    }
     // The given endpoints come first, because the members' own addresses may be unreachable from this machine.
-    let mut agents = crate::context::endpoints(globals.endpoint.as_deref(), globals.cluster.as_deref())?;
+    let mut agents = session.endpoints().to_vec();
     for member in &cluster.members {
         if !agents.contains(&member.peer) {
             agents.push(member.peer.clone());

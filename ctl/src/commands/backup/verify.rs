@@ -6,8 +6,10 @@
 
 use crate::arg_error::ArgError;
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format, Meter, bytes};
-use crate::repositories::{OpenedRepository, RepositoryArgs, repository_failure};
+use crate::preflight::{Consent, Preflight, Unattended};
+use crate::repositories::{OpenedRepository, Repositories, RepositoryArgs, repository_failure};
 use crate::wall_time::now_ms;
 use repository::{DefectKind, Repository, Sample, VerifyReport, encrypt_in_place, repair, verify};
 use serde::Serialize;
@@ -30,6 +32,8 @@ pub struct Args {
     #[arg(long, value_name = "NAME", requires = "repair")]
     accept_unencrypted: Vec<String>,
     #[command(flatten)]
+    consent: Consent,
+    #[command(flatten)]
     which: RepositoryArgs,
 }
 
@@ -51,7 +55,8 @@ fn percent(text: &str) -> Result<f64, ArgError> {
         .ok_or(ArgError::PercentageOutOfRange)
 }
 
-pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
+pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
+    let (format, which) = (globals.output, args.which.select(globals).await?);
     // The day number selects the sample, so that each day verifies a different part.
     let round = u64::try_from(now_ms() / DAY_MS).unwrap_or(0);
     let sample = args.share.map(|part| Sample {
@@ -59,10 +64,10 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
         round,
     });
     let opened = match args.repair {
-        true => args.which.open_each_to_change().await?,
-        false => args.which.open_each().await?,
+        true => which.open_each_to_change().await?,
+        false => which.open_each().await?,
     };
-    let sources = sources(args, &opened).await?;
+    let sources = sources(args, &which, &opened).await?;
     let mut results = Vec::new();
     for target in &opened {
         let name = &target.config.name;
@@ -78,7 +83,7 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
         .await
         .map_err(repository_failure)?;
         drop(meter);
-        if args.repair {
+        if args.repair && approve_repairs(format, args, target, &verified)? {
             repair(
                 &target.repository,
                 &target.incarnation_key,
@@ -95,8 +100,9 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
             .await
             .map_err(repository_failure)?;
         }
-        if let Err(error) =
-            repository::record_damage(&target.repository, &target.incarnation_key, &verified).await
+        if !args.consent.dry_run
+            && let Err(error) =
+                repository::record_damage(&target.repository, &target.incarnation_key, &verified).await
         {
             eprintln!("warning: could not record which backups are damaged: {error}");
         }
@@ -134,7 +140,9 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     Err(Failure::Refused {
         id: "damaged".to_owned(),
         message: format!("{unrepaired} objects are damaged, missing or invalid"),
-        hint: if args.repair {
+        hint: if args.consent.dry_run {
+            "Nothing was changed. To repair them from another repository, use --repair without --dry-run."
+        } else if args.repair {
             "No repository has intact copies. Take a new backup with `pgctl backup create`."
         } else {
             "Retry with --repair if you have another repository, or take a new backup with `pgctl backup \
@@ -144,17 +152,39 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     })
 }
 
+/// Shows the objects that a repair may replace. Returns false for a dry run, which goes on to the next repository.
+fn approve_repairs(
+    format: Format,
+    args: &Args,
+    target: &OpenedRepository,
+    verified: &VerifyReport,
+) -> Result<bool, Failure> {
+    let objects = verified.findings.iter().map(|finding| {
+        format!(
+            "{} ({}), in repository {}",
+            finding.key, finding.wrong, target.config.name
+        )
+    });
+    let preflight = Preflight::of_archives([target]).changes("repair", objects);
+    if args.consent.dry_run {
+        preflight.print();
+    } else if preflight.has_changes() {
+        preflight.pass(format, args.consent, "Repair these objects?", Unattended::Proceed)?;
+    }
+    Ok(!args.consent.dry_run)
+}
+
 /// Returns the repair sources: all configured repositories, even if only one is being verified.
-async fn sources(args: &Args, opened: &[OpenedRepository]) -> Result<Vec<Repository>, Failure> {
+async fn sources(
+    args: &Args,
+    which: &Repositories,
+    opened: &[OpenedRepository],
+) -> Result<Vec<Repository>, Failure> {
     if !args.repair {
         return Ok(Vec::new());
     }
-    let all_repositories = RepositoryArgs {
-        repository: None,
-        ..args.which.clone()
-    };
     let mut sources: Vec<Repository> = opened.iter().map(|one| one.repository.clone()).collect();
-    for config in all_repositories.read_each()?.0 {
+    for config in which.with_repository(None).read_each()?.0 {
         if sources.iter().any(|source| source.name() == config.name) {
             continue;
         }

@@ -8,7 +8,8 @@ use super::{files, rollout};
 use crate::arg_error::ArgError;
 use crate::failure::Failure;
 use crate::globals::Globals;
-use crate::output::{self, Format, confirm, escape_control};
+use crate::output::{self, Format, escape_control};
+use crate::preflight::{Consent, Preflight, Unattended};
 use crate::quantity::quantity;
 use crate::session::{Intent, Session};
 use ddl::plan::Step;
@@ -50,9 +51,8 @@ pub struct RolloutOptions {
     /// Return without waiting for the rollout to finish
     #[arg(long = "no-wait", alias = "detach")]
     detach: bool,
-    /// Do not prompt for confirmation
-    #[arg(long, short = 'y')]
-    yes: bool,
+    #[command(flatten)]
+    pub consent: Consent,
 }
 
 /// The limits under which a rollout runs.
@@ -114,7 +114,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             output::line("nothing to apply")
         };
     }
-    review(&planned.steps, database, options.yes)?;
+    review(globals, &planned.steps, database, options.consent).await?;
     if let Some(directories) = &directories {
         planned.steps = directories.with_records(&session, &planned.steps).await?;
     }
@@ -129,7 +129,7 @@ pub async fn start_rollout(
     steps: &[Step],
     options: &RolloutOptions,
 ) -> Result<(), Failure> {
-    review(steps, database, options.yes)?;
+    review(globals, steps, database, options.consent).await?;
     execute(globals, name, database, steps, options).await
 }
 
@@ -204,14 +204,22 @@ pub fn print_plan(steps: &[Step]) {
 }
 
 /// Prints the plan and asks for confirmation.
-fn review(steps: &[Step], database: &str, yes: bool) -> Result<(), Failure> {
+async fn review(globals: &Globals, steps: &[Step], database: &str, consent: Consent) -> Result<(), Failure> {
     print_plan(steps);
     let count = match steps.len() {
         1 => "this step".to_owned(),
         count => format!("these {count} steps"),
     };
     let anyway = planning::dangers(steps).next().map_or("", |_| " anyway");
-    confirm(&format!("Run {count} in database \"{database}\"{anyway}?"), yes)
+    let question = format!("Run {count} in database \"{database}\"{anyway}?");
+    Preflight::of_agents(&globals.session()?)
+        .await
+        .database(database)
+        .change(
+            "run",
+            format!("the {} above", units::counted(steps.len(), "step")),
+        )
+        .pass(globals.output, consent, &question, Unattended::Refuse)
 }
 
 /// Prints progress until the rollout finishes, fails or is aborted.

@@ -6,6 +6,7 @@ use super::apply::{self, RolloutOptions};
 use super::{agents, expand, versions};
 use crate::failure::Failure;
 use crate::globals::Globals;
+use crate::inapplicable::Inapplicable;
 use crate::quantity::quantity;
 use ddl::expand::{Contraction, Keep, contract};
 use units::Unit;
@@ -50,6 +51,8 @@ pub struct Args {
 }
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
+    Inapplicable("without --force").warn("--reason", args.reason.is_some() && !args.force);
+    Inapplicable("with --force").warn("--unused-for", globals.is_typed("unused_for") && args.force);
     let session = versions::primary(&agents::session_without_timeout(globals)?).await?;
     let (mut facts, all_versions) = versions::fetch_versions(&session, &args.database, &[]).await?;
     let Some(version) = all_versions

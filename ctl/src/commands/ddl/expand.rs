@@ -6,6 +6,7 @@ use super::{agents, files, planning, versions};
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format, escape_control};
+use crate::preflight::Preflight;
 use ddl::expand::{self, Overrides, ValidatedExpansion};
 use ddl::plan::Step;
 use serde::Serialize;
@@ -46,9 +47,6 @@ pub struct Args {
     /// Change an integer key, its sequence and all columns that reference it to bigint, and contract in the same rollout
     #[arg(long, value_name = "TABLE.COLUMN", conflicts_with = "paths")]
     widen: Vec<String>,
-    /// Show the steps and notes without changing anything
-    #[arg(long = "dry-run", aliases = ["preview", "plan"])]
-    plan: bool,
     /// Confirm that every subscriber of a published table already has the shadow columns
     #[arg(long)]
     subscribers_ready: bool,
@@ -110,7 +108,11 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     if change.widening {
         steps.extend(expand::finish_widening(&expansion, &facts));
     }
-    if args.plan {
+    if args.manner.consent.dry_run {
+        Preflight::of_agents(&session)
+            .await
+            .database(&args.database)
+            .print();
         return match globals.output {
             Format::Json => output::json(&ExpandPlanOutput {
                 version,

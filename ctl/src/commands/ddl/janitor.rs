@@ -4,7 +4,8 @@
 use super::agents::{self, call_rollout};
 use crate::failure::Failure;
 use crate::globals::Globals;
-use crate::output::{self, Format, confirm};
+use crate::output::{self, Format};
+use crate::preflight::{Consent, Preflight, Unattended};
 use crate::session::{Intent, Session};
 use proto::rollout::{JanitorReply, JanitorRequest};
 
@@ -25,9 +26,8 @@ pub struct Args {
     /// Repair the leftovers that need no manual review
     #[arg(long)]
     repair: bool,
-    /// Do not prompt for confirmation
-    #[arg(long, short = 'y')]
-    yes: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
@@ -36,14 +36,21 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     if !args.repair || found.leftovers.iter().all(|leftover| leftover.repair.is_empty()) {
         return show(globals.output, &found);
     }
-    for leftover in found
+    let cluster = session.cluster().await?;
+    let repairs = found
         .leftovers
         .iter()
-        .filter(|leftover| !leftover.repair.is_empty())
-    {
-        eprintln!("  {};", output::escape_control(&leftover.repair));
-    }
-    confirm("Run these statements?", args.yes)?;
+        .filter(|leftover| !leftover.repair.is_empty());
+    Preflight::of_cluster(&cluster)
+        .database(&args.database)
+        .changes("run", repairs.map(|leftover| format!("{};", leftover.repair)))
+        .pass(
+            globals.output,
+            args.consent,
+            "Run these statements?",
+            Unattended::Refuse,
+        )?;
+    // The confirmation can take any time.
     let cluster = session.cluster().await?;
     // The primary is the member that holds the lease (`holder`).
     let primary = cluster.members.iter().find(|member| member.holder);

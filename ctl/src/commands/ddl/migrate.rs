@@ -14,6 +14,7 @@ use super::records::{self, Records};
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format, confirm, escape_control};
+use crate::preflight::Preflight;
 use crate::session::Session;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use ddl::migrate::{File, Migration, Series, State, Tool};
@@ -118,6 +119,10 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     // Fail immediately if the endpoints are wrong. Later, a failover may be the cause.
     agents::status(&run.session).await?;
     let (records, series) = run.settled_records().await?;
+    Preflight::of_agents(&run.session)
+        .await
+        .database(&args.database)
+        .print();
     directory::describe(&series, &run.files);
     if args.dry_run {
         run.report(globals.output, &series)?;

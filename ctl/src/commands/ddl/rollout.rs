@@ -7,7 +7,8 @@
 use super::agents::{self, call_rollout};
 use crate::failure::Failure;
 use crate::globals::Globals;
-use crate::output::{self, Format, confirm};
+use crate::output::{self, Format};
+use crate::preflight::{Consent, Preflight, Unattended};
 use crate::session::{Intent, Session};
 use crate::wall_time::{format_duration, utc};
 use proto::rollout::{DirectRequest, HistoryRequest, Limits, RolloutState, Status, StepState};
@@ -45,9 +46,8 @@ pub struct AbortArgs {
     /// Revert the completed steps; rejected if any of them is irreversible
     #[arg(long)]
     undo: bool,
-    /// Do not prompt for confirmation
-    #[arg(long, short = 'y')]
-    yes: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 /// List earlier rollouts
@@ -95,7 +95,28 @@ pub async fn abort(globals: &Globals, args: &AbortArgs) -> Result<(), Failure> {
     } else {
         "Abort the rollout? Completed steps remain applied."
     };
-    confirm(question, args.yes)?;
+    let session = globals.session()?;
+    let mut preflight = Preflight::of_agents(&session).await;
+    let rollout = agents::status(&session).await?.rollout;
+    match rollout.filter(|rollout| !matches!(rollout.phase.as_str(), "done" | "aborted")) {
+        Some(rollout) => {
+            let reverted = rollout
+                .steps
+                .iter()
+                .rev()
+                .filter(|step| args.undo && step.state == "done");
+            preflight = preflight
+                .database(&rollout.database)
+                .change("abort", format!("rollout {:?}", rollout.name))
+                .changes("revert", reverted.map(|step| step.title.clone()));
+        }
+        None if args.consent.dry_run => {
+            return Err(Failure::refused("no-rollout", "no rollout is in progress"));
+        }
+        // The Raft leader decides, because its state can be newer.
+        None => {}
+    }
+    preflight.pass(globals.output, args.consent, question, Unattended::Refuse)?;
     send_command(globals, "abort", args.undo).await
 }
 

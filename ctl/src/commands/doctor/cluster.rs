@@ -4,6 +4,7 @@
 use super::super::{CommandContext, safety};
 use crate::checks::{CheckArgs, Finding, Severity};
 use crate::failure::Failure;
+use crate::globals::Globals;
 use agent_core::timing::TimingProfile;
 use proto::control::{Cluster, Member, Problem, ProblemSeverity};
 
@@ -20,10 +21,11 @@ const MIN_MEASUREMENT_MINUTES: u64 = 10;
 /// Fails if the server is unreachable.
 pub(super) async fn status(
     ctx: impl FnOnce() -> Result<CommandContext, Failure>,
+    globals: &Globals,
     args: &CheckArgs,
 ) -> Result<Option<Result<Cluster, Failure>>, Failure> {
     // The query fails if its function was revoked. Then nothing is known about the server's cluster.
-    let rows = crate::checks::query(&args.connect().await?, MANAGED_SERVER).await;
+    let rows = crate::checks::query(&args.connect(globals).await?, MANAGED_SERVER).await;
     let system_id = match rows.map(|rows| rows.into_iter().flatten().flatten().next()) {
         Ok(None) => return Ok(None),
         Ok(system_id) => system_id,

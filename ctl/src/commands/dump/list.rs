@@ -2,12 +2,12 @@
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes};
-use crate::repositories::{RepositoryArgs, repository_failure};
+use crate::repositories::{Repositories, repository_failure};
 use crate::wall_time::{format_duration, utc};
 use repository::{Dump, DumpFormat, dumps};
 
-pub async fn run(format: Format, repository_args: &RepositoryArgs) -> Result<(), Failure> {
-    let opened = repository_args.open().await?;
+pub async fn run(format: Format, repositories: &Repositories) -> Result<(), Failure> {
+    let opened = repositories.open().await?;
     let found = dumps(&opened.repository, &opened.incarnation_key)
         .await
         .map_err(repository_failure)?;

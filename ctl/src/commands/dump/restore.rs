@@ -8,10 +8,14 @@
 use super::globals;
 use crate::database_replacement::{IN_PLACE, LOAD_HINT, Replacement, in_place_failure};
 use crate::failure::Failure;
+use crate::globals::Globals;
+use crate::inapplicable::Inapplicable;
+use crate::load_destination::{Load, Objects, Pattern};
 use crate::new_file::NewFile;
 use crate::output::{self, Format};
 use crate::pg_tools;
-use crate::repositories::{RepositoryArgs, repository_failure};
+use crate::preflight::{Consent, Preflight, Unattended};
+use crate::repositories::{OpenedRepository, Repositories, RepositoryArgs, repository_failure};
 use crate::table_restore::{self, Archive, Entry, Psql, Report, Rows, Selection, Toc};
 use clap::ArgGroup;
 use repository::{Dump, DumpFormat, Repository, dumps, extract_directory_dump, read_dump};
@@ -29,7 +33,8 @@ pub struct Args {
     /// Output file, which must not exist
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Connection string of the target database; runs pg_restore (psql for global objects) from PATH
+    /// Connection string of the target database; runs pg_restore (psql for global objects) from PATH. It must name
+    /// the database, unless that has the source's name
     #[arg(long = "connection", alias = "dbname", value_name = "CONNECTION")]
     dbname: Option<String>,
     /// Restore only this table, as TABLE or SCHEMA.TABLE, with its partitions, indexes and other parts (repeatable)
@@ -44,7 +49,7 @@ pub struct Args {
     /// Directory containing pg_restore and psql, of the dumped server's version or later [default: search PATH]
     #[arg(long, value_name = "DIR", requires = "dbname")]
     bin_dir: Option<PathBuf>,
-    /// Number of parallel jobs; with more than one, the dump is first written to --scratch. Ignored with --table
+    /// Number of parallel jobs; with more than one, the dump is first written to --scratch. Has no effect with --table
     #[arg(long, value_name = "COUNT", requires = "dbname", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     jobs: u32,
     /// Temporary directory for directory-format dumps, --table, --schema and --jobs; requires free space for the entire
@@ -57,6 +62,8 @@ pub struct Args {
         default_value = "/var/tmp"
     )]
     work_dir: PathBuf,
+    #[command(flatten)]
+    consent: Consent,
     #[command(flatten)]
     which: RepositoryArgs,
 }
@@ -74,9 +81,10 @@ struct Restored<'a> {
     report: Report,
 }
 
-pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
+pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
+    let (format, which) = (globals.output, args.which.select(globals).await?);
     // `which` selects the repository, and `incarnation_key` the part of it that belongs to this cluster.
-    let opened = args.which.open().await?;
+    let opened = which.open().await?;
     let found = dumps(&opened.repository, &opened.incarnation_key)
         .await
         .map_err(repository_failure)?;
@@ -90,11 +98,7 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
         )
     })?;
     let is_partial = !args.table.is_empty() || !args.schema.is_empty();
-    if is_partial && dump.database.is_empty() {
-        return Err(Failure::usage(
-            "cannot use --table or --schema with a dump of global objects",
-        ));
-    }
+    check_options(globals, args, &dump)?;
     // Warn about the risks of letting `pg_restore --clean` replace existing objects.
     if args.clean && args.table.is_empty() && !dump.database.is_empty() {
         eprintln!("warning: if the dump was taken on a standby, any unlogged tables will be empty");
@@ -105,15 +109,24 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     // Write to a file, load through a temporary directory, or stream into the database.
     match (&args.file, &args.dbname) {
         (Some(file), _) => {
-            write(&opened.repository, &dump, file).await?;
+            let new_file = NewFile::create(file, 0o600)?;
+            let consent = Consent {
+                yes: true,
+                ..args.consent
+            };
+            Preflight::of_archives([&opened])
+                .change("write", format!("file {}", file.display()))
+                .pass(format, consent, "", Unattended::Proceed)?;
+            write(&opened.repository, &dump, new_file).await?;
             report_written(format, &dump, file)
         }
         (None, Some(dbname)) if dump.database.is_empty() => {
-            load_globals(&opened.repository, &dump, &psql(args, dbname)?).await?;
+            let target = approved_destination(format, args, &which, (&opened, &dump), dbname)?;
+            load_globals(&opened.repository, &dump, &target).await?;
             report_loaded(format, &dump, Report::default())
         }
         (None, Some(dbname)) => {
-            let target = psql(args, dbname)?;
+            let target = approved_destination(format, args, &which, (&opened, &dump), dbname)?;
             let load = async |target: &Psql, options: &[&str], jobs| {
                 let mut command = target.client("pg_restore");
                 command.arg("--exit-on-error").args(options);
@@ -205,8 +218,7 @@ fn report_written(format: Format, dump: &Dump, path: &Path) -> Result<(), Failur
 }
 
 /// Writes the dump durably to a new file.
-async fn write(repository: &Repository, dump: &Dump, path: &Path) -> Result<(), Failure> {
-    let mut file = NewFile::create(path, 0o600)?;
+async fn write(repository: &Repository, dump: &Dump, mut file: NewFile) -> Result<(), Failure> {
     read_dump(repository, dump, |chunk| file.write(chunk))
         .await
         .map_err(repository_failure)?;
@@ -291,11 +303,98 @@ async fn load_from_work_dir(
     check_exit_status(&command, dump, exit_status).map(|()| report)
 }
 
-fn psql(args: &Args, dbname: &str) -> Result<Psql, Failure> {
-    let (program, postgres) = (program(args, "psql"), args.which.postgres()?);
+/// Warns about or refuses the options that do not apply to this dump and destination.
+fn check_options(globals: &Globals, args: &Args, dump: &Dump) -> Result<(), Failure> {
+    let Args {
+        id: _,
+        file,
+        dbname: _,
+        table,
+        schema,
+        clean,
+        bin_dir,
+        jobs,
+        work_dir: _,
+        consent: _,
+        which: _,
+    } = args;
+    let (has_jobs, has_scratch) = (*jobs > 1, globals.is_typed("work_dir"));
+    if file.is_none() && !dump.database.is_empty() {
+        Inapplicable("with --table").warn("--jobs", has_jobs && !table.is_empty());
+        return Ok(());
+    }
+    let here = match file {
+        Some(_) => Inapplicable("with --file"),
+        None => Inapplicable("with a dump of global objects"),
+    };
+    here.refuse("--table", !table.is_empty())?;
+    here.refuse("--schema", !schema.is_empty())?;
+    here.refuse("--clean", *clean && file.is_some())?;
+    // The roles that exist are named, and keep their definitions.
+    here.warn("--clean", *clean);
+    here.warn("--bin-dir", bin_dir.is_some() && file.is_some());
+    here.warn("--jobs", has_jobs);
+    here.warn("--scratch", has_scratch);
+    Ok(())
+}
+
+/// Checks the programs and the destination, and shows what the load changes.
+fn approved_destination(
+    format: Format,
+    args: &Args,
+    which: &Repositories,
+    (opened, dump): (&OpenedRepository, &Dump),
+    connection: &str,
+) -> Result<Psql, Failure> {
+    let postgres = which.postgres()?;
     os_account::register(&pg_tools::client_account(postgres.os_user.as_deref())?)
         .map_err(|error| Failure::local(error.to_string()))?;
-    Ok(postgres.connect(program, dbname))
+    let psql = postgres.connect(program(args, "psql"), connection);
+    let patterns = patterns(args);
+    let objects = match dump.database.as_str() {
+        "" => Objects::Globals,
+        name if patterns.is_empty() => Objects::Database(name),
+        name => Objects::Relations(name, patterns),
+    };
+    let clean = args.clean && !dump.database.is_empty();
+    if !dump.database.is_empty() {
+        pg_tools::check_runs(&program(args, "pg_restore"))?;
+    }
+    let destination = Load {
+        source: &opened.incarnation_key,
+        objects,
+        clean,
+    }
+    .check(&psql)?;
+    let consent = Consent {
+        yes: args.consent.yes || !clean,
+        ..args.consent
+    };
+    let question = format!("Replace this data in database \"{}\"?", destination.database);
+    destination
+        .preflight
+        .pass(format, consent, &question, Unattended::Proceed)?;
+    Ok(psql)
+}
+
+/// Returns patterns for the relations that [`requested_entries`] can select.
+fn patterns(args: &Args) -> Vec<Pattern> {
+    if args.table.is_empty() {
+        return args
+            .schema
+            .iter()
+            .map(|schema| Pattern::of_names(Some(schema), None))
+            .collect();
+    }
+    let only_schema = match args.schema.as_slice() {
+        [only] => Some(only.as_str()),
+        _ => None,
+    };
+    let pattern = |table: &String| match table.split_once('.') {
+        Some((schema, name)) => Pattern::of_names(Some(schema), Some(name)),
+        None => Pattern::of_names(only_schema, Some(table)),
+    };
+    args.table.iter().map(pattern).collect()
 }
 
 /// Loads the roles and tablespaces that the server lacks, and the settings and memberships of all roles.

@@ -6,9 +6,10 @@
 use crate::commands::wal::status::fetch_archive_status;
 use crate::failure::Failure;
 use crate::globals::Globals;
+use crate::inapplicable::Inapplicable;
 use crate::output::{self, Format, confirm};
 use crate::ownership::LocalCluster;
-use crate::repositories::{RepositoryArgs, repository_failure};
+use crate::repositories::{Repositories, RepositoryArgs, repository_failure};
 use repository::{RepositoryConfig, adopt, inspect, reinitialize};
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -37,7 +38,12 @@ struct Adopted {
 }
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
-    let (mut configs, _) = args.which.read_each()?;
+    let which = args.which.select(globals).await?;
+    let whole = Inapplicable("with this command, which changes a whole repository of the configuration file");
+    whole.refuse("--cluster", which.selects_other_cluster()?)?;
+    whole.refuse("--incarnation", args.which.incarnation.is_some() && args.lost)?;
+    whole.warn("--incarnation", args.which.incarnation.is_some());
+    let (mut configs, _) = which.read_each()?;
     if args.lost && configs.len() > 1 {
         return Err(Failure::usage(
             "multiple repositories are configured: specify the lost one with --repository NAME",
@@ -60,7 +66,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         reinitialize(&config, &previous_ids).await
     } else {
         if args.id.is_none() {
-            check_new_id(&args.which, &config).await?;
+            check_new_id(&which, &config).await?;
         }
         adopt(&config, args.id.as_deref()).await
     };
@@ -89,8 +95,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
 
 /// Fails if the repository contains only other clusters' data. Agents that know the previous ID would reject the
 /// repository once it has a new one, so only a cluster that owns data in it may assign one.
-async fn check_new_id(repository_args: &RepositoryArgs, config: &RepositoryConfig) -> Result<(), Failure> {
-    let Some(local) = LocalCluster::find(repository_args)? else {
+async fn check_new_id(repositories: &Repositories, config: &RepositoryConfig) -> Result<(), Failure> {
+    let Some(local) = LocalCluster::find(repositories)? else {
         return Ok(());
     };
     let summary = inspect(config).await.map_err(repository_failure)?;

@@ -2,9 +2,10 @@
 //! identifier) at a time.
 
 use crate::failure::Failure;
+use crate::globals::Globals;
 use crate::output::{self, Format, Meter, bytes};
 use crate::ownership::check_owner;
-use crate::repositories::{RepositoryArgs, repository_failure};
+use crate::repositories::{Repositories, RepositoryArgs, repository_failure};
 use repository::{CopyReport, Repository, copy};
 use serde::Serialize;
 use std::path::PathBuf;
@@ -28,9 +29,6 @@ pub struct Args {
         default_value = "/etc/pgctl/node.toml"
     )]
     config: PathBuf,
-    /// Cluster name [default: from the configuration file]
-    #[arg(long, value_name = "NAME")]
-    cluster: Option<String>,
     /// Copy only this incarnation, if several clusters have used the same name
     #[arg(long, value_name = "ID")]
     incarnation: Option<String>,
@@ -46,9 +44,16 @@ struct CopyResult {
     copied: CopyReport,
 }
 
-pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
-    let (from, cluster) = open(args, &args.from).await?;
-    let (to, _) = open(args, &args.to).await?;
+pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
+    let source = RepositoryArgs {
+        config: args.config.clone(),
+        repository: Some(args.from.clone()),
+        incarnation: args.incarnation.clone(),
+    };
+    let source = source.select(globals).await?;
+    let destination = source.with_repository(Some(&args.to));
+    let (from, cluster) = open(&source).await?;
+    let (to, _) = open(&destination).await?;
     let cluster = cluster.ok_or_else(|| {
         Failure::usage(format!(
             "file \"{}\" has no cluster name: specify one with --cluster",
@@ -57,7 +62,8 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     })?;
     let mut incarnations = from.incarnations(&cluster).await.map_err(repository_failure)?;
     incarnations.retain(|key| {
-        args.incarnation
+        source
+            .incarnation
             .as_deref()
             .is_none_or(|id| key.incarnation() == id)
     });
@@ -69,7 +75,7 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
         return Err(Failure::refused("nothing-archived", message));
     }
     let targets: Vec<_> = incarnations.iter().map(|key| (&to, key)).collect();
-    check_owner(&repository_args(args, &args.to), &targets).await?;
+    check_owner(&destination, &targets).await?;
     let mut results = Vec::new();
     for key in incarnations {
         let mut meter = Meter::new(&format!("{} to {}", args.from, args.to));
@@ -90,7 +96,7 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
             copied,
         });
     }
-    match format {
+    match globals.output {
         Format::Json => output::json(&results)?,
         Format::Table => results.iter().try_for_each(print)?,
     }
@@ -109,17 +115,8 @@ pub async fn run(format: Format, args: &Args) -> Result<(), Failure> {
     })
 }
 
-fn repository_args(args: &Args, name: &str) -> RepositoryArgs {
-    RepositoryArgs {
-        config: args.config.clone(),
-        repository: Some(name.to_owned()),
-        cluster: args.cluster.clone(),
-        incarnation: args.incarnation.clone(),
-    }
-}
-
-async fn open(args: &Args, name: &str) -> Result<(Repository, Option<String>), Failure> {
-    let (config, cluster) = repository_args(args, name).read()?;
+async fn open(repositories: &Repositories) -> Result<(Repository, Option<String>), Failure> {
+    let (config, cluster) = repositories.read()?;
     let repository = Repository::open(&config).await.map_err(repository_failure)?;
     Ok((repository, cluster))
 }

@@ -5,7 +5,7 @@
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes, or_dash};
-use crate::repositories::{RepositoryArgs, repository_failure};
+use crate::repositories::{Repositories, repository_failure};
 use crate::wall_time::utc;
 use repository::{RepositorySummary, inspect};
 use serde::Serialize;
@@ -17,9 +17,9 @@ struct RepositoryInspection {
     survey: RepositorySummary,
 }
 
-pub async fn run(format: Format, repository_args: &RepositoryArgs) -> Result<(), Failure> {
+pub async fn run(format: Format, repositories: &Repositories) -> Result<(), Failure> {
     let mut all = Vec::new();
-    for config in repository_args.read_each()?.0 {
+    for config in repositories.read_each()?.0 {
         let survey = inspect(&config).await.map_err(repository_failure)?;
         all.push(RepositoryInspection {
             repository: config.name,

@@ -4,7 +4,8 @@
 use crate::failure::Failure;
 use crate::output::{self, Format, Meter};
 use crate::ownership::LocalCluster;
-use crate::repositories::{RepositoryArgs, repository_failure};
+use crate::preflight::{Consent, Preflight, Unattended};
+use crate::repositories::{Repositories, repository_failure};
 use repository::{
     IncarnationKey, Rekeyed, Repository, RepositoryConfig, Secret, predecessors, rekey, rekey_only,
 };
@@ -21,8 +22,9 @@ struct RekeyResult {
 
 pub async fn run(
     format: Format,
-    repository_args: &RepositoryArgs,
+    repositories: &Repositories,
     old_key_file: &Path,
+    consent: Consent,
 ) -> Result<(), Failure> {
     let key_path = old_key_file.display();
     let text = limits::read_to_string(old_key_file)
@@ -33,14 +35,35 @@ pub async fn run(
             "invalid key in file \"{key_path}\": expected 64 hexadecimal digits"
         ))
     })?;
-    let (configs, cluster) = repository_args.read_each()?;
-    let local = LocalCluster::find(repository_args)?;
+    let (configs, cluster) = repositories.read_each()?;
+    let local = LocalCluster::find(repositories)?;
     // Select in every repository first, so that a refusal comes before any key is changed.
     let mut selected = Vec::new();
     for config in configs.into_iter().filter(RepositoryConfig::encrypts) {
-        let incarnations = select(repository_args, &config, cluster.as_deref(), local.as_ref()).await?;
+        let incarnations = select(repositories, &config, cluster.as_deref(), local.as_ref()).await?;
         selected.push((config, incarnations));
     }
+    if selected.is_empty() {
+        return Err(Failure::usage("no selected repository has an encryption key"));
+    }
+    let keys = selected.iter().map(|(config, incarnations)| {
+        let owners = incarnations
+            .as_ref()
+            .map(|all| Vec::from_iter(all.iter().map(IncarnationKey::to_string)).join(", "));
+        format!(
+            "the data keys of {}, in repository {}",
+            owners.as_deref().unwrap_or("all clusters"),
+            config.name
+        )
+    });
+    Preflight::of(cluster.as_deref().unwrap_or("any"))
+        .changes("replace", keys)
+        .pass(
+            format,
+            consent,
+            "Encrypt these keys with the new key?",
+            Unattended::Proceed,
+        )?;
     let mut results = Vec::new();
     for (config, incarnations) in selected {
         let mut meter = Meter::new(&config.name);
@@ -55,9 +78,6 @@ pub async fn run(
             repository: config.name,
             rekeyed,
         });
-    }
-    if results.is_empty() {
-        return Err(Failure::usage("no selected repository has an encryption key"));
     }
     match format {
         Format::Json => output::json(&results),
@@ -74,19 +94,19 @@ pub async fn run(
 /// whole repository. Other clusters' incarnations are skipped, because those clusters would lose access to their
 /// backups.
 async fn select(
-    repository_args: &RepositoryArgs,
+    repositories: &Repositories,
     config: &RepositoryConfig,
     cluster: Option<&str>,
     local: Option<&LocalCluster>,
 ) -> Result<Option<Vec<IncarnationKey>>, Failure> {
-    if cluster.is_none() && local.is_none() && repository_args.incarnation.is_none() {
+    if cluster.is_none() && local.is_none() && repositories.incarnation.is_none() {
         return Ok(None);
     }
     let repository = Repository::open(config).await.map_err(repository_failure)?;
     let all_incarnations = repository.all_incarnations().await.map_err(repository_failure)?;
     let named = all_incarnations.iter().filter(|archive| {
         cluster.is_none_or(|name| archive.cluster() == name)
-            && repository_args
+            && repositories
                 .incarnation
                 .as_deref()
                 .is_none_or(|id| archive.incarnation() == id)
@@ -101,7 +121,7 @@ async fn select(
             continue;
         }
         selected.insert(archive.clone());
-        if repository_args.incarnation.is_none() {
+        if repositories.incarnation.is_none() {
             selected.extend(
                 predecessors(&repository, archive)
                     .await

@@ -4,8 +4,9 @@
 //! the copy the owner once the source cluster is permanently retired.
 
 use crate::failure::Failure;
-use crate::output::{self, Format, confirm};
-use crate::repositories::{RepositoryArgs, repository_failure};
+use crate::output::{self, Format};
+use crate::preflight::{Consent, Preflight, Unattended};
+use crate::repositories::{Repositories, repository_failure};
 use crate::wall_time::now_ms;
 use repository::{Owner, owner, take_over};
 use serde::Serialize;
@@ -23,23 +24,32 @@ struct TakeOverResult {
 
 pub async fn run(
     format: Format,
-    repository_args: &RepositoryArgs,
+    repositories: &Repositories,
     new_cluster_id: &str,
-    yes: bool,
+    consent: Consent,
 ) -> Result<(), Failure> {
-    let opened = repository_args.open().await?;
+    let opened = repositories.open().await?;
     let last_owner = owner(&opened.repository, &opened.incarnation_key)
         .await
         .map_err(repository_failure)?;
     let previous_cluster_id = last_owner.map(|(_, owner)| owner.cluster_id).unwrap_or_default();
-    if previous_cluster_id != new_cluster_id {
-        let question = format!(
-            "Cluster {previous_cluster_id} owns archive {}. Continue only if none of its servers will ever run again. \
-             Transfer the archive to cluster {new_cluster_id}?",
-            opened.incarnation_key
-        );
-        confirm(&question, yes)?;
-    }
+    let question = format!(
+        "Cluster {previous_cluster_id} owns archive {}. Continue only if none of its servers will ever run again. \
+         Transfer the archive to cluster {new_cluster_id}?",
+        opened.incarnation_key
+    );
+    let change = format!(
+        "the archive in repository {}, from cluster {previous_cluster_id} to cluster {new_cluster_id}",
+        opened.config.name
+    );
+    let is_other = previous_cluster_id != new_cluster_id;
+    let consent = Consent {
+        yes: consent.yes || !is_other,
+        ..consent
+    };
+    Preflight::of_archives([&opened])
+        .changes("transfer", is_other.then_some(change))
+        .pass(format, consent, &question, Unattended::Refuse)?;
     let new_owner = Owner {
         cluster_id: new_cluster_id.to_owned(),
         at_ms: now_ms(),

@@ -48,6 +48,11 @@ impl Account {
         &self.0.name
     }
 
+    /// Returns the start of a command that the user can run under this account.
+    pub(super) fn sudo(&self) -> String {
+        format!("sudo -u {} ", self.name())
+    }
+
     /// Runs `program` under this account. Root's environment is withheld, because it may hold credentials.
     pub(super) fn command(&self, program: &Path) -> Command {
         os_account::command(program, |command| {

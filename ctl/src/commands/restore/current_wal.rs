@@ -3,58 +3,109 @@
 use crate::commands::select_agent::{NodeSelection, member_by_name};
 use crate::failure::Failure;
 use crate::globals::Globals;
+use crate::output::bytes;
 use crate::request_error::RequestError;
 use crate::session::Session;
+use crate::wall_time::utc;
+use pg_formats::{Lsn, TimelineId};
 use proto::archive::ArchiveCurrentWalRequest;
 use proto::control::Cluster;
-use repository::{IncarnationKey, RecoveryTarget};
+use repository::{IncarnationKey, RecoveryTarget, RestorePlan};
 use std::time::Duration;
 
 /// Longer than the agent waits for the archiver.
 const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Calls `archive` if the agents belong to the cluster that writes `incarnation`. Returns whether it did.
+/// What the running cluster has done for a restore.
+pub(super) enum CurrentWal {
+    /// No agent of the cluster that writes the archive has responded.
+    Unknown,
+    /// The primary has archived all its WAL, unless there is an error.
+    Requested {
+        /// The primary's timeline and position shortly before the request.
+        position: Option<(TimelineId, Lsn)>,
+        error: Option<String>,
+    },
+}
+
+impl CurrentWal {
+    /// Describes the commits that a recovery to the end of the archive may lack. `None` means that it has all those that
+    /// preceded the command.
+    pub(super) fn lacking_from(&self, plan: &RestorePlan, segment_bytes: u64) -> Option<String> {
+        let until = plan.reach_ms.and_then(|ms| u64::try_from(ms).ok());
+        let until = until.map_or_else(|| format!("segment {}", plan.reach), utc);
+        let lacks = format!("recent commits that were not archived by {until}");
+        let CurrentWal::Requested { position, error } = self else {
+            return Some(format!(
+                "any {lacks}; no agent of the cluster could be asked to archive them"
+            ));
+        };
+        let end = (plan.reach_at.1 + 1).saturating_mul(segment_bytes);
+        match (position, error) {
+            (_, Some(error)) => Some(format!("{lacks}: {error}")),
+            (Some((timeline, _)), None) if *timeline > plan.timeline => Some(format!(
+                "the commits on timeline {timeline}, which the primary is on"
+            )),
+            (Some((_, lsn)), None) if lsn.0 > end => Some(format!(
+                "{lacks}: this repository is {} of WAL behind the primary",
+                bytes(lsn.0 - end)
+            )),
+            _ => None,
+        }
+    }
+}
+
+/// Calls `archive` if the agents belong to the cluster that writes `incarnation`.
 pub(super) async fn archive_for(
     globals: &Globals,
     incarnation: &IncarnationKey,
     target: &RecoveryTarget,
-) -> bool {
+) -> CurrentWal {
     // A restore often runs where no cluster does, so it is no error that none responds.
     let Ok(session) = globals.session() else {
-        return false;
+        return CurrentWal::Unknown;
     };
     let Ok(cluster) = session.cluster().await else {
-        return false;
+        return CurrentWal::Unknown;
     };
-    let is_writer = cluster.name == incarnation.cluster() && cluster.system_id == incarnation.incarnation();
-    if is_writer {
-        archive(&session, &cluster, target).await;
+    if cluster.name != incarnation.cluster() || cluster.system_id != incarnation.incarnation() {
+        return CurrentWal::Unknown;
     }
-    is_writer
+    let primary = cluster.members.iter().find(|member| member.holder);
+    let lsn = primary.and_then(|primary| primary.lsn.as_ref()?.parse().ok());
+    CurrentWal::Requested {
+        position: lsn.map(|lsn| (TimelineId(cluster.timeline), lsn)),
+        error: archive(&session, &cluster, target).await,
+    }
 }
 
-/// A failure is only a warning, because the target may be older, or only another repository may have failed.
-pub(super) async fn archive(session: &Session, cluster: &Cluster, target: &RecoveryTarget) {
-    let Ok(primary) = member_by_name(cluster, &cluster.holder) else {
-        return eprintln!("warning: the archive may lack recent WAL: there is no primary");
-    };
+/// Returns the reason for a failure. That is only a warning, because the target may be older, or only another
+/// repository may have failed.
+pub(super) async fn archive(session: &Session, cluster: &Cluster, target: &RecoveryTarget) -> Option<String> {
+    let error = request_archiving(session, cluster, target).await.err()?.message();
+    eprintln!("warning: the archive may lack recent WAL: {error}");
+    Some(error)
+}
+
+async fn request_archiving(
+    session: &Session,
+    cluster: &Cluster,
+    target: &RecoveryTarget,
+) -> Result<(), Failure> {
+    let primary = member_by_name(cluster, &cluster.holder);
+    let primary = primary.map_err(|_| Failure::refused("no-primary", "there is no primary"))?;
     // A mistaken transaction ID must not become that of this commit.
     let commit = matches!(target, RecoveryTarget::Time(_) | RecoveryTarget::Lsn(_));
     eprintln!("archiving the current WAL of node \"{}\"", primary.name);
-    let archived = async {
-        let mut agent = NodeSelection::named(&primary.name)
-            .connect_in(session, cluster)
-            .await?;
-        let request = agent
-            .client
-            .archive_current_wal(ArchiveCurrentWalRequest { commit });
-        let answered = tokio::time::timeout(TIMEOUT, request).await;
-        let answered = answered.map_err(|_| Failure::Unreachable {
-            tried: vec![RequestError::TimedOutAfter(TIMEOUT).at_member(primary)],
-        })?;
-        answered.map_err(|status| agent.failed(&status))
-    };
-    if let Err(failure) = archived.await {
-        eprintln!("warning: the archive may lack recent WAL: {}", failure.message());
-    }
+    let mut agent = NodeSelection::named(&primary.name)
+        .connect_in(session, cluster)
+        .await?;
+    let request = agent
+        .client
+        .archive_current_wal(ArchiveCurrentWalRequest { commit });
+    let answered = tokio::time::timeout(TIMEOUT, request).await;
+    let answered = answered.map_err(|_| Failure::Unreachable {
+        tried: vec![RequestError::TimedOutAfter(TIMEOUT).at_member(primary)],
+    })?;
+    answered.map(drop).map_err(|status| agent.failed(&status))
 }

@@ -6,17 +6,22 @@
 //! (`--commit`, phase `committing`) or returns to the original data (`--abort`). The phase is empty if no restore is in
 //! progress.
 
-use super::{Args, target};
+use super::request::{InPlaceAction, InPlaceRequest, Target};
 use crate::commands::backup::schedule;
 use crate::commands::procedure;
 use crate::commands::safety;
 use crate::commands::select_agent;
+use crate::commands::wal::status::fetch_archive_status;
 use crate::failure::Failure;
 use crate::globals::Globals;
-use crate::output::{self, Format, confirm};
+use crate::inapplicable::Inapplicable;
+use crate::output::{self, Format};
+use crate::preflight::{Preflight, Unattended};
 use crate::progress::Progress;
 use crate::recovery_wait::RecoveryWait;
+use crate::repositories::{Repositories, RepositoryArgs};
 use crate::request_error::RequestError;
+use crate::selected_cluster::SelectedCluster;
 use crate::session::{NO_TIMEOUT, Session};
 use crate::wall_time::utc;
 use proto::archive::archive_client::ArchiveClient;
@@ -34,33 +39,100 @@ const NO_RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the cluster may reject writes while no node is recovering.
 const WRITABLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
+pub async fn run(globals: &Globals, request: &InPlaceRequest) -> Result<(), Failure> {
     let session = globals.session()?;
     let cluster = session.cluster().await?;
-    if args.status {
-        return show(globals.output, &latest_status(&session, &cluster).await?);
-    }
-    if args.in_place {
-        return begin(globals, args, &session, &cluster).await;
+    check_same_cluster(globals, &request.which, &cluster)?;
+    if let InPlaceAction::Begin { node } = &request.action {
+        return begin(globals, request, node.as_deref(), &session, &cluster).await;
     }
     let status = latest_status(&session, &cluster).await?;
-    if args.step {
-        let step_request = RestoreClusterRequest {
-            target: Some(target_to_proto(args)?),
-            ..new_request("step")
-        };
-        let planned = send_to_any(&session, &cluster, step_request).await?;
-        planned.lines.iter().for_each(|line| eprintln!("{line}"));
-        return follow(globals, &session, &cluster).await;
+    let restoring = cluster.members.iter().find(|member| member.name == status.node);
+    let preflight = restoring
+        .into_iter()
+        .fold(Preflight::of_cluster(&cluster), Preflight::node);
+    match (&request.action, restoring) {
+        (InPlaceAction::Step, Some(member)) => check_repository(&request.which, &session, member).await?,
+        _ => {
+            Inapplicable("on this step of a restore").warn("--repository", request.which.repository.is_some())
+        }
     }
-    if args.abort {
-        confirm("Abort the restore and return to the original data?", args.yes)?;
-        let reply = send_to_any(&session, &cluster, new_request("abort")).await?;
-        // `last` is the outcome of the restore that has just been aborted.
-        eprintln!("{}", reply.last);
-        return wait_until_writable(globals, &session).await;
+    match request.action {
+        InPlaceAction::Begin { .. } | InPlaceAction::Status => show(globals.output, &status),
+        InPlaceAction::Step => {
+            preflight.print();
+            let step_request = RestoreClusterRequest {
+                target: Some(target_to_proto(&request.target)?),
+                ..new_request("step")
+            };
+            let planned = send_to_any(&session, &cluster, step_request).await?;
+            planned.lines.iter().for_each(|line| eprintln!("{line}"));
+            follow(globals, &session, &cluster).await
+        }
+        InPlaceAction::Abort => {
+            if request.consent.dry_run && matches!(status.phase.as_str(), "" | "committing") {
+                return Err(Failure::refused(
+                    "no-restore",
+                    "no restore that can be aborted is in progress",
+                ));
+            }
+            let question = "Abort the restore and return to the original data?";
+            preflight
+                .change("delete", "the restored copy; the original data returns")
+                .pass(globals.output, request.consent, question, Unattended::Refuse)?;
+            let reply = send_to_any(&session, &cluster, new_request("abort")).await?;
+            // `last` is the outcome of the restore that has just been aborted.
+            eprintln!("{}", reply.last);
+            wait_until_writable(globals, &session).await
+        }
+        InPlaceAction::Commit => commit(globals, request, &session, &cluster, &status, preflight).await,
     }
-    // The only remaining option is `--commit`.
+}
+
+/// Fails if `--config` or `--incarnation` describes another cluster than that of the agents.
+fn check_same_cluster(globals: &Globals, which: &RepositoryArgs, cluster: &Cluster) -> Result<(), Failure> {
+    let is_other = which
+        .incarnation
+        .as_ref()
+        .is_some_and(|id| *id != cluster.system_id);
+    Inapplicable("in an in-place restore, which uses the running cluster's incarnation")
+        .refuse("--incarnation", is_other)?;
+    if !globals.is_typed("config") {
+        return Ok(());
+    }
+    let (name, system_id) = Repositories::in_file(&which.config).own_cluster()?;
+    let of_agents = SelectedCluster::of_agents(None, cluster);
+    if !name.is_some_and(|name| of_agents.matches(&name, system_id.as_deref())) {
+        return Err(Failure::usage(format!(
+            "file \"{}\" does not describe a node of cluster \"{}\", whose agents would perform the in-place restore; \
+             select a cluster with --cluster or --endpoint, and omit --config",
+            which.config.display(),
+            cluster.name
+        )));
+    }
+    Inapplicable("in an in-place restore").warn("--config", true);
+    Ok(())
+}
+
+/// Fails if the agent could use another repository than that of `--repository`.
+async fn check_repository(which: &RepositoryArgs, session: &Session, member: &Member) -> Result<(), Failure> {
+    let Some(name) = &which.repository else {
+        return Ok(());
+    };
+    let status = fetch_archive_status(session, &member.peer).await;
+    let is_only = status.is_ok_and(|status| status.repositories.iter().map(|it| &it.name).eq([name]));
+    Inapplicable("in an in-place restore, because the agent chooses among its repositories")
+        .refuse("--repository", !is_only)
+}
+
+async fn commit(
+    globals: &Globals,
+    request: &InPlaceRequest,
+    session: &Session,
+    cluster: &Cluster,
+    status: &RestoreClusterReply,
+    preflight: Preflight,
+) -> Result<(), Failure> {
     if status.phase != "inspecting" && status.phase != "committing" {
         return Err(Failure::refused(
             "not-inspecting",
@@ -74,20 +146,37 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             ),
         ));
     }
+    let other = Inapplicable("with --commit unless the restore has used it; choose another with --step");
+    let Target { backup, timeline, .. } = &request.target;
+    other.refuse("--backup", backup.as_ref().is_some_and(|id| *id != status.backup))?;
+    other.refuse(
+        "--timeline",
+        timeline.is_some_and(|number| number != status.timeline),
+    )?;
     let question = format!(
         "Make {} the primary at {} ({})? All later changes will be discarded.",
         status.node,
         status.reached_lsn,
-        last_commit(&status)
+        last_commit(status)
     );
-    confirm(&question, args.yes)?;
+    let discarded = format!(
+        "all changes after {} ({}), in every database",
+        status.reached_lsn,
+        last_commit(status)
+    );
+    preflight.change("discard", discarded).pass(
+        globals.output,
+        request.consent,
+        &question,
+        Unattended::Refuse,
+    )?;
     // `round` identifies the recovery attempt whose result the user has just confirmed.
     let commit = RestoreClusterRequest {
         round: status.round,
         ..new_request("commit")
     };
-    send_to_any(&session, &cluster, commit).await?;
-    wait_until_writable(globals, &session).await?;
+    send_to_any(session, cluster, commit).await?;
+    wait_until_writable(globals, session).await?;
     match schedule::has_backup_since(globals, status.since_unix_ms).await {
         Ok(true) => {
             eprintln!("queued a full backup of the restored cluster: see `pgctl backup schedule show`")
@@ -101,21 +190,36 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
 }
 
 /// Previews the restore on the chosen node and, unless `--dry-run` is given, starts it after confirmation.
-async fn begin(globals: &Globals, args: &Args, session: &Session, cluster: &Cluster) -> Result<(), Failure> {
-    let member = match &args.node {
+async fn begin(
+    globals: &Globals,
+    request: &InPlaceRequest,
+    node: Option<&str>,
+    session: &Session,
+    cluster: &Cluster,
+) -> Result<(), Failure> {
+    let (target, is_dry_run) = (&request.target, request.consent.dry_run);
+    let member = match node {
         Some(name) => select_agent::member_by_name(cluster, name)?,
         None => primary(cluster)?,
     };
+    check_repository(&request.which, session, member).await?;
     // Once the cluster has stopped, a step could not reach WAL that is not archived.
-    if !args.to_immediate {
-        super::current_wal::archive(session, cluster, &target(args)?).await;
+    if target.point != RecoveryTarget::Immediate {
+        super::current_wal::archive(session, cluster, &target.point).await;
     }
     let preview = RestoreClusterRequest {
-        target: Some(target_to_proto(args)?),
+        target: Some(target_to_proto(target)?),
         ..new_request("preview")
     };
     let planned = send_to_member(session, member, preview.clone()).await?;
-    if args.preview && globals.output == Format::Json {
+    let preflight = Preflight::of_cluster(cluster)
+        .node(member)
+        .change("stop", "all servers of the cluster")
+        .change("replace", "every database, when you run --commit");
+    if is_dry_run {
+        preflight.print();
+    }
+    if is_dry_run && globals.output == Format::Json {
         return output::json(&planned);
     }
     let mut lines = planned.lines.clone();
@@ -125,7 +229,7 @@ async fn begin(globals: &Globals, args: &Args, session: &Session, cluster: &Clus
         member.name
     ));
     lines.extend(crate::commands::slot_warnings::restore_line(cluster));
-    if args.preview {
+    if is_dry_run {
         lines
             .push("lost      everything written after the target, but only when you run --commit".to_owned());
         return lines.iter().try_for_each(output::line);
@@ -136,7 +240,7 @@ async fn begin(globals: &Globals, args: &Args, session: &Session, cluster: &Clus
         "Stop cluster \"{}\" and restore it on node \"{}\"?",
         cluster.name, member.name
     );
-    confirm(&question, args.yes)?;
+    preflight.pass(globals.output, request.consent, &question, Unattended::Refuse)?;
     let begin = RestoreClusterRequest {
         request: Session::request_id(),
         act: "begin".to_owned(),
@@ -164,8 +268,8 @@ fn new_request(action: &str) -> RestoreClusterRequest {
     }
 }
 
-fn target_to_proto(args: &Args) -> Result<RestoreClusterTarget, Failure> {
-    let (kind, value) = match target(args)? {
+fn target_to_proto(target: &Target) -> Result<RestoreClusterTarget, Failure> {
+    let (kind, value) = match target.point.clone() {
         RecoveryTarget::Immediate => ("immediate", String::new()),
         // The time is in microseconds, but is sent in milliseconds. It gets a fraction only if necessary, because
         // agents of release 0.3.0 and earlier accept only whole milliseconds.
@@ -187,10 +291,10 @@ fn target_to_proto(args: &Args) -> Result<RestoreClusterTarget, Failure> {
     Ok(RestoreClusterTarget {
         kind: kind.to_owned(),
         value,
-        exclusive: args.exclusive,
+        exclusive: target.exclusive,
         // An empty backup and timeline 0 leave the choice to the agent.
-        backup: args.backup.clone().unwrap_or_default(),
-        timeline: args.timeline.unwrap_or(0),
+        backup: target.backup.clone().unwrap_or_default(),
+        timeline: target.timeline.unwrap_or(0),
         ..Default::default()
     })
 }

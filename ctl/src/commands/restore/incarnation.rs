@@ -1,15 +1,15 @@
 //! Chooses the incarnation to restore from. Each major version of a cluster has its own.
 
-use super::{Args, target};
+use super::request::Target;
 use crate::failure::Failure;
-use crate::repositories::OpenedRepository;
+use crate::repositories::{OpenedRepository, Repositories};
 use repository::{IncarnationKey, RecoveryTarget, predecessor_at, predecessors, readable_backups};
 
 /// Opens the repository. Without `--incarnation`, a target time or backup from before a major upgrade selects the old
 /// version's incarnation.
-pub(super) async fn open(args: &Args) -> Result<OpenedRepository, Failure> {
-    let mut opened = args.which.open().await?;
-    let predecessor = match (&args.which.incarnation, &args.backup, target(args)?) {
+pub(super) async fn open(repositories: &Repositories, target: &Target) -> Result<OpenedRepository, Failure> {
+    let mut opened = repositories.open().await?;
+    let predecessor = match (&repositories.incarnation, &target.backup, &target.point) {
         (None, Some(id), _) => predecessor_with_backup(&opened, id).await,
         (None, None, RecoveryTarget::Time(micros)) => {
             predecessor_at(&opened.repository, &opened.incarnation_key, micros / 1_000).await

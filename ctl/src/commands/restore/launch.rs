@@ -1,6 +1,6 @@
 //! The port of a restored server, and the quoting for the printed commands that start it.
 
-use super::Args;
+use super::request::ServerOptions;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::net::UnixStream;
@@ -10,24 +10,27 @@ const DEFAULT_PORT: u16 = 5432;
 /// The ports that are tried next. Those just above the default belong to other clusters and to major upgrades.
 const OTHER_PORTS: std::ops::Range<u16> = 5499..5599;
 
-pub(super) fn port(args: &Args) -> u16 {
-    args.port.unwrap_or(DEFAULT_PORT)
+pub(super) fn port(server: &ServerOptions) -> u16 {
+    server.port.unwrap_or(DEFAULT_PORT)
 }
 
-/// Returns `args` with a free port, unless they specify one. On a node, the cluster's own server has the default port.
-pub(super) fn with_free_port(args: &Args) -> Args {
+/// Returns `server` with a free port, unless it specifies one. On a node, the cluster's own server has the default port.
+pub(super) fn with_free_port(server: &ServerOptions) -> ServerOptions {
     let is_free = |port: &u16| {
         let bound = TcpListener::bind((Ipv4Addr::UNSPECIFIED, *port));
         !bound.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
-            && UnixStream::connect(args.socket_dir.join(format!(".s.PGSQL.{port}"))).is_err()
+            && UnixStream::connect(server.socket_dir.join(format!(".s.PGSQL.{port}"))).is_err()
     };
-    if let Some(port) = args.port.filter(|port| !is_free(port)) {
+    if let Some(port) = server.port.filter(|port| !is_free(port)) {
         eprintln!("warning: port {port} is in use on this machine, so the restored server may not start");
     }
-    let port = args
+    let port = server
         .port
         .or_else(|| [DEFAULT_PORT].into_iter().chain(OTHER_PORTS).find(is_free));
-    Args { port, ..args.clone() }
+    ServerOptions {
+        port,
+        ..server.clone()
+    }
 }
 
 /// Quotes `path` for a shell, if necessary.

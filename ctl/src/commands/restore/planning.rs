@@ -1,15 +1,67 @@
 //! Plans a restore from the contents of the repository.
 
-use super::{Args, PreparedPlan, current_wal, incarnation, target};
+use super::current_wal::{self, CurrentWal};
+use super::incarnation;
+use super::request::Target;
 use crate::failure::Failure;
 use crate::globals::Globals;
+use crate::output::bytes;
 use crate::repositories::{OpenedRepository, repository_failure};
+use crate::wall_time::utc;
 use pg_formats::TimelineId;
 use repository::{
-    Ambiguous, BackupMetadata, Inventory, PlanError, RecoveryTarget, RestoreEstimate, RestoreRequest,
-    Segment, chain, check_commit_after_target, check_unfinished_drop, inventory, inventory_from,
-    last_record_in, latest_drill_speed, plan_with_wal_search, restored_sizes,
+    Ambiguous, BackupMetadata, Inventory, PlanError, RecoveryTarget, RestoreEstimate, RestorePlan,
+    RestoreRequest, Segment, Tablespace, chain, check_commit_after_target, check_unfinished_drop, inventory,
+    inventory_from, last_record_in, latest_drill_speed, plan_with_wal_search, restored_sizes,
 };
+
+/// A restore plan, with the backup and the archived WAL that it uses.
+pub(super) struct PreparedPlan {
+    pub plan: RestorePlan,
+    /// Whether recovery stops just before the target.
+    pub exclusive: bool,
+    /// The backup to restore.
+    pub entry: BackupMetadata,
+    /// The listing of the archived WAL from which the plan was made.
+    pub wal_inventory: Inventory,
+    /// The minimum sizes in bytes: `.0` is that of the data directory, and `.1` has that of each tablespace.
+    pub sizes: (u64, Vec<Tablespace>),
+    /// The estimated cost of the restore.
+    pub forecast: RestoreEstimate,
+    /// Without a target, the cluster's commits that the restore may lack.
+    pub lacks: Option<String>,
+}
+
+impl PreparedPlan {
+    /// Formats the plan for the user. `holes` are gaps in the WAL archive, and `reach` is the last segment before any gap.
+    pub(super) fn describe(&self) -> Vec<String> {
+        let (plan, entry) = (&self.plan, &self.entry);
+        let time = |ms: i64| utc(u64::try_from(ms).unwrap_or(0));
+        let mut lines = vec![
+            format!(
+                "backup    {} of {}, ended {}, {}",
+                entry.id,
+                entry.node,
+                time(entry.ended_ms),
+                bytes(entry.bytes)
+            ),
+            format!("timeline  {}", plan.describe_timeline(&self.wal_inventory)),
+            format!("WAL       {} segments, up to {}", plan.segments, plan.reach),
+        ];
+        if let Some(ms) = plan.reach_ms {
+            lines.push(format!("          archived until {}", time(ms)));
+        }
+        lines.extend(self.lacks.iter().map(|lacks| format!("LACKS     {lacks}")));
+        lines.extend(plan.timeline_note.iter().map(|note| format!("WARNING   {note}")));
+        lines.extend(plan.holes.iter().map(|gap| {
+            format!(
+                "MISSING   {} to {} ({} segments): recovery cannot cross this gap",
+                gap.first, gap.last, gap.segments
+            )
+        }));
+        lines
+    }
+}
 
 /// Why there is no plan.
 struct NoPlan {
@@ -30,26 +82,33 @@ impl From<Failure> for NoPlan {
 /// Chooses the backup, timeline and WAL that reach the recovery target. If the target needs it, the cluster that
 /// `agents` reaches archives its current WAL.
 pub(super) async fn plan_restore(
-    args: &Args,
+    target: &Target,
     opened: &OpenedRepository,
     agents: Option<&Globals>,
 ) -> Result<PreparedPlan, Failure> {
-    let target = target(args)?;
     let archive_current_wal = async || match agents {
-        Some(globals) => current_wal::archive_for(globals, &opened.incarnation_key, &target).await,
-        None => false,
+        Some(globals) => current_wal::archive_for(globals, &opened.incarnation_key, &target.point).await,
+        None => CurrentWal::Unknown,
     };
-    // A plan would not show that these need it: the archive may have an older restore point of the same name, and with
-    // --backup, only the server searches for the target.
-    let archives_first = matches!(target, RecoveryTarget::Name(_) | RecoveryTarget::Xid(_));
-    if archives_first {
-        archive_current_wal().await;
-    }
-    let mut planned = plan_from_archive(args, opened).await;
-    if !archives_first && planned.as_ref().is_err_and(|it| it.may_be_recent) && archive_current_wal().await {
-        planned = plan_from_archive(args, opened).await;
+    // A plan would not show that these need it: the archive always has an end, and may have an older restore point of
+    // the same name.
+    let current = match target.point {
+        RecoveryTarget::Latest | RecoveryTarget::Name(_) | RecoveryTarget::Xid(_) => {
+            Some(archive_current_wal().await)
+        }
+        RecoveryTarget::Immediate | RecoveryTarget::Time(_) | RecoveryTarget::Lsn(_) => None,
+    };
+    let mut planned = plan_from_archive(target, opened).await;
+    if current.is_none()
+        && planned.as_ref().is_err_and(|it| it.may_be_recent)
+        && let CurrentWal::Requested { .. } = archive_current_wal().await
+    {
+        planned = plan_from_archive(target, opened).await;
     }
     let mut planned = planned.map_err(|no_plan| no_plan.failure);
+    if let (Ok(planned), Some(current), RecoveryTarget::Latest) = (&mut planned, current, &target.point) {
+        planned.lacks = current.lacking_from(&planned.plan, planned.wal_inventory.segment_bytes);
+    }
     if let Err(Failure::Refused { hint, .. }) = &mut planned
         && let Some(alternatives) = incarnation::alternatives(opened).await
     {
@@ -58,21 +117,23 @@ pub(super) async fn plan_restore(
     planned
 }
 
-async fn plan_from_archive(args: &Args, opened: &OpenedRepository) -> Result<PreparedPlan, NoPlan> {
-    let target = target(args)?;
+async fn plan_from_archive(target: &Target, opened: &OpenedRepository) -> Result<PreparedPlan, NoPlan> {
     let backups = opened.backups().await?;
     // Try with only the WAL since the most likely backup, which is usually enough. List all WAL only if that fails.
-    let likely_backup = backups.iter().rfind(|entry| match (&args.backup, &target) {
-        (Some(id), _) => entry.id == *id,
-        (None, RecoveryTarget::Latest | RecoveryTarget::Immediate) => true,
-        (None, RecoveryTarget::Time(micros)) => entry.ended_ms <= micros / 1_000,
-        (None, RecoveryTarget::Lsn(lsn)) => entry.stop <= *lsn,
-        (None, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_)) => false,
-    });
+    let likely_backup = backups
+        .iter()
+        .rfind(|entry| match (&target.backup, &target.point) {
+            // The search for these may need the WAL before a named backup.
+            (_, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_)) => false,
+            (Some(id), _) => entry.id == *id,
+            (None, RecoveryTarget::Latest | RecoveryTarget::Immediate) => true,
+            (None, RecoveryTarget::Time(micros)) => entry.ended_ms <= micros / 1_000,
+            (None, RecoveryTarget::Lsn(lsn)) => entry.stop <= *lsn,
+        });
     if let Some(likely_backup) = likely_backup.filter(|it| repository::unreliable(&backups, &it.id).is_none())
         && let Ok(wal_inventory) =
             inventory_from(&opened.repository, &opened.incarnation_key, likely_backup).await
-        && let Ok(planned) = plan_from_inventory(args, opened, &target, &backups, wal_inventory).await
+        && let Ok(planned) = plan_from_inventory(target, opened, &backups, wal_inventory).await
         && planned.entry.id == likely_backup.id
     {
         return Ok(planned);
@@ -80,7 +141,7 @@ async fn plan_from_archive(args: &Args, opened: &OpenedRepository) -> Result<Pre
     let wal_inventory = inventory(&opened.repository, &opened.incarnation_key)
         .await
         .map_err(repository_failure)?;
-    plan_from_inventory(args, opened, &target, &backups, wal_inventory).await
+    plan_from_inventory(target, opened, &backups, wal_inventory).await
 }
 
 /// Names the latest target before a gap. An operator cannot derive it, because a target must be followed by a record.
@@ -104,21 +165,20 @@ async fn gap_hint(opened: &OpenedRepository, wal_inventory: &Inventory, error: &
 
 /// Plans the restore from `backups` and the WAL in `wal_inventory`, and estimates its size and duration.
 async fn plan_from_inventory(
-    args: &Args,
+    target: &Target,
     opened: &OpenedRepository,
-    target: &RecoveryTarget,
     backups: &[BackupMetadata],
     wal_inventory: Inventory,
 ) -> Result<PreparedPlan, NoPlan> {
-    let timeline = args.timeline.map(TimelineId);
+    let timeline = target.timeline.map(TimelineId);
     let no_plan = |message: String, hint: &str| Failure::Refused {
         id: "no-plan".to_owned(),
         message,
         hint: hint.to_owned(),
     };
     let plan_request = RestoreRequest {
-        target,
-        backup: args.backup.as_deref(),
+        target: &target.point,
+        backup: target.backup.as_deref(),
         timeline,
     };
     let (repository, incarnation) = (&opened.repository, &opened.incarnation_key);
@@ -161,15 +221,19 @@ async fn plan_from_inventory(
             });
         }
     };
-    // Without --backup, a transaction ID or restore point must be found in the WAL. `target_at` is where it was found.
-    let needs_search =
-        args.backup.is_none() && matches!(target, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_));
+    // `target_at` is where the target was found. The search misses prepared transactions, so with --backup, the server
+    // may look for a transaction ID.
+    let needs_search = match target.point {
+        RecoveryTarget::Name(_) => true,
+        RecoveryTarget::Xid(_) => target.backup.is_none(),
+        _ => false,
+    };
     if needs_search && plan.target_at.is_none() {
         return Err(no_plan(
             "no such restore point or transaction in the WAL archived since the oldest backup".to_owned(),
             "If the target is recent, repeat the command on a node of the running cluster. \
              If it is old, its WAL may have expired: a pin keeps only the backup, for --to-immediate. \
-             Otherwise, specify --backup to let the server search for the target.",
+             For a prepared transaction, specify --backup to let the server search for it.",
         )
         .into());
     }
@@ -184,7 +248,7 @@ async fn plan_from_inventory(
         incarnation,
         &wal_inventory,
         (&plan, &backup),
-        args.exclusive,
+        target.exclusive,
     )
     .await
     .map_err(|why| no_plan(why.to_string(), "An earlier time also keeps the database."))?;
@@ -193,7 +257,7 @@ async fn plan_from_inventory(
     }
     let newer = backups
         .iter()
-        .filter(|it| it.ended_ms > backup.ended_ms && args.backup.is_none());
+        .filter(|it| it.ended_ms > backup.ended_ms && target.backup.is_none());
     if let Some(verdict) = newer.rev().find_map(|it| repository::unreliable(backups, &it.id)) {
         eprintln!("warning: using the older backup \"{}\"; {verdict}", backup.id);
     }
@@ -201,7 +265,7 @@ async fn plan_from_inventory(
         .behind_bytes
         .filter(|it| *it > 0 && plan.target == repository::RecoveryTarget::Immediate)
     {
-        let behind = crate::output::bytes(behind);
+        let behind = bytes(behind);
         eprintln!(
             "warning: backup \"{}\" was taken {behind} of WAL behind the primary",
             backup.id
@@ -220,6 +284,8 @@ async fn plan_from_inventory(
     let forecast = RestoreEstimate::new(&plan, &backup, total_bytes, &wal_inventory, drill_speed.as_ref());
     Ok(PreparedPlan {
         plan,
+        exclusive: target.exclusive,
+        lacks: None,
         entry: backup,
         wal_inventory,
         sizes,

@@ -5,15 +5,21 @@
 //! connections and runs no background workers meanwhile.
 
 use super::account::Account;
+use super::files::FileRestore;
+use super::isolation::{append, comment_out};
+use super::planning::{PreparedPlan, plan_restore};
+use super::recovery_config::Purpose;
+use super::request::{TargetOptions, parse_target_time};
+use super::tablespaces;
 use super::temp_server::failure;
-use super::{Args, PreparedPlan, describe, parse_target_time, plan_restore, restore, tablespaces};
 use crate::failure::Failure;
-use crate::repositories::{OpenedRepository, RepositoryArgs};
+use crate::repositories::OpenedRepository;
 use agent_core::cluster::ARCHIVE_PARAMETERS;
 use pg_client::Target;
-use pg_formats::{Lsn, TimelineHistory, TimelineId, overrides_setting, parse_setting};
+use pg_conf_files::{Activity, copy_settings};
+use pg_formats::{Lsn, TimelineHistory, TimelineId, overrides_setting};
 use pg_temp_server::{PORT, TempServer};
-use repository::{RecoverySetup, TablespaceRemap};
+use repository::{RecoverySetup, TablespaceMapping, TablespaceRemap};
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -43,7 +49,7 @@ pub struct TargetArgs {
     /// Stop recovery at the end of the backup
     #[arg(long)]
     to_immediate: bool,
-    /// Backup to restore [default: the newest before the target]
+    /// Backup to restore, which must have ended before the target [default: the newest such backup]
     #[arg(long, value_name = "BACKUP")]
     backup: Option<String>,
     /// Recovery target timeline [default: the one that contains the target]
@@ -72,7 +78,10 @@ impl TargetArgs {
 
 /// A restore whose backup and WAL have been chosen.
 pub struct PlannedCopy<'a> {
-    args: Args,
+    config: PathBuf,
+    tablespace_map: Vec<TablespaceRemap>,
+    /// Whether the operator has chosen the timeline.
+    has_timeline: bool,
     source: &'a OpenedRepository,
     planned: PreparedPlan,
 }
@@ -140,25 +149,20 @@ impl<'a> PlannedCopy<'a> {
             timeline,
             tablespace_map,
         } = target.clone();
-        let args = Args {
+        let options = TargetOptions {
             to_time,
             to_lsn,
             to_name,
             to_immediate,
             backup,
             timeline,
-            tablespace_map,
-            port: Some(PORT),
-            is_for_agent: true,
-            which: RepositoryArgs {
-                config: config.to_owned(),
-                ..RepositoryArgs::default()
-            },
-            ..Args::default()
+            ..TargetOptions::default()
         };
-        let planned = plan_restore(&args, source, None).await?;
+        let planned = plan_restore(&options.into_target()?, source, None).await?;
         Ok(PlannedCopy {
-            args,
+            config: config.to_owned(),
+            tablespace_map,
+            has_timeline: timeline.is_some(),
             source,
             planned,
         })
@@ -170,17 +174,34 @@ impl<'a> PlannedCopy<'a> {
 
     /// Returns the timeline that recovery follows, unless the operator has chosen it.
     pub fn default_timeline(&self) -> Option<TimelineId> {
-        self.args.timeline.is_none().then_some(self.planned.plan.timeline)
+        (!self.has_timeline).then_some(self.planned.plan.timeline)
     }
 
     pub fn describe(&self) -> Vec<String> {
-        describe(&self.planned)
+        self.planned.describe()
+    }
+
+    /// Checks that the files can be restored into `work_dir/data`. Returns the tablespace locations, and whether the
+    /// directory has the files of an earlier attempt.
+    pub fn check(&self, work_dir: &Path) -> Result<(Vec<TablespaceMapping>, bool), Failure> {
+        pg_temp_server::check_socket_dir(work_dir).map_err(failed("use the data directory's path"))?;
+        let server = TempServer::in_dir(work_dir);
+        let delta = server.data_dir().join("global/pg_control").exists();
+        let mappings = tablespaces::map_locations(&self.tablespace_map, &self.planned)?;
+        tablespaces::check(
+            server.data_dir(),
+            delta,
+            &self.tablespace_map,
+            &self.planned,
+            &mappings,
+        )?;
+        Ok((mappings, delta))
     }
 
     /// Restores the files into `work_dir/data`, reusing those of an interrupted attempt.
-    pub async fn restore(mut self, work_dir: &Path) -> Result<RestoredCopy, Failure> {
-        pg_temp_server::check_socket_dir(work_dir).map_err(failed("use the data directory's path"))?;
+    pub async fn restore(self, work_dir: &Path) -> Result<RestoredCopy, Failure> {
         let account = Account::resolve(None, None)?;
+        let (mappings, delta) = self.check(work_dir)?;
         match &account {
             Some(account) => account.provide_dir(work_dir, false)?,
             None => std::fs::create_dir_all(work_dir).map_err(failed("create the working directory"))?,
@@ -188,20 +209,17 @@ impl<'a> PlannedCopy<'a> {
         let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
         os_account::set_permissions(work_dir, private).map_err(failed("protect the working directory"))?;
         let server = TempServer::in_dir(work_dir);
-        let data_dir = server.data_dir();
-        self.args.delta = data_dir.join("global/pg_control").exists();
-        self.args.socket_dir = work_dir.to_owned();
-        let mappings = tablespaces::map_locations(&self.args, &self.planned)?;
-        tablespaces::check(&self.args, data_dir, &self.planned, &mappings)?;
-        restore(
-            &self.args,
-            data_dir,
-            self.source,
-            &self.planned,
-            &mappings,
-            account.as_ref(),
-        )
-        .await?;
+        tablespaces::describe(&mappings).for_each(|line| eprintln!("{line}"));
+        let restore = FileRestore {
+            opened: self.source,
+            config: &self.config,
+            planned: &self.planned,
+            mappings: &mappings,
+            account: account.as_ref(),
+            purpose: Purpose::Node { socket_dir: work_dir },
+            delta,
+        };
+        restore.run(server.data_dir()).await?;
         Ok(RestoredCopy {
             work_dir: work_dir.to_owned(),
             server,
@@ -256,9 +274,14 @@ impl RestoredCopy {
         })
         .map_err(failed("write postgresql.auto.conf"))?;
         if options.is_clone {
-            let isolation = "\n# A clone must not use its source's archive.\narchive_mode = off\nrestore_command = ''\n\
-                             archive_cleanup_command = ''\nrecovery_end_command = ''\n";
-            self.append("postgresql.conf", isolation)
+            let settings = copy_settings(&BTreeMap::new()).into_iter();
+            let archiving = settings.filter(|it| it.activity == Activity::Archiving);
+            let lines = String::from_iter(
+                archiving.map(|it| format!("{} = {}\n", it.name, pg_quote::setting(&it.value))),
+            );
+            let text =
+                format!("\n# A clone must not use its source's archive.\n{lines}restore_command = ''\n");
+            append(&self.data_dir().join("postgresql.conf"), &text)
                 .map_err(failed("write postgresql.conf"))?;
         }
         os_account::open(self.data_dir())
@@ -339,7 +362,7 @@ impl RestoredCopy {
         let lines: Vec<String> = parameters
             .map(|(name, value)| format!("{name} = {}\n", pg_quote::setting(value)))
             .collect();
-        self.append("pgctl.conf", &lines.concat())?;
+        append(&self.data_dir().join("pgctl.conf"), &lines.concat())?;
         // Only the server's account can reach the socket.
         let hba_file = self.work_dir.join("pg_hba.conf");
         os_account::write(&hba_file, "local all all trust\n")?;
@@ -349,27 +372,16 @@ impl RestoredCopy {
             .account
             .as_ref()
             .map_or_else(|| Command::new(&program), |it| it.command(&program));
+        // The last value of a parameter applies.
+        postgres.args(
+            pg_temp_server::isolation()
+                .iter()
+                .map(|(name, value)| format!("--{name}={value}")),
+        );
         postgres.args(RECOVERY_SETTINGS.map(|setting| format!("--{setting}")));
-        postgres.args(pg_temp_server::ISOLATION.map(|(name, value)| format!("--{name}={value}")));
         postgres.arg(format!("--hba_file={}", hba_file.display()));
         Ok(postgres)
     }
-
-    fn append(&self, name: &str, text: &str) -> std::io::Result<()> {
-        let path = self.data_dir().join(name);
-        let mut file = os_account::scope(|| std::fs::File::options().append(true).create(true).open(&path))?;
-        std::io::Write::write_all(&mut file, text.as_bytes())
-    }
-}
-
-/// Comments out the lines of a configuration file whose name and value are selected.
-fn comment_out(file: &Path, is_selected: impl Fn(&(String, String)) -> bool) -> std::io::Result<()> {
-    let mut edited = Vec::new();
-    for line in os_account::read(file)?.split_inclusive(|byte| *byte == b'\n') {
-        let matches = parse_setting(&String::from_utf8_lossy(line)).is_some_and(|it| is_selected(&it));
-        edited.extend(matches.then_some(&b'#').into_iter().chain(line));
-    }
-    os_account::write(file, edited)
 }
 
 /// Selects the timeline in hexadecimal, and the time of the last replayed commit.

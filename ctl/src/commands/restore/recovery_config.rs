@@ -2,67 +2,108 @@
 //! it also gives the server's operating system account access to the WAL.
 
 use super::account::Account;
-use super::{Action, Args, temp_server};
+use super::request::ServerOptions;
+use super::{Action, isolation, launch};
 use crate::failure::Failure;
 use crate::repositories::repository_failure;
+use pg_temp_server::TempServer;
 use repository::{RecoverySetup, RecoveryTarget};
+use std::path::Path;
 
 /// The reason why the recovery settings could not be written.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConfigureError {
-    /// The path of `pgctl` or of its configuration file could not be resolved.
     #[error(transparent)]
-    Path(#[from] std::io::Error),
+    File(#[from] std::io::Error),
     #[error(transparent)]
     Write(#[from] repository::Error),
     #[error(transparent)]
     TempServer(#[from] pg_temp_server::TempServerError),
 }
 
-/// Writes the recovery settings. `account` is set if root restores for another account. In that case, call `hand_over`
-/// afterward.
+/// What a restored directory is for.
+#[derive(Clone, Copy)]
+pub(super) enum Purpose<'a> {
+    /// The user starts its server.
+    Standalone(&'a ServerOptions),
+    /// pgctl reads it and deletes it.
+    Temporary { socket_dir: &'a Path },
+    /// `pgctl init` recovers it, and its agent will provide the certificate.
+    Node { socket_dir: &'a Path },
+}
+
+/// Writes the recovery settings. `config` is the file that lists the repository. It is `None` if root restores for
+/// another account. In that case, call `hand_over` afterward.
 pub(super) fn configure(
     setup: &RecoverySetup<'_>,
-    args: &Args,
-    account: Option<&Account>,
+    purpose: Purpose<'_>,
+    exclusive: bool,
+    config: Option<&Path>,
 ) -> Result<(), ConfigureError> {
     let executable = std::env::current_exe()?;
-    let config = account.is_none().then(|| args.which.config.canonicalize());
-    let config = config.transpose()?;
-    if args.scratch.is_some() {
-        temp_server::configure(setup.data, &args.socket_dir)?;
+    let config = config.map(Path::canonicalize).transpose()?;
+    let mut settings = vec![("cluster_name", "restored".to_owned())];
+    let mut action = Action::Promote;
+    match purpose {
+        Purpose::Standalone(server) => {
+            action = server.action;
+            settings.extend(standalone_settings(setup.data, server, config.is_none())?);
+        }
+        Purpose::Temporary { socket_dir } => {
+            let production = pg_temp_server::file_settings(setup.data);
+            let mut server = TempServer::new(socket_dir, setup.data.to_owned());
+            server.configure(pg_temp_server::Purpose::Reading, &production, &[])?;
+        }
+        Purpose::Node { socket_dir } => settings.extend(address(pg_temp_server::PORT, socket_dir)),
     }
-    let unreadable_ssl_file = setup.configure(&executable, config.as_deref(), settings(setup, args));
-    if let Some(file) = unreadable_ssl_file?.filter(|_| !args.is_for_agent) {
+    if setup.plan.target != RecoveryTarget::Latest {
+        let action = match action {
+            Action::Pause => "pause",
+            Action::Promote => "promote",
+            Action::Shutdown => "shutdown",
+        };
+        settings.push(("recovery_target_action", action.to_owned()));
+        let inclusive = if exclusive { "off" } else { "on" };
+        settings.push(("recovery_target_inclusive", inclusive.to_owned()));
+    }
+    let unreadable_ssl_file = setup.configure(&executable, config.as_deref(), settings)?;
+    if let Some(file) = unreadable_ssl_file.filter(|_| !matches!(purpose, Purpose::Node { .. })) {
         eprintln!("disabling SSL in the restored server: could not read file \"{file}\"");
     }
     Ok(())
 }
 
-/// Returns the PostgreSQL parameters for the restored server that follow from the command-line options.
-fn settings(setup: &RecoverySetup<'_>, args: &Args) -> Vec<(&'static str, String)> {
-    let mut all = vec![("cluster_name", "restored".to_owned())];
-    if args.scratch.is_none() {
-        all.push(("listen_addresses", "localhost".to_owned()));
-        all.push(("port", super::launch::port(args).to_string()));
-        all.push(("unix_socket_directories", args.socket_dir.display().to_string()));
+fn address(port: u16, socket_dir: &Path) -> [(&'static str, String); 3] {
+    [
+        ("listen_addresses", "localhost".to_owned()),
+        ("port", port.to_string()),
+        ("unix_socket_directories", socket_dir.display().to_string()),
+    ]
+}
+
+/// Isolates a server that the user starts, and returns the rest of its settings.
+fn standalone_settings(
+    data_dir: &Path,
+    server: &ServerOptions,
+    has_handover: bool,
+) -> std::io::Result<Vec<(&'static str, String)>> {
+    let original = isolation::original_settings(data_dir);
+    let mut settings = Vec::from(address(launch::port(server), &server.socket_dir));
+    for setting in isolation::isolate(data_dir)? {
+        match setting.name {
+            // These lines would stay if a cluster adopted the directory, and override its settings.
+            name @ ("archive_cleanup_command" | "recovery_end_command") if !original.contains_key(name) => {}
+            "recovery_end_command" if has_handover => {
+                settings.push((setting.name, RecoverySetup::end_command()))
+            }
+            name => settings.push((name, setting.value)),
+        }
     }
-    if setup.plan.target != RecoveryTarget::Latest {
-        let action = match args.action {
-            Action::Pause => "pause",
-            Action::Promote => "promote",
-            Action::Shutdown => "shutdown",
-        };
-        all.push(("recovery_target_action", action.to_owned()));
-        let inclusive = if args.exclusive { "off" } else { "on" };
-        all.push(("recovery_target_inclusive", inclusive.to_owned()));
+    if server.without_libraries {
+        settings.push(("shared_preload_libraries", String::new()));
+        settings.push(("session_preload_libraries", String::new()));
     }
-    if args.without_libraries {
-        all.push(("shared_preload_libraries", String::new()));
-        all.push(("session_preload_libraries", String::new()));
-        all.push(("max_logical_replication_workers", "0".to_owned()));
-    }
-    all
+    Ok(settings)
 }
 
 /// Gives `account` access to the WAL, and flushes the directory to disk.

@@ -7,15 +7,18 @@
 //! tables and their related objects (the `Selection`). Here an `Archive` is a custom-format dump, and an `Entry` is an
 //! item of its table of contents (`toc`), such as a table or an index.
 
-use super::Args;
-use super::temp_server::RestoredServer;
+use super::request::{ExtractOutput, ExtractRequest, Target};
+use super::temp_server::{Environment, PlannedServer, RestoredServer};
 use crate::database_replacement::{self, IN_PLACE, LOAD_HINT, Replacement, in_place_failure};
 use crate::failure::Failure;
 use crate::globals::Globals;
+use crate::load_destination::{Kinship, Load, Objects, Pattern};
 use crate::new_file::NewFile;
 use crate::output::{self, Format};
+use crate::preflight::{Preflight, Unattended};
 use crate::table_restore::{self, Archive, Entry, Psql, Report, Rows, Selection, succeeded};
 use pg_temp_server::PORT;
+use repository::RecoveryTarget;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -25,72 +28,95 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 #[derive(Serialize)]
-struct ExtractOutput {
+struct Extracted {
     database: String,
     tables: Vec<String>,
     /// The file that was written, or empty.
     file: String,
+    /// The commits that a restore without a target may lack.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lacks: Option<String>,
     #[serde(flatten)]
     report: Report,
 }
 
-pub(super) async fn run(globals: &Globals, args: &Args, parent_dir: &Path) -> Result<(), Failure> {
+/// Where the extracted data goes.
+enum Sink<'a> {
+    Database { psql: Psql, clean: bool },
+    File(&'a Path, NewFile),
+}
+
+pub(super) async fn run(globals: &Globals, request: &ExtractRequest) -> Result<(), Failure> {
     let format = globals.output;
-    let (database, tables) = selection(args)?;
-    // Create the output file first, so that a bad path fails before the long restore.
-    let file = match &args.dump {
-        Some(path) => Some((path, NewFile::create(path, 0o600)?)),
-        None => None,
+    let (database, tables) = selection(request)?;
+    let environment = Environment::check(globals, request).await?;
+    let (sink, preflight, replaced) = match &request.output {
+        ExtractOutput::File(path) => {
+            let preflight = Preflight::of_archives([&environment.opened]).database(&database);
+            let sink = Sink::File(path, NewFile::create(path, 0o600)?);
+            (
+                sink,
+                preflight.change("write", format!("file {}", path.display())),
+                None,
+            )
+        }
+        ExtractOutput::Database { connection, clean } => {
+            let psql = environment
+                .postgres
+                .connect(environment.program("psql"), connection);
+            let objects = match tables.is_empty() {
+                true => Objects::Database(&database),
+                false => Objects::Relations(&database, tables.iter().map(|it| Pattern::parse(it)).collect()),
+            };
+            let source = &environment.opened.incarnation_key;
+            let destination = Load {
+                source,
+                objects,
+                clean: *clean,
+            }
+            .check(&psql)?;
+            let replaced = clean.then_some((destination.database, destination.kinship));
+            (
+                Sink::Database { psql, clean: *clean },
+                destination.preflight,
+                replaced,
+            )
+        }
     };
-    let temp_server = RestoredServer::restore(globals, args, parent_dir).await?;
-    eprintln!("extracting data with pg_dump");
-    let source = Source::new(&temp_server, &database);
-    let mut report = Report::default();
-    if tables.is_empty() {
-        output::warn_unlogged("the restore");
-        for statement in source
-            .psql
-            .lines(&database_replacement::properties("datname = current_database()"))?
-        {
-            let statement = redact::sql(&statement);
-            report.warn(format!(
-                "a property of the database is not loaded; to restore it, run: {statement}"
-            ));
+    let planned = PlannedServer::new(globals, request, &environment).await?;
+    planned
+        .planned
+        .describe()
+        .iter()
+        .for_each(|line| eprintln!("{line}"));
+    let lacks = planned.planned.lacks.clone();
+    let (mut consent, mut question, mut unattended) = (request.consent, String::new(), Unattended::Proceed);
+    consent.yes |= replaced.is_none();
+    if let Some((name, kinship)) = replaced {
+        question = format!("Replace this data in database \"{name}\"?");
+        if let Some(danger) = danger(&request.target, kinship, lacks.is_some()) {
+            (question, unattended) = (format!("{danger} {question}"), Unattended::Refuse);
         }
     }
-    // Load into `--connection` or write to `--file`. Without `tables`, the whole database is extracted. The result is the
-    // path of the written file, or empty.
-    let file = match (&args.dbname, file) {
-        (Some(target), _) if tables.is_empty() => {
-            source.load_database(&source.target(target), args.clean)?;
-            String::new()
+    planned
+        .describe(preflight)
+        .pass(format, consent, &question, unattended)?;
+
+    let temp_server = planned.start().await?;
+    eprintln!("extracting data with pg_dump");
+    let (file, report) = match Source::new(&temp_server, &database).extract(&tables, sink) {
+        Ok(extracted) => extracted,
+        Err(failure) => {
+            temp_server.keep();
+            return Err(failure);
         }
-        (Some(target), _) => {
-            report = source.load_tables(&tables, target, args.clean)?;
-            String::new()
-        }
-        (None, Some((path, file))) => {
-            if tables.is_empty() {
-                succeeded(
-                    "pg_dump",
-                    source
-                        .custom_format_dump_command(&[])
-                        .stdout(file.output()?)
-                        .status(),
-                )?;
-            } else {
-                report = source.dump_tables(&tables, path, &file)?;
-            }
-            file.finish()?;
-            path.display().to_string()
-        }
-        (None, None) => return Err(Failure::usage("either --connection or --file is required")),
     };
     if format == Format::Json {
-        return output::json(&ExtractOutput {
+        return output::json(&Extracted {
             database,
             tables,
             file,
+            lacks,
             report,
         });
     }
@@ -102,24 +128,71 @@ pub(super) async fn run(globals: &Globals, args: &Args, parent_dir: &Path) -> Re
     }
 }
 
+/// Returns why replacing the destination's data needs explicit consent, even in a script.
+fn danger(target: &Target, destination: Kinship, lacks_commits: bool) -> Option<&'static str> {
+    if target.point != RecoveryTarget::Latest || target.timeline.is_some() {
+        return None;
+    }
+    match destination {
+        Kinship::SameDatabase => Some(
+            "There is no recovery target, so the live data would be replaced by a copy of itself that lacks the latest commits.",
+        ),
+        Kinship::SameCluster if lacks_commits => Some("The restore may lack recent commits of this cluster."),
+        Kinship::SameCluster | Kinship::OtherCluster => None,
+    }
+}
+
 /// A database of the temporary server.
 struct Source<'a> {
-    temp_server: &'a RestoredServer,
+    temp_server: &'a RestoredServer<'a>,
     psql: Psql,
 }
 
 impl<'a> Source<'a> {
-    fn new(temp_server: &'a RestoredServer, database: &str) -> Source<'a> {
+    fn new(temp_server: &'a RestoredServer<'a>, database: &str) -> Source<'a> {
         let connection = format!(
             "host={} port={PORT} user={} dbname={}",
             pg_quote::conninfo_value(&temp_server.socket_dir().to_string_lossy()),
-            pg_quote::conninfo_value(temp_server.postgres.superuser()),
+            pg_quote::conninfo_value(temp_server.environment.postgres.superuser()),
             pg_quote::conninfo_value(database)
         );
-        let psql = temp_server
+        let environment = temp_server.environment;
+        let psql = environment
             .postgres
-            .connect(temp_server.program("psql"), &connection);
+            .connect(environment.program("psql"), &connection);
         Source { temp_server, psql }
+    }
+
+    /// Extracts `tables`, or else the whole database. Returns the path of the written file, or an empty string.
+    fn extract(&self, tables: &[String], sink: Sink<'_>) -> Result<(String, Report), Failure> {
+        let mut report = Report::default();
+        if tables.is_empty() {
+            output::warn_unlogged("the restore");
+            for statement in self
+                .psql
+                .lines(&database_replacement::properties("datname = current_database()"))?
+            {
+                let statement = redact::sql(&statement);
+                report.warn(format!(
+                    "a property of the database is not loaded; to restore it, run: {statement}"
+                ));
+            }
+        }
+        match sink {
+            Sink::Database { psql, clean } if tables.is_empty() => self.load_database(&psql, clean)?,
+            Sink::Database { psql, clean } => report = self.load_tables(tables, &psql, clean)?,
+            Sink::File(path, file) => {
+                if tables.is_empty() {
+                    let mut command = self.custom_format_dump_command(&[]);
+                    succeeded("pg_dump", command.stdout(file.output()?).status())?;
+                } else {
+                    report = self.dump_tables(tables, path, &file)?;
+                }
+                file.finish()?;
+                return Ok((path.display().to_string(), report));
+            }
+        }
+        Ok((String::new(), report))
     }
 
     /// Returns a `pg_dump` command for `relations`, or for the whole database if the list is empty.
@@ -146,7 +219,7 @@ impl<'a> Source<'a> {
         let file = file.map_err(|error| Failure::local(format!("could not open the dump: {error}")))?;
         Archive::in_file(
             file,
-            self.temp_server.program("pg_restore"),
+            self.temp_server.environment.program("pg_restore"),
             self.temp_server.socket_dir(),
         )
     }
@@ -198,12 +271,6 @@ impl<'a> Source<'a> {
         Ok(Selection::of(&schema_dump.toc, matched_relations))
     }
 
-    fn target(&self, connection: &str) -> Psql {
-        self.temp_server
-            .postgres
-            .connect(self.psql.program.clone(), connection)
-    }
-
     /// Loads the whole database into `target`, completely or not at all. With `clean`, it replaces that database.
     fn load_database(&self, target: &Psql, clean: bool) -> Result<(), Failure> {
         let load = |target, options| load(self.custom_format_dump_command(&[]), target, options);
@@ -217,11 +284,10 @@ impl<'a> Source<'a> {
         replacement.finish()
     }
 
-    /// Loads the tables that match `patterns` into the database with the connection string `target`. With `clean`,
+    /// Loads the tables that match `patterns` into `target`. With `clean`,
     /// existing objects are dropped first.
-    fn load_tables(&self, patterns: &[String], target: &str, clean: bool) -> Result<Report, Failure> {
+    fn load_tables(&self, patterns: &[String], target: &Psql, clean: bool) -> Result<Report, Failure> {
         let schema_dump = self.dump_definitions("definitions.dump", &[])?;
-        let target = self.target(target);
         // The definitions come from `schema_dump`, and the rows from the temporary server.
         let rows = Rows::Server {
             psql: &self.psql,
@@ -231,7 +297,7 @@ impl<'a> Source<'a> {
             &schema_dump,
             self.select(&schema_dump, patterns)?,
             rows,
-            &target,
+            target,
             clean,
         )
     }
@@ -310,13 +376,13 @@ fn table_option(relation: &Entry) -> OsString {
 }
 
 /// Returns the database and its selected tables. An empty list selects the whole database.
-fn selection(args: &Args) -> Result<(String, Vec<String>), Failure> {
-    if let Some(database) = &args.database {
-        return Ok((database.clone(), args.table.clone()));
+fn selection(request: &ExtractRequest) -> Result<(String, Vec<String>), Failure> {
+    if let Some(database) = &request.database {
+        return Ok((database.clone(), request.tables.clone()));
     }
     let mut selected_database: Option<String> = None;
     let mut tables = Vec::new();
-    for table in &args.table {
+    for table in &request.tables {
         let (database, rest) = split_database_name(table)
             .filter(|(_, rest)| rest.contains('.'))
             .ok_or_else(|| {

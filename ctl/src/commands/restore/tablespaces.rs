@@ -3,24 +3,29 @@
 //! `PreparedPlan::sizes` is a pair: the size of the data directory in bytes, and the backup's tablespaces. The released
 //! error IDs `no-place` and `no-room` mean "unusable location" and "not enough disk space".
 
-use super::{Args, PreparedPlan};
+use super::files::is_over_existing;
+use super::planning::PreparedPlan;
 use crate::failure::Failure;
 use crate::output::bytes;
+use crate::repositories::repository_failure;
 use repository::{
-    FileSystemSpace, RestoreEstimate, RestorePlan, TablespaceMapping, TablespaceRemap, check_places,
-    required_space,
+    Destination, FileSystemSpace, RestoreEstimate, RestorePlan, TablespaceMapping, TablespaceRemap,
+    check_places, required_space,
 };
 use serde::Serialize;
 use std::path::Path;
 
 /// The JSON output of `--dry-run`.
 #[derive(Serialize)]
-pub(super) struct Preview {
+pub(super) struct Preview<'a> {
     #[serde(flatten)]
-    pub plan: RestorePlan,
-    pub forecast: RestoreEstimate,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub tablespaces: Vec<TablespaceMapping>,
+    pub plan: &'a RestorePlan,
+    /// The commits that a restore without a target may lack.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lacks: Option<&'a str>,
+    pub forecast: &'a RestoreEstimate,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    pub tablespaces: &'a [TablespaceMapping],
     /// The required and free space on each file system. Empty without a destination directory.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub rooms: Vec<FileSystemSpace>,
@@ -35,8 +40,11 @@ fn refused(id: &str, message: String, hint: &str) -> Failure {
 }
 
 /// Maps each tablespace to its original location, or to the one given with `--tablespace-map`.
-pub(super) fn map_locations(args: &Args, planned: &PreparedPlan) -> Result<Vec<TablespaceMapping>, Failure> {
-    repository::map_tablespaces(&planned.sizes.1, &args.tablespace_map).map_err(|reason| {
+pub(super) fn map_locations(
+    remaps: &[TablespaceRemap],
+    planned: &PreparedPlan,
+) -> Result<Vec<TablespaceMapping>, Failure> {
+    repository::map_tablespaces(&planned.sizes.1, remaps).map_err(|reason| {
         refused(
             "no-place",
             reason.to_string(),
@@ -64,16 +72,25 @@ pub(super) fn map_under(dir: &Path, planned: &PreparedPlan) -> Result<Vec<Tables
 /// Checks before anything is written that the data directory and the tablespace locations `places` are usable, and that
 /// each file system has enough space.
 pub(super) fn check(
-    args: &Args,
     data_dir: &Path,
+    delta: bool,
+    remaps: &[TablespaceRemap],
     planned: &PreparedPlan,
     places: &[TablespaceMapping],
 ) -> Result<(), Failure> {
-    // A delta restore writes over an existing data directory.
-    if super::is_over_existing(args, data_dir) {
-        reject_tablespaces_of_other_data_directories(args, data_dir, places)?;
-        // The existing files count as free space. The restore itself checks the tablespace locations.
-        return Ok(());
+    let destination = Destination {
+        data_dir,
+        mappings: places,
+        delta: is_over_existing(delta, data_dir),
+        seed: None,
+    };
+    if destination.delta {
+        reject_tablespaces_of_other_data_directories(remaps, data_dir, places)?;
+        // The existing files count as free space.
+        return destination
+            .check(&planned.entry)
+            .map(drop)
+            .map_err(repository_failure);
     }
     check_places(data_dir, places).map_err(|reason| {
         refused(
@@ -82,6 +99,7 @@ pub(super) fn check(
             "Check the locations with `pgctl restore --dry-run`, and change them with --tablespace-map.",
         )
     })?;
+    destination.check(&planned.entry).map_err(repository_failure)?;
     for space in disk_space(Some(data_dir), planned, places)? {
         if space.free_bytes < space.needed_bytes {
             return Err(refused(
@@ -102,7 +120,7 @@ pub(super) fn check(
 /// Fails if a delta restore could overwrite another data directory's tablespace. A data directory that was copied or
 /// renamed still links to the tablespaces of the original.
 fn reject_tablespaces_of_other_data_directories(
-    args: &Args,
+    remaps: &[TablespaceRemap],
     into: &Path,
     mappings: &[TablespaceMapping],
 ) -> Result<(), Failure> {
@@ -118,11 +136,8 @@ fn reject_tablespaces_of_other_data_directories(
         || ["pgctl.conf", "postgresql.auto.conf"]
             .into_iter()
             .any(has_setting);
-    let is_explicitly_mapped = |mapping: &TablespaceMapping| {
-        args.tablespace_map
-            .iter()
-            .any(|remap| remap.target() == mapping.to)
-    };
+    let is_explicitly_mapped =
+        |mapping: &TablespaceMapping| remaps.iter().any(|remap| remap.target() == mapping.to);
     let is_nonempty = |mapping: &TablespaceMapping| {
         std::fs::read_dir(&mapping.to).is_ok_and(|mut files| files.next().is_some())
     };

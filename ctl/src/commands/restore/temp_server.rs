@@ -3,116 +3,243 @@
 //! The server listens only on a Unix socket in a private directory, which also holds its data and tablespaces.
 
 use super::account::Account;
-use super::{Args, plan_restore, restore, tablespaces};
+use super::files::FileRestore;
+use super::kept_copy::{self, LockedDir, Record, Wanted};
+use super::planning::{PreparedPlan, plan_restore};
+use super::recovery_config::Purpose;
+use super::request::ExtractRequest;
+use super::{incarnation, tablespaces};
 use crate::failure::Failure;
 use crate::globals::Globals;
-use crate::pg_tools::PostgresSection;
-use pg_temp_server::{PORT, Purpose, TempServer, TempServerError};
+use crate::output::shell_word;
+use crate::pg_tools::{self, PostgresSection};
+use crate::preflight::Preflight;
+use crate::repositories::OpenedRepository;
+use pg_formats::Lsn;
+use pg_temp_server::{PORT, TempServer, TempServerError};
+use repository::{PlanError, RecoveryTarget, TablespaceMapping};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Replaces the restored configuration in `data_dir`.
-pub(super) fn configure(data_dir: &Path, dir: &Path) -> Result<(), TempServerError> {
-    let production = pg_temp_server::file_settings(data_dir);
-    TempServer::new(dir, data_dir.to_owned()).configure(Purpose::Reading, &production, &[])
+/// The archive to restore from, and the programs and the account that can run its backups.
+pub(super) struct Environment {
+    pub opened: OpenedRepository,
+    pub postgres: PostgresSection,
+    config: PathBuf,
+    account: Option<Account>,
+    /// Empty if the programs are in `PATH`.
+    bin_dir: PathBuf,
 }
 
-/// A temporary directory and the server that runs in it. On drop, the server is stopped and the directory is removed.
-pub(super) struct RestoredServer {
-    server: TempServer,
-    bin_dir: Option<PathBuf>,
-    pub(super) postgres: PostgresSection,
-}
-
-impl RestoredServer {
-    /// Restores a backup into a new directory under `parent_dir`, and recovers it to the target.
-    pub(super) async fn restore(
-        globals: &Globals,
-        args: &Args,
-        parent_dir: &Path,
-    ) -> Result<RestoredServer, Failure> {
-        let repository = super::incarnation::open(args).await?;
-        let plan = plan_restore(args, &repository, Some(globals)).await?;
-        let postgres = args.which.postgres()?;
-        let account = Account::resolve(args.os_user.as_deref(), postgres.os_user.as_deref())?;
-        let dir = parent_dir
-            .canonicalize()
-            .map_err(|error| {
-                Failure::local(format!(
-                    "could not access directory \"{}\": {error}",
-                    parent_dir.display()
-                ))
-            })?
-            // Process IDs repeat in containers that share the directory.
-            .join(format!("pgctl-scratch-{:08x}", rand::random::<u32>()));
-        // From here on, an early return removes the directory. Without `--bin-dir`, use the binaries of the backup's
-        // major version, which is `server_version / 10_000`.
-        let mut temp_server = RestoredServer {
-            server: TempServer::create(&dir, |error| eprintln!("{error}; remove it manually"))
-                .map_err(failure)?,
-            bin_dir: args
-                .bin_dir
-                .as_ref()
-                .and_then(|directory| std::path::absolute(directory).ok())
-                .or_else(|| postgres.bin_dir(plan.entry.server_version / 10_000)),
-            postgres,
-        };
-        if let Some(account) = &account {
-            // Give the directory to the server's account. This fails with a clear error if the account cannot enter a
-            // parent directory. `false` means that the path does not come from the backup, so it is trusted.
-            account.provide_dir(&dir, false)?;
+impl Environment {
+    pub(super) async fn check(globals: &Globals, request: &ExtractRequest) -> Result<Environment, Failure> {
+        let repositories = request.which.select(globals).await?;
+        let opened = incarnation::open(&repositories, &request.target).await?;
+        let postgres = repositories.postgres()?;
+        let account = Account::resolve(request.os_user.as_deref(), postgres.os_user.as_deref())?;
+        // All backups of an incarnation have the same major version.
+        let backup = opened.backups().await?.pop();
+        let backup = backup.ok_or_else(|| Failure::refused("no-plan", PlanError::NoBackup.to_string()))?;
+        let major = backup.server_version / 10_000;
+        let given = request
+            .bin_dir
+            .as_ref()
+            .and_then(|it| std::path::absolute(it).ok());
+        let bin_dir = given.or_else(|| postgres.bin_dir(major)).unwrap_or_default();
+        if pg_tools::major_version(&bin_dir) != Some(major) {
+            return Err(Failure::local(format!(
+                "could not run \"{}\" of version {major}, which the backups need; specify the PostgreSQL binaries with \
+                 --bin-dir",
+                bin_dir.join("postgres").display()
+            )));
         }
-        // Run an ordinary restore, configured so that the server uses the private socket and is promoted at the target.
-        let temp_args = Args {
-            socket_dir: dir.clone(),
-            action: super::Action::Promote,
-            ..args.clone()
-        };
-        let data_dir = temp_server.server.data_dir().to_owned();
-        // Put all tablespaces in the temporary directory, so that they are removed with it.
-        let mappings = tablespaces::map_under(&dir.join("tablespaces"), &plan)?;
-        tablespaces::check(&temp_args, &data_dir, &plan, &mappings)?;
-        restore(
-            &temp_args,
-            &data_dir,
-            &repository,
-            &plan,
-            &mappings,
-            account.as_ref(),
-        )
-        .await?;
-        temp_server.start(account.as_ref()).await?;
-        Ok(temp_server)
+        for name in ["pg_dump", "pg_restore", "psql"] {
+            pg_tools::check_runs(&bin_dir.join(name))?;
+        }
+        Ok(Environment {
+            opened,
+            postgres,
+            config: repositories.config,
+            account,
+            bin_dir,
+        })
     }
 
     /// Returns the path of a PostgreSQL binary.
     pub(super) fn program(&self, name: &str) -> PathBuf {
-        match &self.bin_dir {
-            Some(dir) => dir.join(name),
-            None => PathBuf::from(name),
+        self.bin_dir.join(name)
+    }
+}
+
+/// A restore into a temporary directory, which has changed nothing yet.
+pub(super) struct PlannedServer<'a> {
+    environment: &'a Environment,
+    pub planned: PreparedPlan,
+    wanted: Wanted,
+    /// The directory of a new copy, and of its tablespaces.
+    dir: PathBuf,
+    mappings: Vec<TablespaceMapping>,
+    reusable: Option<(LockedDir, Record)>,
+    /// The kept copies with other targets.
+    obsolete: Vec<LockedDir>,
+}
+
+impl<'a> PlannedServer<'a> {
+    pub(super) async fn new(
+        globals: &Globals,
+        request: &ExtractRequest,
+        environment: &'a Environment,
+    ) -> Result<PlannedServer<'a>, Failure> {
+        let parent = request.scratch.canonicalize().map_err(|error| {
+            let shown = request.scratch.display();
+            Failure::local(format!("could not access directory \"{shown}\": {error}"))
+        })?;
+        let dir = kept_copy::new_path(&parent);
+        pg_temp_server::check_socket_dir(&dir).map_err(failure)?;
+        let planned = plan_restore(&request.target, &environment.opened, Some(globals)).await?;
+        let wanted = Wanted::new(&environment.opened.incarnation_key, &request.target, &planned);
+        let mut kept = kept_copy::find(&parent, &wanted);
+        let reusable = kept.iter().position(|(_, record)| record.satisfies(&wanted));
+        let server = PlannedServer {
+            environment,
+            // All tablespaces are in the temporary directory, so that they are removed with it.
+            mappings: tablespaces::map_under(&dir.join("tablespaces"), &planned)?,
+            reusable: reusable.map(|index| kept.swap_remove(index)),
+            obsolete: kept.into_iter().map(|(dir, _)| dir).collect(),
+            planned,
+            wanted,
+            dir,
+        };
+        // The space of an obsolete copy is free only after its deletion.
+        if server.reusable.is_none() && server.obsolete.is_empty() {
+            server.check_space()?;
         }
+        Ok(server)
     }
 
+    fn check_space(&self) -> Result<(), Failure> {
+        let server = TempServer::in_dir(&self.dir);
+        tablespaces::check(server.data_dir(), false, &[], &self.planned, &self.mappings)
+    }
+
+    /// Adds what happens to the copies of earlier runs.
+    pub(super) fn describe(&self, preflight: Preflight) -> Preflight {
+        let copy = |dir: &LockedDir| format!("the recovered copy in {}", dir.path.display());
+        preflight
+            .changes("reuse", self.reusable.iter().map(|(dir, _)| copy(dir)))
+            .changes("delete", self.obsolete.iter().map(copy))
+    }
+
+    /// Starts a server that has reached the target.
+    pub(super) async fn start(mut self) -> Result<RestoredServer<'a>, Failure> {
+        let environment = self.environment;
+        for dir in self.obsolete.drain(..) {
+            pg_temp_server::stop_and_remove(&dir.path).map_err(failure)?;
+        }
+        let has_target = self.planned.plan.target != RecoveryTarget::Latest;
+        if let Some((dir, record)) = self.reusable {
+            let mut server = TempServer::in_dir(&dir.path);
+            server.remove_on_drop(Some(report_leftover));
+            start(&mut server, environment).await?;
+            return Ok(RestoredServer {
+                server,
+                dir,
+                end: record.end,
+                has_target,
+                environment,
+            });
+        }
+        self.check_space()?;
+        // From here on, an early return removes the directory.
+        let mut server = TempServer::create(&self.dir, report_leftover).map_err(failure)?;
+        let dir = LockedDir::lock(&self.dir).map_err(|error| {
+            Failure::local(format!(
+                "could not lock directory \"{}\": {error}",
+                self.dir.display()
+            ))
+        })?;
+        if let Some(account) = &environment.account {
+            // This fails with a clear error if the account cannot enter a parent directory.
+            account.provide_dir(&self.dir, false)?;
+        }
+        let restore = FileRestore {
+            opened: &environment.opened,
+            config: &environment.config,
+            planned: &self.planned,
+            mappings: &self.mappings,
+            account: environment.account.as_ref(),
+            purpose: Purpose::Temporary {
+                socket_dir: &self.dir,
+            },
+            delta: false,
+        };
+        restore.run(server.data_dir()).await?;
+        eprintln!("waiting for the temporary server to finish recovery");
+        start(&mut server, environment).await?;
+        let end = dir
+            .record(self.wanted, replayed_end(&server, environment).await?)?
+            .end;
+        Ok(RestoredServer {
+            server,
+            dir,
+            end,
+            has_target,
+            environment,
+        })
+    }
+}
+
+/// A temporary directory and the server that runs in it. On drop, the server is stopped and the directory is removed.
+pub(super) struct RestoredServer<'a> {
+    /// Dropped before the lock.
+    server: TempServer,
+    dir: LockedDir,
+    /// The end of the replayed WAL.
+    end: Lsn,
+    has_target: bool,
+    pub environment: &'a Environment,
+}
+
+impl RestoredServer<'_> {
     pub(super) fn socket_dir(&self) -> &Path {
         self.server.dir()
     }
 
-    async fn start(&mut self, account: Option<&Account>) -> Result<(), Failure> {
-        let program = self.program("postgres");
-        let postgres = account.map_or_else(|| Command::new(&program), |account| account.command(&program));
-        eprintln!("waiting for the temporary server to finish recovery");
-        self.server.start(postgres).await.map_err(|error| match error {
-            TempServerError::Spawn(error) => Failure::local(format!(
-                "could not run \"{}\": {error}; specify the PostgreSQL binaries with --bin-dir",
-                program.display()
-            )),
-            error => failure(error),
-        })?;
-        let login = pg_client::Target::socket(self.server.dir(), PORT, self.postgres.superuser());
-        super::recovered_copy::query(&login.with("dbname", "postgres"), "SELECT")
-            .await
-            .map(drop)
+    /// Stops the server, keeps its directory for another attempt, and says how to use it.
+    pub(super) fn keep(mut self) {
+        self.server.remove_on_drop(None);
+        let dir = self.dir.path.display().to_string();
+        let target = match self.has_target {
+            true => "the same target".to_owned(),
+            // Without one, the next command needs the commits that follow.
+            false => format!("--to-lsn {} --exclusive", self.end),
+        };
+        eprintln!(
+            "the recovered copy is kept in \"{dir}\"; to use it again, repeat the command with {target}\n\
+             to delete it, run: {}rm -r {}",
+            self.environment.account.as_ref().map_or("", |_| "sudo "),
+            shell_word(&dir)
+        );
     }
+}
+
+fn report_leftover(error: &TempServerError) {
+    eprintln!("{error}; remove it manually");
+}
+
+async fn start(server: &mut TempServer, environment: &Environment) -> Result<(), Failure> {
+    let program = environment.program("postgres");
+    let account = environment.account.as_ref();
+    let postgres = account.map_or_else(|| Command::new(&program), |account| account.command(&program));
+    server.start(postgres).await.map_err(failure)
+}
+
+async fn replayed_end(server: &TempServer, environment: &Environment) -> Result<Lsn, Failure> {
+    let login = pg_client::Target::socket(server.dir(), PORT, environment.postgres.superuser());
+    let sql = "SELECT pg_catalog.pg_last_wal_replay_lsn()";
+    let end = super::recovered_copy::query(&login.with("dbname", "postgres"), sql).await?;
+    let end = end.concat().concat().parse();
+    end.map_err(|_| Failure::local("the restored server did not report where its recovery ended"))
 }
 
 pub(super) fn failure(error: TempServerError) -> Failure {

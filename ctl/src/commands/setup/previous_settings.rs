@@ -3,11 +3,13 @@
 
 use super::node_file::NodeFile;
 use super::rebuild::selection::{Mode, Selection};
+use crate::commands::restore::isolation;
 use crate::failure::Failure;
 use agent_core::cluster::InitialState;
+use pg_conf_files::{Activity, COPY_FILE, copy_settings};
 use pg_formats::parse_setting;
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The heading of the operator's parameters in `pgctl.conf`, and its wording up to release 0.2.0.
 const PARAMETER_HEADINGS: [&str; 2] = ["# user settings", "# the operator's"];
@@ -24,16 +26,24 @@ pub(super) struct PreviousSettings {
 
 /// Returns the state with which a cluster keeps the configuration of the data directory that it adopts.
 pub(super) fn adopt(file: &mut NodeFile) -> Result<InitialState, Failure> {
-    let previous = read(Path::new(file.required("postgres", "data_dir")?))?;
+    let data_dir = PathBuf::from(file.required("postgres", "data_dir")?);
+    let (previous, is_isolated) = (read(&data_dir)?, data_dir.join(COPY_FILE).exists());
     if let Some(superuser) = previous.superuser {
         file.set("postgres.superuser", superuser.into());
     }
-    if previous.settings.is_empty() {
+    if previous.settings.is_empty() && !is_isolated {
         return Ok(InitialState::default());
     }
     // The earlier cluster may still be running, so its archive commands must not be.
     let mut selection = Selection::new(Mode::Clone);
     selection.add_settings(previous.settings, &|path| Path::new(path).exists());
+    // A restored copy stays isolated, through settings that reach all nodes.
+    if is_isolated {
+        let original = isolation::original_settings(&data_dir);
+        let mut settings = copy_settings(&original);
+        settings.retain(|it| it.activity != Activity::Archiving);
+        selection.turn_off(&settings, &original);
+    }
     let names: Vec<&str> = selection
         .initial
         .state
@@ -47,6 +57,16 @@ pub(super) fn adopt(file: &mut NodeFile) -> Result<InitialState, Failure> {
     }
     eprintln!("Schedules and other settings of pgctl are restored only by \"pgctl init --from-repository\".");
     Ok(selection.initial)
+}
+
+/// Removes the file that isolates a restored copy, once the state from [`adopt`] is stored.
+pub(super) fn remove_isolation_file(file: &NodeFile) -> Result<(), Failure> {
+    let path = Path::new(file.required("postgres", "data_dir")?).join(COPY_FILE);
+    if !path.exists() {
+        return Ok(());
+    }
+    os_account::managed::remove_file(&path)
+        .map_err(|error| Failure::local(format!("could not remove file \"{}\": {error}", path.display())))
 }
 
 pub(super) fn read(data_dir: &Path) -> Result<PreviousSettings, Failure> {

@@ -13,14 +13,17 @@ use super::wait::{POLL, STALL_TIMEOUT};
 use super::{
     InitArgs, NodeOptions, initial_state_file, network, previous_settings, private_file, setup_error,
 };
+use crate::commands::restore::isolation;
 use crate::commands::restore::recovered_copy::{
     PlannedCopy, RecoveryOptions, RestoredCopy, TargetArgs, selects_own_certificate,
 };
 use crate::failure::Failure;
 use crate::new_file::NewFile;
-use crate::output::confirm;
+use crate::output::Format;
+use crate::preflight::{Consent, Preflight, Unattended};
 use agent_core::cluster::InitialState;
 use configuration::Configuration;
+use pg_conf_files::{Activity, PRELOADED, copy_settings};
 use repository::{IncarnationKey, Repository, latest_record};
 use selection::{Mode, Omission, Selection, assigned_parameter};
 use serde::{Deserialize, Serialize};
@@ -115,7 +118,11 @@ pub(super) struct Rebuilt {
 }
 
 /// Restores the database and writes the node's files, unless the same command has done so before.
-pub(super) async fn run(args: &InitArgs, location: &str) -> Result<(NodeFile, Rebuilt), Failure> {
+pub(super) async fn run(
+    format: Format,
+    args: &InitArgs,
+    location: &str,
+) -> Result<(NodeFile, Rebuilt), Failure> {
     let options = args.rebuild.own_options(&args.options.node);
     if options.repository.is_some() && !args.rebuild.clone {
         return Err(Failure::usage(
@@ -125,7 +132,7 @@ pub(super) async fn run(args: &InitArgs, location: &str) -> Result<(NodeFile, Re
     let (file, rebuilt) =
         match NodeFile::existing(&args.options.config, &options, args.cluster_name.as_deref())? {
             Some(file) => earlier_result(args, &file).map(|rebuilt| (file, rebuilt))?,
-            None => rebuild(args, location).await?,
+            None => rebuild(format, args, location).await?,
         };
     install_data_dir(&file)?;
     Ok((file, rebuilt))
@@ -150,7 +157,7 @@ fn earlier_result(args: &InitArgs, file: &NodeFile) -> Result<Rebuilt, Failure> 
     Ok(rebuilt)
 }
 
-async fn rebuild(args: &InitArgs, location: &str) -> Result<(NodeFile, Rebuilt), Failure> {
+async fn rebuild(format: Format, args: &InitArgs, location: &str) -> Result<(NodeFile, Rebuilt), Failure> {
     let replaces = args.rebuild.mode() == Mode::Replace;
     let source = Source::open(args, location).await?;
     let source_file = args.options.config.with_file_name("rebuild-source.toml");
@@ -189,14 +196,20 @@ async fn rebuild(args: &InitArgs, location: &str) -> Result<(NodeFile, Rebuilt),
     }
     network::check_ports(&configuration.file, None).await?;
     planned.describe().iter().for_each(|line| eprintln!("{line}"));
-    if replaces {
-        let question = format!(
-            "The new cluster takes over archive {}, without the commits after the target or the end of the archive. \
-             Are all old nodes permanently stopped?",
-            source.opened.incarnation_key
-        );
-        confirm(&question, args.rebuild.yes)?;
-    }
+    planned.check(&work_dir)?;
+    let archive = &source.opened.incarnation_key;
+    let question = format!(
+        "The new cluster takes over archive {archive}, without the commits after the target or the end of the archive. \
+         Are all old nodes permanently stopped?"
+    );
+    let consent = Consent {
+        dry_run: false,
+        yes: args.rebuild.yes || !replaces,
+    };
+    Preflight::of_archives([&source.opened])
+        .change("write", format!("data directory {}", data_dir.display()))
+        .changes("take over", replaces.then(|| format!("archive {archive}")))
+        .pass(format, consent, &question, Unattended::Refuse)?;
 
     let copy = planned.restore(&work_dir).await?;
     recover(args, &source, copy, &mut configuration).await?;
@@ -233,11 +246,26 @@ async fn recover(
         );
     }
     let assigned = args.rebuild.set.iter();
+    let mut changed = Vec::from_iter(assigned.filter_map(|(key, _)| assigned_parameter(key)));
+    if args.rebuild.clone {
+        let mut original = isolation::original_settings(copy.data_dir());
+        original.extend(selection.parameters());
+        // `recover` disables a clone's subscriptions one by one, and its archiving.
+        let mut jobs = copy_settings(&original);
+        jobs.retain(|it| {
+            it.activity == Activity::Jobs
+                && (it.name == PRELOADED || !changed.iter().any(|name| name == it.name))
+        });
+        changed.extend(jobs.iter().map(|it| it.name.to_owned()));
+        if let Some(Ok(parameters)) = selection.turn_off(&jobs, &original).map(toml::Value::try_from) {
+            file.set("postgres.parameters", parameters);
+        }
+    }
     let options = RecoveryOptions {
         bin_dir: Path::new(file.required("postgres", "bin_dir")?),
         superuser: file.required("postgres", "superuser").unwrap_or("postgres"),
         parameters: selection.parameters(),
-        changed: assigned.filter_map(|(key, _)| assigned_parameter(key)).collect(),
+        changed,
         highest_timeline: configuration.highest_timeline,
         is_clone: args.rebuild.clone,
         lacks_certificate: selection.lacks_certificate,

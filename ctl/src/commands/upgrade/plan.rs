@@ -176,7 +176,7 @@ fn start_command(globals: &Globals, target: &TargetArgs, plan: &Plan) -> String 
     let offset = plan.reply.port_offset;
     let words = [
         Some("pgctl".to_owned()),
-        globals.cluster.as_ref().map(|name| with_value("--cluster", name)),
+        globals.cluster().map(|name| with_value("--cluster", name)),
         globals
             .endpoint
             .as_ref()

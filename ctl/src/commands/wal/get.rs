@@ -3,7 +3,7 @@
 
 use super::prefetch_process;
 use crate::failure::Failure;
-use crate::repositories::RepositoryArgs;
+use crate::repositories::Repositories;
 use repository::{Error, RecoveryFile, RecoveryPlan, RecoveryReader, Repository, WalName};
 use std::io::{self, Read};
 use std::path::Path;
@@ -21,7 +21,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 /// Only a file that the plan does not include yields `WalNotFound`. Other failures yield `StopRecovery`, whose exit
 /// code stops the server, because PostgreSQL would treat an ordinary failure as the end of the WAL.
 pub async fn run(
-    repository_args: &RepositoryArgs,
+    repositories: &Repositories,
     plan_file: &Path,
     name: &str,
     path: &Path,
@@ -48,7 +48,7 @@ pub async fn run(
     // A background process prefetches segments. Start it if recovery will need more of them, and ask it for this one.
     if let WalName::Segment(segment) = name {
         if is_background {
-            return prefetch_process::serve(repository_args, plan, data_dir).await;
+            return prefetch_process::serve(repositories, plan, data_dir).await;
         }
         if !plan.next_segments(segment, 1).is_empty() {
             prefetch_process::ensure_started(data_dir);
@@ -62,7 +62,7 @@ pub async fn run(
     let begun = Instant::now();
     let mut retry_delay = FIRST_PAUSE;
     loop {
-        match fetch(repository_args, &reader, name).await {
+        match fetch(repositories, &reader, name).await {
             Ok(Some(file)) if file.link(path).is_some() => return Ok(()),
             Ok(Some(file)) => {
                 let written = file
@@ -112,11 +112,11 @@ impl FetchError {
 
 /// Makes one attempt to fetch and validate a file. Returns `None` if the plan does not include it.
 async fn fetch(
-    repository_args: &RepositoryArgs,
+    repositories: &Repositories,
     reader: &RecoveryReader,
     name: WalName,
 ) -> Result<Option<Arc<RecoveryFile>>, FetchError> {
-    let (config, _) = repository_args.read().map_err(FetchError::Config)?;
+    let (config, _) = repositories.read().map_err(FetchError::Config)?;
     let attempt = async { reader.serve(&Repository::open(&config).await?, name).await };
     attempt.await.map_err(|error: Error| match error {
         Error::Missing { .. } | Error::Damaged { .. } | Error::Key { .. } => FetchError::Unreadable(error),

@@ -5,7 +5,7 @@
 
 use crate::failure::Failure;
 use crate::output::{self, Format, bytes, or_dash};
-use crate::repositories::{RepositoryArgs, repository_failure};
+use crate::repositories::{Repositories, repository_failure};
 use crate::wall_time::utc;
 use repository::{BackupMetadata, Inventory, WalGap, inventory};
 use serde::Serialize;
@@ -41,8 +41,8 @@ fn archived(wal_inventory: &Inventory, backups: &[BackupMetadata]) -> ArchiveSum
     }
 }
 
-pub async fn run(format: Format, repository_args: &RepositoryArgs) -> Result<(), Failure> {
-    let opened = repository_args.open().await?;
+pub async fn run(format: Format, repositories: &Repositories) -> Result<(), Failure> {
+    let opened = repositories.open().await?;
     let wal_inventory = inventory(&opened.repository, &opened.incarnation_key)
         .await
         .map_err(repository_failure)?;

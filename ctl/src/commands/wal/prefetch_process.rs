@@ -5,7 +5,7 @@
 
 use super::get::write_atomically;
 use crate::failure::Failure;
-use crate::repositories::{RepositoryArgs, repository_failure};
+use crate::repositories::{Repositories, repository_failure};
 use repository::{RecoveryPlan, RecoveryReader, Repository, Segment, WalName};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
@@ -88,7 +88,7 @@ pub(super) fn request(segment: Segment, size: u64, path: &Path, data_dir: &Path)
 
 /// Runs the background process: answers requests until the recovery ends. Its standard input is the listening socket.
 pub(super) async fn serve(
-    repository_args: &RepositoryArgs,
+    repositories: &Repositories,
     plan: RecoveryPlan,
     data_dir: &Path,
 ) -> Result<(), Failure> {
@@ -97,7 +97,7 @@ pub(super) async fn serve(
     let listener = UnixListener::from(listener.map_err(failed)?);
     listener.set_nonblocking(true).map_err(failed)?;
     let listener = tokio::net::UnixListener::from_std(listener).map_err(failed)?;
-    let (config, _) = repository_args.read()?;
+    let (config, _) = repositories.read()?;
     // Leave the data directory, because a process whose working directory is there would be mistaken for a running
     // server.
     let data_dir = &data_dir.canonicalize().map_err(failed)?;

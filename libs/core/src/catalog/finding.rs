@@ -22,6 +22,8 @@ entries! {
     OLD_TRANSACTION = "old-transaction", [Command], "has an old transaction";
     /// A prepared transaction is over 10 minutes old.
     PREPARED = "prepared", [Command], "has an old prepared transaction";
+    /// The data directory is a [restored copy](restore.md#what-a-copy-does-not-run), in which a subscription or scheduled jobs are turned off.
+    RESTORED_COPY = "restored-copy", [Command], "has subscriptions or jobs turned off";
     /// The saved firewall rules contain pgctl's nftables tables.
     SAVED_FIREWALL = "saved-firewall", [Manual];
     /// A sequence has used 80% of its range.

@@ -2,8 +2,8 @@
 //! compares files by content, because sizes, timestamps and names prove nothing.
 //!
 //! This module also guards the destination of every restore. `begin` locks the directory and marks it as unfinished.
-//! For a nonempty directory, `prepare` first checks that it may be overwritten, calls `begin`, and removes the control
-//! file. `finish` installs the new control file and removes the marker.
+//! For a nonempty directory, `check` finds whether it may be overwritten. `prepare` then calls `begin`, and removes the
+//! control file. `finish` installs the new control file and removes the marker.
 //!
 //! A `TablespaceMapping` assigns the location `to` to the tablespace `oid`. The `os_account` functions access files
 //! with the permissions of the database's operating system account.
@@ -86,13 +86,12 @@ fn read_up_to(file: &mut File, buffer: &mut [u8]) -> io::Result<usize> {
     Ok(length)
 }
 
-/// Checks that `data_dir` is an unused data directory with the identifier `system_id`. Then locks it and removes its
-/// control file, so that no server can start on it until the restore is complete.
-pub(crate) fn prepare(
+/// Checks that `data_dir` is an unused data directory with the identifier `system_id`.
+pub(crate) fn check(
     data_dir: &Path,
     system_id: SystemId,
     mappings: &[TablespaceMapping],
-) -> Result<Flock<File>, DestinationError> {
+) -> Result<(), DestinationError> {
     if let Some(pid) = process_using(data_dir) {
         return Err(DestinationError::InUse { pid });
     }
@@ -100,28 +99,36 @@ pub(crate) fn prepare(
     check_tablespaces(data_dir, mappings)?;
     let (control, marker_path) = (data_dir.join(CONTROL_FILE), data_dir.join(RESTORE_MARKER));
     // The control file starts with the system identifier. After an interrupted restore, the marker has it instead.
-    let found = match os_account::read(&control) {
+    let found = match os_account::managed::read(&control) {
         Ok(bytes) => bytes
             .first_chunk()
             .map(|first| SystemId(u64::from_le_bytes(*first))),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => os_account::read_to_string(&marker_path)
-            .ok()
-            .and_then(|text| text.trim().parse().ok())
-            .map(SystemId),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            os_account::managed::read_to_string(&marker_path)
+                .ok()
+                .and_then(|text| text.trim().parse().ok())
+                .map(SystemId)
+        }
         Err(error) => return Err(FileError::at(&control)(error).into()),
     };
     match found {
-        Some(found) if found == system_id => {}
-        Some(found) => {
-            return Err(DestinationError::OtherSystem {
-                found,
-                expected: system_id,
-            });
-        }
-        None => {
-            return Err(DestinationError::NotDataDirectory);
-        }
+        Some(found) if found == system_id => Ok(()),
+        Some(found) => Err(DestinationError::OtherSystem {
+            found,
+            expected: system_id,
+        }),
+        None => Err(DestinationError::NotDataDirectory),
     }
+}
+
+/// Locks a directory that has passed [`check`], and removes its control file, so that no server can start on it until
+/// the restore is complete.
+pub(crate) fn prepare(
+    data_dir: &Path,
+    system_id: SystemId,
+    mappings: &[TablespaceMapping],
+) -> Result<Flock<File>, DestinationError> {
+    let control = data_dir.join(CONTROL_FILE);
     let lock = begin(data_dir, system_id)?;
     match os_account::remove_file(&control) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {

@@ -72,6 +72,48 @@ pub struct Destination<'a> {
     pub seed: Option<Seed>,
 }
 
+impl Destination<'_> {
+    /// Checks that `backup` may be restored here, without changing anything. Returns whether the directory is empty or
+    /// absent. A nonempty one is accepted only for a delta restore, or to resume a restore.
+    ///
+    /// # Errors
+    /// Fails if the directory or a tablespace location is not usable.
+    pub fn check(&self, backup: &BackupMetadata) -> Result<bool, Error> {
+        let (data_dir, mappings) = (self.data_dir, self.mappings);
+        let refused = |why: DestinationError| Error::refused(refusal_context(backup, data_dir), why);
+        let unmapped = backup
+            .tablespaces
+            .iter()
+            .find(|tablespace| mappings.iter().all(|mapping| mapping.oid != tablespace.oid));
+        if let Some(tablespace) = unmapped {
+            return Err(refused(TablespaceError::Unmapped { oid: tablespace.oid }.into()));
+        }
+        let entries = crate::error::ignore_not_found(fs::read_dir(data_dir));
+        // A restore that was killed at its very start leaves only its marker, possibly empty.
+        let is_empty = entries
+            .map_err(Error::file("read", data_dir))?
+            .into_iter()
+            .flatten()
+            .all(|entry| entry.is_ok_and(|entry| entry.file_name() == delta_restore::RESTORE_MARKER));
+        let checked = if is_empty {
+            tablespaces::check(data_dir, mappings).map_err(DestinationError::Tablespace)
+        } else if self.delta || delta_restore::is_interrupted(data_dir) {
+            delta_restore::check(data_dir, backup.system_id, mappings)
+        } else {
+            Err(DestinationError::NotEmpty)
+        };
+        checked.map(|()| is_empty).map_err(refused)
+    }
+}
+
+fn refusal_context(backup: &BackupMetadata, data_dir: &Path) -> String {
+    format!(
+        "cannot restore backup \"{}\" into \"{}\"",
+        backup.id,
+        data_dir.display()
+    )
+}
+
 /// Restores `backup` with the backups that it depends on. All content is verified before it is written. The control
 /// file comes last, so no server can start on an interrupted restore. `prepare_recovery` is called before that, to
 /// configure the recovery.
@@ -88,33 +130,14 @@ pub async fn restore(
     let Destination {
         data_dir, mappings, ..
     } = destination;
-    let error_context = format!(
-        "cannot restore backup \"{}\" into \"{}\"",
-        backup.id,
-        data_dir.display()
-    );
+    let error_context = refusal_context(backup, data_dir);
     let refused = |why: DestinationError| Error::refused(&error_context, why);
-    let unmapped = backup
-        .tablespaces
-        .iter()
-        .find(|tablespace| mappings.iter().all(|mapping| mapping.oid != tablespace.oid));
-    if let Some(tablespace) = unmapped {
-        return Err(refused(TablespaceError::Unmapped { oid: tablespace.oid }.into()));
-    }
     let chain = read_chain(repository, backup).await?;
-    // A restore that was killed at its very start leaves only its marker, possibly empty.
-    let mut entries = fs::read_dir(data_dir).map_err(Error::file("read", data_dir))?;
-    let is_empty =
-        entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == delta_restore::RESTORE_MARKER));
-    // Lock and mark the directory. A nonempty one is accepted only for a delta restore or to resume a restore.
-    let lock = if is_empty {
-        tablespaces::check(data_dir, mappings)
-            .map_err(DestinationError::Tablespace)
-            .and_then(|()| delta_restore::begin(data_dir, backup.system_id))
-    } else if destination.delta || delta_restore::is_interrupted(data_dir) {
-        delta_restore::prepare(data_dir, backup.system_id, mappings)
-    } else {
-        Err(DestinationError::NotEmpty)
+    let is_empty = destination.check(backup)?;
+    // Lock and mark the directory.
+    let lock = match is_empty {
+        true => delta_restore::begin(data_dir, backup.system_id),
+        false => delta_restore::prepare(data_dir, backup.system_id, mappings),
     };
     let _lock = lock.map_err(refused)?;
     // From here on, `delta` means that the directory already has files, as it does when a restore is resumed.

@@ -67,6 +67,12 @@ impl RecoverySetup<'_> {
             && !handover_config(data).exists()
     }
 
+    /// Returns the `recovery_end_command` that removes what [`RecoverySetup::hand_over`] has written.
+    #[must_use]
+    pub fn end_command() -> String {
+        format!("rm -rf {HANDOVER_DIR}")
+    }
+
     /// Removes the settings and files of a finished recovery from the stopped server's data directory.
     ///
     /// # Errors
@@ -92,8 +98,8 @@ impl RecoverySetup<'_> {
         }
     }
 
-    /// Configures a server that neither archives WAL nor streams from a primary. `settings` override the generated
-    /// ones. The server's `restore_command` runs the executable `pgctl` with `config_file`, or else with the file that
+    /// Configures a server that does not stream from a primary. The caller turns off archiving. `settings` override the
+    /// generated ones. The server's `restore_command` runs the executable `pgctl` with `config_file`, or else with the file that
     /// `hand_over` writes.
     ///
     /// If a certificate file is unreadable, turns SSL off and returns that file's name.
@@ -160,7 +166,7 @@ impl RecoverySetup<'_> {
             }
             // Without `config_file`, the server uses the handover directory, which is removed when recovery ends.
             if config_file.is_none() {
-                text.extend(format!("recovery_end_command = 'rm -rf {HANDOVER_DIR}'\n").bytes());
+                text.extend(format!("recovery_end_command = '{}'\n", Self::end_command()).bytes());
             }
             write(AGENT_SETTINGS, &text)?;
         }
@@ -182,8 +188,6 @@ impl RecoverySetup<'_> {
         let data_path = |name: &str| self.data.join(name).display().to_string();
         let mut settings = vec![
             ("restore_command", restore_command),
-            ("archive_mode", "off".to_owned()),
-            ("archive_command", String::new()),
             ("primary_conninfo", String::new()),
             ("primary_slot_name", String::new()),
             ("synchronous_standby_names", String::new()),

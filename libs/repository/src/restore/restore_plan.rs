@@ -91,6 +91,11 @@ pub enum PlanError {
     #[error("no complete backup ended before {target}; the oldest one ended at {oldest}")]
     TooEarly { target: String, oldest: String },
     #[error(
+        "backup \"{id}\" ended at {end}, after {target}, and recovery cannot stop before the end of its backup; omit \
+         --backup, or name an earlier one"
+    )]
+    EndsAfterTarget { id: String, end: String, target: String },
+    #[error(
         "the target precedes the cutover of a major upgrade, so its data is in the old version's incarnation, {0}. \
          Restore that with --into, --scratch or \"pgctl init --from-repository\"."
     )]
@@ -133,10 +138,7 @@ pub enum PlanError {
         backup: String,
         timeline: TimelineId,
     },
-    #[error(
-        "could not search archived WAL for the recovery target: {0}; specify the starting backup with \
-         --backup"
-    )]
+    #[error("could not search archived WAL for the recovery target: {0}")]
     SearchFailed(String),
     #[error("could not determine the timeline of the recovery target: {0}; specify it with --timeline")]
     TimelineUnread(String),
@@ -292,8 +294,34 @@ fn check_target_reachable(plan: &RestorePlan, inventory: &Inventory) -> Result<(
     Ok(())
 }
 
-/// Returns the requested backup, or else the newest complete one in the followed timeline's history that ended before
-/// the target.
+/// Describes the target if `backup` ended after it.
+fn target_before_end(
+    backup: &BackupMetadata,
+    target: &RecoveryTarget,
+    location: Option<TargetLocation>,
+) -> Option<String> {
+    match (target, location.and_then(|location| location.at)) {
+        (RecoveryTarget::Time(at), _) => (backup.ended_ms > at / 1_000).then(|| show_briefly(*at)),
+        (RecoveryTarget::Lsn(lsn), _) => (backup.stop > *lsn).then(|| lsn.to_string()),
+        (RecoveryTarget::Xid(_) | RecoveryTarget::Name(_), Some(at)) => {
+            (backup.stop > at).then(|| format!("the recovery target at {at}"))
+        }
+        // `Latest` and `Immediate` follow every backup. So does a transaction or restore point that was not found in
+        // the archive, because it can only have been written later.
+        _ => None,
+    }
+}
+
+fn describe_end(backup: &BackupMetadata) -> String {
+    format!(
+        "{} ({})",
+        backup.stop,
+        crate::timestamp::format_millis(backup.ended_ms)
+    )
+}
+
+/// Returns the requested backup, or else the newest complete one in the followed timeline's history. Either must have
+/// ended before the target.
 fn choose_backup<'a>(
     backups: &'a [BackupMetadata],
     inventory: &Inventory,
@@ -303,7 +331,15 @@ fn choose_backup<'a>(
 ) -> Result<&'a BackupMetadata, PlanError> {
     if let Some(id) = request.backup {
         let named = backups.iter().find(|backup| backup.id == id);
-        return named.ok_or_else(|| PlanError::NoSuchBackup(id.to_owned()));
+        let named = named.ok_or_else(|| PlanError::NoSuchBackup(id.to_owned()))?;
+        return match target_before_end(named, request.target, location) {
+            None => Ok(named),
+            Some(target) => Err(PlanError::EndsAfterTarget {
+                id: id.to_owned(),
+                end: describe_end(named),
+                target,
+            }),
+        };
     }
     if backups.is_empty() {
         return Err(PlanError::NoBackup);
@@ -347,35 +383,18 @@ fn choose_backup<'a>(
             },
         );
     };
-    // Picks the newest backup that ended before the target. The `String` describes the target for the error.
-    let newest_before = |ends_before_target: &dyn Fn(&BackupMetadata) -> bool, target: String| {
-        let is_wanted = |backup: &&BackupMetadata| {
-            ends_before_target(backup)
-                && !(avoids_unreliable && crate::unreliable(backups, &backup.id).is_some())
-        };
-        let before = complete.iter().copied().rfind(is_wanted);
-        before.ok_or_else(|| PlanError::TooEarly {
-            target,
-            oldest: format!(
-                "{} ({})",
-                oldest.stop,
-                crate::timestamp::format_millis(oldest.ended_ms)
-            ),
-        })
+    let is_wanted = |backup: &&BackupMetadata| {
+        target_before_end(backup, request.target, location).is_none()
+            && !(avoids_unreliable && crate::unreliable(backups, &backup.id).is_some())
     };
-    match (request.target, location.and_then(|location| location.at)) {
-        (RecoveryTarget::Time(at), _) => {
-            newest_before(&|backup| backup.ended_ms <= at / 1_000, show_briefly(*at))
-        }
-        (RecoveryTarget::Lsn(lsn), _) => newest_before(&|backup| backup.stop <= *lsn, lsn.to_string()),
-        (RecoveryTarget::Xid(_) | RecoveryTarget::Name(_), Some(at)) => newest_before(
-            &|backup| backup.stop <= at,
-            format!("the recovery target at {at}"),
-        ),
-        // `Latest` and `Immediate` use the newest backup. So does a transaction or restore point that was not found in
-        // the archive, because it can only have been written later.
-        _ => newest_before(&|_| true, String::new()),
-    }
+    complete
+        .iter()
+        .copied()
+        .rfind(is_wanted)
+        .ok_or_else(|| PlanError::TooEarly {
+            target: target_before_end(oldest, request.target, location).unwrap_or_default(),
+            oldest: describe_end(oldest),
+        })
 }
 
 /// Returns the highest timeline that descends from the backup, which is the one that the cluster used last.

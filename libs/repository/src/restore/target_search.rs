@@ -1,7 +1,7 @@
 //! Locates a recovery target in the archived WAL.
 //!
 //! The server recognizes the target when replay reaches it, but two choices must be made before the server starts:
-//! * For a transaction or restore point, which backup is the newest one before it.
+//! * For a transaction or restore point, which backups ended before it.
 //! * For a target before a failover, which timeline it is on. If recovery ends before its target timeline begins,
 //!   PostgreSQL writes a history in which that timeline ends before it starts.
 
@@ -11,13 +11,14 @@ use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::restore::abandoned::check_timeline;
 use crate::restore::restore_plan::{
-    PlanError, RecoveryTarget, RestorePlan, RestoreRequest, TargetLocation, plan_with_location,
+    PlanError, RecoveryTarget, RestorePlan, RestoreRequest, TargetLocation, newest_descendant,
+    plan_with_location,
 };
 use crate::restore::timeline_choice::TimelineNote;
 use crate::wal::inventory::{Inventory, SegmentRange};
 use crate::wal::wal_name::{Segment, WalName};
 use crate::wal::wal_records::{RecordReader, main_data, record_type, xid};
-use crate::wal::wal_scan::first_commit_after;
+use crate::wal::wal_scan::{find_record, first_commit_after};
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, StreamExt};
 use pg_formats::Lsn;
@@ -160,14 +161,20 @@ pub(crate) async fn locate(
     request: &RestoreRequest<'_>,
     progress: &(dyn Fn(&str) + Sync),
 ) -> Result<Option<TargetLocation>, Error> {
-    // A search is needed only for a choice that the request leaves open: the timeline or the backup.
+    // A time or an LSN can be compared with a backup's end, so it needs a search only to choose the timeline.
     let needs_search = match request.target {
         RecoveryTarget::Latest | RecoveryTarget::Immediate => false,
         RecoveryTarget::Time(_) | RecoveryTarget::Lsn(_) => request.timeline.is_none(),
-        RecoveryTarget::Xid(_) | RecoveryTarget::Name(_) => request.backup.is_none(),
+        RecoveryTarget::Xid(_) | RecoveryTarget::Name(_) => true,
     };
+    let named = backups
+        .iter()
+        .find(|backup| Some(backup.id.as_str()) == request.backup);
+    let is_found_by_name = matches!(request.target, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_));
+    let named = named.filter(|_| is_found_by_name);
     let Some(followed_timeline) = request
         .timeline
+        .or(named.map(|backup| newest_descendant(inventory, backup)))
         .or(inventory.newest_timeline())
         .filter(|_| needs_search)
     else {
@@ -204,8 +211,11 @@ pub(crate) async fn locate(
             .find(|switch| at < switch.end)
             .map_or(followed_timeline, |switch| switch.timeline)
     };
-    if let RecoveryTarget::Xid(_) | RecoveryTarget::Name(_) = request.target {
-        let at = search.find_xid_or_name(&candidates).await?;
+    if is_found_by_name {
+        let at = match named {
+            Some(backup) => search.find_for_backup(backup).await?,
+            None => search.find_xid_or_name(&candidates).await?,
+        };
         let timeline = at.map_or(followed_timeline, timeline_at);
         return Ok(Some(TargetLocation { timeline, at }));
     }
@@ -315,6 +325,30 @@ impl TargetSearch<'_, '_> {
             })
         })
         .await?;
+        Ok(found)
+    }
+
+    /// Finds the transaction or restore point at which a recovery of `backup` would stop, or else one that precedes the
+    /// backup.
+    async fn find_for_backup(&self, backup: &BackupMetadata) -> Result<Option<Lsn>, Error> {
+        let (segment_bytes, first) = (
+            self.inventory.segment_bytes,
+            self.inventory.segment_number(backup.start),
+        );
+        let mut segments = self.segments_backward_from(u64::MAX);
+        segments.retain(|segment| segment.number(segment_bytes) >= first);
+        segments.reverse();
+        let stop = |at: Lsn, record: &[u8]| {
+            (at >= backup.start && stops_at_record(self.target, at, record)?).then_some(at)
+        };
+        let mut found = find_record(self.read, segments, segment_bytes, stop).await?;
+        if found.is_none() {
+            self.scan_backward(backup.start, |_, scan| {
+                found = scan.first;
+                found.is_some()
+            })
+            .await?;
+        }
         Ok(found)
     }
 

@@ -83,6 +83,8 @@ mod replaced_databases;
 mod repository_maintenance;
 mod requests;
 mod restart_in_place;
+mod restored_copies;
+mod restored_destinations;
 mod restored_settings;
 mod restored_tables;
 mod restored_timelines;

@@ -287,5 +287,9 @@ async fn standby_cluster_bootstraps_from_source_backup() -> Result<()> {
         "the node with the restored data should stream from the source\n{}",
         logs(&west)
     );
+    // After a promotion, the subscriptions must run.
+    for node in west.data_nodes() {
+        ensure!(sql::value(node.pg_address()?, "SHOW max_logical_replication_workers").await? != "0");
+    }
     ensure_no_rewind_or_reinit(&west).await
 }

@@ -6,6 +6,7 @@ use super::super::repositories;
 use crate::commands::restore::recovered_copy::{needs_external_path, selects_own_certificate};
 use agent_core::cluster::{ARCHIVE_PARAMETERS, ClusterRecord, InitialState, Settings};
 use agent_core::shared_config::{SharedConfig, SharedValue, is_server_key};
+use pg_conf_files::CopySetting;
 use redact::has_placeholder;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -153,6 +154,41 @@ impl Selection {
         settings.validate()?;
         self.initial.state.settings = settings.to_map();
         Ok(())
+    }
+
+    /// Makes cluster settings of `settings`, and lists how to return to the `original` values. Returns the changed
+    /// `postgres.parameters` of `node.toml`.
+    pub fn turn_off(
+        &mut self,
+        settings: &[CopySetting],
+        original: &BTreeMap<String, String>,
+    ) -> Option<&Value> {
+        for same_activity in settings.chunk_by(|a, b| a.activity == b.activity) {
+            let commands = same_activity.iter().map(|it| match original.get(it.name) {
+                Some(value) => format!(
+                    "sudo pgctl config set postgres.{}={}",
+                    it.name,
+                    crate::output::shell_word(value)
+                ),
+                None => format!("sudo pgctl config unset postgres.{}", it.name),
+            });
+            let commands = Vec::from_iter(commands).join(" && ");
+            self.omit(
+                same_activity[0].activity.name(),
+                format!(
+                    "{CLONE}; if it replaces the source, run: {commands} && sudo pgctl restart --pending"
+                ),
+            );
+        }
+        let assignments = settings
+            .iter()
+            .map(|it| (format!("{PARAMETERS}.{}", it.name), it.value.clone()));
+        self.initial.state.settings.extend(assignments);
+        // A parameter in `node.toml` would take precedence.
+        let of_node = &mut self.config.get_mut(PARAMETERS)?.value;
+        let is_turned_off = |name: &str| settings.iter().any(|it| name.eq_ignore_ascii_case(it.name));
+        of_node.as_object_mut()?.retain(|name, _| !is_turned_off(name));
+        Some(&*of_node).filter(|_| !settings.is_empty())
     }
 
     /// Removes the remaining TLS parameters if the certificate or its key is missing, so that the agent supplies both.

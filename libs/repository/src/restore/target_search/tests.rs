@@ -213,3 +213,42 @@ async fn time_target_resolves_to_timeline_active_then() {
         .await;
     assert_eq!(unknown, Some((2, None)));
 }
+
+#[tokio::test]
+async fn a_named_backup_must_end_before_every_kind_of_target() {
+    let mut fixture = fixture();
+    // This backup ends after the first commit of its segment, and before the second.
+    fixture.backups[1].stop = Lsn(4 * BYTES + BYTES / 4);
+    let read = |segment: Segment| {
+        let content = fixture.wal.get(&segment).cloned();
+        async move { Ok(content) }.boxed()
+    };
+    let name = |name: &str| RecoveryTarget::Name(name.to_owned());
+    for (target, is_possible) in [
+        (RecoveryTarget::time_ms(4 * MINUTE - 1), false),
+        (RecoveryTarget::time_ms(4 * MINUTE), true),
+        (RecoveryTarget::Lsn(Lsn(4 * BYTES)), false),
+        (RecoveryTarget::Lsn(fixture.backups[1].stop), true),
+        (RecoveryTarget::Xid(3), false),
+        (RecoveryTarget::Xid(4), false),
+        (RecoveryTarget::Xid(104), true),
+        (name("in 2"), false),
+        (name("in 4"), false),
+        (name("in 7"), true),
+        // The name occurs before and after the backup.
+        (name("nightly"), true),
+    ] {
+        let request = RestoreRequest {
+            target: &target,
+            backup: Some("new"),
+            timeline: None,
+        };
+        match plan_reading(&read, &fixture.backups, &fixture.inventory, &request, &|_| ()).await {
+            Ok(plan) => assert!(is_possible && plan.backup == "new", "{target:?}"),
+            Err(error) => assert!(
+                !is_possible && matches!(error, PlanError::EndsAfterTarget { .. }),
+                "{target:?}: {error}"
+            ),
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! `pgctl restore --into`: restores a backup into a directory, and configures its recovery. The user then starts the
+//! server. `--dry-run` without a mode shows the plan of such a restore.
+
+use super::account::Account;
+use super::files::FileRestore;
+use super::launch::{self, shell_word};
+use super::planning::{PreparedPlan, plan_restore};
+use super::recovery_config::Purpose;
+use super::request::{DirectoryRequest, ServerOptions};
+use super::{cluster_settings, incarnation, isolation, tablespaces};
+use crate::failure::Failure;
+use crate::globals::Globals;
+use crate::output::{self, Format, bytes};
+use crate::pg_tools::PostgresSection;
+use crate::preflight::{Consent, Preflight, Unattended};
+use crate::repositories::OpenedRepository;
+use repository::{RestorePlan, TablespaceMapping};
+use serde::Serialize;
+use std::path::{Path, PathBuf};
+
+#[derive(Serialize)]
+struct RestoreOutput {
+    #[serde(flatten)]
+    plan: RestorePlan,
+    /// The commits that a restore without a target may lack.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lacks: Option<String>,
+    into: PathBuf,
+    files: u64,
+    bytes: u64,
+    /// The part of `bytes` that was already present and was reused.
+    kept: u64,
+    /// The command that starts the server.
+    start: String,
+    /// The command that opens a superuser session.
+    connect: String,
+    #[serde(flatten)]
+    isolation: isolation::Report,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    tablespaces: Vec<TablespaceMapping>,
+}
+
+pub(super) async fn run(globals: &Globals, request: &DirectoryRequest) -> Result<(), Failure> {
+    let format = globals.output;
+    let repositories = request.which.select(globals).await?;
+    let opened = incarnation::open(&repositories, &request.target).await?;
+    let planned = plan_restore(&request.target, &opened, Some(globals)).await?;
+    let mappings = tablespaces::map_locations(&request.tablespace_map, &planned)?;
+    let Some(into) = &request.into else {
+        Preflight::of_archives([&opened]).print();
+        return preview(format, &planned, None, &mappings);
+    };
+    if request.consent.dry_run {
+        preview(format, &planned, Some(into), &mappings)?;
+    }
+    let postgres = repositories.postgres()?;
+    let account = Account::resolve(request.os_user.as_deref(), postgres.os_user.as_deref())?;
+    tablespaces::check(into, request.delta, &request.tablespace_map, &planned, &mappings)?;
+    let replaces_data = request.delta && into.join("global/pg_control").exists();
+    let preflight = describe(&opened, into, &mappings, replaces_data);
+    if request.consent.dry_run {
+        preflight.print();
+        return Ok(());
+    }
+    let lines = planned
+        .describe()
+        .into_iter()
+        .chain(tablespaces::describe(&mappings));
+    lines.for_each(|line| eprintln!("{line}"));
+    // The node's own directory can hold the only copy of the commits that were not archived.
+    let unattended = match planned.lacks.is_some() && is_node_directory(&postgres, into) {
+        true => Unattended::Refuse,
+        false => Unattended::Proceed,
+    };
+    let consent = Consent {
+        yes: request.consent.yes || !replaces_data,
+        ..request.consent
+    };
+    let question = format!("Replace the data in \"{}\", including its WAL?", into.display());
+    preflight.pass(format, consent, &question, unattended)?;
+
+    let server = launch::with_free_port(&request.server);
+    let restore = FileRestore {
+        opened: &opened,
+        config: &repositories.config,
+        planned: &planned,
+        mappings: &mappings,
+        account: account.as_ref(),
+        purpose: Purpose::Standalone(&server),
+        delta: request.delta,
+    };
+    let (into, stats) = restore.run(into).await?;
+    let major = planned.entry.server_version / 10_000;
+    let (start, connect) = commands(&into, &server, &postgres, account.as_ref(), major);
+    let isolation = isolation::Report::of(&into, account.as_ref());
+    if format == Format::Json {
+        return output::json(&RestoreOutput {
+            files: stats.files,
+            bytes: stats.bytes,
+            kept: stats.kept_bytes,
+            into,
+            plan: planned.plan,
+            lacks: planned.lacks,
+            start,
+            connect,
+            isolation,
+            tablespaces: mappings,
+        });
+    }
+    eprintln!("after starting the server, connect with: {connect}");
+    isolation.print();
+    cluster_settings::print_unrestored(&opened).await;
+    output::line(format!(
+        "restored {} files, {}; start the recovery with: {start}",
+        stats.files,
+        bytes(stats.bytes)
+    ))
+}
+
+fn describe(
+    opened: &OpenedRepository,
+    into: &Path,
+    mappings: &[TablespaceMapping],
+    replaces_data: bool,
+) -> Preflight {
+    let action = if replaces_data { "replace" } else { "write" };
+    let tablespaces = mappings
+        .iter()
+        .map(|it| format!("tablespace directory {}", it.to.display()));
+    Preflight::of_archives([opened])
+        .change(action, format!("data directory {}", into.display()))
+        .changes(action, tablespaces)
+}
+
+fn is_node_directory(postgres: &PostgresSection, into: &Path) -> bool {
+    let own = postgres.data_dir.as_ref().and_then(|it| it.canonicalize().ok());
+    own.is_some() && own == into.canonicalize().ok()
+}
+
+/// Returns the commands that start the restored server, and that connect to it.
+fn commands(
+    data_dir: &Path,
+    server: &ServerOptions,
+    postgres: &PostgresSection,
+    account: Option<&Account>,
+    major: u32,
+) -> (String, String) {
+    let sudo = account.map(Account::sudo).unwrap_or_default();
+    // Debian does not put `pg_ctl` on the PATH.
+    let pg_ctl = postgres.bin_dir(major).unwrap_or_default().join("pg_ctl");
+    let start = format!("{sudo}{} -D {} start", shell_word(&pg_ctl), shell_word(data_dir));
+    let connect = format!(
+        "{sudo}psql -h {} -p {} -U {} postgres",
+        shell_word(&server.socket_dir),
+        launch::port(server),
+        shell_word(Path::new(postgres.superuser()))
+    );
+    (start, connect)
+}
+
+/// Prints the plan, its estimated cost and the disk space that it needs.
+fn preview(
+    format: Format,
+    planned: &PreparedPlan,
+    into: Option<&Path>,
+    mappings: &[TablespaceMapping],
+) -> Result<(), Failure> {
+    let disk_space = tablespaces::disk_space(into, planned, mappings)?;
+    if format == Format::Json {
+        return output::json(&tablespaces::Preview {
+            plan: &planned.plan,
+            lacks: planned.lacks.as_deref(),
+            forecast: &planned.forecast,
+            tablespaces: mappings,
+            rooms: disk_space,
+        });
+    }
+    let lines = planned.describe().into_iter();
+    let lines = lines.chain(planned.forecast.lines());
+    let lines = lines.chain(tablespaces::describe(mappings));
+    let mut lines = lines.chain(tablespaces::describe_disk_space(&disk_space));
+    lines.try_for_each(output::line)
+}

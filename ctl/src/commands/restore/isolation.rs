@@ -1,0 +1,109 @@
+//! Keeps the server in a restored directory from acting as production, until the user removes one file.
+
+use super::account::Account;
+use super::launch::shell_word;
+use pg_conf_files::{
+    Activity, COPY_FILE, CopySetting, SettingLine, copy_settings, other_libraries, server_lines,
+};
+use pg_formats::parse_setting;
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
+
+const AUTO_CONF: &str = "postgresql.auto.conf";
+const HEADING: &str =
+    "# Written by pgctl restore. Remove this file and restart the server if it replaces production.\n";
+
+/// Returns the settings that the server in `data_dir` would have without [`COPY_FILE`].
+pub fn original_settings(data_dir: &Path) -> BTreeMap<String, String> {
+    let lines = server_lines(data_dir).into_iter();
+    let original = lines.filter(|line| !line.file.ends_with(COPY_FILE));
+    original.map(|line| (line.name, line.value)).collect()
+}
+
+/// Writes [`COPY_FILE`]. Returns the settings that turn off archiving, which must outlast that file: the copy may write to
+/// production's archive only once it owns it.
+pub(super) fn isolate(data_dir: &Path) -> io::Result<Vec<CopySetting>> {
+    let settings = copy_settings(&original_settings(data_dir)).into_iter();
+    let (archiving, in_file): (Vec<_>, Vec<_>) = settings.partition(|it| it.activity == Activity::Archiving);
+    let line = |name: &str, value: &str| format!("{name} = {}\n", pg_quote::setting(value));
+    let text = String::from_iter(in_file.iter().map(|it| line(it.name, &it.value)));
+    os_account::write(data_dir.join(COPY_FILE), format!("{HEADING}{text}"))?;
+
+    // A value from ALTER SYSTEM would override the file, so it moves to a line before it.
+    let is_in_file = |name: &str| in_file.iter().any(|it| it.name == name);
+    let auto_conf = data_dir.join(AUTO_CONF);
+    let moved: Vec<SettingLine> = pg_conf_files::setting_lines(&auto_conf);
+    let moved = String::from_iter(
+        moved
+            .iter()
+            .filter(|it| is_in_file(&it.name))
+            .map(|it| line(&it.name, &it.value)),
+    );
+    append(
+        &data_dir.join("postgresql.conf"),
+        &format!("\n{moved}include_if_exists '{COPY_FILE}'\n"),
+    )?;
+    if !moved.is_empty() {
+        comment_out(&auto_conf, |(name, _)| is_in_file(name))?;
+    }
+    Ok(archiving)
+}
+
+pub(super) fn append(file: &Path, text: &str) -> io::Result<()> {
+    let mut file = os_account::scope(|| std::fs::File::options().append(true).create(true).open(file))?;
+    io::Write::write_all(&mut file, text.as_bytes())
+}
+
+/// Comments out the lines of a configuration file whose name and value are selected.
+pub(super) fn comment_out(file: &Path, is_selected: impl Fn(&(String, String)) -> bool) -> io::Result<()> {
+    let mut edited = Vec::new();
+    for line in os_account::read(file)?.split_inclusive(|byte| *byte == b'\n') {
+        let matches = parse_setting(&String::from_utf8_lossy(line)).is_some_and(|it| is_selected(&it));
+        edited.extend(matches.then_some(&b'#').into_iter().chain(line));
+    }
+    os_account::write(file, edited)
+}
+
+/// What is turned off in a restored directory.
+#[derive(Serialize)]
+pub(super) struct Report {
+    turned_off: Vec<&'static str>,
+    /// The command that turns on subscriptions and jobs from the server's next start.
+    turn_on: String,
+    /// The preloaded libraries of which pgctl does not know whether they run jobs.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    other_libraries: Vec<String>,
+}
+
+impl Report {
+    pub(super) fn of(data_dir: &Path, account: Option<&Account>) -> Report {
+        let original = original_settings(data_dir);
+        let activities = BTreeSet::from_iter(copy_settings(&original).iter().map(|it| it.activity));
+        let sudo = account.map(Account::sudo).unwrap_or_default();
+        Report {
+            turned_off: activities.into_iter().map(Activity::name).collect(),
+            turn_on: format!("{sudo}rm {}", shell_word(&data_dir.join(COPY_FILE))),
+            other_libraries: other_libraries(&original)
+                .into_iter()
+                .map(str::to_owned)
+                .collect(),
+        }
+    }
+
+    pub(super) fn print(&self) {
+        eprintln!("turned off in this copy: {}", self.turned_off.join(", "));
+        eprintln!(
+            "if the copy replaces production, turn on subscriptions and jobs for its next start with: {}",
+            self.turn_on
+        );
+        eprintln!("WAL is archived again once a cluster with a repository adopts the directory");
+        if !self.other_libraries.is_empty() {
+            eprintln!(
+                "still preloaded: {}; if one of these runs jobs, restore with --without-libraries",
+                limits::one_line(&self.other_libraries.join(", "))
+            );
+        }
+    }
+}

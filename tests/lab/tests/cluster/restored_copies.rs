@@ -1,0 +1,226 @@
+//! Tests that a restored copy runs no subscriptions and no jobs, until the user follows the printed instructions.
+
+use crate::archive::{RestoreHost, create_repository_dir, wait_until_archived};
+use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync, start_with_goods, wait_for_value};
+use crate::setup_fixture::{boot, set_up, shell, start_first};
+use anyhow::{Context, Result, ensure};
+use lab::{Cluster, Lab, binaries, sql};
+use serde_json::Value;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+const ROWS: &str = "SELECT count(*) || ' ' || sum(id) FROM goods";
+const RUNS_HERE: &str = "SELECT count(*) > 0 FROM runs WHERE started = pg_postmaster_start_time()";
+
+/// A cluster that runs a job at each start, and subscribes to the table `goods` of another.
+struct Production {
+    lab: Lab,
+    cluster: Cluster,
+    server: SocketAddr,
+    publisher: SocketAddr,
+    bin_dir: PathBuf,
+    repository: PathBuf,
+    _publisher: Cluster,
+}
+
+impl Production {
+    async fn start(major: u32) -> Result<Production> {
+        let dirs = std::env::var_os("PGCTL_TEST_PG_EXTENSION_BINDIRS")
+            .context("set PGCTL_TEST_PG_EXTENSION_BINDIRS to the output of scripts/extension-servers")?;
+        let bin_dir = std::env::split_paths(&dirs).find(|dir| binaries::major_version(dir) == major);
+        let bin_dir = bin_dir.with_context(|| format!("PostgreSQL {major} with pg_cron is missing"))?;
+        let lab = Lab::with_hosts()?;
+        let builder = Cluster::builder(&lab, "feed").data_nodes(1);
+        let mut feed = builder.parameter("wal_level", "logical").build()?;
+        let (_, publisher) = start_with_goods(&mut feed).await?;
+        sql::query(publisher, "CREATE PUBLICATION goods FOR TABLE goods").await?;
+
+        let repository = create_repository_dir(&lab)?;
+        let mut cluster = Cluster::builder(&lab, "production")
+            .data_nodes(1)
+            .postgres(&bin_dir)
+            .repository(&repository)
+            .parameter("shared_preload_libraries", "pg_cron")
+            .parameter("cron.use_background_workers", "on")
+            .parameter("max_logical_replication_workers", "3")
+            .build()?;
+        let (_, server) = start_in_sync(&mut cluster).await?;
+        let schema = "CREATE EXTENSION pg_cron; CREATE TABLE goods (id int); CREATE TABLE runs (started timestamptz); \
+            SELECT cron.schedule('@reboot', 'INSERT INTO runs SELECT pg_postmaster_start_time()')";
+        sql::query(server, schema).await?;
+        let (host, port) = (publisher.ip(), publisher.port());
+        let subscription = format!(
+            "CREATE SUBSCRIPTION goods CONNECTION 'host={host} port={port} user=postgres dbname=postgres' \
+             PUBLICATION goods WITH (synchronous_commit = on)"
+        );
+        sql::query(server, &subscription).await?;
+        wait_for_value(server, "SELECT srsubstate FROM pg_subscription_rel", "r").await?;
+        if major < 17 {
+            sql::query(server, "ALTER SYSTEM SET max_logical_replication_workers = 2").await?;
+        }
+        cluster.pgctl_ok(&["backup", "create"]).await?;
+        wait_until_archived(&cluster, "n1").await?;
+        Ok(Production {
+            lab,
+            cluster,
+            server,
+            publisher,
+            bin_dir,
+            repository,
+            _publisher: feed,
+        })
+    }
+
+    /// Checks that `copy` stays idle while the publisher's slot is free and has a new row.
+    async fn check_is_isolated(&self, copy: SocketAddr) -> Result<()> {
+        wait_for_value(copy, "SELECT pg_is_in_recovery()", "f").await?;
+        let rows = sql::value(copy, ROWS).await?;
+        self.pause_subscription().await?;
+        // The launchers of subscriptions and jobs start their workers at once, and the agent's heartbeat is slower.
+        let pulse = sql::value(self.server, "SELECT max(at) FROM pgctl.pulse").await?;
+        let later = format!("SELECT max(at) > '{pulse}'::timestamptz + '3 s' FROM pgctl.pulse");
+        wait_for_value(self.server, &later, "t").await?;
+        assert_eq!(sql::value(copy, ROWS).await?, rows);
+        assert_eq!(sql::value(copy, RUNS_HERE).await?, "f");
+        let workers = "SELECT count(*) FROM pg_stat_subscription WHERE pid IS NOT NULL";
+        assert_eq!(sql::value(copy, workers).await?, "0");
+        Ok(())
+    }
+
+    async fn pause_subscription(&self) -> Result<()> {
+        sql::query(self.server, "ALTER SUBSCRIPTION goods DISABLE").await?;
+        wait_for_value(
+            self.publisher,
+            "SELECT bool_or(active) FROM pg_replication_slots",
+            "f",
+        )
+        .await?;
+        sql::query(self.publisher, "INSERT INTO goods SELECT max(id) + 1 FROM goods")
+            .await
+            .map(drop)
+    }
+
+    /// Waits until `server` has all published rows, and has run the job.
+    async fn check_is_production(&self, server: SocketAddr) -> Result<()> {
+        wait_for_value(server, ROWS, &sql::value(self.publisher, ROWS).await?).await?;
+        wait_for_value(server, RUNS_HERE, "t").await
+    }
+
+    async fn empty_machine(&self, name: &str) -> Result<Cluster> {
+        let builder = Cluster::builder(&self.lab, name)
+            .data_nodes(1)
+            .postgres(&self.bin_dir);
+        let mut cluster = builder.timing("wan").build()?;
+        boot(&mut cluster).await?;
+        Ok(cluster)
+    }
+}
+
+async fn restore_into_a_directory(major: u32) -> Result<()> {
+    let production = Production::start(major).await?;
+    let host = RestoreHost::new(&production.lab, &production.cluster, "rescue").await?;
+    let restored: Value = serde_json::from_str(&host.restore(&["-o", "json"])?)?;
+    ensure!(
+        restored["turned_off"].as_array().map(Vec::len) == Some(3),
+        "{restored}"
+    );
+    host.start().await?;
+    production.check_is_isolated(host.address).await?;
+
+    if major < 17 {
+        // This rewrites postgresql.auto.conf.
+        sql::query(host.address, "ALTER SYSTEM SET work_mem = '7MB'").await?;
+    }
+    let turn_on = restored["turn_on"].as_str().context("no command")?;
+    host.run(
+        Path::new("/bin/sh"),
+        &["-c", &turn_on[turn_on.find("rm ").context("no rm")?..]],
+    )?;
+    host.run(
+        &host.bin_dir.join("pg_ctl"),
+        &["-D", &host.into.display().to_string(), "stop"],
+    )?;
+    host.start().await?;
+    production
+        .check_is_production(host.address)
+        .await
+        .with_context(|| host.log_tail())?;
+    let settings =
+        "SELECT current_setting('max_logical_replication_workers') || current_setting('archive_mode')";
+    assert_eq!(
+        sql::value(host.address, settings).await?,
+        if major < 17 { "2off" } else { "3off" }
+    );
+    host.stop()
+}
+
+/// PostgreSQL 15 has pg_cron 1.4, which lacks `cron.launch_active_jobs`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_directory_is_isolated_on_15() -> Result<()> {
+    restore_into_a_directory(15).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_directory_is_isolated_on_18() -> Result<()> {
+    restore_into_a_directory(18).await
+}
+
+/// Runs the `pgctl` commands that follow each `run:` in `text`.
+async fn run_printed_commands(cluster: &Cluster, text: &str) -> Result<()> {
+    for (_, commands) in text
+        .lines()
+        .filter_map(|line| line.split_once("replaces the source, run: "))
+    {
+        for command in commands.split(" && ") {
+            let mut words = Vec::from_iter(command.split(' ').skip(2));
+            if words[0] == "restart" {
+                words.push("--yes");
+            }
+            cluster.pgctl_ok(&words).await?;
+        }
+    }
+    cluster.wait_for_primary(RECOVERY_TIMEOUT).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_clone_and_an_adopted_copy_are_isolated() -> Result<()> {
+    let production = Production::start(18).await?;
+    let mut clone = production.empty_machine("clone").await?;
+    let command = format!("init --from-repository {:?} --clone", production.repository);
+    let omitted = set_up(&mut clone, "n1", &command)?["not_restored"].take();
+    start_first(&mut clone).await?;
+    let server = clone.node("n1").pg_address()?;
+    production.check_is_isolated(server).await?;
+    let reasons = omitted
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|it| it["reason"].as_str());
+    run_printed_commands(&clone, &Vec::from_iter(reasons).join("\n")).await?;
+    wait_for_value(server, RUNS_HERE, "t").await?;
+    drop(clone);
+
+    let mut adopted = production.empty_machine("adopted").await?;
+    // The subscription is enabled at the end of the backup.
+    let (node, pgctl) = (adopted.node("n1"), binaries::pgctl_binary("pgctl")?);
+    let (config, data_dir) = (production.cluster.config_path("n1"), node.data_dir()?);
+    let log = production.lab.dir().join("init.log");
+    let pg_ctl = format!(
+        "runuser -u postgres -- {:?} -D {data_dir:?}",
+        production.bin_dir.join("pg_ctl")
+    );
+    shell(
+        node,
+        &format!(
+            "{pgctl:?} restore --config {config:?} --into {data_dir:?} --to-immediate --socket-dir {data_dir:?}
+             {pg_ctl} -l {data_dir:?}/start.log start
+             while [ -e {data_dir:?}/recovery.signal ]; do {pg_ctl} status; done; {pg_ctl} stop"
+        ),
+    )?;
+    set_up(&mut adopted, "n1", &format!("init 2>{log:?}"))?;
+    start_first(&mut adopted).await?;
+    let server = adopted.node("n1").pg_address()?;
+    production.check_is_isolated(server).await?;
+    run_printed_commands(&adopted, &std::fs::read_to_string(log)?).await?;
+    production.check_is_production(server).await
+}

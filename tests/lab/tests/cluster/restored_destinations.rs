@@ -1,0 +1,408 @@
+//! Tests that a restore checks its destination first, and replaces only what the user has named.
+
+use crate::archive::{create_repository_dir, wait_until_archived};
+use crate::cli_helpers::{CommandOutput, json, run_pgctl};
+use crate::fixture::start_with_goods;
+use anyhow::{Context, Result, ensure};
+use lab::{Cluster, Lab, binaries, sql};
+use std::io::Write;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+/// A cluster with a backup of the databases `app` and `staging`, each with its own 100 rows in `orders`.
+struct Shop {
+    lab: Lab,
+    cluster: Cluster,
+    server: SocketAddr,
+    repository: PathBuf,
+    scratch: PathBuf,
+}
+
+impl Shop {
+    async fn start() -> Result<Shop> {
+        let lab = Lab::new()?;
+        let repository = create_repository_dir(&lab)?;
+        let builder = Cluster::builder(&lab, "shop")
+            .data_nodes(1)
+            .repository(&repository);
+        let builder = builder.parameter("max_prepared_transactions", "2");
+        let mut cluster = builder.parameter("archive_timeout", "1h").build()?;
+        let (_, server) = start_with_goods(&mut cluster).await?;
+        sql::query(server, "CREATE ROLE app LOGIN SUPERUSER").await?;
+        for database in ["app", "staging"] {
+            sql::query(server, &format!("CREATE DATABASE {database}")).await?;
+            let orders = "CREATE TABLE orders AS SELECT g AS id, current_database() AS origin FROM generate_series(1, 100) g";
+            sql::query_in(server, database, orders).await?;
+        }
+        cluster.pgctl_ok(&["backup", "create"]).await?;
+        let scratch = lab.dir().join("scratch");
+        lab.servers_run_as().make_dir(&scratch)?;
+        Ok(Shop {
+            lab,
+            cluster,
+            server,
+            repository,
+            scratch,
+        })
+    }
+
+    /// Returns the arguments of `command`, whose words are separated by spaces, for a load with `login`.
+    fn load_arguments(&self, command: &str, login: &str) -> Result<Vec<String>> {
+        let postgres = self
+            .cluster
+            .node("n1")
+            .config
+            .postgres
+            .as_ref()
+            .context("a server")?;
+        let options = [
+            format!("--config={}", self.cluster.config_path("n1")),
+            format!("--bin-dir={}", postgres.bin_dir.display()),
+            format!("--scratch={}", self.scratch.display()),
+            format!(
+                "--connection=host={} port={} {login}",
+                self.server.ip(),
+                self.server.port()
+            ),
+        ];
+        Ok(command.split(' ').map(str::to_owned).chain(options).collect())
+    }
+
+    /// Runs a load, which must exit with `code` and print `text`.
+    async fn load(&self, command: &str, login: &str, code: i32, text: &str) -> Result<CommandOutput> {
+        let arguments = self.load_arguments(command, login)?;
+        let output = run_pgctl(
+            &self.cluster,
+            &Vec::from_iter(arguments.iter().map(String::as_str)),
+        )
+        .await?;
+        let has_text = output.stdout.contains(text) || output.stderr.contains(text);
+        ensure!(output.code == code && has_text, "{command} {login}: {output:?}");
+        Ok(output)
+    }
+
+    /// Runs a load on a terminal, and types `answer`.
+    fn load_on_terminal(&self, command: &str, login: &str, answer: &str) -> Result<Option<i32>> {
+        let pgctl = binaries::pgctl_binary("pgctl")?;
+        let line = format!("{pgctl:?} '{}'", self.load_arguments(command, login)?.join("' '"));
+        let environment = self.cluster.pgctl_command()?;
+        let mut script = Command::new("script")
+            .args(["--quiet", "--return", "--command", &line, "/dev/null"])
+            .envs(
+                environment
+                    .get_envs()
+                    .filter_map(|(name, value)| Some((name, value?))),
+            )
+            .stdin(Stdio::piped())
+            .spawn()?;
+        let mut keyboard = script.stdin.take().context("a pipe")?;
+        writeln!(keyboard, "{answer}")?;
+        Ok(script.wait()?.code())
+    }
+
+    async fn orders(&self, database: &str) -> Result<String> {
+        let query = "SELECT concat_ws(' ', min(origin), count(*), sum(id)) FROM orders";
+        let rows = sql::query_in(self.server, database, query).await?;
+        rows.concat().pop().flatten().context("a row")
+    }
+
+    fn copies(&self) -> Result<usize> {
+        Ok(std::fs::read_dir(&self.scratch)?.count())
+    }
+
+    async fn restore_point(&self, name: &str) -> Result<()> {
+        sql::query(self.server, &format!("SELECT pg_create_restore_point('{name}')"))
+            .await
+            .map(drop)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_load_is_checked_and_shown_before_anything_is_restored() -> Result<()> {
+    let shop = Shop::start().await?;
+    let dump = json(&shop.cluster, &["dump", "create", "--database", "staging"]).await?;
+    let from_dump = format!("dump restore {}", dump[0]["id"].as_str().context("no dump")?);
+    shop.restore_point("good").await?;
+    let named = "user=app dbname=staging";
+    for source in ["restore --database staging --to-name good", &from_dump] {
+        let in_staging = async |statement| sql::query_in(shop.server, "staging", statement).await;
+        in_staging("DELETE FROM orders WHERE id > 10").await?;
+        let (whole, table) = (
+            format!("{source} --clean"),
+            format!("{source} --table public.orders"),
+        );
+        let refused = async |command: &str, login, text| {
+            let output = shop.load(command, login, 1, text).await?;
+            ensure!(
+                !output.stderr.contains("temporary server") && shop.copies()? == 0,
+                "{output:?}"
+            );
+            Ok(())
+        };
+        // Without a name, libpq chooses the database that is named like the role.
+        refused(&whole, "user=app", "does not name").await?;
+        refused(&table, "user=postgres", "does not name").await?;
+        refused(
+            &whole,
+            "user=app dbname=stagign",
+            "could not connect to the destination",
+        )
+        .await?;
+        refused(&table, named, "already exists").await?;
+        in_staging("CREATE VIEW recent AS TABLE orders").await?;
+        refused(&format!("{table} --clean"), named, "public.recent depends on it").await?;
+        in_staging("DROP VIEW recent").await?;
+        in_staging("BEGIN; DELETE FROM orders; PREPARE TRANSACTION 'stuck'").await?;
+        refused(&whole, named, "\"stuck\"").await?;
+        refused(&format!("{table} --clean"), named, "prepared transaction").await?;
+        in_staging("ROLLBACK PREPARED 'stuck'").await?;
+
+        shop.load(
+            &format!("{table} --clean --dry-run"),
+            named,
+            0,
+            "replace   table public.orders",
+        )
+        .await?;
+        ensure!(shop.load_on_terminal(&whole, named, "n")? == Some(5));
+        assert_eq!(shop.orders("staging").await?, "staging 10 55");
+        // A script needs no new option, and its log shows the destination.
+        let loaded = shop.load(&whole, named, 0, "database  staging").await?;
+        ensure!(
+            loaded.stderr.contains(&format!("port {}", shop.server.port())),
+            "{loaded:?}"
+        );
+        assert_eq!(shop.orders("staging").await?, "staging 100 5050");
+        in_staging("DELETE FROM orders").await?;
+        ensure!(shop.load_on_terminal(&format!("{table} --clean"), named, "y")? == Some(0));
+        assert_eq!(shop.orders("staging").await?, "staging 100 5050");
+        assert_eq!(shop.orders("app").await?, "app 100 5050");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recovered_copy_survives_a_failed_load() -> Result<()> {
+    let shop = Shop::start().await?;
+    sql::query(shop.server, "CREATE DATABASE rescue").await?;
+    let login = "user=app dbname=rescue";
+    let add = async |id| {
+        sql::query_in(
+            shop.server,
+            "app",
+            &format!("INSERT INTO orders VALUES ({id}, 'app')"),
+        )
+        .await
+    };
+    let drop_table = async || sql::query_in(shop.server, "rescue", "DROP TABLE orders").await;
+    shop.restore_point("first").await?;
+    add(101).await?;
+    shop.restore_point("second").await?;
+
+    // A copy for another target is never used, and makes room for the new one.
+    shop.load(
+        "restore --table app.public.ordres --to-name first",
+        login,
+        1,
+        "is kept",
+    )
+    .await?;
+    shop.load(
+        "restore --table app.public.ordres --to-name second",
+        login,
+        1,
+        "delete    the recovered copy",
+    )
+    .await?;
+    ensure!(shop.copies()? == 1);
+    let again = shop
+        .load(
+            "restore --table app.public.orders --to-name second",
+            login,
+            0,
+            "reuse",
+        )
+        .await?;
+    ensure!(
+        !again.stderr.contains("finish recovery") && shop.copies()? == 0,
+        "{again:?}"
+    );
+    assert_eq!(shop.orders("rescue").await?, "app 101 5151");
+    drop_table().await?;
+
+    // Without a target, the copy is used only with the printed one, because it lacks the later commits.
+    for (uses_printed_target, id, expected) in [(true, 102, "app 101 5151"), (false, 103, "app 103 5356")] {
+        let failed = shop
+            .load("restore --table app.public.ordres", login, 1, "is kept")
+            .await?;
+        let printed = failed
+            .stderr
+            .lines()
+            .find_map(|line| line.split_once("repeat the command with"));
+        let target = if uses_printed_target {
+            printed.context("no target")?.1
+        } else {
+            ""
+        };
+        add(id).await?;
+        let loaded = shop
+            .load(
+                &format!("restore --table app.public.orders{target}"),
+                login,
+                0,
+                "",
+            )
+            .await?;
+        ensure!(
+            loaded.stderr.contains("reuse") == uses_printed_target && shop.copies()? == 0,
+            "{loaded:?}"
+        );
+        assert_eq!(shop.orders("rescue").await?, expected);
+        drop_table().await?;
+    }
+
+    let failed = shop
+        .load("restore --table app.public.ordres", login, 1, "is kept")
+        .await?;
+    let printed = failed
+        .stderr
+        .lines()
+        .find_map(|line| line.strip_prefix("to delete it, run: "));
+    let command = printed.context("no command")?.trim_start_matches("sudo ");
+    ensure!(Command::new("sh").args(["-c", command]).status()?.success() && shop.copies()? == 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_a_target_the_latest_commits_are_restored_or_named() -> Result<()> {
+    let shop = Shop::start().await?;
+    let add = async |id| {
+        sql::query_in(
+            shop.server,
+            "app",
+            &format!("INSERT INTO orders VALUES ({id}, 'app')"),
+        )
+        .await
+    };
+    let (command, to_staging) = (
+        "restore --table app.public.orders --clean",
+        "user=app dbname=staging",
+    );
+    add(101).await?;
+    let loaded = shop.load(command, to_staging, 0, "").await?;
+    ensure!(!loaded.stderr.contains("LACKS"), "{loaded:?}");
+    assert_eq!(shop.orders("staging").await?, "app 101 5151");
+    // The user has forgotten the target.
+    shop.load(command, "user=app dbname=app", 2, "no recovery target")
+        .await?;
+
+    // A copy of the repository gets no more WAL.
+    let stale = shop.lab.dir().join("stale");
+    ensure!(
+        Command::new("cp")
+            .arg("-a")
+            .args([&shop.repository, &stale])
+            .status()?
+            .success()
+    );
+    let config = shop.lab.dir().join("stale.toml");
+    let text =
+        format!("[cluster]\nname = \"shop\"\n[[archive.repositories]]\nname = \"stale\"\npath = {stale:?}\n");
+    std::fs::write(&config, text)?;
+    add(102).await?;
+    let config = config.display().to_string();
+    let preview = json(&shop.cluster, &["restore", "--dry-run", "--config", &config]).await?;
+    ensure!(preview["lacks"].is_string(), "{preview}");
+
+    // A viewer may not make the primary archive its WAL.
+    let credential = shop
+        .cluster
+        .pgctl_ok(&["access", "grant", "ann", "--role", "viewer", "--for", "1d"])
+        .await?;
+    let file = shop.lab.dir().join("viewer");
+    std::fs::write(&file, credential)?;
+    std::fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o600))?;
+    add(103).await?;
+    sql::query_in(shop.server, "staging", "DELETE FROM orders WHERE id > 10").await?;
+    let as_viewer = format!("{command} --secret-file {}", file.display());
+    shop.load(&as_viewer, to_staging, 2, "LACKS").await?;
+    assert_eq!(shop.orders("staging").await?, "app 10 55");
+    shop.load(&format!("{as_viewer} --yes"), to_staging, 0, "LACKS")
+        .await?;
+    assert_eq!(shop.orders("staging").await?, "app 102 5253");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_that_ended_after_the_target_is_refused_everywhere() -> Result<()> {
+    let shop = Shop::start().await?;
+    let (cluster, server) = (&shop.cluster, shop.server);
+    let xid = sql::value(
+        server,
+        "INSERT INTO goods VALUES (1001) RETURNING pg_current_xact_id()",
+    )
+    .await?;
+    let lsn = sql::value(server, "SELECT pg_create_restore_point('before')").await?;
+    let time = sql::value(server, "SELECT clock_timestamp()").await?;
+    sql::query(server, "DELETE FROM goods WHERE id > 1").await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    wait_until_archived(cluster, "n1").await?;
+    let config = format!("--config={}", cluster.config_path("n1"));
+    let backups = json(cluster, &["backup", "list", &config]).await?;
+    let [early, late] = [0, 1].map(|index| backups[index]["id"].as_str().unwrap_or_default());
+    let into = format!("--into={}", shop.scratch.join("data").display());
+    for target in [
+        ["--to-time", &time],
+        ["--to-lsn", &lsn],
+        ["--to-xid", &xid],
+        ["--to-name", "before"],
+    ] {
+        for mode in [[into.as_str(), &config], ["--in-place", "--yes"]] {
+            let refused = run_pgctl(
+                cluster,
+                &[&["restore", "--backup", late][..], &mode, &target].concat(),
+            )
+            .await?;
+            ensure!(
+                refused.code == 1 && refused.stderr.contains("omit --backup"),
+                "{refused:?}"
+            );
+        }
+        cluster
+            .pgctl_ok(&[&["restore", "--dry-run", "--backup", early, &config][..], &target].concat())
+            .await?;
+    }
+    ensure!(shop.copies()? == 0 && sql::value(server, "SELECT count(*) FROM goods").await? == "1");
+
+    // The dry runs of the later steps leave the restore as it is.
+    cluster
+        .pgctl_ok(&[
+            "restore",
+            "--in-place",
+            "--yes",
+            "--backup",
+            early,
+            "--to-xid",
+            &xid,
+        ])
+        .await?;
+    for step in ["--commit", "--abort"] {
+        let shown = json(cluster, &["restore", step, "--dry-run", "--yes"]).await?;
+        ensure!(
+            shown["cluster"].as_str().is_some_and(|it| it.starts_with("shop")),
+            "{shown}"
+        );
+    }
+    ensure!(
+        run_pgctl(cluster, &["restore", "--commit", "--yes", "--backup", late])
+            .await?
+            .code
+            == 2
+    );
+    cluster
+        .pgctl_ok(&["restore", "--commit", "--yes", "--backup", early])
+        .await?;
+    assert_eq!(sql::value(server, "SELECT sum(id) FROM goods").await?, "501501");
+    Ok(())
+}
