@@ -36,7 +36,7 @@ use crate::server_config::{credentials, member, server_config, server_names};
 use crate::shutdown::{
     self, StopTargets, StopTrigger, consensus_failed, release_lease, unexpected_exit_error,
 };
-use crate::{endpoints, notify, telemetry};
+use crate::{endpoints, notify, telemetry, volumes};
 use agent_api::http::HttpServer;
 use agent_api::{RequestState, listen, take_over};
 use agent_archive::{self as archive, Archive, ArchiveConfig, ArchiveView};
@@ -73,6 +73,7 @@ pub fn run(file: &NodeFile) -> anyhow::Result<()> {
     let stop_trigger = major_upgrade::stop_trigger(file);
     let config = &file.config;
     let incarnation = state_dir::prepare(&config.node.state_dir)?;
+    volumes::use_state_dir(&file.path, &config.node.state_dir);
     let connector = Connector {
         trust: trust(&config.security)?,
         ..Connector::default()

@@ -18,3 +18,4 @@ pub mod repository_check;
 pub mod server_config;
 pub mod shutdown;
 pub mod telemetry;
+pub mod volumes;

@@ -3,7 +3,7 @@
 use agent::guard_command::GuardArguments;
 use agent::repository_check::RepositoryCheck;
 use agent::server_config::server_config;
-use agent::{app, container, credentials, telemetry};
+use agent::{app, container, credentials, telemetry, volumes};
 use agent_config::{ConfigError, Loaded};
 use agent_consensus::store::OpenError;
 use agent_consensus::{CloneError, TooOld};
@@ -137,6 +137,10 @@ fn main() -> ExitCode {
 
 /// Runs the agent. After a major upgrade or a recovery, restarts this program in the same process.
 fn run(arguments: Arguments, mut loaded: Loaded) -> anyhow::Result<()> {
+    // The state directory can override the configuration, so that is loaded again once the directory is there.
+    if volumes::wait_for_state_volume(&arguments.config, &loaded.config.node.state_dir) {
+        loaded = agent_config::load(&arguments.config, agent_config::process_environment())?;
+    }
     retire_old_server(&loaded)?;
     // With `--beside`, this is the new cluster's agent in a major upgrade, and the old cluster's agent has started it.
     let predecessor = arguments

@@ -29,6 +29,17 @@ pub fn ready(status: &str) {
     send(&[NotifyState::Ready, NotifyState::Status(status)]);
 }
 
+/// Reports why the agent cannot start yet, and feeds the watchdog. The unit counts as started, so that the wait neither
+/// times out nor delays the boot.
+pub fn waiting(status: &str) {
+    let status = status.replace('\n', " ");
+    send(&[
+        NotifyState::Ready,
+        NotifyState::Status(&status),
+        NotifyState::Watchdog,
+    ]);
+}
+
 /// Reports that the agent is stopping.
 pub fn stopping() {
     STOPPING.store(true, Ordering::Relaxed);

@@ -64,6 +64,19 @@ pub fn text<'a>(file: &'a Table, section: &str, key: &str) -> Option<&'a str> {
     file.get(section)?.get(key)?.as_str()
 }
 
+/// Warns if this machine's agent waits for the volume of its state directory, which it cannot report itself.
+pub fn warn_of_missing_state_volume() {
+    let path = std::env::var_os("PGCTL_NODE_CONFIG").map_or(DEFAULT_CONFIG.into(), PathBuf::from);
+    // The machine need not be a node.
+    let file = read(&path).unwrap_or_default();
+    mounts::Record::next_to_config(&path).register();
+    if let Some(state_dir) = text(&file, "node", "state_dir")
+        && let Err(error) = mounts::require_mounted(Path::new(state_dir))
+    {
+        eprintln!("warning: this machine's agent cannot use state directory \"{state_dir}\": {error}");
+    }
+}
+
 /// The parameters for connecting to this node's server as its superuser, with peer authentication over the Unix socket.
 pub struct LocalServer {
     pub cluster: String,

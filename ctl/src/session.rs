@@ -361,6 +361,16 @@ impl Session {
     }
 }
 
+/// Returns whether the agent predates the method. An agent that checks roles reserves unknown methods for other agents,
+/// in the words of its release.
+pub fn is_unknown_method(status: &Status) -> bool {
+    let is_reserved = ["requires role \"agent\"", "needs the role agent"]
+        .iter()
+        .any(|words| status.message().contains(words));
+    status.code() == tonic::Code::Unimplemented
+        || status.code() == tonic::Code::PermissionDenied && is_reserved
+}
+
 /// Awaits `work`, and prints a notice on standard error if the agent is slow.
 async fn with_wait_notice<T>(endpoint: &str, work: impl Future<Output = T>) -> T {
     tokio::pin!(work);

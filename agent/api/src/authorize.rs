@@ -290,7 +290,8 @@ pub(crate) fn required_role(path: &str) -> (Role, String) {
         (
             "pgctl.control.v1.Control",
             "Switchover" | "PlanSwitchover" | "Failover" | "Pause" | "Resume" | "Maintenance" | "FenceNode"
-            | "UnfenceNode" | "TestFence" | "RestartServers" | "ReloadServer" | "CopyAnew" | "GetEffectiveSetting",
+            | "UnfenceNode" | "TestFence" | "RestartServers" | "ReloadServer" | "CopyAnew" | "CheckReinit"
+            | "GetEffectiveSetting",
         )
         | ("pgctl.archive.v1.Archive", "CreateBackup" | "Drill" | "CompareStandby" | "CreateDump" | "ArchiveCurrentWal")
         // The service requires an administrator for the kinds that only an administrator can start.

@@ -219,15 +219,7 @@ impl Control for ControlService {
         &self,
         request: Request<wire::GetEffectiveSettingRequest>,
     ) -> Result<Response<wire::EffectiveSetting>, Status> {
-        let name = request.into_inner().name.to_ascii_lowercase();
-        let found = self.server.effective_setting(name).await;
-        let found = found.map_err(|why| Status::failed_precondition(why.to_string()))?;
-        Ok(Response::new(wire::EffectiveSetting {
-            value: found.value,
-            source: found.source,
-            pending_restart: found.pending_restart,
-            overridden_for: found.overridden_for,
-        }))
+        local_server::effective_setting(self, &request.into_inner().name).await
     }
 
     async fn get_past_settings(
@@ -564,6 +556,13 @@ impl Control for ControlService {
         request: Request<wire::CopyAnewRequest>,
     ) -> Result<Response<wire::Change>, Status> {
         local_server::reinit(self, request.into_inner()).await
+    }
+
+    async fn check_reinit(
+        &self,
+        request: Request<wire::CheckReinitRequest>,
+    ) -> Result<Response<wire::ReinitPlan>, Status> {
+        local_server::check_reinit(self, request.into_inner()).await
     }
 
     /// Controls a standby cluster (`pgctl site`), which replicates from another cluster.

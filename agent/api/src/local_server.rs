@@ -7,8 +7,9 @@ use super::validate_request::{member, previous_result};
 use agent_core::cluster::{Command, PROCEDURE_LEVEL, ProcedureCommand};
 use agent_ports::grpc_error::request_id;
 use agent_ports::wall_time::stamp;
-use agent_ports::{Consensus, PortError};
+use agent_ports::{Consensus, PortError, ReinitPlan};
 use proto::control as wire;
+use std::path::PathBuf;
 use tonic::{Response, Status};
 
 /// Rejects the request unless this is the agent of node `name`.
@@ -24,6 +25,42 @@ pub(super) fn require_local_node(consensus: &dyn Consensus, name: &str, action: 
         format!("only the agent of node \"{name}\" can {action}"),
         &format!("Retry with \"--endpoint {}\".", peer.unwrap_or_default()),
     ))
+}
+
+/// Returns the value that this agent's server has for the parameter `name`.
+pub(super) async fn effective_setting(
+    service: &ControlService,
+    name: &str,
+) -> Result<Response<wire::EffectiveSetting>, Status> {
+    let found = service.server.effective_setting(name.to_ascii_lowercase()).await;
+    let found = found.map_err(|why| Status::failed_precondition(why.to_string()))?;
+    Ok(Response::new(wire::EffectiveSetting {
+        value: found.value,
+        source: found.source,
+        pending_restart: found.pending_restart,
+        overridden_for: found.overridden_for,
+    }))
+}
+
+/// Checks that this agent's standby can be reinitialized, and changes nothing.
+pub(super) async fn check_reinit(
+    service: &ControlService,
+    message: wire::CheckReinitRequest,
+) -> Result<Response<wire::ReinitPlan>, Status> {
+    let wire::CheckReinitRequest {
+        name,
+        delete_old_data,
+    } = message;
+    require_local_node(service.consensus.as_ref(), &name, "check its data directory")?;
+    let checked = service.server.check_reinit(delete_old_data).await;
+    let ReinitPlan { old, source } = checked.map_err(|why| refusal("not-copied", &name, &why))?;
+    let text = |path: PathBuf| path.display().to_string();
+    Ok(Response::new(wire::ReinitPlan {
+        data_dir: old.data_dir.map(text).unwrap_or_default(),
+        tablespace_dirs: old.tablespace_dirs.into_iter().map(text).collect(),
+        wal_dir: old.wal_dir.map(text).unwrap_or_default(),
+        source,
+    }))
 }
 
 /// Starts the reinitialization of this agent's standby.
@@ -49,7 +86,7 @@ pub(super) async fn reinit(
     let accepted = to_response(
         "not-copied",
         &name,
-        service.server.check_reinit(delete_old_data).await,
+        service.server.check_reinit_briefly(delete_old_data).await,
     )?;
     // If some agent is too old to understand procedures (long operations recorded in the Raft log), start the work
     // without a record.
@@ -79,10 +116,14 @@ pub(super) fn to_response(
 ) -> Result<Response<wire::Change>, Status> {
     match outcome {
         Ok(()) => Ok(Response::new(wire::Change { changed: true })),
-        Err(why) => Err(errors::conflict(
-            id,
-            format!("node \"{name}\": {why}"),
-            "Check the node with \"pgctl list\".",
-        )),
+        Err(why) => Err(refusal(id, name, &why)),
     }
+}
+
+fn refusal(id: &str, name: &str, why: &PortError) -> Status {
+    errors::conflict(
+        id,
+        format!("node \"{name}\": {why}"),
+        "Check the node with \"pgctl list\".",
+    )
 }

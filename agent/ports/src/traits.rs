@@ -137,6 +137,25 @@ pub struct EffectiveSetting {
     pub overridden_for: String,
 }
 
+/// The directories that a reinitialization sets aside or deletes.
+#[derive(Debug, Default)]
+pub struct OldDirectories {
+    /// `None` if the node has no data.
+    pub data_dir: Option<std::path::PathBuf>,
+    /// The version directories in the tablespace locations.
+    pub tablespace_dirs: Vec<std::path::PathBuf>,
+    /// The separate WAL directory, if the agent has created it.
+    pub wal_dir: Option<std::path::PathBuf>,
+}
+
+/// What a reinitialization would do.
+#[derive(Debug, Default)]
+pub struct ReinitPlan {
+    pub old: OldDirectories,
+    /// A description of the source of the copy.
+    pub source: String,
+}
+
 /// Operations that an operator can request on this agent's PostgreSQL server.
 pub trait LocalServerControl: Send + Sync + 'static {
     /// Reloads the server's configuration files.
@@ -145,12 +164,20 @@ pub trait LocalServerControl: Send + Sync + 'static {
     ///
     /// Returns the settings errors that the server reports.
     fn reload(&self) -> BoxFuture<'_, Result<(), PortError>>;
-    /// Checks that this standby can be reinitialized now.
+    /// Checks that this standby can be reinitialized now. Changes nothing, and measures every file.
     ///
     /// # Errors
     ///
     /// Returns the reason why it cannot.
-    fn check_reinit(&self, delete_old_data: bool) -> BoxFuture<'_, Result<(), PortError>>;
+    fn check_reinit(&self, delete_old_data: bool) -> BoxFuture<'_, Result<ReinitPlan, PortError>>;
+    /// Like `check_reinit`, but passes if the check takes long. The node repeats it before it changes anything.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason why this standby cannot be reinitialized.
+    fn check_reinit_briefly(&self, delete_old_data: bool) -> BoxFuture<'_, Result<(), PortError>> {
+        Box::pin(async move { self.check_reinit(delete_old_data).await.map(drop) })
+    }
     /// Starts to reinitialize this standby without recording the operation in the replicated state. Used while some
     /// agents are too old for such records.
     fn reinit_unrecorded(&self, epoch: agent_core::ids::Epoch, delete_old_data: bool);

@@ -62,6 +62,18 @@ pub enum PgError {
     /// The data directory must not be used in its current state.
     #[error("cannot use data directory \"{path}\": {why}")]
     Unusable { path: PathBuf, why: String },
+    /// The volume of a directory is missing.
+    #[error(transparent)]
+    Volume(#[from] mounts::MountError),
+    /// A copy cannot put a tablespace in `location`.
+    #[error(
+        "cannot copy a tablespace to \"{location}\": {why}, or set another location in \
+         postgres.tablespace_map and reload the agent"
+    )]
+    TablespaceLocation { location: PathBuf, why: String },
+    /// The server at `to` cannot be copied.
+    #[error("cannot copy the server at {to}: {why}")]
+    CopySource { to: String, why: String },
     /// A file operation failed.
     #[error("could not {action} \"{path}\": {source}; {}", advice(.source, .path))]
     File {
@@ -161,15 +173,17 @@ pub enum PgError {
     /// A page that the source of a copy has sent is corrupt.
     #[error("checksum verification failed in file \"{path}\", block {block} of the source server")]
     DamagedPage { path: String, block: u32 },
-    /// A new copy does not fit next to the old data.
+    /// A new copy does not fit. `fits_after_deletion` means that it would, without the old data.
     #[error(
         "not enough space in \"{path}\" to reinitialize the node: about {needed} needed, {free} available; \
-         free disk space, or run \"pgctl reinit\" with --delete-old-data"
+         free disk space{}",
+        if *.fits_after_deletion { ", or run \"pgctl reinit\" with --delete-old-data" } else { "" }
     )]
     NoSpaceForCopy {
         path: PathBuf,
         needed: String,
         free: String,
+        fits_after_deletion: bool,
     },
     /// Another job is using the data directory.
     #[error("could not {action}: {job} is in progress on this data directory; wait for it to finish")]
@@ -229,6 +243,9 @@ impl PgError {
             | PgError::Setting { .. }
             | PgError::RoleIsSuperuser { .. } => ErrorClass::NeedsOperator,
             PgError::Unusable { .. }
+            | PgError::Volume(_)
+            | PgError::TablespaceLocation { .. }
+            | PgError::CopySource { .. }
             | PgError::File { .. }
             | PgError::ControlFile { .. }
             | PgError::Process { .. }
@@ -275,7 +292,10 @@ impl PgError {
     /// Returns a closure for `map_err` that adds the failed action and the path to an I/O error.
     pub(crate) fn file(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> PgError {
         let path = path.to_owned();
-        move |source| PgError::File { action, path, source }
+        move |source| match source.downcast::<mounts::MountError>() {
+            Ok(error) => PgError::Volume(error),
+            Err(source) => PgError::File { action, path, source },
+        }
     }
 }
 

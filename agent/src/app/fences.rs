@@ -42,6 +42,8 @@ impl Agent<'_> {
         if let Some(((instance, _), postgres)) = server.as_ref().zip(self.config.postgres.as_ref()) {
             let edits = edited_parameters(self.file.path.clone(), postgres.parameters.clone());
             instance.observer().watch_node_file(edits);
+            crate::volumes::record_continuously(instance.clone())
+                .context("could not start a thread (check the thread limit)")?;
             // This is the only initialization, so `set` cannot fail.
             let _ = stop_targets.server.set(instance.clone());
         }

@@ -46,6 +46,10 @@ pub(super) enum ReinitError {
     StillBlocked(String),
     #[error("could not record the start of the reinitialization: {0}")]
     NotRecorded(ProposeError),
+    #[error("there is no primary to copy from yet")]
+    NoPrimary,
+    #[error("the agent has not inspected its server yet; try again")]
+    NotObserved,
     #[error("cannot reinitialize the node while the primary is changing")]
     PrimaryChanging,
     #[error(

@@ -5,15 +5,16 @@
 //! A reinitialization is only checked and requested here. The node's main loop performs it. A *witness* is a node
 //! without PostgreSQL, and `state.holder` is the primary.
 
+use super::error::PerformError;
 use super::node::Node;
 use super::peers::{PeerError, Peers, call_with_timeout, envelope};
-use super::reinit::check_volumes;
+use super::reinit_check::check_reinit;
 use super::state::ReinitRequest;
 use agent_core::cluster::{ProcedureKind, Rejected, ServerSettings, SourceSite};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::site_handover::RemoteServer;
 use agent_decide::node::Outcome;
-use agent_ports::{EffectiveSetting, LocalServerControl, PortError};
+use agent_ports::{EffectiveSetting, LocalServerControl, PortError, ReinitPlan};
 use agent_postgres::{Instance, PgError};
 use futures::future::{BoxFuture, join_all};
 use proto::supervision::{ProbeSiteRequest, TrySettingsReply, TrySettingsRequest};
@@ -24,8 +25,8 @@ use std::time::Duration;
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a node may take to probe the source cluster.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
-/// How long a reinitialization request waits for the space check. The node loop repeats it without a time limit.
-const SPACE_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a reinitialization request waits for its check. The node loop repeats it without a time limit.
+const REINIT_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reason why an operator's request for the local server failed.
 #[derive(Debug, thiserror::Error)]
@@ -34,8 +35,8 @@ enum RequestError {
     Witness,
     #[error("the node is the primary; run \"pgctl switchover\" first")]
     IsPrimary,
-    #[error("there is no primary to copy from yet")]
-    NoPrimary,
+    #[error(transparent)]
+    NoCopy(#[from] PerformError),
     #[error("the configuration was reloaded, but {0}")]
     ReloadedWithDefect(String),
     #[error(transparent)]
@@ -60,7 +61,7 @@ impl From<RequestError> for PortError {
                 PortError::needs_operator(error)
             }
             RequestError::IsPrimary
-            | RequestError::NoPrimary
+            | RequestError::NoCopy(_)
             | RequestError::Blocked(_)
             | RequestError::JobInProgress(_)
             | RequestError::Postgres(_)
@@ -213,21 +214,24 @@ impl LocalServerControl for DriverServer {
     }
 
     /// Fails if this standby cannot be reinitialized now. It starts nothing.
-    fn check_reinit(&self, delete_old_data: bool) -> BoxFuture<'_, Result<(), PortError>> {
+    fn check_reinit(&self, delete_old_data: bool) -> BoxFuture<'_, Result<ReinitPlan, PortError>> {
         Box::pin(async move {
             let server = self.node.server.as_ref().ok_or(RequestError::Witness)?;
             self.check_reinit_allowed()?;
-            let state = self.node.consensus.state();
-            if state.holder.is_none() && !state.is_standby_cluster() {
-                return Err(RequestError::NoPrimary.into());
-            }
-            // Check that there is enough space for the new copy. A check that times out does not fail the request.
-            let check = check_volumes(&server.instance, delete_old_data);
-            if let Ok(Err(error)) = tokio::time::timeout(SPACE_CHECK_TIMEOUT, check).await {
-                return Err(RequestError::Postgres(error).into());
-            }
+            let plan = Box::pin(check_reinit(&self.node, server, delete_old_data)).await;
+            let plan = plan.map_err(RequestError::NoCopy)?;
             // Check again, because the state may have changed while the space was measured.
-            Ok(self.check_reinit_allowed()?)
+            self.check_reinit_allowed()?;
+            Ok(plan)
+        })
+    }
+
+    fn check_reinit_briefly(&self, delete_old_data: bool) -> BoxFuture<'_, Result<(), PortError>> {
+        Box::pin(async move {
+            match tokio::time::timeout(REINIT_CHECK_TIMEOUT, self.check_reinit(delete_old_data)).await {
+                Ok(result) => result.map(drop),
+                Err(_) => Ok(self.check_reinit_allowed()?),
+            }
         })
     }
 

@@ -31,6 +31,7 @@ mod promote;
 pub mod publisher;
 pub mod recovery;
 mod reinit;
+mod reinit_check;
 mod replay_conflicts;
 mod report_codec;
 pub mod reporter;

@@ -400,7 +400,12 @@ fn forget_resolved_errors(node: &Node, server: &ManagedServer, pg: &PgObservatio
 }
 
 /// Collects the input of a decision. `conf` is the configuration that the server is known to have in effect.
-fn view<'a>(node: &Node, state: &'a ClusterState, pg: PgObservation, conf: Option<Conf>) -> NodeView<'a> {
+pub(super) fn view<'a>(
+    node: &Node,
+    state: &'a ClusterState,
+    pg: PgObservation,
+    conf: Option<Conf>,
+) -> NodeView<'a> {
     let now = node.clock.now();
     let lease = node.lease.status();
     // This locks the driver state, so it must precede the lock below.

@@ -8,6 +8,7 @@ use super::actions::proposals::record_event;
 use super::actions::stop::stop;
 use super::error::{PerformError, ReinitError};
 use super::node::{ManagedServer, Node};
+use super::reinit_check::{check_reinit, check_safe_to_delete};
 use super::state::ReinitRequest;
 use agent_core::cluster::{Command, ProcedureCommand};
 use agent_core::ids::Epoch;
@@ -15,38 +16,11 @@ use agent_core::view::Upstream;
 use agent_decide::node::{Outcome, REINIT_REQUESTED};
 use agent_ports::wall_time::stamp;
 use agent_ports::{ProposeError, failpoint};
-use agent_postgres::{Instance, PgError};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// The proposal timeout is short, because the standby follows no new primary meanwhile.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Runs `work` on a thread that may block.
-async fn run_blocking_check(
-    instance: &Instance,
-    work: fn(&Instance) -> Result<(), PgError>,
-) -> Result<(), PgError> {
-    let instance = instance.clone();
-    let done = tokio::task::spawn_blocking(move || work(&instance)).await;
-    done.map_err(|error| PgError::Process {
-        action: "prepare the reinitialization".to_owned(),
-        source: std::io::Error::other(error),
-    })?
-}
-
-/// Checks that the data directory and the volumes allow a new copy.
-pub(super) async fn check_volumes(instance: &Instance, delete_old_data: bool) -> Result<(), PgError> {
-    run_blocking_check(instance, |instance| instance.data_directory().check_replaceable()).await?;
-    run_blocking_check(instance, |instance| instance.data_directory().check_movable()).await?;
-    if !delete_old_data {
-        run_blocking_check(instance, |instance| {
-            instance.data_directory().check_space_for_copy()
-        })
-        .await?;
-    }
-    Ok(())
-}
 
 /// Checks that `source`, the server to copy from, is usable, and then moves the data directory aside. `why` is the
 /// reason, which is `REINIT_REQUESTED` for an operator's request. If the move fails, such a request ends as failed.
@@ -65,7 +39,7 @@ pub(super) async fn set_data_aside(
         // The request was paused or canceled after the decision.
         return Ok(());
     }
-    // Do not repeat a volume check that failed recently, unless an operator's request is pending.
+    // Do not repeat a check that failed recently, unless an operator's request is pending.
     if replicated_request.is_none()
         && let Some(message) = node.lock_state().reinit.recent_blocker(node.clock.now())
     {
@@ -105,16 +79,8 @@ pub(super) async fn set_data_aside(
         }
     };
     let result = stop_and_move_data(node, server, why, source, epoch, request).await;
-    // On failure, remember a problem with the volume, and end the operator's request.
+    // On failure, end the operator's request.
     if let Err(error) = &result {
-        if matches!(
-            error,
-            PerformError::Postgres(PgError::NoSpaceForCopy { .. } | PgError::Unusable { .. })
-        ) {
-            node.lock_state()
-                .reinit
-                .record_blocker(node.clock.now(), error.to_string());
-        }
         // A pending request would keep the standby from starting and from following a new primary.
         if let Some(reinit) = replicated_request {
             let end = ProcedureCommand::End {
@@ -161,9 +127,13 @@ async fn stop_and_move_data(
     request: Option<ReinitRequest>,
 ) -> Result<(), PerformError> {
     let delete = request.is_some_and(|request| request.delete_old_data && request.epoch == epoch);
-    check_volumes(&server.instance, delete).await?;
-    if delete {
-        check_safe_to_delete(node, server, source).await?;
+    if let Err(error) = Box::pin(check_reinit(node, server, delete)).await {
+        if source.outside {
+            node.record(Outcome::JobFailed);
+        }
+        let now = node.clock.now();
+        node.lock_state().reinit.record_blocker(now, error.to_string());
+        return Err(error);
     }
     check_primary_unchanged(node, epoch)?;
     if request.is_some() {
@@ -196,10 +166,8 @@ async fn stop_and_move_data(
     drop(applied_conf);
     if delete {
         server.instance.data_directory().schedule_deletion(&path)?;
-        run_blocking_check(&server.instance, |instance| {
-            instance.data_directory().finish_deletion()
-        })
-        .await?;
+        let instance = server.instance.clone();
+        tokio::task::spawn_blocking(move || instance.data_directory().finish_deletion()).await??;
     }
     Ok(())
 }
@@ -209,49 +177,6 @@ async fn stop_and_move_data(
 fn check_primary_unchanged(node: &Node, epoch: Epoch) -> Result<(), ReinitError> {
     if node.must_stay_disconnected() || node.consensus.state().epoch != epoch {
         return Err(ReinitError::PrimaryChanging);
-    }
-    Ok(())
-}
-
-/// Checks that the primary has every commit of this node, and that another standby has them too if there is one.
-async fn check_safe_to_delete(
-    node: &Node,
-    server: &ManagedServer,
-    source: &Upstream,
-) -> Result<(), PerformError> {
-    let state = node.consensus.state();
-    // The data may be deleted only if it has no WAL that the current primary lacks. There are two signs of such WAL.
-    // `pg.diverged` marks data written by a primary that the cluster had not chosen. `memory.diverged` is the epoch
-    // from whose primary the data has diverged, and `lineage` the epoch whose primary it is known to follow.
-    let is_not_marked_diverged = node
-        .observed
-        .borrow()
-        .as_ref()
-        .is_some_and(|(_, pg)| pg.diverged.is_none());
-    let follows_current_primary = {
-        let driver_state = node.lock_state();
-        driver_state.memory.lineage == Some(state.epoch) && driver_state.memory.diverged != Some(state.epoch)
-    };
-    // A rewind saves the diverged WAL before it changes any file.
-    let expendable =
-        (follows_current_primary && is_not_marked_diverged) || server.instance.rewinder().half_rewound();
-    if !expendable {
-        return Err(ReinitError::Diverged.into());
-    }
-    let other_standby_slots: Vec<String> = state
-        .data_members()
-        .filter(|(id, _)| *id != node.id() && Some(*id) != state.holder)
-        .map(|(id, _)| state.slot_name(id))
-        .collect();
-    // A source in another cluster (`outside`) never counts as replicated.
-    if source.outside
-        || !server
-            .instance
-            .remote_servers()
-            .source_is_replicated(source, state.timeline, &other_standby_slots)
-            .await?
-    {
-        return Err(ReinitError::NotReplicated.into());
     }
     Ok(())
 }

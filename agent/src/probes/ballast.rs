@@ -48,6 +48,7 @@ pub(super) fn plan(space: DiskSpace, allocated: u64, target: u64) -> BallastActi
 
 /// Allocates `bytes` at `path`.
 pub(super) fn allocate(path: &Path, bytes: u64) -> Result<(), Error> {
+    mounts::require_mounted(path)?;
     let file = os_account::managed::open(path, File::options().write(true).create(true).truncate(false), 0)?;
     let length = i64::try_from(bytes).map_err(Error::other)?;
     if let Err(error) = posix_fallocate(&file, 0, length) {

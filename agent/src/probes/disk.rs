@@ -89,6 +89,10 @@ fn find_target(kind: VolumeKind, data_dir: &Path) -> Option<ProbeTarget> {
         VolumeKind::Wal if same_volume => return None,
         VolumeKind::Wal => wal?,
     };
+    // An empty directory may remain below a mount point.
+    if !volume.probe_file().exists() {
+        mounts::require_mounted(&volume.dir).ok()?;
+    }
     Some(ProbeTarget {
         volume,
         wal: kind == VolumeKind::Wal || same_volume,

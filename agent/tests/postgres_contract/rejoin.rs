@@ -3,7 +3,7 @@
 //! Each test runs against real servers of every installed PostgreSQL version. `fixture.primary("n1", 2)` starts a
 //! primary named n1 on timeline 2. `conf(None)` is a configuration without an upstream server.
 
-use crate::fixture::{Node, TIMEOUT, conf, on_each_version};
+use crate::fixture::{Node, TIMEOUT, conf, credentials, on_each_version};
 use agent_core::view::Server;
 use agent_postgres::{Instance, PgError, StopMode};
 use pg_formats::TimelineId;
@@ -253,7 +253,30 @@ fn node_files_survive_interrupted_reinit() {
         let standby = fixture.standby_of(&primary, "n2").await;
         let source = primary.upstream("n2");
         write_node_specific_files(&standby);
-        standby.pg.data_directory().check_space_for_copy().unwrap();
+        let directory = standby.pg.data_directory();
+        directory.check_local_replacement().await.unwrap();
+        let mut rejected = credentials();
+        rejected.replication_user = "unknown".to_owned();
+        standby.pg.set_credentials(rejected);
+        let refusal = standby
+            .pg
+            .remote_servers()
+            .inspect_copy_source(&source)
+            .await
+            .err();
+        assert!(matches!(refusal, Some(PgError::CopySource { .. })), "{refusal:?}");
+        standby.pg.set_credentials(credentials());
+        let inspected = standby
+            .pg
+            .remote_servers()
+            .inspect_copy_source(&source)
+            .await
+            .unwrap();
+        inspected.require_capacity().unwrap();
+        directory
+            .check_room_for(inspected.content().await.unwrap(), false)
+            .await
+            .unwrap();
         standby
             .pg
             .lifecycle()

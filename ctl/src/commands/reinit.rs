@@ -1,20 +1,25 @@
 //! `pgctl reinit`: replaces a standby's data directory with a new copy.
 //!
-//! The command sends the `CopyAnew` RPC (the released name of "reinitialize") to the standby's agent and waits for the
-//! result. It watches the procedure, which is the cluster's record of a long operation. If the feature level (the
-//! protocol version that all agents understand) is too low for such records, it polls the event log instead.
+//! The standby's agent first checks that a copy is possible (`CheckReinit`). The command then sends it `CopyAnew` (the
+//! released name of "reinitialize") and waits for the result. It watches the procedure, which is the cluster's record
+//! of a long operation. If the feature level (the protocol version that all agents understand) is too low for such
+//! records, it polls the event log instead.
 
 use super::events::events;
 use super::{CommandContext, procedure, select_data_nodes};
 use crate::failure::Failure;
-use crate::output::{self, Meter, confirm};
-use crate::session::{Client, Intent, Session};
+use crate::output::{self, Meter};
+use crate::preflight::{Consent, Preflight, Unattended};
+use crate::session::{Client, Intent, Session, is_unknown_method};
 use agent_core::cluster::PROCEDURE_LEVEL;
-use proto::control::CopyAnewRequest;
+use proto::control::{CheckReinitRequest, CopyAnewRequest, Member, ReinitPlan};
 use proto::procedure::{GetRequest, State};
 use std::time::{Duration, Instant};
+use tonic::Response;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+/// The check measures every file of the standby.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the node may take to begin the reinitialization. The shutdown and the copy have no time limit.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -22,10 +27,11 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// Reinitialize a standby; by default, its old data directory is kept
 ///
 /// Agents repair standbys automatically and reinitialize them only as a last resort. Use this command when you know
-/// that the data is damaged, for example after a disk fault.
+/// that the data is damaged, for example after a disk fault. The standby keeps running unless a new copy is possible.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
+  pgctl reinit n3 --dry-run
   pgctl reinit n3
   pgctl reinit n3 --yes --no-wait")]
 pub struct Args {
@@ -38,9 +44,8 @@ pub struct Args {
     /// Do not wait for the standby to resume streaming
     #[arg(long)]
     no_wait: bool,
-    /// Do not prompt for confirmation
-    #[arg(long, short = 'y')]
-    yes: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
@@ -51,30 +56,37 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
 async fn reinitialize(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     let cluster = ctx.session.cluster().await?;
     let name = &args.node;
-    let member = select_data_nodes(&cluster, std::slice::from_ref(name))?
+    let members = select_data_nodes(&cluster, std::slice::from_ref(name))?;
+    let member = members
         .first()
-        .copied();
-    if member.is_some_and(|member| member.fenced.is_some()) {
+        .ok_or_else(|| reinit_failed(name, "it is not a data node"))?;
+    if member.fenced.is_some() {
         return Err(Failure::Refused {
             id: "not-copied".to_owned(),
             message: format!("cannot reinitialize node \"{name}\": it is fenced"),
             hint: format!("Run \"pgctl unfence {name}\" first."),
         });
     }
-    let peer_address = member.map(|member| member.peer.clone()).unwrap_or_default();
+    let plan = check(ctx, member, args).await?;
     let action = match args.delete_old_data {
         true => "permanently delete its old data directory",
         false => "move its old data directory aside",
     };
     super::slot_warnings::before_discarding(&cluster, name);
-    confirm(&format!("Reinitialize {name} and {action}?"), args.yes)?;
+    let preflight = describe(
+        Preflight::of_cluster(&cluster).node(member),
+        plan,
+        args.delete_old_data,
+    );
+    let question = format!("Reinitialize {name} and {action}?");
+    preflight.pass(ctx.format, args.consent, &question, Unattended::Refuse)?;
     let next_event = events(ctx, 0).await?.back().map_or(0, |event| event.number + 1);
     let request = CopyAnewRequest {
         request: Session::request_id(),
         name: name.clone(),
         delete_old_data: args.delete_old_data,
     };
-    let node_session = ctx.session.for_endpoint(peer_address, REQUEST_TIMEOUT);
+    let node_session = ctx.session.for_endpoint(member.peer.clone(), REQUEST_TIMEOUT);
     let rpc = async |mut client: Client| client.copy_anew(request.clone()).await;
     node_session.call(Intent::Write, rpc).await?;
     if args.no_wait {
@@ -112,6 +124,60 @@ async fn reinitialize(ctx: &CommandContext, args: &Args) -> Result<(), Failure> 
         ctx.format,
         format!("{name}: reinitialized and streaming after {seconds:.1} s"),
     )
+}
+
+/// Has the node check that a copy is possible. Returns `None` if its agent is too old for that, except in a dry run.
+async fn check(ctx: &CommandContext, member: &Member, args: &Args) -> Result<Option<ReinitPlan>, Failure> {
+    let request = CheckReinitRequest {
+        name: member.name.clone(),
+        delete_old_data: args.delete_old_data,
+    };
+    let rpc = async |mut client: Client| match client.check_reinit(request.clone()).await {
+        Err(status) if is_unknown_method(&status) => Ok(Response::new(None)),
+        reply => Ok(reply?.map(Some)),
+    };
+    let session = ctx.session.for_endpoint(member.peer.clone(), CHECK_TIMEOUT);
+    let plan = session.call(Intent::Read, rpc).await?;
+    if plan.is_none() {
+        let message = format!(
+            "cannot check that node \"{}\" can be copied: its agent is too old",
+            member.name
+        );
+        if args.consent.dry_run {
+            return Err(Failure::Refused {
+                id: "check-unavailable".to_owned(),
+                message,
+                hint: "Nothing was changed. Upgrade pgctl on that node.".to_owned(),
+            });
+        }
+        eprintln!("warning: {message}");
+    }
+    Ok(plan)
+}
+
+/// Adds the directories and the source of `plan` to `preflight`.
+fn describe(preflight: Preflight, plan: Option<ReinitPlan>, delete_old_data: bool) -> Preflight {
+    let action = if delete_old_data { "delete" } else { "set aside" };
+    let Some(ReinitPlan {
+        data_dir,
+        tablespace_dirs,
+        wal_dir,
+        source,
+    }) = plan
+    else {
+        return preflight.change(action, "the data directory and its tablespace directories");
+    };
+    let named = |kind: &str, dir: String| (!dir.is_empty()).then(|| format!("{kind} directory \"{dir}\""));
+    preflight
+        .changes(action, named("data", data_dir))
+        .changes(
+            action,
+            tablespace_dirs
+                .into_iter()
+                .filter_map(|dir| named("tablespace", dir)),
+        )
+        .changes(action, named("WAL", wal_dir))
+        .change("copy", source)
 }
 
 fn reinit_failed(name: &str, why: &str) -> Failure {

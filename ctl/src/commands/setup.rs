@@ -15,6 +15,7 @@ mod repositories;
 mod service;
 mod shared;
 mod token;
+mod volumes;
 mod wait;
 
 use crate::commands::safety;

@@ -32,10 +32,17 @@ pub struct Args {
 
 pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     let fetch = async {
-        match args.check {
+        let cluster = match args.check {
             true => safety::cluster_for_check(&ctx.session).await,
             false => safety::cluster(&ctx.session).await,
+        };
+        if !cluster
+            .as_ref()
+            .is_ok_and(|it| it.members.iter().all(super::effect::is_reporting))
+        {
+            crate::local_node::warn_of_missing_state_volume();
         }
+        cluster
     };
     let cluster = if ctx.format == Format::Json {
         let cluster = fetch.await?;

@@ -268,6 +268,14 @@ impl Control for Agent {
         self.write(&request.into_inner().request)
     }
 
+    /// Responds as an agent that predates this method.
+    async fn check_reinit(
+        &self,
+        _: Request<wire::CheckReinitRequest>,
+    ) -> Result<Response<wire::ReinitPlan>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn tag_member(&self, request: Request<wire::TagMemberRequest>) -> Result<Response<Change>, Status> {
         self.write(&request.into_inner().request)
     }

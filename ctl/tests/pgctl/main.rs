@@ -7,6 +7,7 @@ mod agent;
 mod lint;
 mod options;
 mod ownership;
+mod reinit;
 mod repositories;
 mod views;
 

@@ -9,7 +9,8 @@
 //! `account_to_switch_to` returns `None` if no account is registered or the thread already acts as it, so that there is
 //! no fallback to root. To *transfer* a file means to make the account its owner.
 //!
-//! The last component of each path must be chosen by pgctl or by an administrator, never by the account.
+//! The last component of each path must be chosen by pgctl or by an administrator, never by the account. No
+//! directory is created below a volume that is not mounted: the error then contains a [`mounts::MountError`].
 
 use crate::protected::MAX_LINKS;
 use crate::{account_to_switch_to, open_ordinary, scope};
@@ -151,6 +152,9 @@ fn as_account_or_root<T>(
 
 /// Creates a directory that the account owns. Fails if the name exists.
 pub fn create_dir(path: &Path, mode: u32) -> io::Result<()> {
+    if !path.exists() {
+        mounts::require_mounted(path)?;
+    }
     let create = |path: &Path| DirBuilder::new().mode(mode).create(path);
     as_account_or_root(path, create, |path| {
         create(path)?;
@@ -166,6 +170,7 @@ pub fn create_parents(path: &Path) -> io::Result<()> {
     else {
         return Ok(());
     };
+    mounts::require_mounted(path)?;
     create_parents(parent)?;
     let create = |path: &Path| -> io::Result<()> {
         fs::create_dir(path)?;
@@ -182,6 +187,7 @@ pub fn create_parents(path: &Path) -> io::Result<()> {
 /// Creates a private directory for the account, with its parents. An existing directory is transferred to the account
 /// only if it is empty.
 pub fn provide_dir(path: &Path) -> io::Result<()> {
+    mounts::require_mounted(path)?;
     create_parents(path)?;
     match create_dir(path, 0o700) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists && path.is_dir() => {}

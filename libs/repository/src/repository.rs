@@ -14,7 +14,6 @@
 //! its ID.
 
 mod marker;
-mod mounts;
 #[cfg(test)]
 mod test_support;
 

@@ -166,7 +166,10 @@ impl LocalServerControl for FakeServer {
     fn reinit_unrecorded(&self, _: Epoch, _: bool) {
         panic!("a reinitialization started although its check failed");
     }
-    fn check_reinit(&self, _delete_old_data: bool) -> BoxFuture<'_, Result<(), PortError>> {
+    fn check_reinit(
+        &self,
+        _delete_old_data: bool,
+    ) -> BoxFuture<'_, Result<agent_ports::ReinitPlan, PortError>> {
         Box::pin(async { Err(PortError::needs_operator("it is the primary")) })
     }
     fn rejected_settings(&self, settings: ServerSettings) -> BoxFuture<'_, Result<Vec<String>, PortError>> {

@@ -7,7 +7,7 @@
 use super::{Decision, NodeAction, NodeView, RestorableBackup};
 use agent_core::catalog::check;
 use agent_core::ids::NodeId;
-use agent_core::view::{NodeReport, Server};
+use agent_core::view::{NodeReport, Server, Upstream};
 use pg_formats::Lsn;
 use units::Size;
 
@@ -50,6 +50,52 @@ enum NoStandby {
     NoneStreaming,
     #[error("the address of the standby is unknown")]
     AddressUnknown,
+}
+
+/// The sources that a node would try if it had no data, in that order. Each server comes with its description.
+#[derive(Debug, Clone, PartialEq)]
+pub struct CopySources {
+    /// The ID of a usable backup.
+    pub backup: Option<String>,
+    pub standby: Option<(String, Upstream)>,
+    /// The primary or, in a standby cluster, the server that this node follows.
+    pub upstream: (String, Upstream),
+}
+
+/// Returns the sources of a new copy, or `None` if there is no server to follow.
+#[must_use]
+pub fn copy_sources(view: &NodeView<'_>) -> Option<CopySources> {
+    let server = |role: &str, node: NodeId| {
+        Some((
+            format!("{role} \"{}\"", view.state.name_of(node)),
+            view.upstream(node)?,
+        ))
+    };
+    if let Some(following) = &view.state.following {
+        let upstream = match view.state.creator? {
+            leader if leader == view.me => {
+                let source = super::site::choose_source_server(view, &following.site);
+                (
+                    format!("server {}:{} of the source cluster", source.host, source.port),
+                    source,
+                )
+            }
+            leader => server("standby leader", leader)?,
+        };
+        return Some(CopySources {
+            backup: None,
+            standby: None,
+            upstream,
+        });
+    }
+    let holder = view.state.holder?;
+    Some(CopySources {
+        backup: from_repository(view).ok().flatten().map(|it| it.id.clone()),
+        standby: from_standby(view, holder)
+            .ok()
+            .and_then(|node| server("standby", node)),
+        upstream: server("primary", holder)?,
+    })
 }
 
 /// Decides for a node that has no data directory.
@@ -99,7 +145,7 @@ pub(super) fn decide(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction
 fn from_primary(
     view: &NodeView<'_>,
     holder: NodeId,
-    from: agent_core::view::Upstream,
+    from: Upstream,
     no_backup: &NoBackup,
     no_standby: NoStandby,
 ) -> Decision<NodeAction> {

@@ -45,7 +45,7 @@ mod upkeep;
 
 pub use busy::{decide_while_busy, fence_if_unhealthy};
 pub use config_alerts::Effect;
-pub use copy_source::{CopySource, FIND_BACKUP_RULE};
+pub use copy_source::{CopySource, CopySources, FIND_BACKUP_RULE, copy_sources};
 pub use memory::{DataState, Memory, NodeMemory, Observation, Outcome};
 pub use reinit::REINIT_REQUESTED;
 pub use replay::{ReplayUrgency, replay_urgency};

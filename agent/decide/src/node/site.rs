@@ -132,7 +132,7 @@ fn decide_for_starting_server(view: &NodeView<'_>, wanted: &Conf) -> Decision<No
 
 /// Chooses the server of the source cluster to connect to: the current one while it streams, and otherwise each in
 /// turn.
-fn choose_source_server(view: &NodeView<'_>, site: &SourceSite) -> Upstream {
+pub(super) fn choose_source_server(view: &NodeView<'_>, site: &SourceSite) -> Upstream {
     let current = view.conf.as_ref().and_then(|conf| conf.upstream.as_ref());
     let current = current.and_then(|current| {
         let mut servers = site.servers.iter();

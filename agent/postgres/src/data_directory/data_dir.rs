@@ -27,7 +27,22 @@ pub enum DataDirCondition {
 pub fn inspect(data_dir: &Path, account: &Account, binaries: &Binaries) -> DataDirCondition {
     let metadata = match std::fs::metadata(data_dir) {
         Ok(metadata) => metadata,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return DataDirCondition::Absent,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            // A link that leads to no other volume may lead below a mount point. If it is the data directory itself, a
+            // new one would be built next to the link.
+            let is_suspect = |link: &&Path| {
+                *link == data_dir || !mounts::are_on_different_volumes(link, link.parent().unwrap_or(link))
+            };
+            return match dangling_link(data_dir).filter(is_suspect) {
+                None => DataDirCondition::Absent,
+                Some(link) => DataDirCondition::Unusable(format!(
+                    "the target of symbolic link \"{}\" does not exist; check that its volume is mounted, \
+                     or create directory \"{}\"",
+                    link.display(),
+                    mounts::resolve_links(link).display()
+                )),
+            };
+        }
         Err(error) => {
             return DataDirCondition::Unusable(format!(
                 "could not access directory \"{}\": {error}",
@@ -92,6 +107,11 @@ pub fn inspect(data_dir: &Path, account: &Account, binaries: &Binaries) -> DataD
         )),
         Err(error) => DataDirCondition::Unusable(error.to_string()),
     }
+}
+
+/// Returns the symbolic link in `path` whose target does not exist, if there is one.
+pub fn dangling_link(path: &Path) -> Option<&Path> {
+    path.ancestors().find(|it| it.is_symlink() && !it.exists())
 }
 
 /// Returns an error message if the server's user cannot traverse one of the ancestors of `path`.

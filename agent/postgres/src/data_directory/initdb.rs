@@ -1,7 +1,7 @@
 //! Runs `initdb`, and provides the staging directory in which any new data directory is built, whether by `initdb`, a
 //! copy or a restore. The staging directory is next to the data directory and is renamed into place when complete.
 
-use crate::data_directory::data_dir::DataDirCondition;
+use crate::data_directory::data_dir::{DataDirCondition, dangling_link};
 use crate::processes::program::Program;
 use crate::{DataDirectory, PgError, data_directory::durable_file, data_directory::rewind};
 use pg_formats::SystemId;
@@ -107,6 +107,10 @@ impl DataDirectory<'_> {
                 return Err(PgError::file("remove", &staging_dir)(error));
             }
             _ => {}
+        }
+        // A new disk lacks the target of a link. The server's user may control that link, so root must not create it.
+        if let Some(target) = dangling_link(&self.config.data_dir).map(mounts::resolve_links) {
+            os_account::create_dir_all(&target).map_err(PgError::file("create", &target))?;
         }
         if let Some(parent) = staging_dir.parent() {
             os_account::managed::create_parents(&staging_dir).map_err(PgError::file("create", parent))?;

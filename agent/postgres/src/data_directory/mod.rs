@@ -5,12 +5,14 @@
 //! server. Their methods are implemented in the submodules.
 
 pub(crate) mod control_file;
+pub(crate) mod copy_space;
 pub(crate) mod data_dir;
 pub(crate) mod data_id;
 pub(crate) mod directories;
 pub(crate) mod durable_file;
 pub(crate) mod fork_point;
 pub(crate) mod initdb;
+pub(crate) mod replacement;
 pub(crate) mod restored;
 pub(crate) mod rewind;
 pub(crate) mod set_aside;

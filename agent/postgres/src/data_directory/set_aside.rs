@@ -45,10 +45,7 @@ impl DataDirectory<'_> {
 
     /// Checks that the data directory, if there is one, belongs to the binaries' major version. Otherwise `node.toml`
     /// may be wrong, and the directory may not be this node's data.
-    ///
-    /// # Errors
-    /// [`PgError::Unusable`], with the cause.
-    pub fn check_replaceable(self) -> Result<(), PgError> {
+    pub(crate) fn check_replaceable(self) -> Result<(), PgError> {
         let path = &self.config.data_dir;
         match self.instance.observer().condition() {
             DataDirCondition::Unusable(why) if data_version(path) != Some(self.instance.major()) => {

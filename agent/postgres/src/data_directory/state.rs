@@ -62,8 +62,8 @@ impl DataDirectory<'_> {
         *self.state.job.lock()
     }
 
-    /// Claims the data directory for a job, until the claim is dropped. Fails if a server or another job is using it.
-    /// `action` describes the operation in error messages, and `job` names it while it runs.
+    /// Claims the data directory for a job, until the claim is dropped. Fails if a server or another job is using it,
+    /// or a volume is missing. `action` describes the operation in error messages, and `job` names it while it runs.
     pub(crate) fn claim(self, action: &'static str, job: &'static str) -> Result<DataDirClaim, PgError> {
         if let Some(pid) = self.instance.process().pid() {
             return Err(PgError::StillRunning { action, pid });
@@ -77,6 +77,7 @@ impl DataDirectory<'_> {
             });
         }
         self.instance.lifecycle().kill_leftover_processes()?;
+        self.require_volumes()?;
         let mut current = self.state.job.lock();
         if let Some(other) = *current {
             return Err(PgError::Busy {

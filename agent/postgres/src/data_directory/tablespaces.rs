@@ -12,8 +12,10 @@
 //!
 //! Invariant: only directories that a data directory of this instance links to are renamed or removed.
 
+use crate::data_directory::data_dir::inaccessible_ancestor;
 use crate::data_directory::directories::remove_tree;
 use crate::{PgError, Tablespaces, data_directory::durable_file};
+use mounts::resolve_links;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -211,11 +213,11 @@ fn install_staged(staging_dir: &Path, staging_name: &str, major: u32) -> Result<
 }
 
 /// The error for a tablespace location that already contains a version directory.
-fn occupied_error(path: &Path) -> PgError {
-    PgError::Unusable {
-        path: path.to_owned(),
-        why: "the tablespace directory contains leftover data or another server's data and is never \
-             overwritten; move it away, or set another location in postgres.tablespace_map"
+pub(crate) fn occupied_error(path: &Path) -> PgError {
+    PgError::TablespaceLocation {
+        location: path.to_owned(),
+        why: "the directory contains leftover data or another server's data and is never overwritten; \
+              move it away"
             .to_owned(),
     }
 }
@@ -228,6 +230,29 @@ impl Tablespaces<'_> {
         format!("pgctl-new-{:08x}", crc32c::crc32c(path))
     }
 
+    /// Returns this node's location for the tablespace that the source has at `location`, and whether `tablespace_map`
+    /// specifies it. Fails if no copy can use that location, whatever it contains.
+    pub(crate) fn local_location(self, location: &Path) -> Result<(PathBuf, bool), PgError> {
+        // Normalize the path, for example by dropping a trailing slash.
+        let location: PathBuf = location.components().collect();
+        let mapped = self.config.tablespace_map.get(&location);
+        let location = mapped.cloned().unwrap_or(location);
+        mounts::require_mounted(&location)?;
+        let data_dir = &self.config.data_dir;
+        let nested = |a: &Path, b: &Path| a.starts_with(b) || b.starts_with(a);
+        let why =
+            if nested(&location, data_dir) || nested(&resolve_links(&location), &resolve_links(data_dir)) {
+                Some("that directory and the data directory are nested; move the tablespace".to_owned())
+            } else {
+                // Check a path inside the location, so that the location itself counts as an ancestor.
+                inaccessible_ancestor(&location.join(LINKS_DIR), self.account)
+            };
+        match why {
+            Some(why) => Err(PgError::TablespaceLocation { location, why }),
+            None => Ok((location, mapped.is_some())),
+        }
+    }
+
     /// Creates an empty staging directory for the tablespace that the source has at `location`, and returns it. The
     /// location is mapped by `tablespace_map`, and created if necessary. With `resume`, an existing staging directory
     /// keeps its files.
@@ -236,42 +261,20 @@ impl Tablespaces<'_> {
     ///
     /// Fails if the location already contains a server's data, or the directory cannot be created.
     pub(crate) fn stage_tablespace(self, location: &Path, resume: bool) -> Result<PathBuf, PgError> {
-        // Normalize the path, for example by dropping a trailing slash.
-        let location: PathBuf = location.components().collect();
-        let location_dir = self.config.tablespace_map.get(&location).unwrap_or(&location);
+        let (location_dir, is_mapped) = &self.local_location(location)?;
         if let Some(dir) = version_dir(location_dir, self.binaries.major())? {
             return Err(occupied_error(&dir));
-        }
-        let data_dir = &self.config.data_dir;
-        if location_dir.starts_with(data_dir) || data_dir.starts_with(location_dir) {
-            return Err(PgError::Unusable {
-                path: location_dir.clone(),
-                why: "the tablespace directory and the data directory are nested; set another location \
-                     in postgres.tablespace_map"
-                    .to_owned(),
-            });
         }
         let ensure_location_exists = || match location_dir.exists() {
             true => Ok(()),
             false => os_account::managed::provide_dir(location_dir),
         };
         // A mapped location comes from this node's configuration. An unmapped one comes from the source.
-        let is_mapped = self.config.tablespace_map.contains_key(&location);
         let provide = |create: &dyn Fn() -> std::io::Result<()>| match is_mapped {
             true => create(),
             false => os_account::managed::at_untrusted_location(location_dir, create),
         };
         provide(&ensure_location_exists).map_err(PgError::file("create", location_dir))?;
-        // Check a path inside the location, so that the location itself counts as an ancestor.
-        if let Some(why) = crate::data_directory::data_dir::inaccessible_ancestor(
-            &location_dir.join(LINKS_DIR),
-            self.account,
-        ) {
-            return Err(PgError::Unusable {
-                path: location_dir.clone(),
-                why,
-            });
-        }
         let staged_dir = location_dir.join(self.staging_name());
         if resume && staged_dir.is_dir() && !staged_dir.is_symlink() {
             return Ok(staged_dir);

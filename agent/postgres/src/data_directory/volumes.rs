@@ -1,18 +1,10 @@
 //! Checks that the file systems allow a data directory to be created or replaced.
 
-use crate::data_directory::tablespaces::{list_tablespaces, version_dir};
+use crate::data_directory::tablespaces::list_tablespaces;
 use crate::{DataDirectory, PgError};
-use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use units::Size;
-
-/// The directories that grow with the database. Retained WAL and this node's logs are not part of a new copy.
-const DATA_SUBDIRS: [&str; 5] = ["base", "global", "pg_xact", "pg_multixact", "pg_commit_ts"];
-/// The space to allow for the WAL that a new copy needs in order to start.
-const WAL_BYTES: u64 = 32 << 20;
 
 /// Rejects a data directory that is a mount point without a database cluster. A new data directory is installed by
 /// renaming it, which is impossible there.
@@ -66,77 +58,43 @@ fn is_mounted(mountinfo: &str, path: &Path) -> bool {
         .any(|line| line.split(' ').nth(4) == Some(escaped.as_str()))
 }
 
-/// The space used below `path`, without temporary files. A running server may delete files concurrently.
-pub(crate) fn disk_usage(path: &Path) -> io::Result<u64> {
-    let measure = || -> io::Result<u64> {
-        let metadata = fs::symlink_metadata(path)?;
-        let mut bytes = metadata.blocks() * 512;
-        if metadata.is_dir() && !path.ends_with("pgsql_tmp") {
-            for entry in fs::read_dir(path)? {
-                bytes += disk_usage(&entry?.path())?;
-            }
-        }
-        Ok(bytes)
-    };
-    match measure() {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(0),
-        result => result,
-    }
-}
-
-/// Fails unless `free` bytes can hold `used` bytes plus a margin of 5%.
-fn require_space(path: PathBuf, used: u64, free: u64) -> Result<(), PgError> {
-    let needed = used + used / 20;
-    if needed <= free {
-        return Ok(());
-    }
-    Err(PgError::NoSpaceForCopy {
-        path,
-        needed: Size(needed).to_string(),
-        free: Size(free).to_string(),
-    })
-}
-
 impl DataDirectory<'_> {
+    /// Returns the directories that the server writes to, or would after a copy. They may be links, and need not exist.
+    #[must_use]
+    pub fn directories(self) -> Vec<PathBuf> {
+        let data_dir = &self.config.data_dir;
+        let wal = data_dir.join("pg_wal");
+        let mut directories = vec![data_dir.clone(), self.config.sibling_path(".log")];
+        directories.extend(match wal.symlink_metadata() {
+            Ok(_) => Some(wal),
+            Err(_) => self.instance.wal_files().location_for_new_data(),
+        });
+        directories.extend(
+            self.config
+                .parameters
+                .get("log_directory")
+                .map(|it| data_dir.join(it)),
+        );
+        // The inspection of the data directory reports if it is unreadable.
+        let tablespaces = list_tablespaces(data_dir).unwrap_or_default();
+        directories.extend(tablespaces.into_iter().map(|it| it.link));
+        directories
+    }
+
+    /// Fails if the volume of one of the server's directories is not mounted. No server or job may then use them.
+    pub(crate) fn require_volumes(self) -> Result<(), PgError> {
+        let directories = self.directories();
+        Ok(directories
+            .iter()
+            .try_for_each(|it| mounts::require_mounted(it))?)
+    }
+
     /// Checks that the data directory can be moved aside.
     ///
     /// # Errors
     /// [`PgError::Unusable`] if it is a mount point, or a link to another volume.
     pub fn check_movable(self) -> Result<(), PgError> {
         reject_mount_point(self.config.data_dir.as_path())
-    }
-
-    /// Checks that each volume can hold a second copy of this node's data. Blocks while it measures every file.
-    ///
-    /// # Errors
-    /// [`PgError::NoSpaceForCopy`], or a file error if the size or the free space is unknown.
-    pub fn check_space_for_copy(self) -> Result<(), PgError> {
-        let data_dir = self.config.data_dir.as_path();
-        let usage = |path: &Path| disk_usage(path).map_err(PgError::file("determine the size of", path));
-        // For each device number, a path on that volume and the bytes that a copy needs there.
-        let mut volumes: BTreeMap<u64, (PathBuf, u64)> = BTreeMap::new();
-        let mut add = |path: &Path, bytes: u64| -> Result<(), PgError> {
-            let device = fs::metadata(path).map_err(PgError::file("access", path))?.dev();
-            volumes.entry(device).or_insert_with(|| (path.to_owned(), 0)).1 += bytes;
-            Ok(())
-        };
-        let parent = data_dir.parent().unwrap_or(data_dir);
-        add(parent, WAL_BYTES)?;
-        for name in DATA_SUBDIRS {
-            add(parent, usage(&data_dir.join(name))?)?;
-        }
-        for tablespace in list_tablespaces(data_dir)? {
-            if let Some(directory) = version_dir(&tablespace.location, self.instance.major())? {
-                add(&tablespace.location, usage(&directory)?)?;
-            }
-        }
-        for (path, used) in volumes.into_values() {
-            let volume = nix::sys::statvfs::statvfs(&path)
-                .map_err(io::Error::from)
-                .map_err(PgError::file("determine the free space of", &path))?;
-            require_space(path, used, volume.blocks_available() * volume.fragment_size())?;
-        }
-        Ok(())
     }
 }
 
@@ -165,12 +123,5 @@ mod tests {
             std::os::unix::fs::symlink(target, &link).expect("a link");
             assert_eq!(reject_mount_point(&link).is_err(), is_rejected, "{name}");
         }
-    }
-
-    #[test]
-    fn a_second_copy_does_not_fit_on_a_half_full_volume() {
-        assert!(require_space(PathBuf::new(), 400, 600).is_ok());
-        let result = require_space(PathBuf::new(), 500, 500);
-        assert!(matches!(result, Err(PgError::NoSpaceForCopy { .. })));
     }
 }

@@ -21,6 +21,7 @@ fn copy_slot_name() -> String {
 impl PgUpgrade<'_> {
     /// Takes a base backup of the running server, which `pg_upgrade` will later convert into `successor`.
     pub async fn take_upgrade_copy(self, successor: &Successor) -> Result<(), PgError> {
+        mounts::require_mounted(&successor.copy_dir())?;
         self.drop_copy_slot().await?;
         let mut base_backup = self.with_local_connection(Program::new("pg_basebackup"));
         for argument in self.instance.tablespaces().map_tablespaces_of_copy()? {

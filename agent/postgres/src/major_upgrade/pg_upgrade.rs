@@ -141,6 +141,7 @@ impl PgUpgrade<'_> {
     pub async fn begin_successor(self, successor: &Successor) -> Result<(), PgError> {
         self.clear_successor(successor).await?;
         let dir = successor.initdb_dir();
+        mounts::require_mounted(&dir)?;
         let initdb = self.matching_initdb(successor, &dir).await?;
         // The closure selects progress lines to omit from the output. None of the programs in this file has any.
         self.instance.programs().run(initdb, |_| false).await?;

@@ -78,6 +78,28 @@ impl Binaries {
         })
     }
 
+    /// Fails unless each of `programs` runs and has this major version. A package may have changed since the start.
+    pub(crate) fn require_intact(&self, programs: &[&str]) -> Result<(), PgError> {
+        for name in programs {
+            let path = self.program(name);
+            let mut command = os_account::command(&path, |_| {});
+            let output = command.arg("--version").stdin(Stdio::null()).output();
+            let text = output.map(|it| String::from_utf8_lossy(&it.stdout).replacen(name, "postgres", 1));
+            if text.ok().and_then(|it| parse_version(&it)).map(|it| it / 10_000) != Some(self.major()) {
+                return Err(PgError::Setting {
+                    name: "bin_dir".to_owned(),
+                    why: format!(
+                        "program \"{}\" does not run or is not version {major}; install the server and client \
+                         packages of PostgreSQL {major}",
+                        path.display(),
+                        major = self.major()
+                    ),
+                });
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the path of the binary `name`.
     pub fn program(&self, name: &str) -> PathBuf {
         self.dir.join(name)

@@ -4,6 +4,7 @@
 //! The structs below are borrowed views of an `Instance`, the agent's handle on its local server. Their methods are
 //! implemented in the submodules.
 
+pub(crate) mod copy_source;
 pub(crate) mod external_slots;
 pub(crate) mod logical_slots;
 pub(crate) mod remote_target;

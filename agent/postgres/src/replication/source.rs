@@ -17,15 +17,21 @@ impl RemoteServers<'_> {
     /// Checks that the server at `from` responds, and belongs to the same cluster as the local data. A rejected login
     /// counts as a response, because a base backup uses another role.
     pub async fn check_source(self, from: &Upstream) -> Result<(), PgError> {
+        self.open_checked_source(from).await.map(drop)
+    }
+
+    /// Like [`RemoteServers::check_source`]. Returns the session, unless the login was rejected.
+    pub(crate) async fn open_checked_source(self, from: &Upstream) -> Result<Option<Session>, PgError> {
         let session = match self.open_source(from).await {
             Ok(session) => session,
-            Err(PgError::Connect { answered: true, .. }) => return Ok(()),
+            Err(PgError::Connect { answered: true, .. }) => return Ok(None),
             Err(error) => return Err(error),
         };
-        match self.instance.data_directory().control_data()? {
-            Some(control) => self.check_system_id(&session, from, control.file.system_id).await,
-            None => Ok(()),
+        if let Some(control) = self.instance.data_directory().control_data()? {
+            self.check_system_id(&session, from, control.file.system_id)
+                .await?;
         }
+        Ok(Some(session))
     }
 
     /// Returns whether `from` is a primary on `timeline`, and a standby on one of `slots` confirms all WAL that this

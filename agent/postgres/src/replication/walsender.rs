@@ -16,7 +16,7 @@ use std::time::Duration;
 /// The timeout for connecting, and for each response.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The name shown in `pg_stat_replication`. It matches no standby, so no commit waits for this connection.
-const APPLICATION_NAME: &str = "pgctl-enquiry";
+pub(crate) const APPLICATION_NAME: &str = "pgctl-enquiry";
 
 /// An error from a replication connection.
 #[derive(Debug, thiserror::Error)]

@@ -471,6 +471,9 @@ impl Observer<'_> {
 
     /// Returns whether the data directory is absent, usable, left inconsistent by a rewind, or otherwise unusable.
     pub(crate) fn condition(self) -> DataDirCondition {
+        if let Err(error) = self.instance.data_directory().require_volumes() {
+            return DataDirCondition::Unusable(error.to_string());
+        }
         if let Some(why) = self.instance.config_files().foreign_server_reason() {
             return DataDirCondition::Unusable(why);
         }

@@ -18,6 +18,20 @@ pub fn recorded_wal_location(state_dir: &Path) -> Option<PathBuf> {
         .map(PathBuf::from)
 }
 
+/// Fails unless the WAL location exists, on its volume.
+pub(crate) fn require_wal_location(location: &Path) -> Result<(), PgError> {
+    mounts::require_mounted(location)?;
+    if location.is_dir() {
+        return Ok(());
+    }
+    Err(PgError::Unusable {
+        path: location.to_owned(),
+        why: "the WAL directory (from postgres.wal_dir or a previous pg_wal symbolic link) does not exist; \
+              mount its volume, or specify another directory"
+            .to_owned(),
+    })
+}
+
 impl WalFiles<'_> {
     /// Records the parent of the current data directory's `pg_wal`, if that is external.
     pub(crate) fn record_wal_location(self) -> Result<(), PgError> {
@@ -37,25 +51,23 @@ impl WalFiles<'_> {
         }
     }
 
+    /// Returns the external WAL location that a new data directory gets, if any.
+    pub(crate) fn location_for_new_data(self) -> Option<PathBuf> {
+        let recorded = || recorded_wal_location(&self.config.state_dir);
+        self.config.wal_dir.clone().or_else(recorded)
+    }
+
     /// Moves the WAL of a new, unused data directory to the WAL location. Each data directory gets its own subdirectory
     /// there, so one that was set aside keeps its WAL.
     pub(crate) fn relocate_wal(self, new_data_dir: &Path) -> Result<(), PgError> {
-        let recorded = || recorded_wal_location(&self.config.state_dir);
-        let Some(location) = self.config.wal_dir.clone().or_else(recorded) else {
+        let Some(location) = self.location_for_new_data() else {
             return Ok(());
         };
         let wal = new_data_dir.join("pg_wal");
         if wal.is_symlink() || !wal.is_dir() {
             return Ok(());
         }
-        if !location.is_dir() {
-            return Err(PgError::Unusable {
-                path: location,
-                why: "the WAL directory (from postgres.wal_dir or a previous pg_wal symbolic link) does \
-                     not exist; mount its volume, or specify another directory"
-                    .to_owned(),
-            });
-        }
+        require_wal_location(&location)?;
         let stamp = utc_stamp(agent_ports::wall_time::now());
         let wal_path = unused_path(&location.join(format!("{WAL_DIR_PREFIX}{stamp}")));
         let create = || os_account::managed::create_dir(&wal_path, 0o700);

@@ -412,6 +412,10 @@ fn write_state_dir(dir: &Path, upgrade_id: &str, config_text: &str) -> io::Resul
         .recursive(true)
         .mode(0o700)
         .create(dir)?;
+    // The new agent has not seen the node's volumes yet. Its state directory is inside this agent's.
+    if let Some(parent) = dir.parent() {
+        mounts::Record::in_state_dir(parent).copy_to(&mounts::Record::in_state_dir(dir))?;
+    }
     let owner_file = dir.join(OWNER_FILE);
     match std::fs::read_to_string(&owner_file) {
         Ok(owner) if owner == upgrade_id => {}

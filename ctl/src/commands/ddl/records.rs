@@ -9,7 +9,7 @@ use ddl::migrate::History;
 use ddl::plan::Step;
 use proto::rollout::{MigrationsReply, MigrationsRequest, RolloutState};
 use std::time::{Duration, Instant};
-use tonic::{Code, Response};
+use tonic::Response;
 
 pub const RETRY_DELAY: Duration = Duration::from_secs(2);
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -99,7 +99,7 @@ async fn read_once(
 
 async fn ask(agent: Session, request: &MigrationsRequest) -> Result<Option<Records>, Failure> {
     let rpc = async |mut client: agents::Client| match client.migrations(request.clone()).await {
-        Err(status) if is_unknown_method(&status) => Ok(Response::new(None)),
+        Err(status) if crate::session::is_unknown_method(&status) => Ok(Response::new(None)),
         other => other.map(|response| response.map(Some)),
     };
     let Some(reply) = call_rollout(&agent, Intent::Read, rpc).await? else {
@@ -110,15 +110,6 @@ async fn ask(agent: Session, request: &MigrationsRequest) -> Result<Option<Recor
         reply,
         primary: agent.with_min_timeout(NO_TIMEOUT),
     }))
-}
-
-/// Returns whether the agent predates the method. An agent that checks roles reserves unknown methods for other agents,
-/// in the words of its release.
-fn is_unknown_method(status: &tonic::Status) -> bool {
-    let is_reserved = ["requires role \"agent\"", "needs the role agent"]
-        .iter()
-        .any(|words| status.message().contains(words));
-    status.code() == Code::Unimplemented || status.code() == Code::PermissionDenied && is_reserved
 }
 
 /// Describes why `rollout` keeps another from starting.

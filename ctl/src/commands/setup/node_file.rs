@@ -2,7 +2,7 @@
 //!
 //! On a node that is already set up, it loads the existing file instead and checks it against the command-line options.
 
-use super::{NodeOptions, absolute, machine, private_file, repositories, service, setup_error};
+use super::{NodeOptions, absolute, machine, private_file, repositories, service, setup_error, volumes};
 use crate::failure::Failure;
 use crate::local_node::{self, text};
 use crate::new_file::NewFile;
@@ -157,7 +157,7 @@ impl NodeFile {
             .map(|(option, ..)| *option)
             .or_else(|| file.differing_shared_option(options))
         {
-            None => Ok(Some(file)),
+            None => volumes::require_all(&file).map(|()| Some(file)),
             Some(option) => Err(setup_error(
                 format!(
                     "this node is already set up, and {option} differs from \"{}\"",
@@ -246,6 +246,7 @@ impl NodeFile {
         };
         let name = options.name.clone().unwrap_or_else(machine::name);
         let state_dir = options.state_dir()?;
+        volumes::require(path, &state_dir)?;
         // An `init` whose agent never started has left only its options. They must not apply to this node.
         let count_entries = || std::fs::read_dir(&state_dir).map_or(0, Iterator::count);
         let initial = state_dir.join(InitialState::FILE);
@@ -294,6 +295,7 @@ impl NodeFile {
         // A data node also needs `[postgres]`, and `[archive]` if it has a repository.
         if !options.witness {
             let server = machine::server(options, cluster_name, cluster)?;
+            volumes::require(path, &server.data_dir)?;
             let sockets = if nix::unistd::Uid::effective().is_root() {
                 "/run/postgresql"
             } else {
@@ -553,7 +555,9 @@ impl NodeFile {
                 "could not write file \"{}\": {error}",
                 self.path.display()
             ))
-        })
+        })?;
+        volumes::record(self);
+        Ok(())
     }
 }
 

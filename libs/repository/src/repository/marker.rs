@@ -14,11 +14,8 @@ pub(super) async fn initialize(store: &Store, config: &RepositoryConfig) -> Resu
         repository: store.name.to_string(),
         why,
     };
-    if let Some(mount_point) = config.path.as_deref().and_then(super::mounts::unmounted_parent) {
-        return Err(fail(format!(
-            "\"{}\" is listed in /etc/fstab, but is not mounted",
-            mount_point.display()
-        )));
+    if let Some(path) = &config.path {
+        mounts::require_mounted(path).map_err(|error| fail(error.to_string()))?;
     }
     let id = random_name().ok_or_else(|| fail("could not generate random bytes".to_owned()))?;
     let marker = RepositoryMarker {

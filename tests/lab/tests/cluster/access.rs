@@ -52,6 +52,7 @@ const OPERATOR: &[&str] = &[
     "Control/RestartServers",
     "Control/ReloadServer",
     "Control/CopyAnew",
+    "Control/CheckReinit",
     "Control/GetEffectiveSetting",
     "Archive/CreateBackup",
     "Archive/Drill",

@@ -4,6 +4,9 @@
 //! In JSON output, the field `trouble` holds a member's current error. `disk-has-room` and `disk-takes-writes`
 //! are the IDs of the checks for free space and for a responsive disk.
 
+mod missing_volumes;
+mod reinit_checks;
+
 use crate::cli_helpers::{events, member, wait_for_explanation};
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use anyhow::{Context, Result, ensure};

@@ -12,10 +12,10 @@ mod local;
 mod source;
 
 use crate::data_directory::control_file;
+use crate::data_directory::copy_space::Usage;
 use crate::data_directory::durable_file;
 use crate::data_directory::initdb::STAGING_SUFFIX;
 use crate::data_directory::tablespaces::{list_tablespaces, set_aside_version_dir};
-use crate::data_directory::volumes::disk_usage;
 use crate::wal::wal_files::{parse_segment_name, segment_name};
 use crate::{DataCopy, Instance, PgError};
 use agent_core::view::Upstream;
@@ -70,7 +70,10 @@ impl DataCopy<'_> {
                         .stage_tablespace(Path::new(location), true)?,
                 );
             }
-            let bytes: u64 = directories.iter().filter_map(|path| disk_usage(path).ok()).sum();
+            let bytes: u64 = directories
+                .iter()
+                .filter_map(|path| Some(Usage::of(path).ok()?.allocated))
+                .sum();
             Ok((bytes >= MIN_RESUME_BYTES).then_some(dir))
         });
         // Errors are ignored here, because the full copy reports any problem with a tablespace.
@@ -93,7 +96,10 @@ impl DataCopy<'_> {
                     &suffix,
                 )?);
             }
-            let bytes: u64 = directories.iter().filter_map(|path| disk_usage(path).ok()).sum();
+            let bytes: u64 = directories
+                .iter()
+                .filter_map(|path| Some(Usage::of(path).ok()?.allocated))
+                .sum();
             Ok((bytes >= MIN_REUSE_BYTES).then_some(OldData { root, suffix }))
         });
         measured.await.ok().flatten()

@@ -1,0 +1,170 @@
+//! Checks that this node can replace its data directory with a new copy. Changes nothing.
+
+use crate::data_directory::copy_space::{SpaceBudget, Usage, nearest_existing};
+use crate::data_directory::data_dir::inaccessible_ancestor;
+use crate::data_directory::directories::external_wal_dir;
+use crate::data_directory::tablespaces::{list_tablespaces, occupied_error, version_dir};
+use crate::replication::copy_source::SourceContent;
+use crate::wal::wal_location::require_wal_location;
+use crate::{DataDirectory, PgError};
+use agent_ports::OldDirectories;
+use mounts::resolve_links;
+use nix::fcntl::{AT_FDCWD, AtFlags};
+use nix::unistd::{AccessFlags, faccessat};
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// The directories besides `base` that grow with the database. Retained WAL and this node's logs are not copied.
+const STATUS_SUBDIRS: [&str; 4] = ["global", "pg_xact", "pg_multixact", "pg_commit_ts"];
+/// The space to allow for the WAL that a new copy needs in order to start.
+const WAL_BYTES: u64 = 32 << 20;
+
+impl DataDirectory<'_> {
+    /// Checks the preconditions that do not depend on the source.
+    ///
+    /// # Errors
+    /// Returns the first that fails.
+    pub async fn check_local_replacement(self) -> Result<(), PgError> {
+        let check = |instance: &crate::Instance| instance.data_directory().check_directories_and_programs();
+        self.instance.run_blocking(check).await
+    }
+
+    /// Checks that the tablespace locations and volumes can take the source's `content`, which is assumed to resemble
+    /// this node's if it is unknown. Measures every file. Returns the directories that the copy replaces.
+    ///
+    /// # Errors
+    /// [`PgError::TablespaceLocation`], [`PgError::Volume`], [`PgError::NoSpaceForCopy`], or a file error.
+    pub async fn check_room_for(
+        self,
+        content: Option<SourceContent>,
+        deletes_old_data: bool,
+    ) -> Result<OldDirectories, PgError> {
+        self.instance
+            .run_blocking(move |instance| instance.data_directory().check_room(content, deletes_old_data))
+            .await
+    }
+
+    fn check_directories_and_programs(self) -> Result<(), PgError> {
+        let data_dir = &self.config.data_dir;
+        self.require_volumes()?;
+        self.check_replaceable()?;
+        self.check_movable()?;
+        if let Some(why) = inaccessible_ancestor(data_dir, self.instance.account()) {
+            let path = data_dir.clone();
+            return Err(PgError::Unusable { path, why });
+        }
+        for dir in [data_dir.parent().unwrap_or(data_dir), &self.config.state_dir] {
+            require_writable(dir, true).map_err(PgError::file("write to", dir))?;
+        }
+        if let Some(dir) = self.instance.wal_files().location_for_new_data() {
+            require_wal_location(&dir)?;
+            require_writable(&dir, self.config.wal_dir.is_some()).map_err(PgError::file("write to", &dir))?;
+        }
+        self.instance
+            .binaries()
+            .require_intact(&["postgres", "pg_basebackup"])
+    }
+
+    fn check_room(self, content: Option<SourceContent>, deletes: bool) -> Result<OldDirectories, PgError> {
+        let data_dir = self.config.data_dir.as_path();
+        let parent = data_dir.parent().unwrap_or(data_dir);
+        let usage = |path: &Path| Usage::of(path).map_err(PgError::file("determine the size of", path));
+        let mut budget = SpaceBudget::default();
+        let base = usage(&data_dir.join("base"))?;
+        let base_length = content.as_ref().and_then(|it| it.base_bytes);
+        budget.add(parent, base.replaced_by(base_length), base.allocated)?;
+        for name in STATUS_SUBDIRS {
+            let bytes = usage(&data_dir.join(name))?.allocated;
+            budget.add(parent, bytes, bytes)?;
+        }
+        // The WAL of a copy arrives next to the data directory, and is then moved.
+        budget.add(parent, WAL_BYTES, usage(&data_dir.join("pg_wal"))?.allocated)?;
+        if let Some(location) = self.instance.wal_files().location_for_new_data() {
+            budget.add(&location, WAL_BYTES, 0)?;
+        }
+        let wal_dir = external_wal_dir(data_dir);
+        if let Some(dir) = &wal_dir {
+            budget.add(dir, 0, usage(dir)?.allocated)?;
+        }
+        // The old version directories, by their resolved locations.
+        let (mut old, mut tablespace_dirs) = (BTreeMap::new(), Vec::new());
+        for tablespace in list_tablespaces(data_dir)? {
+            if let Some(dir) = version_dir(&tablespace.location, self.instance.major())? {
+                let used = usage(&dir)?;
+                budget.add(&dir, 0, used.allocated)?;
+                old.insert(resolve_links(&tablespace.location), used);
+                tablespace_dirs.push(dir);
+            }
+        }
+        let wanted = match content {
+            Some(content) => content.tablespaces,
+            None => list_tablespaces(data_dir)?
+                .into_iter()
+                .map(|it| (it.location, None))
+                .collect(),
+        };
+        let mut taken = Vec::new();
+        for (location, length) in wanted {
+            let dir = self.check_tablespace_location(&location, &old, &mut taken)?;
+            let replaced = old.get(&resolve_links(&dir)).copied().unwrap_or_default();
+            budget.add(&dir, replaced.replaced_by(length), 0)?;
+        }
+        budget.require(deletes)?;
+        tablespace_dirs.sort();
+        Ok(OldDirectories {
+            data_dir: self.has_data().then(|| data_dir.to_owned()),
+            tablespace_dirs,
+            wal_dir,
+        })
+    }
+
+    /// Returns where the tablespace that the source has at `location` would be copied, and adds that to `taken`. The
+    /// locations in `old` are vacated first.
+    fn check_tablespace_location(
+        self,
+        location: &Path,
+        old: &BTreeMap<PathBuf, Usage>,
+        taken: &mut Vec<PathBuf>,
+    ) -> Result<PathBuf, PgError> {
+        let (dir, is_mapped) = self.instance.tablespaces().local_location(location)?;
+        let resolved = resolve_links(&dir);
+        let unusable = |why: String| PgError::TablespaceLocation {
+            location: dir.clone(),
+            why,
+        };
+        if taken.contains(&resolved) {
+            return Err(unusable(
+                "another tablespace is copied there; move one of them".to_owned(),
+            ));
+        }
+        if !old.contains_key(&resolved)
+            && let Some(occupied) = version_dir(&dir, self.instance.major())?
+        {
+            return Err(occupied_error(&occupied));
+        }
+        require_writable(&dir, is_mapped).map_err(|error| {
+            let (uid, dir) = (os_account::uid(), dir.to_string_lossy());
+            let command = format!("sudo install -d -m 700 -o {uid} {}", pg_quote::shell_word(&dir));
+            unusable(match error.kind() {
+                io::ErrorKind::PermissionDenied => format!("{error}; run \"{command}\""),
+                _ => format!("{error}; provide a writable directory there"),
+            })
+        })?;
+        taken.push(resolved);
+        Ok(dir)
+    }
+}
+
+/// Fails unless the server's account can create entries in `dir`, or can create `dir`. In a directory that the
+/// administrator `has_configured`, the agent's own rights suffice.
+fn require_writable(dir: &Path, has_configured: bool) -> io::Result<()> {
+    // The final "." requires a directory.
+    let dir = nearest_existing(dir).join(".");
+    let access = AccessFlags::W_OK | AccessFlags::X_OK;
+    let check = || Ok(faccessat(AT_FDCWD, &dir, access, AtFlags::AT_EACCESS)?);
+    match os_account::scope(check) {
+        Err(_) if has_configured => check(),
+        result => result,
+    }
+}

@@ -1,0 +1,187 @@
+//! Checks that a remote server can be copied, and determines what the copy would contain. Changes nothing.
+
+use crate::replication::walsender::{self, WalSenderError, Walsender};
+use crate::sql::session::Session;
+use crate::{PgError, RemoteServers, sql_literal};
+use agent_core::view::Upstream;
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio_postgres::error::SqlState;
+
+const ACTION: &str = "inspect the source server";
+const SQL_TIMEOUT: Duration = Duration::from_secs(5);
+/// `pg_basebackup` uses one WAL sender for the files and one for the WAL.
+const SENDERS_PER_COPY: i64 = 2;
+
+/// What a copy of a server contains. A size in bytes is `None` if the server did not report it in time.
+#[derive(Debug, Clone)]
+pub struct SourceContent {
+    pub(crate) base_bytes: Option<u64>,
+    /// The location and size of each external tablespace.
+    pub(crate) tablespaces: Vec<(PathBuf, Option<u64>)>,
+}
+
+/// The WAL senders and replication slots that a server has left once this node's standby has stopped.
+#[derive(Debug, Clone, Copy)]
+struct Capacity {
+    senders: i64,
+    slots: i64,
+}
+
+impl Capacity {
+    fn shortage(self) -> Option<String> {
+        if self.senders < SENDERS_PER_COPY {
+            return Some(format!(
+                "a copy needs {SENDERS_PER_COPY} WAL senders, but {} would be free; disconnect other \
+                 replication clients, or raise max_wal_senders",
+                self.senders
+            ));
+        }
+        (self.slots < 1).then(|| {
+            "a copy needs a replication slot, but none is free; drop an unused slot, or raise \
+             max_replication_slots"
+                .to_owned()
+        })
+    }
+}
+
+/// A server that belongs to this cluster, has this node's major version, and lets it replicate.
+pub struct InspectedSource {
+    address: String,
+    major: u32,
+    /// `None` if the server rejects the rewind role, which a copy does not need.
+    session: Option<(Session, Capacity)>,
+}
+
+impl InspectedSource {
+    /// Checks that the server can serve a base backup now.
+    ///
+    /// # Errors
+    /// [`PgError::CopySource`] if it lacks WAL senders or a replication slot.
+    pub fn require_capacity(&self) -> Result<(), PgError> {
+        let shortage = self.session.as_ref().and_then(|(_, free)| free.shortage());
+        let to = self.address.clone();
+        shortage.map_or(Ok(()), |why| Err(PgError::CopySource { to, why }))
+    }
+
+    /// Returns what a copy would contain, or `None` if the server rejects the rewind role.
+    ///
+    /// # Errors
+    /// Fails if the tablespaces cannot be listed.
+    pub async fn content(&self) -> Result<Option<SourceContent>, PgError> {
+        let Some((session, _)) = &self.session else {
+            return Ok(None);
+        };
+        let sql = "SELECT oid, pg_tablespace_location(oid) FROM pg_tablespace \
+                   WHERE pg_tablespace_location(oid) LIKE '/%' ORDER BY 1";
+        let rows = session.rows(ACTION, sql, SQL_TIMEOUT).await?;
+        let base_bytes = relation_bytes(session, "SELECT 'base'").await;
+        let (mut tablespaces, mut is_measurable) = (Vec::new(), base_bytes.is_some());
+        for row in rows {
+            let [Some(oid), Some(location)] = row.as_slice() else {
+                return Err(PgError::unexpected(ACTION, format!("unexpected result {row:?}")));
+            };
+            let version_dirs = format!(
+                "SELECT {link} || name FROM pg_ls_dir({link}, true, false) AS name WHERE name ~ '^PG_{}_[0-9]+$'",
+                self.major,
+                link = sql_literal(&format!("pg_tblspc/{oid}/"))
+            );
+            let bytes = match is_measurable {
+                true => relation_bytes(session, &version_dirs).await,
+                false => None,
+            };
+            is_measurable = bytes.is_some();
+            tablespaces.push((location.into(), bytes));
+        }
+        Ok(Some(SourceContent {
+            base_bytes,
+            tablespaces,
+        }))
+    }
+}
+
+/// Adds up the relations of the databases in the directories that the query `roots` returns. Like a copy, it omits
+/// temporary and unlogged ones.
+async fn relation_bytes(session: &Session, roots: &str) -> Option<u64> {
+    let sql = format!(
+        "SELECT coalesce(sum(bytes), 0) FROM (SELECT sum(size) AS bytes \
+         FROM (SELECT root || '/' || name AS dir FROM ({roots} OFFSET 0) AS roots (root), \
+               pg_ls_dir(root, true, false) AS name WHERE name ~ '^[0-9]+$' OFFSET 0) AS databases, \
+         pg_ls_dir(dir, true, false) AS file, pg_stat_file(dir || '/' || file, true) WHERE file ~ '^[0-9]' \
+         GROUP BY dir, substring(file FROM '^[0-9]+') HAVING NOT bool_or(file ~ '_init$')) AS relations"
+    );
+    let measured = session.text(ACTION, &sql, SQL_TIMEOUT).await;
+    let log =
+        |error: &PgError| tracing::info!(%error, "assuming that the source has the size of this node's data");
+    measured.inspect_err(log).ok()??.parse().ok()
+}
+
+/// Reads the major version and the free capacity. `standby` is the `application_name` of this node's standby.
+async fn read_settings(session: &Session, standby: &str) -> Result<(u32, Capacity), PgError> {
+    let sql = format!(
+        "SELECT current_setting('server_version_num')::int / 10000, current_setting('max_wal_senders')::int - \
+         (SELECT count(*) FROM pg_stat_replication WHERE application_name NOT IN ({}, {})), \
+         current_setting('max_replication_slots')::int - (SELECT count(*) FROM pg_replication_slots)",
+        sql_literal(standby),
+        sql_literal(walsender::APPLICATION_NAME)
+    );
+    let rows = session.rows(ACTION, &sql, SQL_TIMEOUT).await?;
+    let parse = || {
+        let [Some(major), Some(senders), Some(slots)] = rows.first()?.as_slice() else {
+            return None;
+        };
+        let (senders, slots) = (senders.parse().ok()?, slots.parse().ok()?);
+        Some((major.parse().ok()?, Capacity { senders, slots }))
+    };
+    parse().ok_or_else(|| PgError::unexpected(ACTION, format!("unexpected result {rows:?}")))
+}
+
+impl RemoteServers<'_> {
+    /// Logs in to `from` as a copy and a standby would.
+    ///
+    /// # Errors
+    /// Fails if it is unreachable, rejects the replication role, or has another system identifier or major version.
+    pub async fn inspect_copy_source(self, from: &Upstream) -> Result<InspectedSource, PgError> {
+        let (address, major) = (format!("{}:{}", from.host, from.port), self.instance.major());
+        let unusable = |why: String| PgError::CopySource {
+            to: address.clone(),
+            why,
+        };
+        let session = match self.open_checked_source(from).await? {
+            Some(session) => {
+                let (theirs, capacity) = read_settings(&session, &from.application_name).await?;
+                if theirs != major {
+                    return Err(unusable(format!(
+                        "it runs PostgreSQL {theirs}, but this node has version {major}; set \"bin_dir\" to \
+                         the binaries of version {theirs}"
+                    )));
+                }
+                Some((session, capacity))
+            }
+            None => None,
+        };
+        let credentials = self.instance.credentials();
+        let role = &credentials.replication_user;
+        let target = self.upstream_target(from, role).await?;
+        match Walsender::connect(target, credentials.replication_password.expose()).await {
+            Ok(connection) => connection.close().await,
+            // This node's standby may occupy the last WAL sender.
+            Err(WalSenderError::Rejected { sqlstate, .. })
+                if sqlstate == SqlState::TOO_MANY_CONNECTIONS.code()
+                    && session.as_ref().is_some_and(|(_, free)| free.senders > 0) => {}
+            // A source cluster has responded, but can use a key type that only `pg_basebackup` supports.
+            Err(WalSenderError::NoResponse(_)) if from.outside && session.is_none() => {}
+            Err(error) => {
+                return Err(unusable(format!(
+                    "could not open a replication connection as role \"{role}\": {error}; check that role, \
+                     pg_hba.conf and max_wal_senders on that server"
+                )));
+            }
+        }
+        Ok(InspectedSource {
+            address,
+            major,
+            session,
+        })
+    }
+}

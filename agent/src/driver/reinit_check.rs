@@ -1,0 +1,138 @@
+//! The one check that a standby can be reinitialized, for `pgctl reinit`, its dry run and the agent's own decision. It
+//! changes nothing, and runs before the server is stopped.
+
+use super::copy::cached_backup;
+use super::error::{PerformError, ReinitError};
+use super::node::{ManagedServer, Node};
+use super::node_loop::view;
+use agent_core::restorable_backup::RestorableBackup;
+use agent_core::view::Upstream;
+use agent_decide::node::{CopySources, copy_sources};
+use agent_ports::ReinitPlan;
+use agent_postgres::{InspectedSource, Instance, PgError};
+use std::time::Duration;
+
+/// A repository that takes longer counts as having no backup. The standby follows no new primary during the check.
+const BACKUP_SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Checks every precondition of a new copy, and returns what it would replace.
+pub(super) async fn check_reinit(
+    node: &Node,
+    server: &ManagedServer,
+    delete_old_data: bool,
+) -> Result<ReinitPlan, PerformError> {
+    let instance = &server.instance;
+    instance.data_directory().check_local_replacement().await?;
+    let backup = newest_backup(node, instance).await;
+    let sources = current_sources(node, server, backup)?;
+    // Whatever the copy is made from, the standby must then stream from this server.
+    let upstream = instance
+        .remote_servers()
+        .inspect_copy_source(&sources.upstream.1)
+        .await?;
+    let source = choose_source(instance, &sources, &upstream).await?;
+    let content = upstream.content().await?;
+    let old = instance
+        .data_directory()
+        .check_room_for(content, delete_old_data)
+        .await?;
+    if delete_old_data && old.data_dir.is_some() {
+        check_safe_to_delete(node, server, &sources.upstream.1).await?;
+    }
+    Ok(ReinitPlan { old, source })
+}
+
+async fn newest_backup(node: &Node, instance: &Instance) -> Option<RestorableBackup> {
+    if let Some(cached) = cached_backup(node, node.clock.now()) {
+        return cached;
+    }
+    let system_id = node.consensus.state().system_id?;
+    let search = node
+        .restores
+        .get()?
+        .newest(system_id, instance.version_num() / 10_000);
+    tokio::time::timeout(BACKUP_SEARCH_TIMEOUT, search)
+        .await
+        .ok()?
+        .ok()?
+}
+
+fn current_sources(
+    node: &Node,
+    server: &ManagedServer,
+    backup: Option<RestorableBackup>,
+) -> Result<CopySources, ReinitError> {
+    let pg = node.observed.borrow().as_ref().map(|(_, pg)| pg.as_ref().clone());
+    let state = node.consensus.state();
+    let conf = server
+        .operation_lock
+        .try_lock()
+        .ok()
+        .and_then(|applied| applied.conf.clone());
+    let mut view = view(node, &state, pg.ok_or(ReinitError::NotObserved)?, conf);
+    view.backup = Some(backup);
+    copy_sources(&view).ok_or(ReinitError::NoPrimary)
+}
+
+/// Describes the first source that can serve the copy. The agent tries them in the same order.
+async fn choose_source(
+    instance: &Instance,
+    sources: &CopySources,
+    upstream: &InspectedSource,
+) -> Result<String, PgError> {
+    if let Some(backup) = &sources.backup {
+        return Ok(format!("backup \"{backup}\""));
+    }
+    if let Some((description, standby)) = &sources.standby {
+        let inspected = instance.remote_servers().inspect_copy_source(standby).await;
+        match inspected.and_then(|it| it.require_capacity()) {
+            Ok(()) => return Ok(description.clone()),
+            Err(error) => tracing::info!(%error, "cannot copy {description}"),
+        }
+    }
+    upstream.require_capacity()?;
+    Ok(sources.upstream.0.clone())
+}
+
+/// Checks that the primary has every commit of this node, and that another standby has them too if there is one.
+pub(super) async fn check_safe_to_delete(
+    node: &Node,
+    server: &ManagedServer,
+    source: &Upstream,
+) -> Result<(), PerformError> {
+    let state = node.consensus.state();
+    // The data may be deleted only if it has no WAL that the current primary lacks. There are two signs of such WAL.
+    // `pg.diverged` marks data written by a primary that the cluster had not chosen. `memory.diverged` is the epoch
+    // from whose primary the data has diverged, and `lineage` the epoch whose primary it is known to follow.
+    let is_not_marked_diverged = node
+        .observed
+        .borrow()
+        .as_ref()
+        .is_some_and(|(_, pg)| pg.diverged.is_none());
+    let follows_current_primary = {
+        let driver_state = node.lock_state();
+        driver_state.memory.lineage == Some(state.epoch) && driver_state.memory.diverged != Some(state.epoch)
+    };
+    // A rewind saves the diverged WAL before it changes any file.
+    let expendable =
+        (follows_current_primary && is_not_marked_diverged) || server.instance.rewinder().half_rewound();
+    if !expendable {
+        return Err(ReinitError::Diverged.into());
+    }
+    let other_standby_slots: Vec<String> = state
+        .data_members()
+        .filter(|(id, _)| *id != node.id() && Some(*id) != state.holder)
+        .map(|(id, _)| state.slot_name(id))
+        .collect();
+    // A source in another cluster (`outside`) never counts as replicated.
+    if source.outside
+        || !server
+            .instance
+            .remote_servers()
+            .source_is_replicated(source, state.timeline, &other_standby_slots)
+            .await?
+    {
+        return Err(ReinitError::NotReplicated.into());
+    }
+    Ok(())
+}
