@@ -259,6 +259,7 @@ fn agree_on_urgent_facts(old: &Server, new: &Server) -> bool {
             };
             old.position.timeline == new.position.timeline && names(&old.standbys) == names(&new.standbys)
         }
+        (Server::Unusable { why: old }, Server::Unusable { why: new }) => old == new,
         (old, new) => std::mem::discriminant(old) == std::mem::discriminant(new),
     }
 }
