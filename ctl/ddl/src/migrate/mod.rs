@@ -5,6 +5,7 @@
 //! is the part of the history that belongs to one version table, or to none.
 
 mod bookkeeping;
+pub mod flyway;
 mod history;
 mod series;
 #[cfg(test)]

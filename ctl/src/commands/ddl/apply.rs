@@ -2,7 +2,7 @@
 //! progress.
 
 use super::agents::{self, call_rollout};
-use super::apply_once::DirectoryFiles;
+use super::apply_once::{self, DirectoryFiles};
 use super::planning::{self, Scripts};
 use super::{files, rollout};
 use crate::arg_error::ArgError;
@@ -97,12 +97,10 @@ fn parse_cancel_target(text: &str) -> Result<CancelTarget, ArgError> {
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let (scripts, options) = (&args.scripts, &args.manner);
     let database = &scripts.database;
-    let mut texts = files::texts(&scripts.paths)?;
+    let texts = files::texts(&scripts.paths)?;
     let (session, any_agent) = (globals.session()?, agents::session_without_timeout(globals)?);
     let directories = DirectoryFiles::load(&session, database, &scripts.paths, &texts).await?;
-    if let Some(directories) = &directories {
-        texts.retain(|(path, _)| scripts.again || directories.is_pending(path));
-    }
+    let texts = apply_once::pending(scripts, &texts, directories.as_ref())?;
     let agent = directories
         .as_ref()
         .map_or(&any_agent, |files| &files.records.primary);

@@ -1,10 +1,12 @@
 //! Keeps `pgctl ddl apply` from repeating the files of a directory. Files that are named individually always run.
 
+use super::flyway;
+use super::planning::Scripts;
 use super::records::{self, Records};
 use crate::failure::Failure;
 use crate::output::escape_control;
 use crate::session::Session;
-use ddl::migrate::{Entry, KNOWN_TABLES, checksum};
+use ddl::migrate::{Entry, History, KNOWN_TABLES, checksum};
 use ddl::plan::{Class, Step, append_record};
 use proto::rollout::MigrationsRequest;
 use std::collections::HashMap;
@@ -69,7 +71,7 @@ impl DirectoryFiles {
     }
 
     /// Returns whether the file has yet to run, and reports an earlier run.
-    pub fn is_pending(&self, path: &str) -> bool {
+    fn is_pending(&self, path: &str) -> bool {
         let Some(entry) = self.entries.get(path) else {
             return true;
         };
@@ -157,6 +159,30 @@ impl DirectoryFiles {
         }
         steps
     }
+}
+
+/// Returns those of `texts` that are to run. Fails if Flyway would treat one of them differently.
+pub fn pending(
+    scripts: &Scripts,
+    texts: &[(String, String)],
+    files: Option<&DirectoryFiles>,
+) -> Result<Vec<(String, String)>, Failure> {
+    let is_pending = |path| scripts.again || files.is_none_or(|files| files.is_pending(path));
+    let all = texts.iter().map(|(path, text)| flyway::script(path, text, is_pending(path)));
+    let all = all.collect::<Result<Vec<_>, _>>()?;
+    let no_history = History::default();
+    let history = files.map_or(&no_history, |files| &files.records.history);
+    for argument in &scripts.paths {
+        let mut own = all.clone();
+        own.retain(|script| Path::new(script.path).starts_with(argument));
+        match own.first() {
+            _ if argument.is_dir() => flyway::check_directory(argument, &own, history)?,
+            Some(file) if ddl::migrate::flyway::is_migration(file.path) => file.check_contents()?,
+            _ => {}
+        }
+    }
+    let pending = all.iter().filter(|script| script.is_pending);
+    Ok(pending.map(|script| (script.path.to_owned(), script.text.to_owned())).collect())
 }
 
 /// Returns the entry for the file at `path`, if it is in one of the directories among `arguments`.

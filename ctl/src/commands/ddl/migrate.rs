@@ -157,7 +157,7 @@ impl Run<'_> {
         if let Some(version) = self.args.marked_version() {
             return Ok(self.mark(&records, &series, version).await?.then_some(series));
         }
-        checks::check_series(self.args, &series, &records.reply)?;
+        checks::check_series(self.args, &series, &records)?;
         let (unrecorded, pending) = (
             series.select(|state| state == State::Unrecorded),
             series.select(State::is_pending),
@@ -241,7 +241,7 @@ impl Run<'_> {
     /// Plans each pending file against the schema that its predecessors are expected to leave.
     async fn preview(&self, records: &Records, series: &Series) -> Result<(), Failure> {
         checks::check_publication(self.args, series, &records.reply)?;
-        checks::check_series(self.args, series, &records.reply)?;
+        checks::check_series(self.args, series, records)?;
         let mut schema = planning::fetch_schema(&records.primary, &self.args.database).await?;
         let mut steps = Vec::new();
         for Migration { file, .. } in series.select(State::is_pending) {
@@ -295,6 +295,7 @@ impl Run<'_> {
             .map(|at| &series.migrations[at])
             .collect();
         if self.args.baseline.is_some() {
+            checks::check_flyway(self.args, series, records)?;
             checks::check_states(&statuses[..=target], |state| {
                 !matches!(state, State::Dirty | State::Edited)
             })?;

@@ -8,6 +8,7 @@ mod contract;
 mod estimate;
 mod expand;
 mod files;
+mod flyway;
 mod janitor;
 mod lint;
 mod migrate;

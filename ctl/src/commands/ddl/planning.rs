@@ -2,7 +2,7 @@
 //! ddl apply`.
 
 use super::agents::{self, call_rollout};
-use super::apply_once::DirectoryFiles;
+use super::apply_once::{self, DirectoryFiles};
 use super::files;
 use crate::failure::Failure;
 use crate::globals::Globals;
@@ -49,18 +49,19 @@ pub struct PlannedRollout {
 
 /// Reads the scripts, fetches the schema from an agent, and plans the steps.
 pub async fn plan(globals: &Globals, scripts: &Scripts) -> Result<PlannedRollout, Failure> {
-    let mut texts = files::texts(&scripts.paths)?;
+    let texts = files::texts(&scripts.paths)?;
     let session = agents::session_without_timeout(globals)?;
     let schema = fetch_schema(&session, &scripts.database).await?;
     // Planning is also possible during a rollout, and for roles that may not read the records.
-    match DirectoryFiles::load(&session, &scripts.database, &scripts.paths, &texts).await {
-        Ok(Some(files)) => texts.retain(|(path, _)| scripts.again || files.is_pending(path)),
-        Ok(None) => {}
-        Err(failure) => eprintln!(
+    let loaded = DirectoryFiles::load(&session, &scripts.database, &scripts.paths, &texts).await;
+    let files = loaded.unwrap_or_else(|failure| {
+        eprintln!(
             "warning: the plan may include applied files: {}",
             escape_control(&failure.message())
-        ),
-    }
+        );
+        None
+    });
+    let texts = apply_once::pending(scripts, &texts, files.as_ref())?;
     plan_texts(schema, scripts, texts)
 }
 

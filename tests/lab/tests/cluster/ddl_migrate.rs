@@ -1,6 +1,8 @@
 //! Tests `pgctl ddl migrate`, and `pgctl ddl apply` on directories. The files insert numbers into the table `runs`,
 //! which therefore shows how often and in which order they ran.
 
+mod flyway;
+
 use crate::cli_helpers::{expect_error_id, run_pgctl};
 use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync};
 use crate::rollouts::{OWNER, connect, value};

@@ -1,9 +1,10 @@
 //! The conditions under which `pgctl ddl migrate` stops, and the words of `--allow` that accept them.
 
-use super::super::planning;
+use super::super::records::Records;
+use super::super::{flyway, planning};
 use super::Args;
 use crate::failure::Failure;
-use ddl::migrate::{Series, State, Status};
+use ddl::migrate::{Series, State, Status, Tool};
 use ddl::plan::Step;
 use proto::rollout::MigrationsReply;
 use std::collections::BTreeSet;
@@ -68,9 +69,11 @@ fn stop(condition: &str, message: String, hint: &str) -> Result<(), Failure> {
 }
 
 /// Fails unless the files agree with the records, and all pending files can be read as their tool reads them.
-pub fn check_series(args: &Args, series: &Series, reply: &MigrationsReply) -> Result<(), Failure> {
+pub fn check_series(args: &Args, series: &Series, records: &Records) -> Result<(), Failure> {
+    // This comes first, because a pending callback also looks like a file that is out of order.
+    check_flyway(args, series, records)?;
     check_states(&series.statuses(), |state| args.allow.contains(&state.name()))?;
-    let others = reply.tables.iter().flat_map(|table| {
+    let others = records.reply.tables.iter().flat_map(|table| {
         let is_used = !table.columns.is_empty() && table.rows.as_deref() != Some("[]");
         is_used.then_some(&table.name).into_iter().chain(&table.namesakes)
     });
@@ -87,6 +90,22 @@ pub fn check_series(args: &Args, series: &Series, reply: &MigrationsReply) -> Re
         series.tool.script(&migration.file)?;
     }
     Ok(())
+}
+
+/// Fails if the pending files would not have Flyway's result. `--baseline` runs none, and depends only on their order.
+pub fn check_flyway(args: &Args, series: &Series, records: &Records) -> Result<(), Failure> {
+    if series.tool != Tool::None {
+        return Ok(());
+    }
+    let files = series.migrations.iter().map(|migration| &migration.file);
+    let paths: Vec<String> = files.clone().map(|file| args.directory.join(&file.name).display().to_string()).collect();
+    let scripts = paths.iter().zip(files).zip(series.statuses());
+    let scripts = scripts.map(|((path, file), status)| flyway::script(path, &file.text, status.state.is_pending()));
+    let scripts = scripts.collect::<Result<Vec<_>, _>>()?;
+    match args.baseline {
+        Some(_) => Ok(ddl::migrate::flyway::check_order(&scripts)?),
+        None => flyway::check_directory(&args.directory, &scripts, &records.history),
+    }
 }
 
 pub fn check_states(statuses: &[Status], is_allowed: impl Fn(State) -> bool) -> Result<(), Failure> {
