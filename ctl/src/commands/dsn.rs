@@ -12,17 +12,19 @@ use drivers::Driver;
 use proto::control::Cluster;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
+use units::{Unit, ValueError};
 
 /// Print a multi-host libpq connection string for the cluster
 ///
-/// Its TCP timeouts end a session about when a dead primary has been replaced. They also end a COPY whose server stops
-/// reading for that long, so append tcp_user_timeout=0 for bulk loads.
+/// Its TCP timeout ends a session whose server has died, but also one whose server takes no data for that long, as in a
+/// COPY that waits for a lock. HAProxy leaves a dead primary sooner, and has no such limit.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   psql \"$(pgctl dsn)\"
   psql \"$(pgctl dsn --role replica --database app --user reader)\"
   pgctl dsn --role balanced --for jdbc
+  pgctl dsn --tcp-timeout 10min               # for a load that may wait for locks
   pgctl dsn --tls ~/.postgresql/main.crt      # use TLS and verify the server
   pgctl dsn explain 'service=app sslmode=require'")]
 #[command(args_conflicts_with_subcommands = true)]
@@ -33,6 +35,9 @@ pub struct Args {
     wanted: DsnOptions,
     #[command(flatten)]
     form: DsnFormat,
+    /// Time after which the client abandons a silent server, such as 60s; 0 for the system's limit [default: 10s]
+    #[arg(long, value_name = "DURATION", value_parser = parse_tcp_timeout)]
+    tcp_timeout: Option<u64>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -115,25 +120,25 @@ pub async fn run(
     match &args.verb {
         Some(Verb::Parse { string }) => explain::parse(format, string),
         Some(Verb::Explain { string }) => explain::explain(format, string),
-        None => print_cluster_dsn(&ctx()?, &args.wanted, &args.form).await,
+        None => print_cluster_dsn(&ctx()?, args).await,
     }
 }
 
-async fn print_cluster_dsn(
-    ctx: &CommandContext,
-    options: &DsnOptions,
-    dsn_format: &DsnFormat,
-) -> Result<(), Failure> {
+async fn print_cluster_dsn(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
+    let options = &args.wanted;
     let hosts = servers(ctx, options).await?;
-    let timeouts = tcp_timeouts(super::config::read_number(ctx, "timing.promise_ms").await?);
-    let dsn = match dsn_format.driver {
+    let timeouts = tcp_timeouts(match args.tcp_timeout {
+        Some(timeout_ms) => timeout_ms,
+        None => default_tcp_timeout(super::config::read_number(ctx, "timing.promise_ms").await?),
+    });
+    let dsn = match args.form.driver {
         Some(driver) => {
-            for warning in drivers::warnings(driver, options.role) {
+            for warning in drivers::warnings(driver, options.role, args.tcp_timeout.is_some()) {
                 eprintln!("warning: {warning}");
             }
             drivers::connection_string(driver, &hosts, options, &timeouts)
         }
-        None if dsn_format.uri => uri(&hosts, options, &timeouts),
+        None if args.form.uri => uri(&hosts, options, &timeouts),
         None => keywords(&hosts, options, &timeouts),
     };
     match ctx.format {
@@ -200,21 +205,36 @@ fn target_session_attrs(role: Role) -> &'static str {
 /// The time in seconds after which a client skips an unresponsive server.
 const CONNECT_TIMEOUT: u32 = 2;
 
+/// The default of `tcp_user_timeout`, in milliseconds. Shorter values end ordinary bulk loads.
+const TCP_TIMEOUT_MS: u64 = 10_000;
+
+/// Parses `--tcp-timeout` into milliseconds. A bare number is ambiguous, because libpq's unit is not that of
+/// `--timeout`.
+fn parse_tcp_timeout(text: &str) -> Result<u64, ValueError> {
+    let timeout_ms = match text {
+        "0" => 0,
+        _ => Unit::Milliseconds.parse_with_unit(text)?,
+    };
+    i32::try_from(timeout_ms).map_or(Err(ValueError::TooLarge), |_| Ok(timeout_ms))
+}
+
+/// No successor serves before the voters' promises have expired, so a client gains nothing from leaving earlier.
+fn default_tcp_timeout(promise_ms: u64) -> u64 {
+    promise_ms.max(TCP_TIMEOUT_MS)
+}
+
 /// Returns the libpq options with which the kernel notices a dead machine.
-///
-/// `tcp_user_timeout` is as long as it can be without delaying the client. Linux starts to count at the first
-/// retransmission, after 400 ms. The next connection then waits as long again for the dead host, but at least 1 s and
-/// at most `CONNECT_TIMEOUT`. By then a successor should serve: up to 600 ms after the voters' promises have expired.
-fn tcp_timeouts(promise_ms: u64) -> [String; 3] {
-    let both_waits = promise_ms.saturating_add(600 - 400);
-    let dead_host = (both_waits / 2).clamp(1_000, u64::from(CONNECT_TIMEOUT) * 1_000);
-    // A shorter timeout would not survive the loss of two packets.
-    let timeout = both_waits.saturating_sub(dead_host).max(400);
+fn tcp_timeouts(timeout_ms: u64) -> [String; 3] {
+    /// Linux rejects a longer interval.
+    const MAX_KEEPALIVE_SECONDS: u64 = 32_767;
+    // A client that waits for a reply sends nothing else that could go unacknowledged. With five intervals in the
+    // timeout, a session survives the loss of three probes.
+    let limit_ms = if timeout_ms == 0 { TCP_TIMEOUT_MS } else { timeout_ms };
+    let seconds = (limit_ms / 5_000).clamp(1, MAX_KEEPALIVE_SECONDS);
     [
-        format!("tcp_user_timeout={timeout}"),
-        // A client that waits for a reply sends nothing else that could go unacknowledged.
-        "keepalives_idle=1".to_owned(),
-        "keepalives_interval=1".to_owned(),
+        format!("tcp_user_timeout={timeout_ms}"),
+        format!("keepalives_idle={seconds}"),
+        format!("keepalives_interval={seconds}"),
     ]
 }
 
@@ -362,7 +382,7 @@ mod tests {
             keywords(
                 &hosts(&cluster()),
                 &args(Role::Primary, None, None),
-                &tcp_timeouts(2_300)
+                &tcp_timeouts(1_250)
             ),
             "host=n2,n1 port=5432,5432 target_session_attrs=read-write connect_timeout=2 tcp_user_timeout=1250 \
              keepalives_idle=1 keepalives_interval=1"
@@ -370,9 +390,37 @@ mod tests {
     }
 
     #[test]
-    fn tcp_timeout_follows_the_timing_profile() {
-        for (promise_ms, timeout) in [(610, 400), (1_000, 400), (2_300, 1_250), (9_000, 7_200)] {
-            assert_eq!(tcp_timeouts(promise_ms)[0], format!("tcp_user_timeout={timeout}"));
+    fn default_tcp_timeout_is_at_least_ten_seconds() {
+        assert_eq!([610, 2_300, 9_000, 30_000].map(default_tcp_timeout), [10_000, 10_000, 10_000, 30_000]);
+    }
+
+    #[test]
+    fn keepalives_match_the_tcp_timeout() {
+        // The first three are the values with which docs/benchmarks.md was measured.
+        for (text, timeout, keepalive) in [
+            ("400ms", 400, 1),
+            ("1250ms", 1_250, 1),
+            ("7200ms", 7_200, 1),
+            ("10s", 10_000, 2),
+            ("1min", 60_000, 12),
+            ("24d", 2_073_600_000, 32_767),
+            ("0", 0, 2),
+        ] {
+            assert_eq!(
+                tcp_timeouts(parse_tcp_timeout(text).unwrap()).join(" "),
+                format!("tcp_user_timeout={timeout} keepalives_idle={keepalive} keepalives_interval={keepalive}")
+            );
+        }
+        for text in ["10", "-1s", "25d", "0.5ms", ""] {
+            assert!(parse_tcp_timeout(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_driver_without_tcp_timeouts_warns_of_the_option() {
+        for driver in Driver::value_variants() {
+            let count = |has_option| drivers::warnings(*driver, Role::Primary, has_option).len();
+            assert_eq!(count(true) > count(false), *driver != Driver::Python, "{driver:?}");
         }
     }
 
@@ -397,7 +445,7 @@ mod tests {
                 driver,
                 &hosts,
                 &args(role, Some("app"), Some("ann")),
-                &tcp_timeouts(2_300),
+                &tcp_timeouts(default_tcp_timeout(2_300)),
             )
         };
         assert_eq!(
@@ -423,7 +471,7 @@ mod tests {
                 "{uri}"
             );
             // The other drivers would send these options to the server, which rejects them.
-            assert_eq!(uri.contains("&tcp_user_timeout=1250&"), driver == Driver::Python);
+            assert_eq!(uri.contains("&tcp_user_timeout=10000&"), driver == Driver::Python);
         }
     }
 

@@ -54,11 +54,14 @@ pub(super) fn connection_string(
 }
 
 /// Returns warnings about behavior that this driver cannot provide with any connection string.
-pub(super) fn warnings(driver: Driver, role: Role) -> Vec<&'static str> {
+pub(super) fn warnings(driver: Driver, role: Role, has_tcp_timeout: bool) -> Vec<&'static str> {
     let mut warnings = Vec::new();
     if driver == Driver::Asyncpg {
         warnings
             .push("asyncpg cannot skip a server that does not respond; consider \"pgctl generate haproxy\"");
+    }
+    if driver != Driver::Python && has_tcp_timeout {
+        warnings.push("--tcp-timeout is ignored, because this driver has no such option");
     }
     if driver != Driver::Python {
         warnings.push(

@@ -76,7 +76,7 @@ impl Applications {
     }
 }
 
-/// Returns the string that `pgctl dsn` would print for these servers with the default profile. It lists the primary first.
+/// Returns the string that `pgctl dsn --tcp-timeout 1250ms` would print for these servers. It lists the primary first.
 pub fn dsn_like_pgctl(mut servers: Vec<SocketAddr>, primary: usize) -> String {
     servers[..=primary].rotate_right(1);
     let list = |part: fn(&SocketAddr) -> String| servers.iter().map(part).collect::<Vec<_>>().join(",");

@@ -13,6 +13,8 @@ use crate::system::{Setup, System, servers_in_sync};
 /// A cluster of three agents, which need no external store.
 pub struct PgctlSystem {
     cluster: Cluster,
+    /// The application's `--tcp-timeout`: the longest that does not delay it after a power loss.
+    tcp_timeout: &'static str,
 }
 
 impl PgctlSystem {
@@ -46,7 +48,13 @@ impl PgctlSystem {
                 config.archive = archive.parse()?;
             }
         }
-        Ok(PgctlSystem { cluster })
+        let tcp_timeout = match timing {
+            "lan-fastest" | "lan-fast" => "400ms",
+            "default" => "1250ms",
+            "wan" => "7200ms",
+            _ => anyhow::bail!("unrecognized timing profile {timing:?}"),
+        };
+        Ok(PgctlSystem { cluster, tcp_timeout })
     }
 
     fn node(&self, node: usize) -> &Node {
@@ -95,7 +103,8 @@ impl System for PgctlSystem {
     }
 
     async fn dsn(&self, _primary: usize) -> Result<String> {
-        Ok(self.cluster.pgctl_ok(&["dsn"]).await?.trim().to_owned())
+        let args = ["dsn", "--tcp-timeout", self.tcp_timeout];
+        Ok(self.cluster.pgctl_ok(&args).await?.trim().to_owned())
     }
 
     async fn set_parameter(&self, name: &str, value: &str) -> Result<()> {
