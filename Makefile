@@ -14,6 +14,12 @@ BUILT ?= target/release
 # For `--version`. A source archive may have been unpacked inside an unrelated repository.
 SOURCE_COMMIT ?= $(shell git ls-files --error-unmatch Cargo.toml >/dev/null 2>&1 && git rev-parse --short=9 HEAD)
 
+# These targets wait until no other runner uses the machine, and keep it until make exits. `qualify` does so itself.
+ifneq ($(filter demo lint test test-% brutal simulate kills jepsen% soak bench-%,$(MAKECMDGOALS)),)
+export MACHINE_LOCK := $(shell scripts/machine lock $$PPID make $(MAKECMDGOALS))
+$(if $(MACHINE_LOCK),,$(error could not lock the machine))
+endif
+
 .PHONY: help
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)

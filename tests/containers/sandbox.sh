@@ -4,6 +4,8 @@
 # Downloads and image layers are kept in the tools directory. The logs of the last run are kept in target/test-logs.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+MACHINE_LOCK=$(scripts/machine lock $$ "$0") || exit
+export MACHINE_LOCK
 
 fail() {
   echo "FAILED: $*" >&2

@@ -1,7 +1,7 @@
 """Evaluates nextest's filtersets on a listing of the tests, and finds the terms that match no test.
 
-Tiers, areas, retry settings and prerequisites select tests by name. Without that check, a renamed test could drop out
-of a tier or regain retries unnoticed.
+Tiers, areas, time limits and prerequisites select tests by name. Without that check, a renamed test could drop out
+of a tier unnoticed.
 """
 
 import fnmatch

@@ -12,15 +12,18 @@ import tomllib
 from fnmatch import fnmatch
 from pathlib import Path
 
+import machine
 import suite
 from filtersets import InvalidInput, parse_filterset, parse_listing, select
-from results import Record, Result, fingerprint, parse_status_line
+from results import Record, Result, fingerprint, is_timeout, parse_status_line
 
 ROOT = Path(__file__).resolve().parents[2]
 SLOWEST_LISTED = 20
 PROGRAMS = ["--workspace", "--locked", "--bin=pgctl", "--bin=pgctl-agent", "--bin=pgctl-wal"]
 # From this many cluster tests on, optimized programs save more time than their build takes.
 OPTIMIZED_FROM = 150
+# nextest's exit code if it ran the tests, and some failed.
+TESTS_FAILED = 100
 SIMULATOR_BUILD = ["--cargo-profile", "simulate", "--package", "agent-decide", "--test", "simulation"]
 
 
@@ -39,6 +42,7 @@ def parse_arguments():
     parser.add_argument("--slice", help=f'only this part of the full tier: 1 to {suite.SLICE_COUNT}, or "commit"')
     parser.add_argument("--resume", action="store_true", help="omit the tests that have passed on the same source")
     parser.add_argument("--optimized", action="store_true", help="optimize the programs, however few tests are selected")
+    parser.add_argument("--retries", type=int, choices=(0, 1), default=1, help="0 does not retry a timeout either")
     parser.add_argument("--list", action="store_true", help="print the selected tests instead of running them")
     arguments, nextest_options = parser.parse_known_args()
     arguments.nextest_options = nextest_options
@@ -98,6 +102,9 @@ class Run:
     def __init__(self, record):
         self.record = record
         self.skip_log = record.path.with_suffix(".skips")
+        self.failure_log = record.path.with_suffix(".failures")
+        self.pressure = machine.PressureLog()
+        self.timeouts = set()
         self.succeeded = True
         self.interrupted = False
         self.child = None
@@ -122,6 +129,14 @@ class Run:
         return any(match and match[1] not in excused for match in missing)
 
     def add(self, result):
+        result = result._replace(
+            timed_out=is_timeout(result, self.failure_log.read_text(errors="replace")),
+            cpu_pressure_percent=self.pressure.during_last(result.seconds),
+        )
+        if result.timed_out:
+            self.timeouts.add(result[:2])
+        elif result.outcome == "passed" and result[:2] in self.timeouts:
+            result = result._replace(outcome="flaky")
         if result.outcome == "passed" and self.has_unexcused_skip(result.test):
             result = result._replace(outcome="incomplete")
         # A test that the interruption has ended has no result.
@@ -132,7 +147,9 @@ class Run:
         if self.interrupted:
             return False
         names = {(test.binary_id, test.test) for test in tests}
-        environment = os.environ | {"PGCTL_TEST_SKIP_LOG": str(self.skip_log)}
+        self.failure_log.write_text("")
+        logs = {"PGCTL_TEST_SKIP_LOG": str(self.skip_log), "PGCTL_TEST_FAILURE_LOG": str(self.failure_log)}
+        environment, has_failure = os.environ | logs, False
         # In its own process group, the child gets each signal exactly once. It also ends if this process is killed.
         self.child = subprocess.Popen(
             ["setpriv", "--pdeathsig=TERM", *command], env=environment, stdin=subprocess.DEVNULL,
@@ -141,20 +158,30 @@ class Run:
         try:
             for line in self.child.stdout:
                 if (result := parse_status_line(line)) and result[:2] in names:
+                    # nextest repeats the failures in its summary.
+                    names.remove(result[:2])
+                    has_failure |= result.outcome == "failed"
                     self.add(result)
                 print(line, end="", flush=True)
         except BaseException:
             self.interrupt(signal.SIGTERM, None)
             self.child.communicate()
             raise
-        succeeded = self.child.wait() == 0
-        self.succeeded &= succeeded
-        return succeeded
+        code = self.child.wait()
+        # The record decides about failed tests, because a retry can still pass.
+        self.succeeded &= code == 0 or (code == TESTS_FAILED and has_failure)
+        return code == 0
 
-    def nextest(self, command, tests):
-        if tests:
-            filters = [f"--filterset=binary_id(={test.binary_id}) & test(={test.test})" for test in tests]
-            self.execute([*command, "--locked", "--color=never", *filters], tests)
+    def nextest(self, command, tests, retries=0):
+        """Runs the tests, and then those that timed out again, one at a time."""
+        if not tests:
+            return
+        filters = [f"--filterset=binary_id(={test.binary_id}) & test(={test.test})" for test in tests]
+        self.execute([*command, "--locked", "--color=never", "--retries=0", *filters], tests)
+        timeouts = [test for test in tests if (test.binary_id, test.test) in self.timeouts]
+        if retries and timeouts and not self.interrupted:
+            say(f"Retrying the tests that timed out: {len(timeouts)}")
+            self.nextest(["env", "NEXTEST_TEST_THREADS=1", *command], timeouts)
 
     def doctests(self):
         started = time.monotonic()
@@ -167,7 +194,8 @@ def report(run, selected):
     results = sorted(filter(None, map(run.record.result, selected)), key=lambda result: -result.seconds)
     say(f"\nSlowest tests, of {sum(result.seconds for result in results) / 60:.0f} minutes in all:")
     for result in results[:SLOWEST_LISTED]:
-        say(f"  {result.seconds:6.1f} s  {result.binary_id} {result.test}")
+        pressure = "unknown" if result.cpu_pressure_percent is None else f"{result.cpu_pressure_percent:.0f}%"
+        say(f"  {result.seconds:6.1f} s  CPU pressure {pressure:>4}  {result.binary_id} {result.test}")
     names = {test.test for test in selected}
     skips = [line for line in run.skips() if line.partition(": ")[0] in names]
     say("\n  ".join([f"Checks skipped for a missing prerequisite: {len(skips)}", *skips]))
@@ -186,6 +214,7 @@ def report(run, selected):
 def main():
     os.chdir(ROOT)
     arguments = parse_arguments()
+    machine.lock(" ".join(["scripts/run-tests", *sys.argv[1:]]))
     os.environ.setdefault("PROPTEST_RNG_SEED", "1")
     tools = output("scripts/tools-dir")
     nextest = find_nextest(tools)
@@ -237,10 +266,10 @@ def main():
     # The name is short because Unix socket paths below it are limited to 107 bytes.
     scratch = output("mktemp", "-d", "-t", "pgXXX")
     try:
-        run.nextest([*on_tmpfs(scratch), *nextest, "run", *build, *arguments.nextest_options], others)
+        run.nextest([*on_tmpfs(scratch), *nextest, "run", *build, *arguments.nextest_options], others, arguments.retries)
     finally:
         os.rmdir(scratch)
-    run.nextest([*nextest, "run", *SIMULATOR_BUILD, *arguments.nextest_options], simulated)
+    run.nextest([*nextest, "run", *SIMULATOR_BUILD, *arguments.nextest_options], simulated, arguments.retries)
     if suite.DOCTESTS in pending and not run.interrupted:
         run.doctests()
     return 0 if report(run, selected) and run.succeeded and not run.interrupted else 1

@@ -1,7 +1,6 @@
 """Runs or continues the release gate. Exits with 0 only if every step has passed on the current product source."""
 
 import argparse
-import fcntl
 import json
 import os
 import platform
@@ -12,6 +11,7 @@ import time
 from pathlib import Path
 
 import gate
+import machine
 
 ROOT = Path(__file__).resolve().parents[2]
 RECORD = Path("bench/results/qualification.json")
@@ -43,7 +43,7 @@ def attempt(step, source):
     if subprocess.check_output(["git", "status", "--porcelain", "--", ".", f":!{RECORD.parent}"]):
         sys.exit("qualify: commit your changes first, because the record names the commit")
     commit = subprocess.check_output(["git", "rev-parse", "HEAD"], text=True).strip()
-    started = time.monotonic()
+    started, reading = time.monotonic(), machine.reading()
     print(f"{step.name}: {step.command}", flush=True)
     passed, result = gate.judge(step, *execute(step))
     if gate.source_digests(ROOT) != source:
@@ -53,6 +53,7 @@ def attempt(step, source):
         step=step.name, command=step.command, passed=passed, result=result, commit=commit, product=source[0],
         tests=source[1], date=time.strftime("%F", time.gmtime()), seconds=round(time.monotonic() - started),
         machine=f"{platform.machine()}, {len(os.sched_getaffinity(0))} cores",
+        cpu_pressure_percent=machine.pressure_since(reading),
     )  # fmt: skip
 
 
@@ -65,19 +66,13 @@ def states(attempts, source):
 
 
 def add_attempt(path, new):
-    """Adds an attempt to the record, and keeps those that other runs have added meanwhile."""
-    directory = os.open(path.parent, os.O_RDONLY)
-    try:
-        fcntl.flock(directory, fcntl.LOCK_EX)
-        attempts = [*read_attempts(path), new]
-        steps = states(attempts, (new["product"], new["tests"]))
-        qualified = set(steps.values()) == {"passed"}
-        record = dict(qualified=qualified, product=new["product"], steps=steps, attempts=attempts)
-        draft = path.with_suffix(".new")
-        draft.write_text(json.dumps(record, indent=2) + "\n")
-        draft.replace(path)
-    finally:
-        os.close(directory)
+    attempts = [*read_attempts(path), new]
+    steps = states(attempts, (new["product"], new["tests"]))
+    qualified = set(steps.values()) == {"passed"}
+    record = dict(qualified=qualified, product=new["product"], steps=steps, attempts=attempts)
+    draft = path.with_suffix(".new")
+    draft.write_text(json.dumps(record, indent=2) + "\n")
+    draft.replace(path)
 
 
 def main():
@@ -93,6 +88,8 @@ def main():
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
     LOGS.mkdir(parents=True, exist_ok=True)
+    if only != ["nothing"]:
+        machine.lock(" ".join(["make qualify", *only]))
     for step in steps:
         is_selected = not only or {step.part, step.name} & set(only)
         if is_selected and gate.is_due(step, read_attempts(RECORD), *source):

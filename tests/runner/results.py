@@ -9,19 +9,29 @@ from collections import namedtuple
 from pathlib import Path
 
 # `outcome` is "passed", "failed", "flaky" (passed only on its retry) or "incomplete" (skipped a check).
-Result = namedtuple("Result", "binary_id test outcome seconds")
-STATUS_LINE = re.compile(r" *(?:TRY (\d+) )?([A-Z][-A-Z+ 0-9/]*?) \[ *([\d.]+)s\] (?:\([^)]*\) )?(\S+) (\S+)")
+# `cpu_pressure_percent` is None if it is unknown.
+Result = namedtuple("Result", "binary_id test outcome seconds timed_out cpu_pressure_percent", defaults=(False, None))
+STATUS_LINE = re.compile(r" *([A-Z][-A-Z+ 0-9/]*?) \[ *([\d.]+)s\] (?:\([^)]*\) )?(\S+) (\S+)")
 
 
 def parse_status_line(line):
     """Returns the result in a status line of nextest, or None for any other line."""
     match = STATUS_LINE.fullmatch(line.rstrip())
-    if not match or match[2].startswith(("DELAY", "RETRY", "SLOW")):
+    if not match or match[1] == "SLOW":
         return None
-    attempt, status, seconds, binary_id, test = match.groups()
-    passed = status in ("PASS", "LEAK")
-    flaky = status.startswith("FLAKY") or (passed and attempt not in (None, "1"))
-    return Result(binary_id, test, "flaky" if flaky else "passed" if passed else "failed", float(seconds))
+    status, seconds, binary_id, test = match.groups()
+    outcome = "passed" if status in ("PASS", "LEAK") else "failed"
+    return Result(binary_id, test, outcome, float(seconds), timed_out=status == "TIMEOUT")
+
+
+def is_timeout(result, failure_log):
+    """Returns whether a test is known to have failed only because it ran out of time.
+
+    `failure_log` has the lines that `record_timeout` and `forbid_retry` in tests/support have written.
+    """
+    entries = (line.split(" ", 3) for line in failure_log.splitlines())
+    kinds = {entry[0] for entry in entries if entry[1:3] == [result.binary_id, result.test]}
+    return result.outcome == "failed" and (result.timed_out or "timeout" in kinds) and kinds <= {"timeout"}
 
 
 def source_files(root):
@@ -68,10 +78,9 @@ class Record:
             self.failures.add(result[:2])
 
     def add(self, result):
-        if self.latest.get(result[:2]) != result:
-            self.remember(result)
-            with self.path.open("a") as file:
-                file.write("\n" + json.dumps(result._asdict()))
+        self.remember(result)
+        with self.path.open("a") as file:
+            file.write("\n" + json.dumps(result._asdict()))
 
     def result(self, test):
         return self.latest.get((test.binary_id, test.test))

@@ -2,8 +2,8 @@
 
 import tempfile
 import unittest
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest import mock
 
 import gate
 import qualify
@@ -55,12 +55,16 @@ class Gate(unittest.TestCase):
         ]:
             self.assertEqual(gate.judge(STEPS["quick"], 2, output), (False, f"exit code 2{expected}"))
 
-    def test_concurrent_runs_keep_each_others_failures(self):
-        failures = [dict(step=it.name, command=it.command, product="a", tests="t", passed=False) for it in STEPS.values()]
-        with tempfile.TemporaryDirectory() as directory, ThreadPoolExecutor(8) as pool:
-            path = Path(directory, "record.json")
-            list(pool.map(lambda attempt: qualify.add_attempt(path, attempt), failures))
-            self.assertCountEqual(qualify.read_attempts(path), failures)
+    def test_an_attempt_is_recorded_with_its_cpu_pressure(self):
+        self.enterContext(mock.patch("qualify.execute", return_value=(0, "1 passed, 0 failed\n")))
+        self.enterContext(mock.patch("qualify.subprocess.check_output", return_value=""))
+        self.enterContext(mock.patch("gate.source_digests", return_value=("a", "t")))
+        self.enterContext(mock.patch("builtins.print"))
+        path = Path(self.enterContext(tempfile.TemporaryDirectory()), "record.json")
+        for readings in ([(0, 0), (10, 4)], [None, None]):
+            with mock.patch("machine.reading", side_effect=readings):
+                qualify.add_attempt(path, qualify.attempt(STEPS["quick"], ("a", "t")))
+        self.assertEqual([it["cpu_pressure_percent"] for it in qualify.read_attempts(path)], [40, None])
 
     def test_each_candidate_has_other_seeds(self):
         commands = [{it.command for it in gate.steps(digest) if "SEED" in it.command} for digest in ("a", "b0000000")]

@@ -1,6 +1,7 @@
 """Tests the choice of tests, and the record from which a run continues."""
 
 import hashlib
+import json
 import operator
 import os
 import subprocess
@@ -11,6 +12,7 @@ from pathlib import Path
 from select import select as poll
 from unittest import mock
 
+import machine
 import suite
 from filtersets import InvalidInput, parse_listing, select, unmatched_terms
 from results import Record, Result, fingerprint, parse_status_line
@@ -92,19 +94,54 @@ class Results(unittest.TestCase):
     def setUp(self):
         self.dir = Path(self.enterContext(tempfile.TemporaryDirectory()))
 
-    def test_only_a_first_attempt_counts_as_passed(self):
-        for status, outcome in [
-            ("        PASS", "passed"),
-            ("        LEAK", "passed"),
-            ("  TRY 2 PASS", "flaky"),
-            ("   FLAKY 2/2", "flaky"),
-            ("  TRY 1 FAIL", "failed"),
-            ("     TIMEOUT", "failed"),
-            ("     SIGTERM", "failed"),
-        ]:
-            result = parse_status_line(f"{status} [  12.500s] ( 3/20) lab::cluster a::b\n")
-            self.assertEqual(result, Result("lab::cluster", "a::b", outcome, 12.5), status)
+    def test_status_lines(self):
+        for status, outcome in [("PASS", "passed"), ("LEAK", "passed"), ("TIMEOUT", "failed"), ("SIGTERM", "failed")]:
+            result = parse_status_line(f"{status:>12} [  12.500s] ( 3/20) lab::cluster a::b\n")
+            self.assertEqual(result, Result("lab::cluster", "a::b", outcome, 12.5, status == "TIMEOUT"), status)
         self.assertIsNone(parse_status_line("        SLOW [>120.000s] lab::cluster a::b"))
+
+    def run_attempts(self, attempts, retries=1):
+        """Runs one test. Each attempt has nextest's status, and what the test logs. Returns the recorded results."""
+        directory = Path(tempfile.mkdtemp(dir=self.dir))
+        (directory / "attempts").write_text("".join(f"{attempt}\n" for attempt in attempts))
+        nextest = """
+            read -r status kinds <"$0" && sed -i 1d "$0"
+            echo "timeout a other" >>"$PGCTL_TEST_FAILURE_LOG"
+            for kind in $kinds; do echo "$kind a test why" >>"$PGCTL_TEST_FAILURE_LOG"; done
+            echo " $status [ 0.0s] a test"
+            [ $status = PASS ] || { echo " $status [ 0.0s] a test"; exit 100; }
+        """
+        runner = """if True:
+            import main, sys
+            run = main.Run(main.Record(main.Path(sys.argv[1], "results")))
+            run.nextest(["sh", "-c", sys.argv[2], f"{sys.argv[1]}/attempts"], main.parse_listing("a test"), int(sys.argv[3]))
+            sys.exit(0 if main.report(run, main.parse_listing("a test")) and run.succeeded else 1)
+        """
+        command = [sys.executable, "-B", "-c", runner, directory, nextest, str(retries)]
+        process = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True)
+        results = [json.loads(line) for line in (directory / "results").read_text().split("\n")[1:]]
+        self.assertEqual((process.returncode, process.stderr), (int(results[-1]["outcome"] == "failed"), ""))
+        return results
+
+    def test_only_a_timeout_is_retried_and_only_once(self):
+        for attempts, expected in [
+            (["PASS"], "passed"),
+            (["FAIL", "PASS"], "failed"),
+            (["SIGSEGV", "PASS"], "failed"),
+            (["FAIL timeout", "PASS"], "failed flaky"),
+            (["TIMEOUT", "PASS"], "failed flaky"),
+            (["TIMEOUT", "FAIL timeout", "PASS"], "failed failed"),
+            (["FAIL timeout violation", "PASS"], "failed"),
+            (["FAIL violation timeout", "PASS"], "failed"),
+            (["TIMEOUT violation", "PASS"], "failed"),
+            (["PASS timeout", "FAIL"], "passed"),
+        ]:
+            self.assertEqual([it["outcome"] for it in self.run_attempts(attempts)], expected.split(), attempts)
+        self.assertEqual(len(self.run_attempts(["TIMEOUT", "PASS"], retries=0)), 1)
+
+    def test_a_result_has_the_cpu_pressure_if_the_kernel_reports_it(self):
+        [result] = self.run_attempts(["PASS"])
+        self.assertEqual(result["cpu_pressure_percent"] is None, machine.reading() is None)
 
     def test_the_last_complete_result_survives_an_interruption(self):
         first, second, third = TESTS[:3]

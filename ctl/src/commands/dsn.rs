@@ -229,7 +229,11 @@ fn tcp_timeouts(timeout_ms: u64) -> [String; 3] {
     const MAX_KEEPALIVE_SECONDS: u64 = 32_767;
     // A client that waits for a reply sends nothing else that could go unacknowledged. With five intervals in the
     // timeout, a session survives the loss of three probes.
-    let limit_ms = if timeout_ms == 0 { TCP_TIMEOUT_MS } else { timeout_ms };
+    let limit_ms = if timeout_ms == 0 {
+        TCP_TIMEOUT_MS
+    } else {
+        timeout_ms
+    };
     let seconds = (limit_ms / 5_000).clamp(1, MAX_KEEPALIVE_SECONDS);
     [
         format!("tcp_user_timeout={timeout_ms}"),
@@ -391,7 +395,10 @@ mod tests {
 
     #[test]
     fn default_tcp_timeout_is_at_least_ten_seconds() {
-        assert_eq!([610, 2_300, 9_000, 30_000].map(default_tcp_timeout), [10_000, 10_000, 10_000, 30_000]);
+        assert_eq!(
+            [610, 2_300, 9_000, 30_000].map(default_tcp_timeout),
+            [10_000, 10_000, 10_000, 30_000]
+        );
     }
 
     #[test]
@@ -408,7 +415,9 @@ mod tests {
         ] {
             assert_eq!(
                 tcp_timeouts(parse_tcp_timeout(text).unwrap()).join(" "),
-                format!("tcp_user_timeout={timeout} keepalives_idle={keepalive} keepalives_interval={keepalive}")
+                format!(
+                    "tcp_user_timeout={timeout} keepalives_idle={keepalive} keepalives_interval={keepalive}"
+                )
             );
         }
         for text in ["10", "-1s", "25d", "0.5ms", ""] {
@@ -420,7 +429,11 @@ mod tests {
     fn a_driver_without_tcp_timeouts_warns_of_the_option() {
         for driver in Driver::value_variants() {
             let count = |has_option| drivers::warnings(*driver, Role::Primary, has_option).len();
-            assert_eq!(count(true) > count(false), *driver != Driver::Python, "{driver:?}");
+            assert_eq!(
+                count(true) > count(false),
+                *driver != Driver::Python,
+                "{driver:?}"
+            );
         }
     }
 

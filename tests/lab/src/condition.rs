@@ -1,9 +1,11 @@
 //! Polls for conditions, so that tests need no fixed sleeps.
 
+use std::fmt;
 use std::future::Future;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
+use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// The shortest and the longest pause between two checks.
@@ -15,6 +17,26 @@ const POLL_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_millis(20), Du
 /// machine.
 fn pause_after(waited: Duration) -> Duration {
     (waited / 20).clamp(POLL_INTERVAL_RANGE.0, POLL_INTERVAL_RANGE.1)
+}
+
+/// The context of the error of a wait that reached its deadline.
+#[derive(Debug)]
+struct TimedOut(String);
+
+impl fmt::Display for TimedOut {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl Drop for TimedOut {
+    /// Reports the timeout if it is the test's result. Only then does it outlive the test's runtime: a timeout that the
+    /// test ignores, or replaces with another error, is dropped before.
+    fn drop(&mut self) {
+        if Handle::try_current().is_err() && !std::thread::panicking() {
+            test_support::record_timeout(&self.0);
+        }
+    }
 }
 
 /// Polls until `check` succeeds, and returns its result.
@@ -35,17 +57,27 @@ where
             Ok(Ok(found)) => return Ok(found),
             Ok(Err(error)) => last_error = error,
             Err(_) => {
-                return Err(
-                    last_error.context(format!("waited {deadline:?} until {what}; the last check hung"))
-                );
+                let text = format!("waited {deadline:?} until {what}; the last check hung");
+                return Err(last_error.context(TimedOut(text)));
             }
         }
         let pause = pause_after(started.elapsed());
         if Instant::now() + pause >= end {
-            return Err(last_error.context(format!("waited {deadline:?} until {what}")));
+            return Err(last_error.context(TimedOut(format!("waited {deadline:?} until {what}"))));
         }
         sleep(pause).await;
     }
+}
+
+/// Like [`wait_until`], for a check that compares rows. Its failure is never retried, because late rows cannot be told
+/// from lost ones.
+pub async fn wait_for_rows<T, F, Fut>(what: &str, deadline: Duration, check: F) -> Result<T>
+where
+    F: FnMut() -> Fut,
+    Fut: Future<Output = Result<T>>,
+{
+    let result = wait_until(what, deadline, check).await;
+    result.inspect_err(|error| crate::forbid_retry(error))
 }
 
 #[cfg(test)]
@@ -63,6 +95,41 @@ mod tests {
         })
         .await;
         assert_eq!(found.ok(), Some(3));
+    }
+
+    #[tokio::test(start_paused = true)]
+    #[ignore = "a process that another test starts"]
+    async fn failing_test() -> Result<()> {
+        let check = || async { Err(anyhow!("not yet")) };
+        let timeout = wait_until("it answers", crate::DEADLINE, check).await;
+        match std::env::var("ENDING")?.as_str() {
+            "timeout" => timeout.map_err(|error| error.context("more context")),
+            "other error" => Err(anyhow!("wrong rows after {timeout:?}")),
+            "panic" => panic!("wrong rows"),
+            _ => wait_for_rows("the rows arrive", crate::DEADLINE, check).await,
+        }
+    }
+
+    #[test]
+    fn only_a_timeout_that_ends_the_test_is_reported() -> Result<()> {
+        for (ending, expected) in [
+            ("timeout", &["timeout"][..]),
+            ("other error", &[]),
+            ("panic", &[]),
+            ("missing rows", &["violation", "timeout"]),
+        ] {
+            let log = tempfile::NamedTempFile::new()?;
+            let output = std::process::Command::new(std::env::current_exe()?)
+                .args(["--ignored", "--exact", "condition::tests::failing_test"])
+                .env("ENDING", ending)
+                .env("PGCTL_TEST_FAILURE_LOG", log.path())
+                .output()?;
+            assert!(!output.status.success(), "{ending}");
+            let log = std::fs::read_to_string(log.path())?;
+            let kinds: Vec<&str> = log.lines().filter_map(|line| line.split(' ').next()).collect();
+            assert_eq!(kinds, expected, "{ending}");
+        }
+        Ok(())
     }
 
     #[test]

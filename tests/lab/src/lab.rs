@@ -105,7 +105,6 @@ impl Lab {
     }
 
     fn build(lifetime: Lifetime, with_network: bool) -> Result<Lab> {
-        crate::reject_forbidden_retry();
         let parent_dir = std::env::var_os("PGCTL_LAB_DIR").map_or_else(std::env::temp_dir, PathBuf::from);
         let mut dir = tempfile::Builder::new()
             .prefix("pgctl-lab-")

@@ -64,6 +64,7 @@ pub mod node_config;
 mod os_user;
 mod pgbouncer;
 mod ports;
+mod pressure;
 pub mod processes;
 mod program;
 mod proxies;
@@ -75,7 +76,7 @@ use std::time::Duration;
 pub use clock::Mono;
 pub use cluster::Cluster;
 pub use cluster::builder::{ClusterBuilder, new_secret, security};
-pub use condition::wait_until;
+pub use condition::{wait_for_rows, wait_until};
 pub use haproxy::{Backend, Haproxy};
 pub use host::Host;
 pub use interrupt::interrupted;
@@ -85,9 +86,10 @@ pub use node::Node;
 pub use os_user::OsUser;
 pub use pgbouncer::Pgbouncer;
 pub use ports::free_port;
+pub use pressure::CpuPressure;
 pub use program::Program;
 pub use proxies::ProxyChain;
-pub use test_support::{forbid_retry, reject_forbidden_retry, require, skip};
+pub use test_support::{forbid_retry, require, skip};
 pub use workload::{Ack, Gap, History, Target, Verdict, Writer, WriterOptions, verify};
 
 /// The default timeout for operations that are quick on an idle machine. It is generous to tolerate busy machines.

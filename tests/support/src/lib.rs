@@ -12,7 +12,7 @@ pub use rng::Rng;
 
 use std::fmt::Display;
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::{env, fs, thread};
 
 const EXCUSES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../.config/excused-skips.txt");
@@ -46,32 +46,26 @@ pub fn require(prerequisite: &str, present: bool, reason: impl Display) -> bool 
     present
 }
 
-/// Records evidence of a lost commit or a second writer. If this attempt of the test fails, the retry fails too.
+/// Reports that the test has failed with a timeout, the only failure that `scripts/run-tests` retries.
+pub fn record_timeout(what: impl Display) {
+    log_failure("timeout", what);
+}
+
+/// Records evidence of wrong data or a second writer, so that the test is not retried even if it ends with a timeout.
 /// A test that expects the loss, and therefore passes, is not affected.
 pub fn forbid_retry(evidence: impl Display) {
-    if let Some(marker) = marker(0) {
-        append(&marker, &evidence.to_string());
-    }
+    log_failure("violation", evidence);
 }
 
-/// Fails a retry that `forbid_retry` has ruled out. Every `Lab` (the integration tests' environment) calls this when it
-/// is created.
-///
-/// # Panics
-/// Panics if the previous attempt of this test called `forbid_retry`.
-pub fn reject_forbidden_retry() {
-    if let Some(evidence) = marker(1).and_then(|marker| fs::read_to_string(marker).ok()) {
-        forbid_retry(&evidence);
-        panic!("cannot retry a test after a safety violation: {evidence}");
+/// Writes a line for `is_timeout` in `tests/runner/results.py`.
+fn log_failure(kind: &str, text: impl Display) {
+    if let Some(log) = env::var_os("PGCTL_TEST_FAILURE_LOG") {
+        let binary = env::var("NEXTEST_BINARY_ID").unwrap_or_else(|_| "unnamed".to_owned());
+        append(
+            Path::new(&log),
+            &format!("{kind} {binary} {} {text}", test_name()),
+        );
     }
-}
-
-/// Returns the marker file for an attempt of this test. Only nextest retries, so there is none under `cargo test`.
-fn marker(attempts_ago: u32) -> Option<PathBuf> {
-    let run = env::var("NEXTEST_RUN_ID").ok()?;
-    let attempt: u32 = env::var("NEXTEST_ATTEMPT").ok()?.parse().ok()?;
-    let name = format!("pgctl-no-retry-{run}-{}-{}", attempt - attempts_ago, test_name());
-    Some(env::temp_dir().join(name))
 }
 
 fn test_name() -> String {
@@ -128,12 +122,8 @@ mod tests {
     #[test]
     #[ignore = "a process that other tests start"]
     fn child() {
-        reject_forbidden_retry();
         if let Ok(prerequisite) = env::var("MISSING") {
             skip(&prerequisite, "absent");
-        }
-        if let Ok(evidence) = env::var("EVIDENCE") {
-            forbid_retry(evidence);
         }
     }
 
@@ -152,24 +142,13 @@ mod tests {
     }
 
     #[test]
-    fn a_retry_fails_only_after_a_safety_violation() {
-        let dir = env::temp_dir().join(format!("pgctl-retry-test-{}", std::process::id()));
-        fs::create_dir_all(&dir).unwrap();
-        let (tmp, run) = (("TMPDIR", dir.to_str().unwrap()), ("NEXTEST_RUN_ID", "run"));
-        let retry = [tmp, run, ("NEXTEST_ATTEMPT", "2")];
-        assert!(child_passes(&retry));
-        assert!(child_passes(&[
-            tmp,
-            run,
-            ("NEXTEST_ATTEMPT", "1"),
-            ("EVIDENCE", "lost")
-        ]));
-        assert!(!child_passes(&retry));
-        fs::remove_dir_all(&dir).unwrap();
-    }
-
-    #[test]
-    fn nextest_sets_the_variables_that_identify_an_attempt() {
-        assert_eq!(marker(0).is_some(), env::var_os("NEXTEST").is_some());
+    fn nextest_sets_the_variables_that_identify_a_test() {
+        for name in ["NEXTEST_BINARY_ID", "NEXTEST_TEST_NAME"] {
+            assert_eq!(
+                env::var_os(name).is_some(),
+                env::var_os("NEXTEST").is_some(),
+                "{name}"
+            );
+        }
     }
 }

@@ -79,6 +79,7 @@ fn test_data_sql(rows: u64) -> String {
 
 /// Runs the whole benchmark, from the oldest to the newest installed PostgreSQL version, and writes the results.
 async fn measure(args: &Args) -> Result<()> {
+    let pressure = lab::CpuPressure::start();
     // Measure `pg_upgrade` first, as the baseline.
     let dirs = binaries::postgres_bin_dirs()?;
     let (old_bin_dir, new_bin_dir) = (
@@ -226,6 +227,7 @@ async fn measure(args: &Args) -> Result<()> {
     let results = json!({
         "from": old_version,
         "to": new_version,
+        "cpu_pressure_percent": pressure,
         "clients": args.clients,
         "pooled": args.pooled,
         "rows": args.rows,

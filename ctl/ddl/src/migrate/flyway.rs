@@ -80,7 +80,9 @@ impl Difference {
             Difference::Placeholder(_) => {
                 "Write the value into the file. If the text is literal, set placeholderReplacement=false in FILE.conf."
             }
-            Difference::Setting(_) => "Remove the setting, or move the file out of the directory if it must not run.",
+            Difference::Setting(_) => {
+                "Remove the setting, or move the file out of the directory if it must not run."
+            }
             Difference::DownMarker(_) => "Reword the comment, or remove the down migration.",
         }
     }
@@ -104,7 +106,9 @@ fn file_name(path: &str) -> &str {
 
 fn parse_name(path: &str) -> Option<Name<'_>> {
     let (stem, extension) = file_name(path).rsplit_once('.')?;
-    EXTENSIONS.split(' ').find(|known| known.eq_ignore_ascii_case(extension))?;
+    EXTENSIONS
+        .split(' ')
+        .find(|known| known.eq_ignore_ascii_case(extension))?;
     if let Some(description) = stem.strip_prefix("R__") {
         return Some(Name::Repeatable(description.replace('_', " ")));
     }
@@ -160,7 +164,11 @@ impl Script<'_> {
             }
         }
         let written = statements(self.text);
-        if let Some(name) = written.iter().find_map(|it| placeholder(it)).filter(|_| has_placeholders) {
+        if let Some(name) = written
+            .iter()
+            .find_map(|it| placeholder(it))
+            .filter(|_| has_placeholders)
+        {
             return self.refuse(Difference::Placeholder(format!("${{{name}}}")));
         }
         let (planned, markers) = strip_down_sections(self.text);
@@ -177,7 +185,10 @@ fn statements(script: &str) -> Vec<&str> {
 
 /// Returns the name in the first `${name}`. An array or a JSON object in dollar quotes, such as `$${1,2}$$`, has none.
 fn placeholder(statement: &str) -> Option<&str> {
-    let mut names = statement.split("${").skip(1).filter_map(|rest| Some(rest.split_once('}')?.0));
+    let mut names = statement
+        .split("${")
+        .skip(1)
+        .filter_map(|rest| Some(rest.split_once('}')?.0));
     names.find(|name| name.contains(char::is_alphabetic) && !name.contains(['"', ',', '{']))
 }
 
@@ -202,7 +213,8 @@ pub fn check_directory(scripts: &[Script], unread: &[String], history: &History)
     }
     let is_new = !history.files.iter().any(|entry| is_migration(&entry.file));
     for (script, name) in all() {
-        let mut others = all().filter(|(other, _)| other.path != script.path && (script.is_pending || other.is_pending));
+        let mut others =
+            all().filter(|(other, _)| other.path != script.path && (script.is_pending || other.is_pending));
         match name {
             Some(Name::Baseline(version)) => {
                 let replaces = |name: &Option<Name>| matches!(name, Some(Name::Baseline(it) | Name::Versioned(it)) if it <= version);
@@ -218,9 +230,13 @@ pub fn check_directory(scripts: &[Script], unread: &[String], history: &History)
             _ => {}
         }
     }
-    let applied = all().filter(|(script, name)| !script.is_pending && matches!(name, Some(Name::Versioned(_))));
+    let applied =
+        all().filter(|(script, name)| !script.is_pending && matches!(name, Some(Name::Versioned(_))));
     let last_applied = applied.filter_map(|(_, name)| name.as_ref()).max();
-    if let Some(path) = unread.iter().find(|path| is_migration(path) && parse_name(path).as_ref() > last_applied) {
+    if let Some(path) = unread
+        .iter()
+        .find(|path| is_migration(path) && parse_name(path).as_ref() > last_applied)
+    {
         return Err(Refusal {
             path: path.clone(),
             difference: Difference::Omitted,

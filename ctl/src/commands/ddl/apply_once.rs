@@ -168,7 +168,9 @@ pub fn pending(
     files: Option<&DirectoryFiles>,
 ) -> Result<Vec<(String, String)>, Failure> {
     let is_pending = |path| scripts.again || files.is_none_or(|files| files.is_pending(path));
-    let all = texts.iter().map(|(path, text)| flyway::script(path, text, is_pending(path)));
+    let all = texts
+        .iter()
+        .map(|(path, text)| flyway::script(path, text, is_pending(path)));
     let all = all.collect::<Result<Vec<_>, _>>()?;
     let no_history = History::default();
     let history = files.map_or(&no_history, |files| &files.records.history);
@@ -182,7 +184,9 @@ pub fn pending(
         }
     }
     let pending = all.iter().filter(|script| script.is_pending);
-    Ok(pending.map(|script| (script.path.to_owned(), script.text.to_owned())).collect())
+    Ok(pending
+        .map(|script| (script.path.to_owned(), script.text.to_owned()))
+        .collect())
 }
 
 /// Returns the entry for the file at `path`, if it is in one of the directories among `arguments`.

@@ -80,7 +80,7 @@ pub struct RunRecord {
 /// Fails if the run could not be performed, for example because the cluster does not start. A violation is not an
 /// error.
 pub async fn run(options: &Options) -> Result<Summary> {
-    let wall_start = Instant::now();
+    let (wall_start, pressure) = (Instant::now(), lab::CpuPressure::start());
     let seed = options
         .seed
         .unwrap_or_else(|| Rng::new(Mono::now().nanos()).below(1_000_000));
@@ -257,6 +257,7 @@ pub async fn run(options: &Options) -> Result<Summary> {
             .map(|observations| crate::checker::overload::check(&observations, &record.epochs)),
     );
     let mut summary = summary::build(options, seed, &record, findings, wall_start.elapsed());
+    summary.cpu_pressure_percent = pressure.percent();
     // Save logs and histories if a checked property did not hold, or if the user asked to keep them.
     if !summary.held || options.keep {
         let artifact_dir = artifacts::save(

@@ -22,6 +22,8 @@ pub struct Summary {
     pub again: String,
     /// The requested duration of fault injection.
     pub time_s: u64,
+    /// The share of the run in which some task waited for a CPU, if the kernel reports it.
+    pub cpu_pressure_percent: Option<f64>,
     pub nodes: String,
     pub mode: String,
     pub profile: String,
@@ -179,6 +181,7 @@ pub fn build(
         seed,
         again: options.repeat_command(seed),
         time_s: options.time,
+        cpu_pressure_percent: None,
         nodes: options.nodes.clone(),
         mode: options.mode.clone(),
         profile: options.profile.clone(),

@@ -83,7 +83,12 @@ async fn sessions_survive_agent_restarts_a_rehearsal_and_long_statements() -> Re
     };
     let mut fixture = Fixture::start(&lab, "kept", |cluster| cluster.timing("default")).await?;
     let proxy = Haproxy::in_front_of(&fixture.cluster).await?;
-    let dsn = fixture.cluster.pgctl_ok(&["dsn", "--tcp-timeout", "1250ms"]).await?.trim().to_owned();
+    let dsn = fixture
+        .cluster
+        .pgctl_ok(&["dsn", "--tcp-timeout", "1250ms"])
+        .await?
+        .trim()
+        .to_owned();
     let mut sessions = Vec::new();
     for target in [Target::One(proxy.read_write), Target::Dsn(dsn.clone())] {
         let session = Connection::open(&target, "kept", DEADLINE).await?;
@@ -139,7 +144,10 @@ async fn sessions_survive_agent_restarts_a_rehearsal_and_long_statements() -> Re
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_whose_server_stops_reading_ends_only_with_a_short_tcp_timeout() -> Result<()> {
     let lab = lab::Lab::new()?;
-    let mut cluster = Cluster::builder(&lab, "load").data_nodes(1).timing("default").build()?;
+    let mut cluster = Cluster::builder(&lab, "load")
+        .data_nodes(1)
+        .timing("default")
+        .build()?;
     let (primary, _) = crate::fixture::start_in_sync(&mut cluster).await?;
     let server = cluster.node(&primary).pg_address()?;
     let setup = "CREATE TABLE lines (line text); \
@@ -150,9 +158,19 @@ async fn a_copy_whose_server_stops_reading_ends_only_with_a_short_tcp_timeout() 
     let script = lab.dir().join("load.sql");
     let rows = format!("{}\n", "x".repeat(1_023)).repeat(20_000);
     std::fs::write(&script, format!("COPY lines FROM STDIN;\n{rows}\\.\n"))?;
-    for (args, expected) in [(&["dsn", "--tcp-timeout", "1250ms"][..], "0"), (&["dsn"], "20000")] {
+    for (args, expected) in [
+        (&["dsn", "--tcp-timeout", "1250ms"][..], "0"),
+        (&["dsn"], "20000"),
+    ] {
         let output = tokio::process::Command::new(binaries::newest_postgres()?.join("psql"))
-            .args(["-X", "-U", "postgres", "-d", cluster.pgctl_ok(args).await?.trim(), "-f"])
+            .args([
+                "-X",
+                "-U",
+                "postgres",
+                "-d",
+                cluster.pgctl_ok(args).await?.trim(),
+                "-f",
+            ])
             .arg(&script)
             .output()
             .await?;

@@ -161,15 +161,13 @@ impl RestoreHost {
         let expected = sql::value(source, content).await?;
         self.restore(&[])?;
         self.start().await?;
-        let same = wait_until("the restored server has every row", DEADLINE, || async {
+        lab::wait_for_rows("the restored server has every row", DEADLINE, || async {
             let actual = sql::value(self.address, content).await?;
             ensure!(actual == expected, "{actual} instead of {expected}");
             Ok(())
         })
-        .await;
-        // Missing rows are a real bug, so the test must not be retried until it passes.
-        same.inspect_err(|error| lab::forbid_retry(error))
-            .with_context(|| self.log_tail())?;
+        .await
+        .with_context(|| self.log_tail())?;
         self.stop()
     }
 
@@ -335,7 +333,7 @@ async fn restores_dropped_table_from_repository_alone() -> Result<()> {
     // After the segment is repaired, the same data directory recovers to the end.
     fs::write(&path, intact)?;
     restore_host.start().await?;
-    let promoted = wait_until("all archived WAL is replayed", DEADLINE, || async {
+    let promoted = lab::wait_for_rows("all archived WAL is replayed", DEADLINE, || async {
         let writable = sql::value(restore_host.address, "SELECT NOT pg_is_in_recovery()").await?;
         ensure!(writable == "t", "still in recovery");
         Ok(())

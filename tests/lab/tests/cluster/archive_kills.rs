@@ -54,7 +54,7 @@ async fn verify_repositories(cluster: &Cluster) -> Result<()> {
 async fn verify_restore(restore_host: &RestoreHost, repository: &str, digest: &str) -> Result<()> {
     restore_host.restore(&["--repository", repository])?;
     restore_host.start().await?;
-    let comparison = wait_until("all archived WAL is replayed", RECOVERY_TIMEOUT, || async {
+    let comparison = lab::wait_for_rows("all archived WAL is replayed", RECOVERY_TIMEOUT, || async {
         let found = sql::value(restore_host.address, SNAPSHOT_DIGEST).await?;
         ensure!(found == digest, "{found} instead of {digest}");
         let lost = sql::value(restore_host.address, LOST_ROWS).await?;

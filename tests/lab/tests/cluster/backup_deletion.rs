@@ -4,7 +4,7 @@ use crate::archive::{RestoreHost, create_repository_dir, wait_until_archived};
 use crate::cli_helpers::{expect_error_id, expect_failure, json};
 use crate::fixture::start_with_goods;
 use anyhow::{Context, Result, ensure};
-use lab::{Cluster, DEADLINE, Lab, sql, wait_until};
+use lab::{Cluster, DEADLINE, Lab, sql};
 use scripted_store::{Behavior, Operation, ScriptedStore};
 
 /// Takes a backup after doubling the rows, and returns its ID.
@@ -114,7 +114,7 @@ async fn a_viewer_lists_backups_and_one_is_deleted_safely() -> Result<()> {
     let host = RestoreHost::new(&lab, &cluster, "rescue").await?;
     host.restore(&["--backup", &oldest])?;
     host.start().await?;
-    wait_until("the restored server has every row", DEADLINE, || async {
+    lab::wait_for_rows("the restored server has every row", DEADLINE, || async {
         let actual = sql::value(host.address, rows).await?;
         ensure!(actual == expected, "{actual} instead of {expected}");
         Ok(())

@@ -385,7 +385,7 @@ async fn check_exit_codes(lab: &Lab, bin_dir: PathBuf, name: &str) -> Result<()>
     let wait_for_standby_rows = |rows: &'static str| {
         let fixture = &fixture;
         async move {
-            let seen = wait_until("the standby has the rows", DEADLINE, || async {
+            let seen = lab::wait_for_rows("the standby has the rows", DEADLINE, || async {
                 let found = fixture.server.value(ROWS).await?;
                 ensure!(found == rows, "{found}");
                 Ok(())

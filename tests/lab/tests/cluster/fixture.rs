@@ -130,7 +130,7 @@ pub async fn check_history(cluster: &Cluster, primary: &str, history: &History) 
 
 /// Waits until `query` returns `expected`.
 pub async fn wait_for_value(server: SocketAddr, query: &str, expected: &str) -> Result<()> {
-    lab::wait_until(query, RECOVERY_TIMEOUT, || async {
+    lab::wait_for_rows(query, RECOVERY_TIMEOUT, || async {
         let found = sql::value(server, query).await?;
         ensure!(found == expected, "{found} instead of {expected}");
         Ok(())

@@ -102,7 +102,7 @@ impl RestoreFixture {
     /// Checks that the restored server is readable and has these rows, and that no server accepts writes.
     pub(crate) async fn expect_read_only_rows(&self, node: &str, digest: &str) -> Result<()> {
         let address = self.cluster.node(node).pg_address()?;
-        let read = wait_until("the restored server shows its rows", RECOVERY_TIMEOUT, || async {
+        let read = lab::wait_for_rows("the restored server shows its rows", RECOVERY_TIMEOUT, || async {
             let found = sql::value(address, DIGEST_SQL).await?;
             ensure!(found == digest, "{found} instead of {digest}");
             Ok(())
@@ -128,7 +128,7 @@ impl RestoreFixture {
     /// Waits until `DIGEST_SQL` returns `content` on every data node.
     async fn wait_for_digest_on_all_nodes(&self, content: &str) -> Result<()> {
         for node in self.cluster.data_nodes() {
-            wait_until("every node has the restored rows", RECOVERY_TIMEOUT, || async {
+            lab::wait_for_rows("every node has the restored rows", RECOVERY_TIMEOUT, || async {
                 let found = sql::value(node.pg_address()?, DIGEST_SQL).await?;
                 ensure!(found == content, "{}: {found} instead of {content}", node.name());
                 Ok(())

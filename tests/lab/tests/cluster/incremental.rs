@@ -106,7 +106,7 @@ async fn incremental_chain_restores_and_expires_as_a_unit() -> Result<()> {
     let label = std::fs::read_to_string(restore_host.into.join("backup_label"))?;
     ensure!(!label.contains("INCREMENTAL"), "{label}");
     restore_host.start().await?;
-    let same = wait_until("the restored server has every row", DEADLINE, || async {
+    let same = lab::wait_for_rows("the restored server has every row", DEADLINE, || async {
         let restored = sql::value(restore_host.address, CONTENT).await?;
         ensure!(restored == content, "{restored} instead of {content}");
         Ok(())

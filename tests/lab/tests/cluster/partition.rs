@@ -113,11 +113,10 @@ async fn old_primary_stops_acknowledging_before_new_one_starts() -> Result<()> {
     let last_old_ack = old_primary_acks
         .max_by_key(|ack| ack.acked)
         .context("the old primary acknowledged no row")?;
-    if last_old_ack.acked >= first_new_ack.acked {
-        let message = format!("{last_old_ack:?} was acknowledged after {first_new_ack:?}");
-        lab::forbid_retry(&message);
-        anyhow::bail!(message);
-    }
+    ensure!(
+        last_old_ack.acked < first_new_ack.acked,
+        "{last_old_ack:?} was acknowledged after {first_new_ack:?}"
+    );
     // The new primary must have the rows of both writers, including those that the old primary acknowledged.
     let mut all = others;
     all.acks.extend(pinned.acks);

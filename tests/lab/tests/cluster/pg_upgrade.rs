@@ -415,7 +415,7 @@ async fn single_server_rolls_back_after_copy_but_not_link() -> Result<()> {
     let archiver = fixture.cluster.node("n1").host().outer_pid(archiver);
     lab::processes::signal(archiver.context("the archiver")?, Signal::SIGSTOP)?;
     fixture.cluster.pgctl_ok(&["upgrade", "cutover", "--yes"]).await?;
-    wait_until(
+    lab::wait_for_rows(
         "the new version serves the existing data",
         RECOVERY_TIMEOUT,
         || async {

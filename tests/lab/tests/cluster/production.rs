@@ -45,7 +45,7 @@ pub async fn open_session(node: &Node, database: &str, statements: &str) -> Resu
 }
 
 async fn wait_until_query_is_true(client: &Client, query: &str) -> Result<()> {
-    wait_until(query, RECOVERY_TIMEOUT, || async {
+    lab::wait_for_rows(query, RECOVERY_TIMEOUT, || async {
         ensure!(client.query_one(query, &[]).await?.get::<_, bool>(0));
         Ok(())
     })

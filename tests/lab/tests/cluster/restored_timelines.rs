@@ -28,11 +28,7 @@ async fn expect_rows(address: SocketAddr, expected: &str) -> Result<()> {
         sql::value(address, ROWS).await
     })
     .await?;
-    if rows != expected {
-        let error = anyhow::anyhow!("restored rows {rows} instead of {expected}");
-        lab::forbid_retry(&error);
-        return Err(error);
-    }
+    ensure!(rows == expected, "restored rows {rows} instead of {expected}");
     Ok(())
 }
 

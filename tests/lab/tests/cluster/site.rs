@@ -66,7 +66,7 @@ fn logs(cluster: &Cluster) -> String {
 /// Waits until every running server is in recovery and has the row digest `expected`.
 async fn wait_until_all_follow(cluster: &Cluster, expected: &str) -> Result<()> {
     for node in cluster.data_nodes().filter(|node| node.host().is_on()) {
-        let caught_up = wait_until("the standby cluster has every row", RECOVERY_TIMEOUT, || async {
+        let caught_up = lab::wait_for_rows("the standby cluster has every row", RECOVERY_TIMEOUT, || async {
             let found = sql::value(node.pg_address()?, DIGEST_SQL).await?;
             ensure!(
                 found == expected,

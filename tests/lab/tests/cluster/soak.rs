@@ -128,6 +128,7 @@ async fn resources_stay_flat() -> Result<()> {
             .await?;
     }
 
+    let pressure = lab::CpuPressure::start();
     let (started, mut samples) = (Instant::now(), Vec::new());
     for round in 1..=SWITCHOVERS {
         loop {
@@ -163,7 +164,9 @@ async fn resources_stay_flat() -> Result<()> {
         figures.insert(name, medians);
         growing.extend((!is_flat(medians, tolerance)).then_some(name));
     }
-    eprintln!("soak of {minutes} minutes: {}", serde_json::to_string(&figures)?);
+    let mut result = serde_json::to_value(figures)?;
+    result["cpu_pressure_percent"] = serde_json::to_value(pressure)?;
+    eprintln!("soak of {minutes} minutes: {result}");
     ensure!(growing.is_empty(), "these keep growing: {growing:?}");
     Ok(())
 }

@@ -105,7 +105,7 @@ impl TablespaceFixture {
 
     async fn wait_until_all_nodes_have(&self, content: &str) -> Result<()> {
         for node in self.cluster.data_nodes() {
-            let same = wait_until("every node has the rows", RECOVERY_TIMEOUT, || async {
+            let same = lab::wait_for_rows("every node has the rows", RECOVERY_TIMEOUT, || async {
                 let found = sql::value(node.pg_address()?, CONTENT_DIGEST_SQL).await?;
                 ensure!(found == content, "{}: {found} instead of {content}", node.name());
                 Ok(())
@@ -241,7 +241,7 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
     for backup in [full_id, incremental] {
         restore_host.restore(&["--backup", backup, "--tablespace-map", &map])?;
         restore_host.start().await?;
-        let same = wait_until("the restored server has every row", DEADLINE, || async {
+        let same = lab::wait_for_rows("the restored server has every row", DEADLINE, || async {
             let restored = sql::value(restore_host.address, CONTENT_DIGEST_SQL).await?;
             ensure!(restored == content, "{restored} instead of {content}");
             Ok(())
@@ -272,7 +272,7 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
         .start()
         .await
         .with_context(|| restore_host.log_tail())?;
-    let same = wait_until("the restored server has every row", DEADLINE, || async {
+    let same = lab::wait_for_rows("the restored server has every row", DEADLINE, || async {
         let restored = sql::value(restore_host.address, CONTENT_DIGEST_SQL).await?;
         ensure!(restored == content, "{restored} instead of {content}");
         Ok(())

@@ -106,7 +106,7 @@ async fn repairs_and_restores_from_second_repository() -> Result<()> {
     let restore_host = RestoreHost::new(&lab, &cluster, "bare").await?;
     restore_host.restore(&["--repository", "far"])?;
     restore_host.start().await?;
-    let same = wait_until("every row is restored", DEADLINE, || async {
+    let same = lab::wait_for_rows("every row is restored", DEADLINE, || async {
         let found = sql::value(
             restore_host.address,
             "SELECT count(*) || ' ' || sum(id) FROM goods",

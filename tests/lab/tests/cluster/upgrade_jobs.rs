@@ -96,7 +96,7 @@ impl Jobs {
     }
 
     async fn wait_for(&self, port: u16, sql: &str, expected: &str) -> Result<()> {
-        wait_until(sql, RECOVERY_TIMEOUT, || async {
+        lab::wait_for_rows(sql, RECOVERY_TIMEOUT, || async {
             let found = self.query(port, sql)?;
             ensure!(found == expected, "{found} instead of {expected} at port {port}");
             Ok(())
@@ -177,7 +177,7 @@ impl Jobs {
         let rows = format!(
             "SELECT count(*), md5(string_agg(id::text, '' ORDER BY id)) FROM runs WHERE at < '{until}'"
         );
-        wait_until("both clusters have the same runs", RECOVERY_TIMEOUT, || async {
+        lab::wait_for_rows("both clusters have the same runs", RECOVERY_TIMEOUT, || async {
             ensure!(self.query(serving, &rows)? == self.query(idle, &rows)?);
             Ok(())
         })

@@ -31,7 +31,7 @@ pub async fn wait_for_value_via_socket(
     query: &str,
     expected: &str,
 ) -> Result<()> {
-    wait_until(query, RECOVERY_TIMEOUT, || async {
+    lab::wait_for_rows(query, RECOVERY_TIMEOUT, || async {
         let found = query_via_socket(lab, node, port, query)?;
         ensure!(found == expected, "{found}");
         Ok(())

@@ -192,7 +192,7 @@ async fn cutover_and_rollback(
 
 /// Waits until each of `servers` has all rows of `goods` in the tablespace `fast`.
 pub async fn wait_for_table_on(fixture: &Fixture, servers: &[SocketAddr]) -> Result<()> {
-    let waiting = wait_until(
+    let waiting = lab::wait_for_rows(
         "every server has the table in its tablespace",
         RECOVERY_TIMEOUT,
         || async {

@@ -117,7 +117,7 @@ async fn execute(machines: &mut [Machine<'_>], step: &Step) -> Result<()> {
 }
 
 async fn poll(attempt: impl Fn() -> Result<()>) -> Result<()> {
-    wait_until("the step succeeds", MACHINE_TIMEOUT, || async {
+    lab::wait_for_rows("the step succeeds", MACHINE_TIMEOUT, || async {
         let result = attempt();
         if result.is_err() {
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -52,6 +52,7 @@ struct Conditions {
     cores: usize,
     load_at_start: String,
     load_at_end: String,
+    cpu_pressure_percent: lab::CpuPressure,
     postgres: String,
     rows: u64,
     build: &'static str,
@@ -85,7 +86,7 @@ async fn measure(args: &Args) -> Result<()> {
             .with_context(|| format!("cannot find {}", dir.display()))?,
         None => binaries::newest_postgres()?,
     };
-    let load_at_start = load_average();
+    let (load_at_start, pressure) = (load_average(), lab::CpuPressure::start());
     let mut cluster = stalls::cluster(&postgres).await?;
     let primary = cluster.wait_all_in_sync(stalls::TIMEOUT).await?;
     let address = cluster.node(&primary).pg_address()?;
@@ -104,6 +105,7 @@ async fn measure(args: &Args) -> Result<()> {
             cores: std::thread::available_parallelism().map_or(0, usize::from),
             load_at_start,
             load_at_end: load_average(),
+            cpu_pressure_percent: pressure,
             postgres: version,
             rows: args.rows,
             build: if cfg!(debug_assertions) {

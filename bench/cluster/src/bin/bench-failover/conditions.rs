@@ -17,6 +17,8 @@ pub struct Conditions {
     pub kernel: String,
     /// The one-minute load average at the start. Above a few tenths, the results are suspect.
     pub load_at_start: f64,
+    /// The CPU pressure from the start until the results are written.
+    pub cpu_pressure_percent: lab::CpuPressure,
     /// The version of pgctl, with its commit.
     pub pgctl: Option<String>,
     /// For example `postgres (PostgreSQL) 18.6 ...`.
@@ -59,6 +61,7 @@ impl Conditions {
                 .next()
                 .and_then(|first| first.parse().ok())
                 .unwrap_or(f64::NAN),
+            cpu_pressure_percent: lab::CpuPressure::start(),
             pgctl: lab::binaries::pgctl_binary("pgctl-agent")
                 .ok()
                 .and_then(|it| version(&it)),

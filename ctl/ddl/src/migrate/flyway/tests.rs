@@ -52,22 +52,54 @@ fn directories_with_another_result_are_refused() {
     let (same, order) = (Difference::SameVersion, Difference::Order);
     for (files, path, difference) in [
         ("V1__a.sql testdata.sql", "testdata.sql", Difference::Stray),
-        ("+V1__a.sql createSchema.sql", "createSchema.sql", Difference::Stray),
+        (
+            "+V1__a.sql createSchema.sql",
+            "createSchema.sql",
+            Difference::Stray,
+        ),
         ("V1__a.sql V2_b.sql", "V2_b.sql", Difference::Stray),
         ("V1__a.sql v2__b.sql", "v2__b.sql", Difference::Stray),
         ("U1.sql V1__a.sql", "U1.sql", Difference::Stray),
-        ("B2__all.sql V2__b.sql V3__c.sql", "B2__all.sql", Difference::Baseline),
+        (
+            "B2__all.sql V2__b.sql V3__c.sql",
+            "B2__all.sql",
+            Difference::Baseline,
+        ),
         ("B1__all.sql B2__all.sql", "B2__all.sql", Difference::Baseline),
         ("?V1__a.sql B2__all.sql", "B2__all.sql", Difference::Baseline),
         ("+B2__all.sql V1__a.sql", "B2__all.sql", Difference::Baseline),
-        ("+V1__a.sql V01.0__b.sql", "V01.0__b.sql", same("V1__a.sql".into())),
-        ("a/V1_1__a.sql b/V1.1__a.sql", "a/V1_1__a.sql", same("b/V1.1__a.sql".into())),
-        ("data/V10__b.sql schema/V9__a.sql", "schema/V9__a.sql", order("data/V10__b.sql".into())),
-        ("+a/V3__c.sql b/V2__b.sql", "b/V2__b.sql", order("a/V3__c.sql".into())),
-        ("a/R__view.sql b/V1__a.sql", "b/V1__a.sql", order("a/R__view.sql".into())),
+        (
+            "+V1__a.sql V01.0__b.sql",
+            "V01.0__b.sql",
+            same("V1__a.sql".into()),
+        ),
+        (
+            "a/V1_1__a.sql b/V1.1__a.sql",
+            "a/V1_1__a.sql",
+            same("b/V1.1__a.sql".into()),
+        ),
+        (
+            "data/V10__b.sql schema/V9__a.sql",
+            "schema/V9__a.sql",
+            order("data/V10__b.sql".into()),
+        ),
+        (
+            "+a/V3__c.sql b/V2__b.sql",
+            "b/V2__b.sql",
+            order("a/V3__c.sql".into()),
+        ),
+        (
+            "a/R__view.sql b/V1__a.sql",
+            "b/V1__a.sql",
+            order("a/R__view.sql".into()),
+        ),
         ("R__2.sql R__10.sql", "R__10.sql", order("R__2.sql".into())),
         ("+V1__a.sql -V2__b.py", "V2__b.py", Difference::Omitted),
-        ("V1__a.sql -rollback/V2__b.sql", "rollback/V2__b.sql", Difference::Omitted),
+        (
+            "V1__a.sql -rollback/V2__b.sql",
+            "rollback/V2__b.sql",
+            Difference::Omitted,
+        ),
     ] {
         assert_eq!(check(files), Err((path.to_owned(), difference)), "{files}");
     }
@@ -79,8 +111,14 @@ fn callbacks_are_refused_in_any_directory() {
         beforeRepeatables afterVersioned afterMigrateApplied beforeUndo afterEachUndo beforeValidate afterBaseline \
         beforeRepair afterInfoOperationFinish beforeCreateSchema afterConnect";
     for event in events.split(' ') {
-        for (others, path) in [("V1__a.sql ", format!("{event}.sql")), ("", format!("sub/{event}__x.sql"))] {
-            assert_eq!(check(&format!("{others}{path}")), Err((path, Difference::Callback)));
+        for (others, path) in [
+            ("V1__a.sql ", format!("{event}.sql")),
+            ("", format!("sub/{event}__x.sql")),
+        ] {
+            assert_eq!(
+                check(&format!("{others}{path}")),
+                Err((path, Difference::Callback))
+            );
         }
     }
 }
@@ -91,14 +129,38 @@ fn contents_that_flyway_reads_differently_are_refused() {
     let setting = |line: &str| Some(Difference::Setting(line.to_owned()));
     for (text, configuration, expected) in [
         ("SELECT '${env}';", "", placeholder("${env}")),
-        ("SELECT $${1,2}$$, $$${flyway:user}$$;", "", placeholder("${flyway:user}")),
+        (
+            "SELECT $${1,2}$$, $$${flyway:user}$$;",
+            "",
+            placeholder("${flyway:user}"),
+        ),
         ("SELECT '${env}';", "placeholderReplacement = false\r\n", None),
-        ("-- Was ${env}.\nSELECT $${\"a\": 1}$$, $${}$$, $${a,b}$$;", "", None),
-        ("SELECT 1;", "# Why\n\nexecuteInTransaction=false\nencoding=UTF-8", None),
-        ("SELECT 1;", "shouldExecute=${env}==test", setting("shouldExecute=${env}==test")),
+        (
+            "-- Was ${env}.\nSELECT $${\"a\": 1}$$, $${}$$, $${a,b}$$;",
+            "",
+            None,
+        ),
+        (
+            "SELECT 1;",
+            "# Why\n\nexecuteInTransaction=false\nencoding=UTF-8",
+            None,
+        ),
+        (
+            "SELECT 1;",
+            "shouldExecute=${env}==test",
+            setting("shouldExecute=${env}==test"),
+        ),
         ("SELECT 1;", "encoding=ISO-8859-1", setting("encoding=ISO-8859-1")),
-        ("SELECT 1;", "executeInTransaction: false", setting("executeInTransaction: false")),
-        ("-- A\n-- down migration is not needed.\nSELECT 1;", "", Some(Difference::DownMarker(2))),
+        (
+            "SELECT 1;",
+            "executeInTransaction: false",
+            setting("executeInTransaction: false"),
+        ),
+        (
+            "-- A\n-- down migration is not needed.\nSELECT 1;",
+            "",
+            Some(Difference::DownMarker(2)),
+        ),
         ("SELECT 1;\n-- down migration is not needed.\n", "", None),
     ] {
         let script = Script {

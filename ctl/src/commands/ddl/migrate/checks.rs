@@ -98,9 +98,13 @@ pub fn check_flyway(args: &Args, series: &Series, records: &Records) -> Result<(
         return Ok(());
     }
     let files = series.migrations.iter().map(|migration| &migration.file);
-    let paths: Vec<String> = files.clone().map(|file| args.directory.join(&file.name).display().to_string()).collect();
+    let paths: Vec<String> = files
+        .clone()
+        .map(|file| args.directory.join(&file.name).display().to_string())
+        .collect();
     let scripts = paths.iter().zip(files).zip(series.statuses());
-    let scripts = scripts.map(|((path, file), status)| flyway::script(path, &file.text, status.state.is_pending()));
+    let scripts =
+        scripts.map(|((path, file), status)| flyway::script(path, &file.text, status.state.is_pending()));
     let scripts = scripts.collect::<Result<Vec<_>, _>>()?;
     match args.baseline {
         Some(_) => Ok(ddl::migrate::flyway::check_order(&scripts)?),

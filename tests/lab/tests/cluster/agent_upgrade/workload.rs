@@ -132,9 +132,8 @@ impl Workload {
                 sql::value(server, UPDATED_ONCE).await?,
                 sql::value(server, WRITES).await?,
             ];
-            let same = (found == expected).then_some(());
-            same.with_context(|| format!("{name} has {found:?} instead of {expected:?}"))
-                .inspect_err(|error| lab::forbid_retry(error))
+            ensure!(found == expected, "{name} has {found:?} instead of {expected:?}");
+            Ok(())
         };
         compare(source, "the primary").await?;
         wait_until_archived(cluster, primary).await?;

@@ -62,7 +62,10 @@ async fn files_that_flyway_treats_differently_are_refused_before_any_change() ->
     project.stops(&["--baseline", "2"], "flyway").await?;
     fs::rename(path("A/V3__early.sql"), path("V3__early.sql"))?;
     project.write("V4__renumbered.sql", &run(4))?;
-    project.write("V5__reworded.sql", &format!("-- This needs no down migration.\n{}", run(5)))?;
+    project.write(
+        "V5__reworded.sql",
+        &format!("-- This needs no down migration.\n{}", run(5)),
+    )?;
     project.write("V6__literal.sql.conf", "placeholderReplacement=false\n")?;
     project.write("U6__undo.sql", "TRUNCATE runs;")?;
     project.migrate(&[], "1 7 2 3 4 5 6").await
@@ -78,7 +81,9 @@ async fn recorded_files_do_not_block_a_flyway_directory() -> Result<()> {
     project.write("beforeClean.sql", "TRUNCATE runs;")?;
     project.migrate(&["--baseline", "2"], "").await?;
     // Release 0.5.0 left this record when it ran the callback.
-    project.migrate(&["--mark-applied", "beforeClean.sql"], "").await?;
+    project
+        .migrate(&["--mark-applied", "beforeClean.sql"], "")
+        .await?;
     project.migrate(&[], "").await?;
 
     project.write("V3__third.sql", &run(3))?;

@@ -3,7 +3,7 @@
 use crate::cli_helpers::wait_for_problem;
 use crate::fixture::RECOVERY_TIMEOUT;
 use anyhow::{Result, ensure};
-use lab::{Cluster, sql, wait_until};
+use lab::{Cluster, sql};
 use std::net::SocketAddr;
 use tokio::task::JoinHandle;
 
@@ -58,7 +58,7 @@ pub async fn start_writer(cluster: &Cluster, source: SocketAddr) -> Result<JoinH
 }
 
 pub async fn check(cluster: &Cluster, primary: SocketAddr, source: SocketAddr) -> Result<()> {
-    wait_until("the cluster has the source's rows", RECOVERY_TIMEOUT, || async {
+    lab::wait_for_rows("the cluster has the source's rows", RECOVERY_TIMEOUT, || async {
         let (found, expected) = (sql::value(primary, ROWS).await?, sql::value(source, ROWS).await?);
         ensure!(found == expected, "{found} instead of {expected}");
         Ok(())

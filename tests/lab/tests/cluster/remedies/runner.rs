@@ -325,7 +325,8 @@ impl Runner {
                 .push(Job::start(&self.cluster, &self.variables, &step.argument)?),
             "until" => {
                 self.last_output =
-                    wait_until("it succeeds", RECOVERY_TIMEOUT, || self.shell_ok(&step.argument)).await?;
+                    lab::wait_for_rows("it succeeds", RECOVERY_TIMEOUT, || self.shell_ok(&step.argument))
+                        .await?;
             }
             "start" | "stop" | "kill" | "off" | "boot" | "freeze" | "thaw" => {
                 for name in argument.split(' ') {
