@@ -224,7 +224,7 @@ async fn consumers_follow_the_primary(major: u32) -> Result<()> {
             .context(event)?;
         // This consumer may receive a change again.
         let expected = expected_changes(next).await?;
-        wait_until("pg_recvlogical has every row", RECOVERY_TIMEOUT, || async {
+        lab::wait_for_rows("pg_recvlogical has every row", RECOVERY_TIMEOUT, || async {
             let text = std::fs::read_to_string(&output)?;
             let changes = text.lines().filter(|line| line.starts_with("table public.noted"));
             let changes: BTreeSet<String> = changes.map(str::to_owned).collect();

@@ -4,7 +4,7 @@
 use crate::archive::{RestoreHost, create_repository_dir, wait_until_archived};
 use crate::fixture::start_with_goods;
 use anyhow::{Context, Result, ensure};
-use lab::{Cluster, DEADLINE, Lab, sql, wait_until};
+use lab::{Cluster, DEADLINE, Lab, sql};
 use serde_json::Value;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -50,7 +50,7 @@ async fn repairs_and_restores_from_second_repository() -> Result<()> {
     wait_until_archived(&cluster, &primary).await?;
     wait_until_archived(&cluster, &primary).await?;
     for pattern in ["/wal/", "/parts/", "/backup"] {
-        wait_until("both repositories have the same objects", DEADLINE, || async {
+        lab::wait_for_rows("both repositories have the same objects", DEADLINE, || async {
             let (main_objects, second_objects) = (
                 objects(&main_repository, pattern)?,
                 objects(&second_repository, pattern)?,

@@ -427,7 +427,7 @@ async fn plan_and_status_name_tables_that_cannot_replicate() -> Result<()> {
     // Resuming must deliver the row.
     fixture.cluster.pgctl_ok(&["upgrade", "resume"]).await?;
     wait_for_failing_metric(0).await?;
-    wait_until("the row arrives", RECOVERY_TIMEOUT, || async {
+    lab::wait_for_rows("the row arrives", RECOVERY_TIMEOUT, || async {
         ensure!(on_the_subscriber("SELECT count(*) FROM a WHERE id = 2")? == "1");
         Ok(())
     })

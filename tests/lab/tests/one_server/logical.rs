@@ -3,7 +3,7 @@
 use crate::plain::PlainServer;
 use crate::roles::pgctl;
 use anyhow::{Context, Result, ensure};
-use lab::{DEADLINE, Lab, sql, wait_until};
+use lab::{DEADLINE, Lab, sql};
 use nix::sys::signal::Signal;
 
 #[tokio::test]
@@ -76,7 +76,7 @@ async fn replicates_database_after_preflight_checks_pass() -> Result<()> {
     sql::query_in(to.address, "other", namesake).await?;
     let (succeeded, output) = pgctl(&subscribe)?;
     ensure!(succeeded, "{output}");
-    wait_until("the rows are replicated", DEADLINE, || async {
+    lab::wait_for_rows("the rows are replicated", DEADLINE, || async {
         let found = sql::value(to.address, "SELECT count(*) FROM goods").await?;
         ensure!(found == "41", "{found}");
         let (_, output) = pgctl(&["subscription", "show", &subscriber, "-o", "json"])?;

@@ -8,7 +8,7 @@ use super::manual::block;
 use super::scenario_file::{Kind, Step, load};
 use super::testbed::Testbed;
 use anyhow::{Context, Result, bail, ensure};
-use lab::{binaries, wait_until};
+use lab::binaries;
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
