@@ -64,15 +64,28 @@ pub fn text<'a>(file: &'a Table, section: &str, key: &str) -> Option<&'a str> {
     file.get(section)?.get(key)?.as_str()
 }
 
+/// Fails if `path` belongs on a volume that is not mounted, according to the system or the node of the file `config`.
+pub fn require_volume(config: &Path, path: &Path) -> Result<(), Failure> {
+    register_volumes(config);
+    mounts::require_mounted(path)
+        .map_err(|error| Failure::local(format!("cannot write to \"{}\": {error}", path.display())))
+}
+
+/// Makes the volumes that the node has recorded expected. Returns its state directory, if this machine is a node.
+fn register_volumes(config: &Path) -> Option<PathBuf> {
+    mounts::Record::next_to_config(config).register();
+    let state_dir = PathBuf::from(text(&read(config).ok()?, "node", "state_dir")?);
+    mounts::Record::in_state_dir(&state_dir).register();
+    Some(state_dir)
+}
+
 /// Warns if this machine's agent waits for the volume of its state directory, which it cannot report itself.
 pub fn warn_of_missing_state_volume() {
     let path = std::env::var_os("PGCTL_NODE_CONFIG").map_or(DEFAULT_CONFIG.into(), PathBuf::from);
-    // The machine need not be a node.
-    let file = read(&path).unwrap_or_default();
-    mounts::Record::next_to_config(&path).register();
-    if let Some(state_dir) = text(&file, "node", "state_dir")
-        && let Err(error) = mounts::require_mounted(Path::new(state_dir))
+    if let Some(state_dir) = register_volumes(&path)
+        && let Err(error) = mounts::require_mounted(&state_dir)
     {
+        let state_dir = state_dir.display();
         eprintln!("warning: this machine's agent cannot use state directory \"{state_dir}\": {error}");
     }
 }

@@ -11,6 +11,7 @@ use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::inapplicable::Inapplicable;
 use crate::load_destination::{Load, Objects, Pattern};
+use crate::local_node::require_volume;
 use crate::new_file::NewFile;
 use crate::output::{self, Format};
 use crate::pg_tools;
@@ -99,6 +100,10 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     })?;
     let is_partial = !args.table.is_empty() || !args.schema.is_empty();
     check_options(globals, args, &dump)?;
+    let needs_work_dir = args.jobs > 1 || dump.format == DumpFormat::Directory || is_partial;
+    if let Some(path) = args.file.as_ref().or(needs_work_dir.then_some(&args.work_dir)) {
+        require_volume(&which.config, path)?;
+    }
     // Warn about the risks of letting `pg_restore --clean` replace existing objects.
     if args.clean && args.table.is_empty() && !dump.database.is_empty() {
         eprintln!("warning: if the dump was taken on a standby, any unlogged tables will be empty");

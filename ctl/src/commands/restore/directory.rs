@@ -55,6 +55,9 @@ pub(super) async fn run(globals: &Globals, request: &DirectoryRequest) -> Result
     }
     let postgres = repositories.postgres()?;
     let account = Account::resolve(request.os_user.as_deref(), postgres.os_user.as_deref())?;
+    for dir in mappings.iter().map(|it| &it.to).chain([into]) {
+        crate::local_node::require_volume(&repositories.config, dir)?;
+    }
     tablespaces::check(into, request.delta, &request.tablespace_map, &planned, &mappings)?;
     let replaces_data = request.delta && into.join("global/pg_control").exists();
     let preflight = describe(&opened, into, &mappings, replaces_data);

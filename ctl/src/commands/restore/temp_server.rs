@@ -7,7 +7,7 @@ use super::files::FileRestore;
 use super::kept_copy::{self, LockedDir, Record, Wanted};
 use super::planning::{PreparedPlan, plan_restore};
 use super::recovery_config::Purpose;
-use super::request::ExtractRequest;
+use super::request::{ExtractOutput, ExtractRequest};
 use super::{incarnation, tablespaces};
 use crate::failure::Failure;
 use crate::globals::Globals;
@@ -90,6 +90,10 @@ impl<'a> PlannedServer<'a> {
         request: &ExtractRequest,
         environment: &'a Environment,
     ) -> Result<PlannedServer<'a>, Failure> {
+        crate::local_node::require_volume(&environment.config, &request.scratch)?;
+        if let ExtractOutput::File(path) = &request.output {
+            crate::local_node::require_volume(&environment.config, path)?;
+        }
         let parent = request.scratch.canonicalize().map_err(|error| {
             let shown = request.scratch.display();
             Failure::local(format!("could not access directory \"{shown}\": {error}"))
