@@ -85,14 +85,14 @@ impl PostgresSection {
         // Test each login with `psql` itself, because the default socket and GSSAPI support depend on its libpq.
         for (user, is_pooled) in users.iter().flat_map(|user| [(user, false), (user, true)]) {
             psql.environment = Vec::from_iter(user.clone());
-            let first =
-                (!is_pooled).then(|| options(overrides(OLDEST_MAJOR, &[Group::Output, Group::Privileged])));
+            let keep = [Group::LoginBlock, Group::Output, Group::Privileged];
+            let first = (!is_pooled).then(|| options(overrides(OLDEST_MAJOR, &keep)));
             let login = psql.command().args(["--command", SERVER]).envs(first).output();
             let answer = String::from_utf8(login.map(|it| it.stdout).unwrap_or_default()).unwrap_or_default();
             let Some(major) = answer.get(..2).and_then(|major| major.parse().ok()) else {
                 continue;
             };
-            let keep = &[Group::Output, Group::Privileged][..if answer.contains("|on") { 1 } else { 2 }];
+            let keep = &keep[..if answer.contains("|on") { 2 } else { 3 }];
             // The database's own encoding can represent all of its text.
             let encoding = format!(
                 "client_encoding={}",

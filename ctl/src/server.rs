@@ -87,11 +87,20 @@ impl Server {
             Some(dbname) => self.target.clone().with("dbname", dbname),
             None => self.target.clone(),
         };
-        let connect = Box::pin(target.connect());
         let connection = match &self.local {
             // Root connects as the server's operating system user.
-            Some(local) => local.as_account(connect).await?,
-            None => connect.await,
+            Some(local) => {
+                let first = local.as_account(Box::pin(target.connect())).await?;
+                match first.as_ref().err().and_then(port_with_clients) {
+                    Some(port) => {
+                        local
+                            .as_account(Box::pin(target.with_port(port).connect()))
+                            .await?
+                    }
+                    None => first,
+                }
+            }
+            None => Box::pin(target.connect()).await,
         };
         let connection = connection.map_err(connection_failure)?;
         let client = Client::new(connection).await.map_err(connection_failure)?;
@@ -104,6 +113,14 @@ impl Server {
         }
         Ok(client)
     }
+}
+
+/// If `error` comes from the cluster that a major upgrade has left without clients, announces and returns the other
+/// cluster's port.
+pub fn port_with_clients(error: &pg_client::ConnectError) -> Option<u16> {
+    let port = pg_client::login_block::named_port(&error.last.to_string())?;
+    eprintln!("pgctl: connecting to port {port}, where the upgrade has moved the clients");
+    Some(port)
 }
 
 fn connection_failure(error: impl std::fmt::Display) -> Failure {

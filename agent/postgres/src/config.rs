@@ -1,7 +1,7 @@
 //! The configuration of a server, and the value types of this crate's operations.
 
 use crate::PgError;
-use agent_core::cluster::ServerSettings;
+use agent_core::cluster::{OtherCluster, ServerSettings};
 use agent_core::view::Upstream;
 use agent_ports::WalCommands;
 use pg_formats::{Lsn, Position};
@@ -171,6 +171,9 @@ pub struct ServerConf {
     pub restart_after_crash: bool,
     /// Whether all connections except those of the agents are rejected.
     pub refuse_clients: bool,
+    /// The cluster to which the [login block](pg_client::login_block) refers superusers. It applies only without an
+    /// `upstream`, because a server that has one is read-only.
+    pub login_block: Option<OtherCluster>,
     /// Whether this is a standby cluster, which promotes no node without an operator's request.
     pub standby_cluster: bool,
     /// `recovery_min_apply_delay`.
@@ -200,6 +203,7 @@ impl ServerConf {
             slot_budget_bytes: 1 << 30,
             restart_after_crash: false,
             refuse_clients: false,
+            login_block: None,
             standby_cluster: false,
             apply_delay_ms: 0,
             settings: ServerSettings::default(),

@@ -33,6 +33,7 @@ pub use config::{
 pub use configuration::check::rejected_settings;
 pub use configuration::conf_text::{quote_name, sql_literal, write_conninfo};
 pub use configuration::hba::{PREVIEW_MARK, UPGRADE_ROLE};
+pub use configuration::login_block::LOGIN_BLOCK_FILE;
 pub use configuration::{CertificateFiles, ConfigFiles, Reloader, UserSettings};
 pub use data_directory::directories::external_wal_dir;
 pub use data_directory::volumes::reject_empty_mount_point;

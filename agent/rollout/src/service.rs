@@ -159,6 +159,7 @@ impl Wire for RolloutService {
         let wire::StartRequest { request, plan } = request.into_inner();
         let request = request_id(request)?;
         self.require_rollout_role()?;
+        self.require_clients()?;
         let plan = convert::plan(plan.unwrap_or_default())
             .map_err(|error| refuse(Code::InvalidArgument, "bad-rollout", error.to_string(), ""))?;
         self.propose(Some(request.clone()), RolloutCommand::Start { plan })
@@ -322,6 +323,19 @@ impl Wire for RolloutService {
 }
 
 impl RolloutService {
+    /// Fails while a major upgrade keeps clients on another cluster, because changes made here would be lost.
+    fn require_clients(&self) -> Result<(), Status> {
+        match &self.rollouts.consensus.state().clients.refused {
+            None => Ok(()),
+            Some(why) => Err(refuse(
+                Code::FailedPrecondition,
+                "upgrade-under-way",
+                format!("cannot start a rollout: {why}"),
+                "Wait for the end of the upgrade. See `pgctl upgrade status`.",
+            )),
+        }
+    }
+
     /// Fails unless this node is the writable primary of the current epoch.
     fn ensure_primary(&self) -> Result<(), Status> {
         let state = self.rollouts.consensus.state();

@@ -384,6 +384,7 @@ pub(super) fn startup_conf(conf: &Conf, recovery: Option<Recovery>) -> ServerCon
         synchronous_slots: conf.synchronous_slots.clone(),
         slot_budget_bytes: conf.slot_budget_bytes,
         refuse_clients: conf.refuse_clients,
+        login_block: conf.login_block,
         standby_cluster: conf.standby_cluster,
         apply_delay_ms: conf.apply_delay_ms,
         settings: conf.settings.clone(),

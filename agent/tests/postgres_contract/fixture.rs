@@ -266,6 +266,7 @@ pub fn conf(upstream: Option<Upstream>) -> ServerConf {
         slot_budget_bytes: 512 << 20,
         restart_after_crash: false,
         refuse_clients: false,
+        login_block: None,
         standby_cluster: false,
         apply_delay_ms: 0,
         settings: Default::default(),

@@ -196,7 +196,7 @@ impl Primary {
     /// Returns the login for PostgreSQL's client programs. Objects that they create belong to `owner`.
     pub fn login(&self, database: &str, owner: &str) -> agent_postgres::Login<'_> {
         let target = pg_client::Target::tcp(&self.address.host, self.address.port, UPGRADE_ROLE)
-            .with_settings(&[format!("role={owner}").as_str()]);
+            .with_settings(&[format!("role={owner}").as_str(), pg_client::login_block::BYPASS]);
         let port = self.address.port.to_string();
         let conninfo = write_conninfo(&[
             ("host", &self.address.host),

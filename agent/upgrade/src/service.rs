@@ -198,7 +198,9 @@ impl UpgradeRpc for UpgradeService {
         let is_admin = agent_ports::connections::ClientIdentity::is_admin(&request);
         let request = request.into_inner();
         let reply = self.check(request.clone(), is_admin).await?;
-        self.passed_plan.remember(request, &reply);
+        if !request.directories_only {
+            self.passed_plan.remember(request, &reply);
+        }
         Ok(Response::new(reply))
     }
 
@@ -238,6 +240,7 @@ impl UpgradeRpc for UpgradeService {
                 pg_upgrade,
                 copies_files,
                 rehearse: false,
+                directories_only: false,
             };
             let plan = self.preflight(&state, plan).await?;
             if state.level >= UPGRADE_OPTIONS_LEVEL {

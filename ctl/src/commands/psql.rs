@@ -25,6 +25,20 @@ pub struct Args {
     arguments: Vec<String>,
 }
 
+/// Returns the port to which the local server refers its superuser during a major upgrade.
+async fn other_clusters_port(local: &LocalServer) -> Result<Option<u16>, Failure> {
+    // psql reports an invalid port.
+    let Ok(port) = local.port.parse() else {
+        return Ok(None);
+    };
+    let target = pg_client::Target::socket(&local.socket_dir, port, &local.superuser)
+        .with("dbname", "template1")
+        .with("connect_timeout", "10")
+        .for_pooler();
+    let login = local.as_account(Box::pin(target.connect())).await?;
+    Ok(login.err().as_ref().and_then(crate::server::port_with_clients))
+}
+
 pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
     let mut psql = Command::new("psql");
     let user_specified = args.wanted.user.is_some()
@@ -57,6 +71,10 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
                     "this machine is not a node of that cluster; specify a role with --user",
                 ));
             }
+            let port = match cluster.clients_refused.is_empty() {
+                true => None,
+                false => other_clusters_port(&local).await?,
+            };
             // `holder` is the name of the primary (the lease holder).
             if cluster.holder != local.node {
                 let primary = output::text_or_dash(&cluster.holder);
@@ -69,7 +87,7 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
                 .or_else(|| std::env::var("PGDATABASE").ok());
             psql.envs([
                 ("PGHOST", local.socket_dir),
-                ("PGPORT", local.port),
+                ("PGPORT", port.map_or(local.port, |port| port.to_string())),
                 ("PGUSER", local.superuser),
             ])
             .env("PGDATABASE", database.as_deref().unwrap_or("postgres"))

@@ -11,6 +11,7 @@ mod connection;
 pub mod conninfo;
 mod error;
 mod login;
+pub mod login_block;
 pub mod settings;
 mod target;
 #[cfg(test)]

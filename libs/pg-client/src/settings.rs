@@ -9,6 +9,8 @@ pub enum Group {
     Timeouts,
     /// Transaction modes, and whatever else could fail or delay a statement.
     Execution,
+    /// The [login block](crate::login_block). A session that writes the user's data keeps it.
+    LoginBlock,
     ReadOnly,
     Role,
     SearchPath,
@@ -20,7 +22,7 @@ pub enum Group {
     Privileged,
 }
 
-use Group::{Execution, Input, Output, Privileged, ReadOnly, Role, SearchPath, Timeouts};
+use Group::{Execution, Input, LoginBlock, Output, Privileged, ReadOnly, Role, SearchPath, Timeouts};
 
 /// The oldest supported major version. A server rejects a login that sets a parameter which it lacks.
 pub const OLDEST_MAJOR: u32 = 13;
@@ -37,7 +39,7 @@ const TABLE: [(Group, u32, &str); 33] = [
     (Execution, 13, "default_transaction_deferrable=off"),
     (Execution, 13, "exit_on_error=off"),
     (Execution, 13, "jit=off"),
-    (Execution, 13, "local_preload_libraries="),
+    (LoginBlock, 13, crate::login_block::BYPASS),
     (ReadOnly, 13, "default_transaction_read_only=off"),
     (Role, 13, "role=none"),
     (SearchPath, 13, "search_path=pg_catalog"),

@@ -126,6 +126,14 @@ impl Target {
         self
     }
 
+    /// Replaces the port of every host.
+    pub fn with_port(mut self, port: u16) -> Target {
+        for host in &mut self.hosts {
+            host.port = port;
+        }
+        self
+    }
+
     /// Sets an option unless it has a value.
     pub fn with_default(self, name: &'static str, value: &str) -> Target {
         if self.get(name).is_some() {

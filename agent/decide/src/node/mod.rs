@@ -59,7 +59,7 @@ mod grants;
 use super::{Decision, Poll};
 use agent_core::catalog::check;
 use agent_core::cluster::{
-    ClusterState, Command, RestoreTarget, ServerSettings, SitePhase, SyncMode, SyncRule,
+    ClusterState, Command, OtherCluster, RestoreTarget, ServerSettings, SitePhase, SyncMode, SyncRule,
 };
 use agent_core::ids::{Epoch, NodeId, RequestId};
 use agent_core::restorable_backup::RestorableBackup;
@@ -142,6 +142,9 @@ pub struct Conf {
     pub slot_budget_bytes: u64,
     /// Whether to reject new clients and terminate existing sessions.
     pub refuse_clients: bool,
+    /// Set while a major upgrade keeps clients on another cluster. A server that can become writable then rejects
+    /// superusers too.
+    pub login_block: Option<OtherCluster>,
     /// Whether this is a standby cluster, which promotes no node without an operator's request.
     pub standby_cluster: bool,
     /// `recovery_min_apply_delay`.
@@ -162,6 +165,7 @@ impl Conf {
             synchronous_slots: Vec::new(),
             slot_budget_bytes: state.settings.slot_budget_bytes,
             refuse_clients: state.clients.refused.is_some(),
+            login_block: state.clients_elsewhere(),
             // `following` is set in a standby cluster, which replicates from a cluster at another site.
             standby_cluster: state
                 .following
@@ -460,7 +464,13 @@ impl NodeView<'_> {
     }
 
     fn without_upstream(&self) -> Conf {
-        Conf::without_upstream(&self.state, self.me)
+        let conf = Conf::without_upstream(&self.state, self.me);
+        // The block would cut off the standby of an outdated agent.
+        let is_passable = || !self.peers.iter().any(|peer| peer.predates_login_block());
+        Conf {
+            login_block: conf.login_block.filter(|_| is_passable()),
+            ..conf
+        }
     }
 
     /// Returns the configuration for a standby of `holder`.

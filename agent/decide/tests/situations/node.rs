@@ -59,6 +59,7 @@ fn writable_conf(names: &str) -> Conf {
         synchronous_slots: ["pgctl_n2_2", "pgctl_n3_3"].map(str::to_owned).into(),
         slot_budget_bytes: 16 << 30,
         refuse_clients: false,
+        login_block: None,
         standby_cluster: false,
         apply_delay_ms: 0,
         settings: Default::default(),

@@ -64,6 +64,7 @@ fn primary_view(state: &ClusterState, probes: ProbeResults) -> NodeView<'_> {
         synchronous_slots: ["pgctl_n2_2", "pgctl_n3_3"].map(str::to_owned).into(),
         slot_budget_bytes: 16 << 30,
         refuse_clients: false,
+        login_block: None,
         standby_cluster: false,
         apply_delay_ms: 0,
         settings: Default::default(),

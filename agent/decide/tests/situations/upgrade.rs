@@ -8,8 +8,8 @@
 
 use crate::fixtures::*;
 use agent_core::cluster::{
-    ClientAdmission, ClusterState, Command, SyncMode, UPGRADE_LEVEL, Upgrade, UpgradeCommand, UpgradePhase,
-    UpgradeRequest, check_logical_slots,
+    ClientAdmission, ClusterState, Command, OtherCluster, SyncMode, UPGRADE_LEVEL, Upgrade, UpgradeCommand,
+    UpgradePhase, UpgradeRequest, check_logical_slots,
 };
 use agent_core::time::WallTime;
 use proptest::prelude::*;
@@ -72,6 +72,29 @@ fn unlisted_anchor_slots_do_not_count_as_copied() {
     assert_eq!(check(Some(&[])), Ok(()));
     assert_eq!(check(Some(&["upgrade_5"])), Err("lacks-upgrade-slots"));
     assert_eq!(check(None), Err("lacks-upgrade-slots"));
+}
+
+#[test]
+fn logins_are_blocked_unless_an_outdated_standby_could_not_pass() {
+    let mut state = upgrade_started();
+    let block = |state: &ClusterState, version: &str| {
+        let mut view = node_view(N1, state, primary(at(2, 300), 100, 1, &[(N2, 300), (N3, 300)]));
+        let mut peer = report(N2, standby(at(2, 300), true));
+        peer.agent_version = version.to_owned();
+        view.peers = vec![peer.into()];
+        match agent_decide::node::decide(&view).actions.remove(0) {
+            agent_decide::node::NodeAction::Configure { conf, .. } => conf.login_block,
+            other => panic!("expected a Configure action, found {other:?}"),
+        }
+    };
+    assert_eq!(block(&state, "0.6.0"), None);
+    state.clients.refused = Some("cutover".to_owned());
+    for version in ["0.6.0", "0.10.1", "1.0.0", ""] {
+        assert_eq!(block(&state, version), Some(OtherCluster::New { port_offset: 1 }));
+    }
+    assert_eq!(block(&state, "0.5.0"), None);
+    state.upgrade = None;
+    assert_eq!(block(&state, "0.6.0"), Some(OtherCluster::Old));
 }
 
 /// An event of the model.

@@ -223,6 +223,7 @@ impl RemoteServers<'_> {
         // A node without data may not have written its certificate files yet.
         self.instance.certificate_files().write_certificates()?;
         let port = from.port.to_string();
+        let options = crate::configuration::login_block::bypass_options();
         let mut pairs = vec![
             ("host", from.host.as_str()),
             ("port", &port),
@@ -233,6 +234,7 @@ impl RemoteServers<'_> {
             ("keepalives_interval", "2"),
             ("keepalives_count", "3"),
             ("tcp_user_timeout", "15000"),
+            ("options", &options),
         ];
         pairs.extend(dbname.map(|dbname| ("dbname", dbname)));
         let extra_pairs = conninfo_pairs(self.config, &self.instance.credentials(), from);

@@ -14,6 +14,7 @@ use crate::configuration::ManagedSetting;
 use crate::configuration::certificates::remove_snakeoil;
 use crate::configuration::conf_text::{parse_setting, parse_settings, quote_setting};
 use crate::configuration::limits::lowered_limits;
+use crate::configuration::login_block::LOGIN_BLOCK_FILE;
 use crate::configuration::owned_settings::{
     CLIENTS_PARAMETER, RESPECTED_PARAMETERS, clients_value, log_defaults, logical_slot_settings,
     managed_settings, passfile, same_value,
@@ -33,7 +34,7 @@ pub(crate) const CLIENTS_FILE: &str = "pgctl.clients.conf";
 const INCLUDE_LINE: &str =
     "include 'pgctl.conf' # must stay the last line: the agent's settings have the last word";
 /// Only the owner may access configuration files.
-const FILE_MODE: u32 = 0o600;
+pub(super) const FILE_MODE: u32 = 0o600;
 
 impl ConfigFiles<'_> {
     /// Returns the operator's settings, from pgctl's configuration or `ALTER SYSTEM`, that the agent overrides. Empty
@@ -342,7 +343,7 @@ impl ConfigFiles<'_> {
         text
     }
 
-    /// Writes the two small included files that decide whether clients are accepted. They are not fsynced, because they
+    /// Writes the small included files that decide whether clients are accepted. They are not fsynced, because they
     /// are rewritten at each start.
     pub(crate) fn write_admission_files(self, conf: &ServerConf) -> Result<bool, PgError> {
         let data_dir = &self.config.data_dir;
@@ -350,7 +351,10 @@ impl ConfigFiles<'_> {
         if conf.refuse_clients {
             setting.push_str(super::schedulers::STOP_JOBS);
         }
-        let mut changed = false;
+        if conf.active_login_block().is_some() {
+            let _ = writeln!(setting, "include_if_exists '{LOGIN_BLOCK_FILE}'");
+        }
+        let mut changed = self.write_login_block(conf)?;
         for (name, text) in [
             (hba::REFUSED_FILE, hba::refused_databases(conf.refuse_clients)),
             (CLIENTS_FILE, &setting),

@@ -132,9 +132,9 @@ fn settings_in(main_conf: &Path) -> BTreeMap<String, String> {
     let lines = setting_lines(main_conf).into_iter();
     lines
         .filter(|line| {
-            line.file
-                .file_name()
-                .is_none_or(|name| name != INCLUDE_FILE && name != CLIENTS_FILE)
+            line.file.file_name().is_none_or(|name| {
+                name != INCLUDE_FILE && name != CLIENTS_FILE && name != crate::LOGIN_BLOCK_FILE
+            })
         })
         .map(|SettingLine { name, value, .. }| (name, value))
         .collect()

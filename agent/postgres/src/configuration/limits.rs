@@ -85,7 +85,7 @@ impl ConfigFiles<'_> {
         data_dir: &Path,
         user_settings: &BTreeMap<String, String>,
     ) -> Result<(), PgError> {
-        let program = Program::new("postgres").arg("--single").arg("-D").arg(data_dir);
+        let program = Program::single_user(data_dir);
         let program = LIMITS.iter().fold(program, |program, limit| {
             program.arg("-c").arg(format!(
                 "{}={}",

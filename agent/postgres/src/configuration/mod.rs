@@ -15,6 +15,7 @@ pub(crate) mod external_config;
 pub(crate) mod hba;
 pub(crate) mod hba_repair;
 pub(crate) mod limits;
+pub(crate) mod login_block;
 pub(crate) mod member_timeout;
 pub(crate) mod node_files;
 pub(crate) mod operator_files;

@@ -21,8 +21,9 @@ fn is_managed(name: &str) -> bool {
     const NAMES: &str = "PG_VERSION autoprewarm.blocks base current_logfiles global log lost+found pg_commit_ts pg_dynshmem \
         pg_hba.conf pg_ident.conf pg_log pg_logical pg_multixact pg_notify pg_replslot pg_serial pg_snapshots pg_stat \
         pg_stat_tmp pg_subtrans pg_tblspc pg_twophase pg_upgrade_output.d pg_wal pg_xact postgresql.auto.conf postgresql.conf";
-    const PREFIXES: [&str; 7] = [
+    const PREFIXES: [&str; 8] = [
         "pgctl",
+        "pgsql_tmp",
         "postmaster.",
         "backup_",
         "tablespace_map",

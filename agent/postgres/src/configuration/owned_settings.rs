@@ -423,7 +423,12 @@ fn primary_conninfo(
     }
     let passfile = passfile(config).display().to_string();
     let timeout_ms = (timeout_s * 1000).to_string();
-    let options = member_timeout::sender_options(timeout_s);
+    // The bypass is permanent, because a change of this value would restart the WAL receiver during a cutover.
+    let options = [
+        member_timeout::sender_options(timeout_s),
+        super::login_block::bypass_options(),
+    ]
+    .join(" ");
     let mut pairs = vec![
         ("host", host.as_str()),
         ("port", &port),

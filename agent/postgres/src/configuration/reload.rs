@@ -122,7 +122,7 @@ impl Reloader<'_> {
         }
     }
 
-    /// A fast path for accepting clients again, if that is the only change in `conf`. It writes only the two small
+    /// A fast path for accepting clients again, if that is the only change in `conf`. It writes only the small
     /// files that decide whether clients are accepted, before the other files are compared, and returns whether it
     /// applied. Rejecting clients has no such fast path, because it depends on the entries in `pg_hba.conf`.
     async fn admit_waiting_clients(
@@ -130,15 +130,17 @@ impl Reloader<'_> {
         conf: &ServerConf,
         postmaster: &Postmaster,
     ) -> Result<bool, PgError> {
-        let refusing = ServerConf {
-            refuse_clients: true,
-            ..conf.clone()
+        let differs_only_in_admission = |before: &ServerConf| {
+            let admitting = ServerConf {
+                refuse_clients: false,
+                login_block: None,
+                ..before.clone()
+            };
+            before.refuse_clients && admitting == *conf
         };
-        let confirmed = self
-            .instance
-            .conf_state()
-            .confirmed()
-            .filter(|confirmed| confirmed.postmaster == postmaster.pid && confirmed.conf == refusing);
+        let confirmed = self.instance.conf_state().confirmed().filter(|confirmed| {
+            confirmed.postmaster == postmaster.pid && differs_only_in_admission(&confirmed.conf)
+        });
         // The fast path is only for a primary (no `upstream`) whose confirmed configuration is `conf` with clients
         // refused.
         if conf.refuse_clients || conf.upstream.is_some() || confirmed.is_none() {
@@ -170,7 +172,14 @@ impl Reloader<'_> {
             .control_queries()
             .control_values("reload the configuration", RELOAD_FIRST, SQL_TIMEOUT)
             .await?;
-        let admitted_clients = confirmed.as_ref().map(|it| !it.conf.refuse_clients);
+        // A server that has rejected clients without the login block may still have admitted a superuser.
+        let adds_block = |before: &ServerConf| {
+            before.active_login_block().is_none() && conf.active_login_block().is_some()
+        };
+        let admitted_clients = confirmed
+            .as_ref()
+            .filter(|it| !(it.conf.refuse_clients && adds_block(&it.conf)))
+            .map(|it| !it.conf.refuse_clients);
         let previous_standby_names = confirmed.map(|confirmed| confirmed.conf.synchronous_standby_names);
         // Determine whether a process with the old settings could acknowledge a commit. A single PID means that there
         // is no startup process, so the server is a primary. On a standby or during a promotion, no process could. Nor

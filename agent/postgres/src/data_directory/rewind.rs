@@ -126,7 +126,7 @@ impl Rewinder<'_> {
             return Ok(());
         }
         // `pg_rewind` needs the WAL from the last checkpoint before the fork on.
-        let program = Program::new("postgres").arg("--single").arg("-D").arg(data_dir);
+        let program = Program::single_user(data_dir);
         let program = program.arg("-c").arg("wal_keep_size=1TB").arg("template1");
         durable_file::remove(&data_dir.join(STANDBY_SIGNAL))?;
         let result = self.instance.programs().run(program, |_| false).await;

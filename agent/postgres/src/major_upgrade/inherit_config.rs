@@ -24,6 +24,9 @@ const AUTHENTICATION_FILES: [&str; 2] = ["pg_hba.conf", "pg_ident.conf"];
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OldServer {
     pub data_dir: PathBuf,
+    /// `None` in the file of an earlier release.
+    #[serde(default)]
+    pub port: Option<u16>,
     /// The options that make `initdb` create a cluster like the old one.
     pub initdb: Vec<String>,
     /// A role that may log in to the new standbys before the cutover.
@@ -119,8 +122,8 @@ impl ConfigFiles<'_> {
         Ok(true)
     }
 
-    /// Removes from `postgresql.auto.conf` the settings that the agent manages and the limits that the upgrade has
-    /// raised. That file is read last, so it would override them.
+    /// Removes from `postgresql.auto.conf` the settings that the agent manages, the parameter of the login block,
+    /// and the limits that the upgrade has raised. That file is read last, so it would override them.
     fn without_owned_settings(self, content: &[u8], conf: &ServerConf) -> Vec<u8> {
         let owned = self.owned_settings(conf);
         let text = String::from_utf8_lossy(content);
@@ -128,7 +131,9 @@ impl ConfigFiles<'_> {
             let name = line.split_once(" = ").map(|(name, _)| name);
             let is_raised =
                 |name: &str| name.starts_with("max_") && self.config.parameters.contains_key(name);
-            name.is_some_and(is_raised) || owned.iter().any(|owned| Some(owned.name) == name)
+            name.is_some_and(is_raised)
+                || name == Some(pg_client::login_block::PARAMETER)
+                || owned.iter().any(|owned| Some(owned.name) == name)
         };
         let lines = text.split_inclusive('\n').filter(|line| !is_owned(line));
         lines.collect::<String>().into_bytes()
@@ -152,7 +157,11 @@ mod tests {
                 "pgctl.conf",
                 b"port = 5432\ninclude_if_exists 'pgctl.clients.conf'\n",
             ),
-            ("pgctl.clients.conf", b"pgctl.clients = 'admitted'\n"),
+            (
+                "pgctl.clients.conf",
+                b"include_if_exists 'pgsql_tmp.pgctl-login-block.conf'\n",
+            ),
+            (crate::LOGIN_BLOCK_FILE, b"local_preload_libraries = 'closed'\n"),
             ("pg_hba.conf", &hba),
             ("pg_ident.conf", b""),
             ("server.crt", b"certificate"),

@@ -38,6 +38,12 @@ impl Program {
         }
     }
 
+    /// Returns the server in single-user mode, to which the login block would apply too.
+    pub fn single_user(data_dir: &Path) -> Program {
+        let program = Program::new("postgres").arg("--single").arg("-D").arg(data_dir);
+        program.arg("-c").arg(pg_client::login_block::BYPASS)
+    }
+
     /// Runs the program from another version's binary directory.
     #[must_use]
     pub fn with_bin_dir(mut self, dir: &Path) -> Program {

@@ -60,8 +60,11 @@ struct Settings {
 
 impl Settings {
     fn read(data_dir: &Path) -> Settings {
+        // The login block names no real library.
+        let mut lines = pg_conf_files::server_lines(data_dir);
+        lines.retain(|line| !line.file.ends_with(crate::LOGIN_BLOCK_FILE));
         Settings {
-            values: pg_conf_files::file_settings(data_dir),
+            values: lines.into_iter().map(|line| (line.name, line.value)).collect(),
             withheld: BTreeMap::new(),
         }
     }

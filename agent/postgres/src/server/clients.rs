@@ -8,6 +8,7 @@ use crate::configuration::hba::UPGRADE_ROLE;
 use crate::configuration::schedulers::{IS_JOB, IS_LAUNCHING, LAUNCHERS};
 use crate::processes::proc_table::Process;
 use crate::replication::slots::UPGRADE_SLOT_PREFIX;
+use crate::sql::schema_server::ROLLOUT_APPLICATION;
 use crate::{Clients, PgError};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -83,7 +84,7 @@ impl Clients<'_> {
     }
 
     /// Returns a query that lists all server processes and terminates the clients. The second column is not NULL for a
-    /// client.
+    /// client. A rollout's session counts as one, because it runs the user's statements.
     ///
     /// The query also terminates logical replication consumers, which must continue on the other cluster of a major
     /// upgrade. They write nothing, so their exit is not awaited.
@@ -98,7 +99,8 @@ impl Clients<'_> {
         .map(sql_literal);
         format!(
             "SELECT pid, CASE WHEN backend_type = 'client backend' AND pid <> pg_backend_pid() \
-             AND NOT (usename IN ({agent}, {upgrade}) AND application_name LIKE 'pgctl-%') \
+             AND NOT (usename IN ({agent}, {upgrade}) AND application_name LIKE 'pgctl-%' \
+             AND application_name <> '{ROLLOUT_APPLICATION}') \
              AND coalesce(usename, '') NOT IN ({replication}, {rewind}) \
              OR {IS_JOB} THEN pg_terminate_backend(pid) WHEN {ran_jobs} AND {IS_LAUNCHING} THEN true END, \
              CASE WHEN pid IN (SELECT active_pid FROM pg_replication_slots \

@@ -70,12 +70,12 @@ impl SchemaServer for Instance {
         settings: &'a [&'a str],
     ) -> BoxFuture<'a, Result<Box<dyn SqlSession>, SqlError>> {
         Box::pin(async move {
-            let keep: &[Group] = if role == SqlRole::Agent {
-                &[Group::Output]
-            } else {
-                &OF_USER
+            let keep = match role {
+                SqlRole::Agent => vec![Group::Output],
+                SqlRole::RolloutReader => OF_USER.to_vec(),
+                SqlRole::Rollout => [&OF_USER[..], &[Group::LoginBlock]].concat(),
             };
-            let mut startup = self.sessions().overrides(keep);
+            let mut startup = self.sessions().overrides(&keep);
             let executes_steps = role == SqlRole::Rollout;
             let (name, application) = match role {
                 SqlRole::Agent => (self.config().superuser.as_str(), AGENT_APPLICATION),

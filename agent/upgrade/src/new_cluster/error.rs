@@ -19,6 +19,8 @@ pub(crate) enum NewAgentError {
     PortOffset(#[from] PortOffsetError),
     #[error("\"{path}\" exists, but does not belong to this upgrade; move it away")]
     ForeignFile { path: String },
+    #[error(transparent)]
+    Volume(#[from] crate::plan::directories::VolumeError),
     #[error("{}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },
     /// The agent's process could not be started or waited for.

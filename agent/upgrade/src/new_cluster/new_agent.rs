@@ -193,6 +193,10 @@ impl Upgrades {
                 if let Some(path) = paths.foreign_files().first() {
                     return Err(NewAgentError::ForeignFile { path: path.clone() });
                 }
+                // An upgrade that already has data here must continue, even if an earlier release chose the volume.
+                if paths.owner().is_none() {
+                    node_file.check_volume(upgrade_copy.to)?;
+                }
                 let dir = paths.state_dir;
                 write_state_dir(&dir, &upgrade_copy.id.0, &config_text)
                     .and_then(|()| node_file.write_predecessor_info(&state, &upgrade_copy))

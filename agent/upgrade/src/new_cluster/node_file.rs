@@ -129,6 +129,7 @@ impl NodeFile {
         let predecessor = PredecessorInfo {
             old_server: postgres.map(|postgres| OldServer {
                 data_dir: postgres.data_dir.clone(),
+                port: Some(postgres.listen.port()),
                 initdb: upgrade.options.initdb.clone(),
                 preview_role: upgrade.options.preview_role.clone(),
             }),

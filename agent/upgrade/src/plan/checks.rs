@@ -265,7 +265,3 @@ fn check_agents(state: &ClusterState) -> Found {
         (state.level < UPGRADE_LEVEL).then(|| format!("the cluster is at feature level {}", state.level));
     check_result(plan::AGENTS, Severity::Block, finding.into_iter().collect())
 }
-
-pub(crate) fn check_unused_paths(paths: &crate::new_cluster::node_file::UpgradePaths) -> Found {
-    check_result(plan::DATA_DIRECTORY, Severity::Block, paths.foreign_files())
-}

@@ -85,6 +85,8 @@ struct Findings {
     /// What would run on both clusters.
     jobs: Vec<Finding>,
     libraries: Vec<Finding>,
+    /// The settings that would disable the login block.
+    overrides: Vec<Finding>,
     connections: Vec<Finding>,
     /// The databases in which clients can send connection strings, which no check can see.
     dblink: Vec<Finding>,
@@ -125,6 +127,7 @@ async fn inspect(server: &Instance, state: &ClusterState, to: u32) -> Result<Fin
     let mut found = Findings {
         jobs: inspect_server(session.as_ref()).await?,
         libraries: find(session.as_ref(), UNKNOWN_LIBRARIES).await?,
+        overrides: find(session.as_ref(), super::login_block::OVERRIDES).await?,
         ..Findings::default()
     };
     let is_unstoppable = has_rows(session.as_ref(), UNSTOPPABLE_CRON).await?;
@@ -179,6 +182,11 @@ pub(super) async fn checks(
     checks.push(check_result(plan::DBLINK, Severity::Warn, lines(found.dblink)));
     if replicates {
         checks.push(check_result(plan::JOBS, Severity::Block, lines(found.jobs)));
+        checks.push(check_result(
+            plan::LOGIN_BLOCK,
+            Severity::Block,
+            lines(found.overrides),
+        ));
         checks.push(check_result(
             plan::PRELOADED_LIBRARIES,
             Severity::Warn,

@@ -26,7 +26,14 @@ impl UpgradeService {
             pg_upgrade,
             copies_files,
             rehearse,
+            directories_only,
         } = request;
+        if directories_only {
+            return Ok(wire::PlanReply {
+                checks: self.upgrades.check_own_directories(to).await,
+                ..wire::PlanReply::default()
+            });
+        }
         if rehearse && !is_admin {
             let message = "a rehearsal requires a credential with role \"admin\"";
             return Err(refuse(
@@ -74,13 +81,18 @@ impl UpgradeService {
         })?;
         reply
             .checks
-            .push(checks::check_unused_paths(&self.upgrades.file.paths(to)));
+            .extend(self.upgrades.check_directories(&state, to).await);
         // A rehearsal adds one more check, which tries out the new version with the parameters that the plan computed.
         let lacks_binaries = reply
             .checks
             .iter()
             .any(|it| it.id == "new-version" && !it.found.is_empty());
-        if rehearse && !lacks_binaries && state.upgrade.is_none() {
+        // The temporary server would be on the wrong volume too.
+        let lacks_volume = reply
+            .checks
+            .iter()
+            .any(|it| it.id == agent_core::catalog::plan::DATA_VOLUME.id && it.verdict == "block");
+        if rehearse && !lacks_binaries && !lacks_volume && state.upgrade.is_none() {
             let bin_dir = Some(bin_dir).filter(|dir| !dir.is_empty());
             let minimums = reply.parameters.clone().into_iter().collect();
             reply.checks.extend(

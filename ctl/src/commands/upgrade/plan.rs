@@ -147,6 +147,7 @@ async fn check(
         },
         copies_files: matches!(method, Method::CopyFiles),
         rehearse,
+        directories_only: false,
     };
     let session = globals
         .session()?

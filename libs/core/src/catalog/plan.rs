@@ -14,6 +14,9 @@ entries! {
         "Updates and deletes of these tables cannot be replicated. Add a primary key, or use --pg-upgrade.";
     DATA_DIRECTORY = "data-directory", [Manual], "the new data directory is unused",
         "Move these files away, on every node. An aborted upgrade would delete them.";
+    DATA_VOLUME = "data-volume", [Manual], "the new data directory is on the volume of the old one",
+        "The new data directory is created next to \"postgres.data_dir\". Change one node at a time, standbys first: \
+         stop its agent and server, make the change that is named for it, and start the agent.";
     DBLINK = "dblink", [Manual], "applications cannot open connections with dblink",
         "Make sure that the connection strings that applications pass to dblink name a TCP host. Until finish, the \
          usual Unix socket leads to the old cluster.";
@@ -49,6 +52,9 @@ entries! {
         "PostgreSQL 19 needs twice the value for as many locks. Double the setting, unless you already have.";
     LOCKS = "locks", [Command], "the lock table is large enough to read the schema",
         "After these commands, run \"pgctl restart --pending\".";
+    LOGIN_BLOCK = "login-block", [Manual], "the cluster without clients can block superusers",
+        "pgctl needs \"local_preload_libraries\" to prevent writes that would be lost. Reset these values. To keep \
+         loading the libraries, set the parameter with \"pgctl config set\", or use \"session_preload_libraries\".";
     LONG_TRANSACTIONS = "long-transactions", [Manual], "no transaction is older than 15 seconds",
         "Replication starts only after all running transactions have ended.";
     MATERIALIZED_VIEWS = "materialized-views", [Manual], "there are no materialized views",
@@ -94,7 +100,7 @@ entries! {
     ROLLBACK_WORKERS = "rollback-workers", [Command], "the old cluster has enough workers and origins for a rollback",
         "After these commands, run \"pgctl restart --pending\".";
     ROOM = "room", [Manual], "every data node has disk space for both clusters",
-        "Free disk space, or mount another volume for the new data directory. Copying pauses before a disk is full.";
+        "Free disk space, or enlarge the volume of the data directory. Copying pauses before a disk is full.";
     ROOM_FOR_SLOTS = "room-for-slots", [Command],
         "there are enough replication slots and WAL senders for all databases",
         "After these commands, run \"pgctl restart --pending\".";

@@ -160,7 +160,8 @@ entries! {
     /// After the cutover, the summary is that the upgrade can no longer be rolled back.
     UPGRADE_AT_RISK = "upgrade-at-risk", [Command, Manual],
         "replication between the clusters of the upgrade has stopped",
-        "Fix this error on the subscribing cluster's primary. If the upgrade is paused, then run \"pgctl upgrade \
+        "Fix this error on the subscribing cluster's primary, whose Unix socket accepts the superuser with \
+         PGOPTIONS=-clocal_preload_libraries= in the environment. If the upgrade is paused, then run \"pgctl upgrade \
          resume\".";
     VERIFICATION_FAILED = "verification-failed", [Command, Manual], "the last scheduled backup verification failed",
         "Fix the cause; \"pgctl backup verify --repair\" uses any intact copy. This is reported until a scheduled \

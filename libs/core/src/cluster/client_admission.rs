@@ -6,6 +6,7 @@
 use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState};
 use crate::time::WallTime;
+use crate::view::NodeReport;
 use serde::{Deserialize, Serialize};
 
 /// Whether the cluster accepts clients. Another cluster may control this with messages that can be delayed, so each
@@ -27,7 +28,44 @@ impl ClientAdmission {
     }
 }
 
+/// The other cluster of a major upgrade, as seen from the one that has no clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OtherCluster {
+    Old,
+    /// Its ports are higher by `port_offset`.
+    New {
+        port_offset: u16,
+    },
+}
+
+/// The first release, as its major and minor version, whose standbys and `pg_rewind` pass a server's login block.
+const LOGIN_BLOCK_RELEASE: (u32, u32) = (0, 6);
+
+impl NodeReport {
+    /// Whether this node has a server that could not replicate from a primary that blocks logins.
+    #[must_use]
+    pub fn predates_login_block(&self) -> bool {
+        let mut parts = self.agent_version.split('.').map(|part| part.parse::<u32>().ok());
+        let release = parts.next().flatten().zip(parts.next().flatten());
+        self.pg.is_some() && release.is_some_and(|release| release < LOGIN_BLOCK_RELEASE)
+    }
+}
+
 impl ClusterState {
+    /// Returns the cluster that has the clients or is about to get them, or `None` if this one accepts them.
+    #[must_use]
+    pub fn clients_elsewhere(&self) -> Option<OtherCluster> {
+        self.clients.refused.as_ref()?;
+        // Only the old cluster's state describes the upgrade.
+        Some(
+            self.upgrade
+                .as_ref()
+                .map_or(OtherCluster::Old, |upgrade| OtherCluster::New {
+                    port_offset: upgrade.port_offset,
+                }),
+        )
+    }
+
     pub(super) fn admit_clients(&mut self, requested: &ClientAdmission, at: WallTime) -> Outcome {
         if self.upgrade.is_some() {
             return Err(conflict(

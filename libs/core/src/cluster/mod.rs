@@ -63,7 +63,7 @@ mod voters;
 
 pub use access::{CredentialChange, CredentialRegistry, IssuedCredential};
 pub use catch_up::CatchUp;
-pub use client_admission::ClientAdmission;
+pub use client_admission::{ClientAdmission, OtherCluster};
 pub use command::{Cause, Command, EpochChange, Release, UNKNOWN_LOSS};
 pub use comparisons::{
     COMPARE_ROLE, COMPARISON_LEVEL, ComparisonRecord, DataDifference, Rotation, TablePosition,

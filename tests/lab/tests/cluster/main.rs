@@ -116,6 +116,7 @@ mod upgrade_failovers;
 mod upgrade_fixture;
 mod upgrade_jobs;
 mod upgrade_logical_slots;
+mod upgrade_login_block;
 mod upgrade_losses;
 mod upgrade_objects;
 mod upgrade_plan;

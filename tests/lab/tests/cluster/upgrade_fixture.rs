@@ -170,10 +170,13 @@ pub fn bin_dir_with_wrapper(dir: &Path, real: &Path, name: &str, extra_script: &
     Ok(wrapper_dir)
 }
 
-/// Runs SQL over the Unix socket, which a cluster that rejects clients still accepts.
+/// Runs SQL over the Unix socket, with the option that passes the login block of a cluster without clients.
 pub fn query_via_socket(lab: &Lab, node: &Node, port: u16, query: &str) -> Result<String> {
     let postgres = node.config.postgres.as_ref().context("a data node")?;
-    let conninfo = format!("host={} port={port} user=postgres", postgres.socket_dir.display());
+    let conninfo = format!(
+        "host={} port={port} user=postgres options=-clocal_preload_libraries=",
+        postgres.socket_dir.display()
+    );
     let output = node.host().output(
         lab.servers_run_as(),
         &postgres.bin_dir.join("psql"),

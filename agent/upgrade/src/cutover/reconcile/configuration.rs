@@ -5,7 +5,7 @@ use super::Difference;
 use crate::error::UpgradeError;
 use crate::primary::{query_pairs, query_without_timeout};
 use agent_core::cluster::ARCHIVE_PARAMETERS;
-use agent_postgres::{PREVIEW_MARK, Session};
+use agent_postgres::{LOGIN_BLOCK_FILE, PREVIEW_MARK, Session};
 use std::collections::BTreeMap;
 
 /// Parameters that are not compared. The agents set them according to a server's location and role, or raise them for
@@ -44,13 +44,15 @@ const MANAGED_PARAMETERS: [&str; 30] = [
 ];
 
 /// Selects the last configured value of each parameter. Paths next to the data directory and the archive helper's
-/// socket differ by design, so they are normalized. The settings that stop jobs on a server without clients are ignored.
+/// socket differ by design, so they are normalized. The settings that stop jobs and logins on a server without clients
+/// are ignored.
 const CONFIGURED_VALUES_SQL: &str = "SELECT DISTINCT ON (lower(name)) lower(name), \
     CASE WHEN name = 'archive_command' AND setting LIKE '%pgctl-wal%' THEN 'pgctl-wal' \
     WHEN starts_with(setting, own || '/') THEN substr(setting, length(own) + 2) \
     WHEN starts_with(setting, own || '.') THEN '$PGDATA' || substr(setting, length(own) + 1) ELSE setting END \
     FROM pg_file_settings, current_setting('data_directory') own \
-    WHERE name IS NOT NULL AND sourcefile NOT LIKE '%/pgctl.clients.conf' ORDER BY lower(name), seqno DESC";
+    WHERE name IS NOT NULL AND sourcefile NOT LIKE '%/pgctl.clients.conf' \
+    AND sourcefile NOT LIKE '%/$LOGIN_BLOCK_FILE' ORDER BY lower(name), seqno DESC";
 const PENDING_RESTART_SQL: &str = "SELECT lower(name), pending_restart FROM pg_settings";
 
 /// Returns a query for the entries of the file that `setting` names, without comments, extra whitespace, and the lines
@@ -64,10 +66,8 @@ fn entries_query(setting: &str) -> String {
 }
 
 pub(super) async fn compare(from: &Session, to: &Session) -> Result<Vec<Difference>, UpgradeError> {
-    let (source, target) = tokio::try_join!(
-        query_pairs(from, CONFIGURED_VALUES_SQL),
-        query_pairs(to, CONFIGURED_VALUES_SQL)
-    )?;
+    let sql = CONFIGURED_VALUES_SQL.replace("$LOGIN_BLOCK_FILE", LOGIN_BLOCK_FILE);
+    let (source, target) = tokio::try_join!(query_pairs(from, &sql), query_pairs(to, &sql))?;
     let mut differences = compare_settings(&source, &target, &query_pairs(to, PENDING_RESTART_SQL).await?);
     for (setting, file) in [("hba_file", "pg_hba.conf"), ("ident_file", "pg_ident.conf")] {
         let sql = entries_query(setting);

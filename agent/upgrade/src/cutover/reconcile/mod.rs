@@ -24,6 +24,7 @@ use crate::endpoint::Endpoint;
 use crate::error::UpgradeError;
 use crate::executor::UpgradeExecutor;
 use crate::find_bin_dir;
+use crate::plan::login_block;
 use crate::primary::{Primary, query_pairs};
 use crate::replication::ReplicationLink;
 use crate::replication::database::Database;
@@ -89,7 +90,7 @@ impl std::fmt::Display for Difference {
 }
 
 /// Runs a query that selects the name and detail of each difference.
-pub(super) async fn query_differences(session: &Session, sql: &str) -> Result<Vec<Difference>, UpgradeError> {
+pub(crate) async fn query_differences(session: &Session, sql: &str) -> Result<Vec<Difference>, UpgradeError> {
     let rows = query_pairs(session, sql).await?.into_iter();
     Ok(rows.map(|(name, detail)| Difference::new(name, detail)).collect())
 }
@@ -159,6 +160,10 @@ impl UpgradeGate<'_> {
     /// Reconciles the clusters, and fails on any difference that was not accepted. `all_differences` starts with those
     /// that the caller already knows.
     pub async fn pass(&self, mut all_differences: Vec<Difference>) -> Result<GateSnapshot, UpgradeError> {
+        // This comes first, because the next step would copy these settings to the cluster that has no clients.
+        let overrides = login_block::differences(self.from).await?;
+        self.require_accepted(&overrides)?;
+        all_differences.extend(overrides);
         let (from, to) = tokio::try_join!(self.from.open("postgres"), self.to.open("postgres"))?;
         // Apply the roles before the databases, whose objects need them. They are applied again below, because a role
         // can be dropped only after its objects.
@@ -204,7 +209,8 @@ impl UpgradeGate<'_> {
         all_differences.extend(self.apply_globals(globals.clone(), &to).await?);
         // Fail on what the operator has not accepted, and report the rest as remarks.
         self.require_accepted(&all_differences)?;
-        let mut remarks = Vec::new();
+        let reports = (self.executor.upgrades.reports)();
+        let mut remarks = Vec::from_iter(login_block::outdated_agents(self.executor.state, &reports));
         if !all_differences.is_empty() {
             remarks.push(format!(
                 "differences: {}",
