@@ -51,6 +51,19 @@ pub(super) fn isolate(data_dir: &Path) -> io::Result<Vec<CopySetting>> {
     Ok(archiving)
 }
 
+/// Lets clients into a copy of a cluster that rejected them at the time of the backup, during a major upgrade.
+pub(super) fn admit_clients(data_dir: &Path, original: &BTreeMap<String, String>) -> io::Result<()> {
+    if original.get("pgctl.clients").is_some_and(|it| it == "refused") {
+        os_account::write(
+            data_dir.join("pgctl.clients.conf"),
+            "pgctl.clients = 'admitted'\n",
+        )?;
+        // `pg_hba.conf` rejects the databases in this list, which must not be empty.
+        os_account::write(data_dir.join("pgctl.refused"), "pgctl_no_such_database\n")?;
+    }
+    Ok(())
+}
+
 pub(super) fn append(file: &Path, text: &str) -> io::Result<()> {
     let mut file = os_account::scope(|| std::fs::File::options().append(true).create(true).open(file))?;
     io::Write::write_all(&mut file, text.as_bytes())

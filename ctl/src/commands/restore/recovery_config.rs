@@ -88,6 +88,7 @@ fn standalone_settings(
     has_handover: bool,
 ) -> std::io::Result<Vec<(&'static str, String)>> {
     let original = isolation::original_settings(data_dir);
+    isolation::admit_clients(data_dir, &original)?;
     let mut settings = Vec::from(address(launch::port(server), &server.socket_dir));
     for setting in isolation::isolate(data_dir)? {
         match setting.name {

@@ -406,3 +406,33 @@ async fn a_backup_that_ended_after_the_target_is_refused_everywhere() -> Result<
     assert_eq!(sql::value(server, "SELECT sum(id) FROM goods").await?, "501501");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_is_restored_below_a_missing_volume() -> Result<()> {
+    let shop = Shop::start().await?;
+    let dump = json(&shop.cluster, &["dump", "create", "--database", "app"]).await?;
+    let dump = dump[0]["id"].as_str().context("no dump")?;
+    let config = PathBuf::from(shop.cluster.config_path("n1"));
+    let mount_point = shop.scratch.canonicalize()?;
+    std::fs::write(
+        config.with_extension("volumes"),
+        format!("{}\n", mount_point.display()),
+    )?;
+    let from_dump = format!("dump restore {dump} --table public.orders --clean");
+    for command in ["restore --table app.public.orders --clean", &from_dump] {
+        shop.load(command, "user=app dbname=staging", 1, "is not mounted")
+            .await?;
+    }
+    let into = format!("--into={}", mount_point.join("data").display());
+    let refused = run_pgctl(
+        &shop.cluster,
+        &["restore", "--config", &config.to_string_lossy(), &into],
+    )
+    .await?;
+    ensure!(
+        refused.code == 1 && refused.stderr.contains("is not mounted"),
+        "{refused:?}"
+    );
+    ensure!(shop.copies()? == 0 && shop.orders("staging").await? == "staging 100 5050");
+    Ok(())
+}

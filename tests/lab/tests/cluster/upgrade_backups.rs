@@ -2,7 +2,7 @@
 
 use crate::archive::{RestoreHost, create_repository_dir, incarnations};
 use crate::cli_helpers::expect_failure;
-use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
+use crate::fixture::{Fixture, RECOVERY_TIMEOUT, wait_for_value};
 use crate::upgrade_fixture::{
     query_via_socket, start_upgrade, switch_clusters, two_versions, upgradable_cluster, wait_for_phase,
 };
@@ -124,4 +124,22 @@ async fn the_archive_of_an_aborted_upgrade_expires_after_a_newer_backup() -> Res
         .pgctl_ok(&["backup", "verify", "--config", &config])
         .await
         .map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_of_the_cluster_without_clients_accepts_them() -> Result<()> {
+    let lab = Lab::with_hosts()?;
+    let (fixture, _) = upgrade_with_backups(&lab, &[]).await?;
+    let (cluster, server) = (&fixture.cluster, fixture.cluster.pg_addresses()[0]);
+    let system_id = "SELECT system_identifier FROM pg_control_system()";
+    let incarnation = query_via_socket(&lab, cluster.node("n1"), server.port() + 1, system_id)?;
+    let mut host = RestoreHost::new(&lab, cluster, "rescue").await?;
+    host.bin_dir = two_versions()?.1;
+    host.restore(&["--incarnation", &incarnation, "--to-immediate"])?;
+    host.start().await?;
+    wait_for_value(host.address, "SELECT pg_is_in_recovery()", "f").await?;
+    sql::query(host.address, "INSERT INTO t VALUES (1)").await?;
+    let workers = "SELECT current_setting('max_logical_replication_workers')";
+    assert_eq!(sql::value(host.address, workers).await?, "0");
+    host.stop()
 }
