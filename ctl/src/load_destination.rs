@@ -21,6 +21,7 @@ const SERVER: &str = "SELECT current_database() AS database, session_user AS \"u
     coalesce(host(inet_server_addr()), 'the Unix socket') || ', port ' || current_setting('port') AS address, \
     CASE WHEN current_setting('pgctl.clients', true) IS NOT NULL THEN current_setting('cluster_name') END AS cluster, \
     current_setting('pgctl.clients', true) IS NOT DISTINCT FROM 'refused' AS rejects_clients, \
+    EXISTS (SELECT FROM pg_event_trigger WHERE starts_with(evtname, 'pgctl_upgrade') AND evtenabled <> 'D') AS is_frozen, \
     pg_is_in_recovery() AS is_standby, current_setting('transaction_read_only')::bool AS is_read_only, \
     has_function_privilege('pg_control_system()', 'EXECUTE') AS shows_system_id, \
     (SELECT count(*) FROM pg_class WHERE relkind IN ('r', 'p') AND oid >= 16384) AS tables";
@@ -48,6 +49,8 @@ struct Server {
     /// Set if pgctl manages the server.
     cluster: Option<String>,
     rejects_clients: bool,
+    /// Whether a major upgrade prevents changes of the database's schema.
+    is_frozen: bool,
     is_standby: bool,
     is_read_only: bool,
     shows_system_id: bool,
@@ -91,6 +94,17 @@ impl Load<'_> {
         let server = server.into_iter().next();
         let server = server.ok_or_else(|| Failure::local("the destination did not describe itself"))?;
         check_writable(&server)?;
+        // A replaced database would escape the upgrade's replication.
+        if server.is_frozen && self.source_database().is_some() {
+            return Err(Failure::Refused {
+                id: "upgrade-under-way".to_owned(),
+                message: format!(
+                    "cannot load into database \"{}\" during a major upgrade",
+                    server.database
+                ),
+                hint: "Nothing was changed. End the upgrade first, or load into another server.".to_owned(),
+            });
+        }
         let naming = Naming::of(&psql.connection, &server, |name| std::env::var(name).ok());
         self.check_is_meant(&server, naming)?;
 
@@ -174,7 +188,7 @@ impl Load<'_> {
             .cluster
             .as_ref()
             .filter(|name| *name != self.source.cluster());
-        if let Some(cluster) = other.filter(|_| self.clean && naming.server == Origin::Default) {
+        if let Some(cluster) = other.filter(|_| self.clean && !naming.names_server) {
             return Err(refused(
                 format!(
                     "cannot replace data in cluster \"{cluster}\" with that of cluster \"{}\": --connection names no server",
@@ -254,7 +268,7 @@ fn check_writable(server: &Server) -> Result<(), Failure> {
     })
 }
 
-/// Where a part of the destination's address comes from.
+/// Where the name of the destination's database comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Origin {
     Connection,
@@ -264,7 +278,8 @@ enum Origin {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Naming {
-    server: Origin,
+    /// A variable such as `PGHOST` does not count, because it can be left over from other work.
+    names_server: bool,
     database: Origin,
 }
 
@@ -277,7 +292,6 @@ impl Naming {
                 .and_then(|it| it.get(name))
                 .is_some_and(|it| !it.is_empty())
         };
-        let is_set = |name: &&str| variable(name).is_some_and(|it| !it.is_empty());
         // libpq's last resort is the user's name, so any other name is from a service file or a variable.
         let is_from_variable = variable("PGDATABASE").as_ref() == Some(&server.database);
         let database = match () {
@@ -287,12 +301,10 @@ impl Naming {
             () if has("service") => Origin::Connection,
             () => Origin::Environment,
         };
-        let server = match () {
-            () if crate::server::names_server(connection) => Origin::Connection,
-            () if ["PGHOST", "PGHOSTADDR", "PGPORT", "PGSERVICE"].iter().any(is_set) => Origin::Environment,
-            () => Origin::Default,
-        };
-        Naming { server, database }
+        Naming {
+            names_server: crate::server::names_server(connection),
+            database,
+        }
     }
 }
 
@@ -343,7 +355,7 @@ mod tests {
             ("service=rescue", "", "app", "main", true, false),
             ("dbname=shop", "", "shop", "staging", true, false),
             ("dbname=shop", "", "shop", "staging", false, true),
-            ("dbname=shop", "PGHOST=h", "shop", "staging", true, true),
+            ("dbname=shop", "PGHOST=h", "shop", "staging", true, false),
             ("dbname=shop port=5432", "", "shop", "staging", true, true),
         ] {
             let server = Server {

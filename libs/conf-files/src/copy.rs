@@ -45,16 +45,22 @@ const CORE: [(Activity, &str, &str); 5] = [
     (Activity::Archiving, "recovery_end_command", ""),
 ];
 
-/// Libraries with the parameters that stop their jobs. `cron.launch_active_jobs` exists from `pg_cron` 1.6.
-const SCHEDULERS: [(&str, &str, &str); 4] = [
-    ("pg_cron", "cron.launch_active_jobs", "off"),
-    ("pg_cron", "cron.max_running_jobs", "0"),
+/// Libraries with the parameters that stop their jobs.
+const SCHEDULERS: [(&str, &str, &str); 2] = [
     ("pg_partman_bgw", "pg_partman_bgw.dbname", ""),
     ("timescaledb", "timescaledb.max_background_workers", "0"),
 ];
 
 /// Libraries whose workers have no such parameter. Their tables can be read without them, so they are not preloaded.
-const UNSTOPPABLE: [&str; 5] = ["pglogical", "spock", "pgactive", "pg_net", "pg_squeeze"];
+/// `pg_cron` has one only from version 1.6, and a backup does not show the library's version.
+const UNSTOPPABLE: [&str; 6] = [
+    "pg_cron",
+    "pglogical",
+    "spock",
+    "pgactive",
+    "pg_net",
+    "pg_squeeze",
+];
 
 /// Returns the settings for a copy of a server that has the settings `original`.
 #[must_use]
@@ -116,9 +122,14 @@ mod tests {
 
     #[test]
     fn libraries_are_recognized_in_every_spelling() {
-        for spelling in ["pg_cron", " \"pg_cron\" , auto_explain", "$libdir/pg_cron.so"] {
-            assert!(
-                jobs(spelling).contains(&"cron.max_running_jobs=0".to_owned()),
+        for spelling in [
+            "timescaledb",
+            " \"timescaledb\" , auto_explain",
+            "$libdir/timescaledb.so",
+        ] {
+            assert_eq!(
+                jobs(spelling),
+                ["timescaledb.max_background_workers=0"],
                 "{spelling}"
             );
         }

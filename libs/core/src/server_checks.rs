@@ -71,13 +71,12 @@ pub const SERVER_CHECKS: [(&Entry, &str); 7] = [
                         ELSE format('Turn it on; in a cluster, run "pgctl config set postgres.%s=on".', name) END
             FROM unnest(ARRAY['autovacuum', 'track_counts']) AS n (name) WHERE current_setting(name) = 'off'"#,
     ),
-    // A copy that no cluster has adopted is meant to be idle.
     (
         finding::RESTORED_COPY,
         r#"SELECT format('%s is set for a restored copy, so subscriptions or scheduled jobs do not run', string_agg(name, ', ')),
-                   'If this cluster replaces production, remove pgctl.copy.conf from the data directory of each node, and run "pgctl restart". Otherwise, keep the values with pgctl config set.'
+                   'If the copy replaces production, remove pgctl.copy.conf from each data directory and restart; in a cluster, run "pgctl restart". A cluster that stays a copy can keep the values with pgctl config set.'
             FROM pg_settings
-            WHERE sourcefile LIKE '%/pgctl.copy.conf' AND current_setting('pgctl.clients', true) IS NOT NULL
+            WHERE sourcefile LIKE '%/pgctl.copy.conf'
               AND (name <> 'max_logical_replication_workers' OR EXISTS (SELECT FROM pg_subscription WHERE subenabled))
             HAVING count(*) > 0"#,
     ),

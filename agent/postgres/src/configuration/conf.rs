@@ -22,7 +22,7 @@ use crate::configuration::owned_settings::{
 use crate::{
     ConfigFiles, OverriddenSetting, PgError, ServerConf, configuration::hba, data_directory::durable_file,
 };
-use pg_conf_files::setting_lines;
+use pg_conf_files::{COPY_FILE, setting_lines};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::Path;
@@ -320,6 +320,10 @@ impl ConfigFiles<'_> {
                 .filter(|owned| owned.name != CLIENTS_PARAMETER)
                 .map(|owned| (owned.name, &owned.value)),
         );
+        // Production's `node.toml` must not turn on the subscriptions and jobs of a restored copy.
+        if self.config.data_dir.join(COPY_FILE).exists() {
+            text.push_str(&format!("include_if_exists '{COPY_FILE}'\n"));
+        }
         text.push_str(&format!("include_if_exists '{CLIENTS_FILE}'\n"));
         text
     }

@@ -12,7 +12,7 @@ pub(super) const OVERRIDES: &str = "SELECT format('login-block:%s:%s', coalesce(
         ' IN DATABASE ' || quote_ident(datname)) \
     FROM pg_db_role_setting LEFT JOIN pg_database d ON d.oid = setdatabase LEFT JOIN pg_roles r ON r.oid = setrole, \
       unnest(setconfig) entry \
-    WHERE starts_with(lower(entry), 'local_preload_libraries=') AND (setrole = 0 OR rolsuper) \
+    WHERE starts_with(lower(entry), 'local_preload_libraries=') AND (setrole = 0 OR rolsuper AND rolname <> 'pgctl_upgrade') \
     UNION SELECT 'login-block:system', 'is set; run ALTER SYSTEM RESET local_preload_libraries on each server' \
     FROM pg_file_settings WHERE lower(name) = 'local_preload_libraries' AND sourcefile LIKE '%/postgresql.auto.conf'";
 

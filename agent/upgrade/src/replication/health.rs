@@ -34,8 +34,10 @@ impl UpgradeExecutor<'_> {
             status => find_failure(&to.open("postgres").await?, status).await?,
         };
         let error = failure.as_ref().map(|it| redact::status_message(&it.to_string()));
+        let publisher = from.open("postgres").await?;
+        super::wal_senders::update_bypass(&publisher).await?;
         self.record_health(UpgradeHealth {
-            lag_bytes: lag_bytes(&from.open("postgres").await?).await?,
+            lag_bytes: lag_bytes(&publisher).await?,
             can_roll_back: is_reverse.then_some(error.is_none()),
             error,
         })

@@ -19,6 +19,7 @@ pub(super) mod schema;
 pub(super) mod slot_copies;
 pub(super) mod transactions;
 pub(super) mod wal_marker;
+pub(super) mod wal_senders;
 
 use super::error::UpgradeError;
 use super::new_cluster::node_file::FAILOVER_SLOTS_VERSION;

@@ -20,6 +20,8 @@ const TIMEOUT: Duration = Duration::from_secs(40);
 pub(super) enum CurrentWal {
     /// No agent of the cluster that writes the archive has responded.
     Unknown,
+    /// A major upgrade has the clients on the other cluster, whose commits reach this one later or never.
+    WithoutClients,
     /// The primary has archived all its WAL, unless there is an error.
     Requested {
         /// The primary's timeline and position shortly before the request.
@@ -35,10 +37,20 @@ impl CurrentWal {
         let until = plan.reach_ms.and_then(|ms| u64::try_from(ms).ok());
         let until = until.map_or_else(|| format!("segment {}", plan.reach), utc);
         let lacks = format!("recent commits that were not archived by {until}");
-        let CurrentWal::Requested { position, error } = self else {
-            return Some(format!(
-                "any {lacks}; no agent of the cluster could be asked to archive them"
-            ));
+        let (position, error) = match self {
+            CurrentWal::Requested { position, error } => (position, error),
+            CurrentWal::Unknown => {
+                return Some(format!(
+                    "any {lacks}; no agent of the cluster could be asked to archive them"
+                ));
+            }
+            CurrentWal::WithoutClients => {
+                return Some(
+                    "any commits that were not replicated from the upgrade's other cluster, which has the clients; \
+                     select that one with --incarnation and --endpoint"
+                        .to_owned(),
+                );
+            }
         };
         let end = (plan.reach_at.1 + 1).saturating_mul(segment_bytes);
         match (position, error) {
@@ -71,11 +83,15 @@ pub(super) async fn archive_for(
     if cluster.name != incarnation.cluster() || cluster.system_id != incarnation.incarnation() {
         return CurrentWal::Unknown;
     }
+    let error = archive(&session, &cluster, target).await;
+    if !cluster.clients_refused.is_empty() {
+        return CurrentWal::WithoutClients;
+    }
     let primary = cluster.members.iter().find(|member| member.holder);
     let lsn = primary.and_then(|primary| primary.lsn.as_ref()?.parse().ok());
     CurrentWal::Requested {
         position: lsn.map(|lsn| (TimelineId(cluster.timeline), lsn)),
-        error: archive(&session, &cluster, target).await,
+        error,
     }
 }
 

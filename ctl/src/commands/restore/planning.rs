@@ -101,7 +101,7 @@ pub(super) async fn plan_restore(
     let mut planned = plan_from_archive(target, opened).await;
     if current.is_none()
         && planned.as_ref().is_err_and(|it| it.may_be_recent)
-        && let CurrentWal::Requested { .. } = archive_current_wal().await
+        && !matches!(archive_current_wal().await, CurrentWal::Unknown)
     {
         planned = plan_from_archive(target, opened).await;
     }

@@ -140,7 +140,7 @@ impl<'a> PlannedServer<'a> {
         for dir in self.obsolete.drain(..) {
             pg_temp_server::stop_and_remove(&dir.path).map_err(failure)?;
         }
-        let has_target = self.planned.plan.target != RecoveryTarget::Latest;
+        let target_moves = self.planned.plan.target == RecoveryTarget::Latest && self.planned.lacks.is_none();
         if let Some((dir, record)) = self.reusable {
             let mut server = TempServer::in_dir(&dir.path);
             server.remove_on_drop(Some(report_leftover));
@@ -149,7 +149,7 @@ impl<'a> PlannedServer<'a> {
                 server,
                 dir,
                 end: record.end,
-                has_target,
+                target_moves,
                 environment,
             });
         }
@@ -187,7 +187,7 @@ impl<'a> PlannedServer<'a> {
             server,
             dir,
             end,
-            has_target,
+            target_moves,
             environment,
         })
     }
@@ -200,7 +200,8 @@ pub(super) struct RestoredServer<'a> {
     dir: LockedDir,
     /// The end of the replayed WAL.
     end: Lsn,
-    has_target: bool,
+    /// Whether the same command would restore later commits, because it has the primary archive them.
+    target_moves: bool,
     pub environment: &'a Environment,
 }
 
@@ -213,10 +214,9 @@ impl RestoredServer<'_> {
     pub(super) fn keep(mut self) {
         self.server.remove_on_drop(None);
         let dir = self.dir.path.display().to_string();
-        let target = match self.has_target {
-            true => "the same target".to_owned(),
-            // Without one, the next command needs the commits that follow.
-            false => format!("--to-lsn {} --exclusive", self.end),
+        let target = match self.target_moves {
+            true => format!("--to-lsn {} --exclusive", self.end),
+            false => "the same target".to_owned(),
         };
         eprintln!(
             "the recovered copy is kept in \"{dir}\"; to use it again, repeat the command with {target}\n\

@@ -1,10 +1,11 @@
 //! Tests that a restored copy runs no subscriptions and no jobs, until the user follows the printed instructions.
 
 use crate::archive::{RestoreHost, create_repository_dir, wait_until_archived};
+use crate::cli_helpers::run_pgctl;
 use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync, start_with_goods, wait_for_value};
 use crate::setup_fixture::{boot, set_up, shell, start_first};
 use anyhow::{Context, Result, ensure};
-use lab::{Cluster, Lab, binaries, sql};
+use lab::{Cluster, Lab, Node, binaries, sql, wait_until};
 use serde_json::Value;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -12,7 +13,7 @@ use std::path::{Path, PathBuf};
 const ROWS: &str = "SELECT count(*) || ' ' || sum(id) FROM goods";
 const RUNS_HERE: &str = "SELECT count(*) > 0 FROM runs WHERE started = pg_postmaster_start_time()";
 
-/// A cluster that runs a job at each start, and subscribes to the table `goods` of another.
+/// A cluster that runs a job soon after each start, and subscribes to the table `goods` of another.
 struct Production {
     lab: Lab,
     cluster: Cluster,
@@ -45,9 +46,13 @@ impl Production {
             .parameter("max_logical_replication_workers", "3")
             .build()?;
         let (_, server) = start_in_sync(&mut cluster).await?;
-        let schema = "CREATE EXTENSION pg_cron; CREATE TABLE goods (id int); CREATE TABLE runs (started timestamptz); \
-            SELECT cron.schedule('@reboot', 'INSERT INTO runs SELECT pg_postmaster_start_time()')";
-        sql::query(server, schema).await?;
+        // pg_cron 1.4 has no schedules below a minute.
+        let schedule = if major < 17 { "@reboot" } else { "1 seconds" };
+        let schema = format!(
+            "CREATE EXTENSION pg_cron; CREATE TABLE goods (id int); CREATE TABLE runs (started timestamptz); \
+             SELECT cron.schedule('{schedule}', 'INSERT INTO runs SELECT pg_postmaster_start_time()')"
+        );
+        sql::query(server, &schema).await?;
         let (host, port) = (publisher.ip(), publisher.port());
         let subscription = format!(
             "CREATE SUBSCRIPTION goods CONNECTION 'host={host} port={port} user=postgres dbname=postgres' \
@@ -104,6 +109,25 @@ impl Production {
     async fn check_is_production(&self, server: SocketAddr) -> Result<()> {
         wait_for_value(server, ROWS, &sql::value(self.publisher, ROWS).await?).await?;
         wait_for_value(server, RUNS_HERE, "t").await
+    }
+
+    /// Restores the backup into the data directory of `node`, and leaves its server stopped after the recovery.
+    fn recover_on(&self, node: &Node) -> Result<()> {
+        let pgctl = binaries::pgctl_binary("pgctl")?;
+        let (config, data_dir) = (self.cluster.config_path("n1"), node.data_dir()?);
+        let pg_ctl = format!(
+            "runuser -u postgres -- {:?} -D {data_dir:?}",
+            self.bin_dir.join("pg_ctl")
+        );
+        shell(
+        node,
+        &format!(
+            "{pgctl:?} restore --config {config:?} --into {data_dir:?} --to-immediate --socket-dir {data_dir:?}
+             {pg_ctl} -l {data_dir:?}/start.log start
+             while [ -e {data_dir:?}/recovery.signal ]; do {pg_ctl} status; done; {pg_ctl} stop"
+        ),
+    )?;
+        Ok(())
     }
 
     async fn empty_machine(&self, name: &str) -> Result<Cluster> {
@@ -202,25 +226,37 @@ async fn a_clone_and_an_adopted_copy_are_isolated() -> Result<()> {
 
     let mut adopted = production.empty_machine("adopted").await?;
     // The subscription is enabled at the end of the backup.
-    let (node, pgctl) = (adopted.node("n1"), binaries::pgctl_binary("pgctl")?);
-    let (config, data_dir) = (production.cluster.config_path("n1"), node.data_dir()?);
+    production.recover_on(adopted.node("n1"))?;
     let log = production.lab.dir().join("init.log");
-    let pg_ctl = format!(
-        "runuser -u postgres -- {:?} -D {data_dir:?}",
-        production.bin_dir.join("pg_ctl")
-    );
-    shell(
-        node,
-        &format!(
-            "{pgctl:?} restore --config {config:?} --into {data_dir:?} --to-immediate --socket-dir {data_dir:?}
-             {pg_ctl} -l {data_dir:?}/start.log start
-             while [ -e {data_dir:?}/recovery.signal ]; do {pg_ctl} status; done; {pg_ctl} stop"
-        ),
-    )?;
     set_up(&mut adopted, "n1", &format!("init 2>{log:?}"))?;
     start_first(&mut adopted).await?;
     let server = adopted.node("n1").pg_address()?;
     production.check_is_isolated(server).await?;
     run_printed_commands(&adopted, &std::fs::read_to_string(log)?).await?;
+    production.check_is_production(server).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn productions_parameters_in_node_toml_do_not_end_the_isolation() -> Result<()> {
+    let production = Production::start(18).await?;
+    let mut copy = Cluster::builder(&production.lab, "copy")
+        .data_nodes(1)
+        .postgres(&production.bin_dir)
+        .parameter("shared_preload_libraries", "pg_cron")
+        .parameter("cron.use_background_workers", "on")
+        .parameter("max_logical_replication_workers", "3")
+        .build()?;
+    copy.node_mut("n1").power_on().await?;
+    production.recover_on(copy.node("n1"))?;
+    let (_, server) = start_in_sync(&mut copy).await?;
+    production.check_is_isolated(server).await?;
+    wait_until("the status reports the isolation", RECOVERY_TIMEOUT, || async {
+        let status = run_pgctl(&copy, &["status", "-o", "json"]).await?.stdout;
+        ensure!(status.contains("restored-copy"), "{status}");
+        Ok(())
+    })
+    .await?;
+    std::fs::remove_file(copy.node("n1").data_dir()?.join("pgctl.copy.conf"))?;
+    copy.pgctl_ok(&["restart", "--yes"]).await?;
     production.check_is_production(server).await
 }

@@ -307,8 +307,9 @@ async fn without_a_target_the_latest_commits_are_restored_or_named() -> Result<(
             .success()
     );
     let config = shop.lab.dir().join("stale.toml");
+    let name = &shop.cluster.node("n1").config.cluster.name;
     let text =
-        format!("[cluster]\nname = \"shop\"\n[[archive.repositories]]\nname = \"stale\"\npath = {stale:?}\n");
+        format!("[cluster]\nname = {name:?}\n[[archive.repositories]]\nname = \"stale\"\npath = {stale:?}\n");
     std::fs::write(&config, text)?;
     add(102).await?;
     let config = config.display().to_string();

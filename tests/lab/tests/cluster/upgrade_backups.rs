@@ -1,7 +1,7 @@
 //! Tests restores and retention across major upgrades. Each version has its own incarnation in the repository.
 
 use crate::archive::{RestoreHost, create_repository_dir, incarnations};
-use crate::cli_helpers::expect_failure;
+use crate::cli_helpers::{expect_error_id, expect_failure, json};
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT, wait_for_value};
 use crate::upgrade_fixture::{
     query_via_socket, start_upgrade, switch_clusters, two_versions, upgradable_cluster, wait_for_phase,
@@ -129,7 +129,7 @@ async fn the_archive_of_an_aborted_upgrade_expires_after_a_newer_backup() -> Res
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_of_the_cluster_without_clients_accepts_them() -> Result<()> {
     let lab = Lab::with_hosts()?;
-    let (fixture, _) = upgrade_with_backups(&lab, &[]).await?;
+    let (fixture, _) = upgrade_with_backups(&lab, &["--replace"]).await?;
     let (cluster, server) = (&fixture.cluster, fixture.cluster.pg_addresses()[0]);
     let system_id = "SELECT system_identifier FROM pg_control_system()";
     let incarnation = query_via_socket(&lab, cluster.node("n1"), server.port() + 1, system_id)?;
@@ -142,4 +142,30 @@ async fn a_copy_of_the_cluster_without_clients_accepts_them() -> Result<()> {
     let workers = "SELECT current_setting('max_logical_replication_workers')";
     assert_eq!(sql::value(host.address, workers).await?, "0");
     host.stop()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_a_cutover_the_old_archive_is_incomplete_and_replaces_nothing() -> Result<()> {
+    let lab = Lab::with_hosts()?;
+    let (fixture, _) = upgrade_with_backups(&lab, &["--replace"]).await?;
+    let (cluster, server) = (&fixture.cluster, fixture.cluster.pg_addresses()[0]);
+    let config = format!("--config={}", cluster.config_path("n1"));
+    let preview = ["restore", "--dry-run", &config];
+    ensure!(json(cluster, &preview).await?["lacks"].is_null());
+    switch_clusters(&fixture, "cutover", "switched").await?;
+    sql::query(server, "INSERT INTO t VALUES (7)").await?;
+    ensure!(json(cluster, &preview).await?["lacks"].is_string());
+    let scratch = format!("--scratch={}", lab.dir().display());
+    let connection = format!("--connection=host={} user=postgres dbname=postgres", server.ip());
+    let load = [
+        "restore",
+        "--database=postgres",
+        "--clean",
+        &config,
+        &scratch,
+        &connection,
+    ];
+    expect_error_id(cluster, &load, "upgrade-under-way", &[]).await?;
+    assert_eq!(sql::value(server, "TABLE t").await?, "7");
+    Ok(())
 }

@@ -1,7 +1,7 @@
 //! Tests that a change of primary keeps the slots that a major upgrade cannot replace, or is refused.
 
 use crate::cli_helpers::{expect_error_id, run_pgctl};
-use crate::fixture::RECOVERY_TIMEOUT;
+use crate::fixture::{RECOVERY_TIMEOUT, wait_for_value};
 use crate::upgrade_fixture::{new_servers, start_upgrade, upgrade_status, wait_for_phase};
 use crate::upgrade_safety::{insert_goods, start_old_cluster, switch_and_compare, wait_for_new_standby};
 use anyhow::{Result, ensure};
@@ -62,6 +62,10 @@ async fn older_versions_lose_the_slots_only_on_request() -> Result<()> {
     )
     .await?;
     cluster.pgctl_ok(&["upgrade", "rollback", "--yes"]).await?;
+    // `pg_dumpall` would write this setting as invalid SQL.
+    let bypasses =
+        "SELECT count(*) FROM pg_db_role_setting WHERE 'local_preload_libraries=' = ANY (setconfig)";
+    wait_for_value(primary, bypasses, "0").await?;
 
     cluster.pgctl_ok(&["switchover", "--yes", "--lose-slots"]).await?;
     wait_until(

@@ -165,6 +165,7 @@ impl UpgradeGate<'_> {
         self.require_accepted(&overrides)?;
         all_differences.extend(overrides);
         let (from, to) = tokio::try_join!(self.from.open("postgres"), self.to.open("postgres"))?;
+        crate::replication::wal_senders::update_bypass(&to).await?;
         // Apply the roles before the databases, whose objects need them. They are applied again below, because a role
         // can be dropped only after its objects.
         self.apply_globals(self.read_globals(&from).await?, &to).await?;

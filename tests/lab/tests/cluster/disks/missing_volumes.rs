@@ -89,12 +89,13 @@ async fn ensure_rejoins(cluster: &Cluster, rows: u32) -> Result<()> {
     wait_for_value(cluster.node(NODE).pg_address()?, query, &expected).await
 }
 
-/// Starts the other nodes with the table `goods`, so that [`NODE`] becomes a standby.
-async fn start_others(cluster: &mut Cluster) -> Result<()> {
-    for name in ["n1", "n2"] {
-        cluster.node_mut(name).start().await?;
+/// Starts the cluster with the table `goods`, and with [`NODE`] as a standby.
+async fn start(cluster: &mut Cluster) -> Result<()> {
+    cluster.start().await?;
+    if cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await? == NODE {
+        cluster.pgctl_ok(&["switchover", "--to", "n1", "--yes"]).await?;
     }
-    let primary = cluster.wait_in_sync(1, RECOVERY_TIMEOUT).await?;
+    let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let goods = "CREATE TABLE goods AS SELECT generate_series(1, 1000) AS id";
     cluster.node(&primary).sql(goods).await.map(drop)
 }
@@ -128,8 +129,11 @@ async fn remembers_volumes_that_are_mounted_manually() -> Result<()> {
     node.config.node.state_dir.clone_from(&state.mount_point);
     let postgres = node.config.postgres.as_mut().context("a data node")?;
     (postgres.data_dir, postgres.wal_dir) = (link.join("data"), Some(wal.mount_point.clone()));
-    start_others(&mut cluster).await?;
-    reboot(&mut cluster, &[&state, &data, &wal]).await?;
+    node.power_on().await?;
+    [&state, &data, &wal]
+        .iter()
+        .try_for_each(|volume| volume.mount(node))?;
+    start(&mut cluster).await?;
     ensure_rejoins(&cluster, 1001).await?;
     let record = state.disk.join("volumes");
     wait_until_recorded(&record, &wal).await?;
@@ -172,7 +176,7 @@ async fn remembers_volumes_that_are_mounted_manually() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_node_waits_for_declared_volumes() -> Result<()> {
+async fn a_node_without_data_waits_for_declared_volumes() -> Result<()> {
     let lab = Lab::new()?;
     let mut cluster = Cluster::builder(&lab, "declared").build()?;
     let location = lab.dir().join("fast");
@@ -183,7 +187,8 @@ async fn a_new_node_waits_for_declared_volumes() -> Result<()> {
             return Ok(());
         }
     }
-    start_others(&mut cluster).await?;
+    start(&mut cluster).await?;
+    cluster.node_mut(NODE).power_off()?;
     let primary = cluster.node(&cluster.primary().await?);
     primary
         .sql(&format!(

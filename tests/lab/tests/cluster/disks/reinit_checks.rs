@@ -126,7 +126,9 @@ async fn a_tablespace_inside_the_data_directory_needs_a_free_location() -> Resul
     let node = nodes.cluster.node_mut(&nodes.standby);
     let config = node.host().dir().join("node.toml");
     let map = format!("\n[postgres.tablespace_map]\n{inside:?} = {outside:?}\n");
-    std::fs::write(&config, std::fs::read_to_string(&config)? + &map)?;
+    let edited = config.with_extension("edited");
+    std::fs::write(&edited, std::fs::read_to_string(&config)? + &map)?;
+    node.config_file = Some(edited);
     let leftover = outside.join(format!(
         "PG_{}_1",
         sql::value(
@@ -136,8 +138,9 @@ async fn a_tablespace_inside_the_data_directory_needs_a_free_location() -> Resul
         .await?
     ));
     shell(node, &format!("{}; mkdir {leftover:?}", install(&outside)))?;
-    // This is what `systemctl reload` sends.
-    node.signal_agent(Signal::SIGHUP)?;
+    // After `systemctl reload`, the agent exits and systemd starts it again.
+    node.signal_agent(Signal::SIGTERM)?;
+    node.start().await?;
     wait_until("the new location is checked", RECOVERY_TIMEOUT, || {
         nodes.ensure_refused(&[], &["leftover data", "move it away"])
     })
