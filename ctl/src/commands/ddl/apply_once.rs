@@ -167,7 +167,7 @@ pub fn pending(
     texts: &[(String, String)],
     files: Option<&DirectoryFiles>,
 ) -> Result<Vec<(String, String)>, Failure> {
-    let is_pending = |path| scripts.again || files.is_none_or(|files| files.is_pending(path));
+    let is_pending = |path: &str| scripts.again || files.is_none_or(|files| files.is_pending(path));
     let all = texts
         .iter()
         .map(|(path, text)| flyway::script(path, text, is_pending(path)));
