@@ -53,7 +53,7 @@ test: deps ## Run the quick tier: unit tests, and a real cluster for each guaran
 	@scripts/run-tests quick
 
 .PHONY: test-full
-test-full: deps ## Run or continue all other tests, one AREA, or one SLICE=1..10; FRESH=1 repeats what has passed
+test-full: deps ## Run or continue all other tests, one AREA, or one SLICE=1..11; FRESH=1 repeats what has passed
 	@scripts/run-tests '$(or $(AREA),full)' $(if $(SLICE),--slice '$(SLICE)') $(if $(filter 1 yes true,$(FRESH)),,--resume)
 
 .PHONY: test-ansible

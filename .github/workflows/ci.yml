@@ -25,7 +25,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        slice: [1, 2, 3, 4, 5, 6, 7, 8, 9, 10]
+        slice: [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11]
         include:
           - { slice: lint, command: make lint }
           - { slice: quick, command: make test }
@@ -50,7 +50,7 @@ jobs:
           # The simulator's slice builds the dependencies of both profiles.
           save-if: ${{ matrix.slice == 'lint' || matrix.slice == 3 }}
       - name: Cache the binaries of releases
-        if: matrix.slice == 1 || matrix.slice == 2
+        if: matrix.slice == 1 || matrix.slice == 2 || matrix.slice == 4
         uses: actions/cache@v4
         with:
           path: ${{ env.PGCTL_PG_PREFIX }}/released

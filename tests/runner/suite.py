@@ -80,6 +80,7 @@ RELEASES = {
     "869b924": "test(=agent_upgrade::rolling_upgrade_from_869b924)",
     "48344fd7": "test(/^agent_upgrade::(rolling_upgrade_from_48344fd7$|mixed_raft::|wrong_chain::)/)",
     "c126b319": "test(/^agent_upgrade::(rolling_upgrade_from_c126b319$|logical_slots::)/)",
+    "a3a83a81": "test(=agent_upgrade::rolling_upgrade_from_a3a83a81)",
 }
 
 # Each entry has a variable, the tests that need it, and the command that prints its value.
@@ -119,8 +120,9 @@ OWN_SLICES = [
     f"{RELEASES['0b0d566']} | {RELEASES['869b924']}",
     f"{RELEASES['48344fd7']} | {RELEASES['c126b319']}",
     f"{SIMULATOR} | binary(/^doctests$/) | test(ddl_migrate::alternates_with_sqlx)",
+    RELEASES["a3a83a81"],
 ]
-SLICE_COUNT = 10
+SLICE_COUNT = 11
 
 
 def slices(tests):

@@ -67,6 +67,12 @@ class Slices(unittest.TestCase):
         workflow = (ROOT / ".github/workflows/ci.yml").read_text()
         self.assertIn(f"slice: {list(range(1, suite.SLICE_COUNT + 1))}", workflow)
 
+    def test_no_slice_builds_more_than_two_releases(self):
+        tests = parse_listing("\n".join(f"lab::cluster agent_upgrade::rolling_upgrade_from_{it}" for it in suite.RELEASES))
+        parts = suite.slices(tests)
+        self.assertEqual(sum(parts[: len(suite.OWN_SLICES)], []), tests)
+        self.assertLessEqual(max(map(len, parts)), 2)
+
     def test_every_release_has_tests(self):
         self.assertIn(f"commits=({' '.join(suite.RELEASES)})", (ROOT / "scripts/released").read_text())
 

@@ -178,6 +178,11 @@ async fn rolling_upgrade_from_c126b319() -> Result<()> {
     rolling_upgrade("c126b319", 4).await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rolling_upgrade_from_a3a83a81() -> Result<()> {
+    rolling_upgrade("a3a83a81", 5).await
+}
+
 /// Upgrades one agent at a time under load, with a failover at each stage. `released_level` is the feature level of the
 /// release `commit`.
 async fn rolling_upgrade(commit: &str, released_level: u64) -> Result<()> {
