@@ -68,9 +68,9 @@ const ALWAYS_WRITTEN: [&str; 4] = [
 ];
 
 /// The fields and variants of the latest release, whose feature level is `FROZEN_LEVEL`.
-const FROZEN: &str = include_str!("released/c126b319.txt");
+const FROZEN: &str = include_str!("released/a3a83a81.txt");
 /// The feature level of the latest release.
-const FROZEN_LEVEL: u64 = 4;
+const FROZEN_LEVEL: u64 = 5;
 
 /// A field or variant of a serialized type.
 #[derive(Clone)]
@@ -305,6 +305,7 @@ fn no_released_field_or_variant_is_removed() {
     let released = [
         include_str!("released/869b924.txt"),
         include_str!("released/48344fd7.txt"),
+        include_str!("released/c126b319.txt"),
         FROZEN,
     ];
     let released = released.into_iter().flat_map(str::lines);

@@ -61,6 +61,11 @@ fn commands_at_feature_level_4_have_the_released_effect() {
     check_effects("c126b319");
 }
 
+#[test]
+fn commands_at_feature_level_5_have_the_released_effect() {
+    check_effects("a3a83a81");
+}
+
 /// Agents of two versions apply the same log at the feature level of `commit`, so any difference would make their states
 /// diverge.
 fn check_effects(commit: &str) {
@@ -99,6 +104,7 @@ fn each_corpus_has_every_released_command() {
     check_commands("869b924", include_str!("released/869b924.txt"));
     check_commands("48344fd7", include_str!("released/48344fd7.txt"));
     check_commands("c126b319", include_str!("released/c126b319.txt"));
+    check_commands("a3a83a81", include_str!("released/a3a83a81.txt"));
 }
 
 /// Asserts that the corpus of `commit` covers exactly the `Command` variants listed in `names`. In JSON, the key `do`

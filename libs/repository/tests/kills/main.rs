@@ -137,6 +137,7 @@ async fn released_repository_fixtures_are_intact() {
     check_released("tests/released/869b924", test_data::Records::Noise).await;
     check_released("tests/released/48344fd7", test_data::Records::Valid).await;
     check_released("tests/released/c126b319", test_data::Records::Valid).await;
+    check_released("tests/released/a3a83a81", test_data::Records::Valid).await;
 }
 
 /// Checks a workspace that a released version wrote, then adds backups, expires the old ones and restores the newest.

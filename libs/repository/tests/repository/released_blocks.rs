@@ -42,8 +42,18 @@ async fn file_copies_of_c126b319_restore_exactly() {
 }
 
 #[tokio::test]
-async fn cluster_records_of_c126b319_keep_their_content() {
-    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/c126b319-files");
+async fn file_copies_of_a3a83a81_restore_exactly() {
+    check_backups("tests/released/a3a83a81-files").await;
+}
+
+#[tokio::test]
+async fn released_cluster_records_keep_their_content() {
+    check_records("tests/released/c126b319-files").await;
+    check_records("tests/released/a3a83a81-files").await;
+}
+
+async fn check_records(fixture: &str) {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join(fixture);
     let expected = fs::read(fixture.join("record.json")).expect("read record.json");
     for (name, key_file) in [("plain", None), ("encrypted", Some(fixture.join("key")))] {
         let mut expected: serde_json::Value = serde_json::from_slice(&expected).expect("parse record.json");

@@ -92,11 +92,19 @@ async fn credentials_of_released_commits_are_accepted() {
     check_released("869b924").await;
     check_released("48344fd7").await;
     check_released("c126b319").await;
+    check_released("a3a83a81").await;
 }
 
 #[tokio::test]
-async fn join_token_of_c126b319_is_accepted() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/c126b319");
+async fn join_tokens_of_released_commits_are_accepted() {
+    check_join_token("c126b319", None).await;
+    check_join_token("a3a83a81", Some(2)).await;
+}
+
+async fn check_join_token(commit: &str, uses: Option<u8>) {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/released")
+        .join(commit);
     let token = fs::read_to_string(dir.join("join.token")).expect("the file should be readable");
     let credential = crate::join_token::decode(&token).expect("the token should be complete");
     let files = Files::new();
@@ -106,6 +114,7 @@ async fn join_token_of_c126b319_is_accepted() {
         .expect("the handshake should succeed");
     assert_eq!(caller.role, Role::Joiner);
     assert!(caller.name.as_deref().is_some_and(crate::join_token::is_name));
+    assert_eq!(caller.name.as_deref().and_then(crate::join_token::uses), uses);
 }
 
 /// Asserts that the secret and credential files that `commit` wrote still give the same CA and authenticate each role.
