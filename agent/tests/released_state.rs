@@ -30,6 +30,11 @@ fn loads_state_directory_of_c126b319() {
 }
 
 #[test]
+fn loads_state_directory_of_a3a83a81() {
+    assert_state_loads("tests/released/a3a83a81/state");
+}
+
+#[test]
 fn the_node_configuration_of_48344fd7_keeps_its_keys_and_values() {
     assert_configuration_is_kept(include_str!("released/48344fd7/node.toml"));
 }
@@ -37,6 +42,11 @@ fn the_node_configuration_of_48344fd7_keeps_its_keys_and_values() {
 #[test]
 fn the_node_configuration_of_c126b319_keeps_its_keys_and_values() {
     assert_configuration_is_kept(include_str!("released/c126b319/node.toml"));
+}
+
+#[test]
+fn the_node_configuration_of_a3a83a81_keeps_its_keys_and_values() {
+    assert_configuration_is_kept(include_str!("released/a3a83a81/node.toml"));
 }
 
 fn assert_configuration_is_kept(released: &str) {

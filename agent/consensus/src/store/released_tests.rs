@@ -12,12 +12,13 @@ use proto::peer::{Batch, entry, record};
 use serde_json::Value;
 use std::path::Path;
 
-/// The fixture directories of the releases built from commits 0b0d566, 869b924, 48344fd7 and c126b319.
-const RELEASES: [&str; 4] = [
+/// The fixture directories of the releases built from commits 0b0d566, 869b924, 48344fd7, c126b319 and a3a83a81.
+const RELEASES: [&str; 5] = [
     "../tests/released",
     "../tests/released/869b924",
     "../tests/released/48344fd7",
     "../tests/released/c126b319",
+    "../tests/released/a3a83a81",
 ];
 
 fn fixture(release: &str, name: &str) -> Vec<u8> {
