@@ -393,6 +393,11 @@ impl Reloader<'_> {
     /// Fails without reloading if the files contain errors.
     pub async fn reload_configuration(self) -> Result<(), PgError> {
         const ACTION: &str = "read the configuration files";
+        // A line that the operator has appended to `postgresql.conf` must not override the agent's settings.
+        if self.instance.conf_state().last_conf().is_some() {
+            let keep_last = |instance: &Instance| instance.config_files().write_include_line();
+            self.instance.run_blocking(keep_last).await?;
+        }
         // Both views read the files when they are queried. A setting that only needs a restart is not an error.
         let sql = "SELECT format('%s, line %s: %s %s', f.sourcefile, f.sourceline, f.name, f.error) FROM pg_file_settings f \
              LEFT JOIN pg_settings s ON lower(s.name) = lower(f.name) \

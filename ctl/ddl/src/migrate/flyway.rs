@@ -154,7 +154,7 @@ impl Script<'_> {
     ///
     /// # Errors
     /// Fails if Flyway would run other statements.
-    pub fn check_contents(&self) -> Result<(), Refusal> {
+    fn check_contents(&self) -> Result<(), Refusal> {
         let mut has_placeholders = true;
         for line in lines(self.configuration.as_deref().unwrap_or_default()).map(str::trim) {
             let setting = line.split_whitespace().collect::<String>().to_ascii_lowercase();
@@ -243,6 +243,19 @@ pub fn check_directory(scripts: &[Script], unread: &[String], history: &History)
         });
     }
     check_order(scripts)
+}
+
+/// Checks files that are named individually. Among Flyway's migrations, a callback is probably from a shell pattern.
+///
+/// # Errors
+/// Fails if Flyway would run other statements.
+pub fn check_named(scripts: &[Script]) -> Result<(), Refusal> {
+    let is_flyway = scripts.iter().any(|script| is_migration(script.path));
+    scripts.iter().try_for_each(|script| match script.path {
+        path if is_migration(path) => script.check_contents(),
+        path if is_flyway && is_callback(path) => script.refuse(Difference::Callback),
+        _ => Ok(()),
+    })
 }
 
 /// Checks that no pending file comes after one that Flyway runs later.

@@ -174,15 +174,16 @@ pub fn pending(
     let all = all.collect::<Result<Vec<_>, _>>()?;
     let no_history = History::default();
     let history = files.map_or(&no_history, |files| &files.records.history);
+    let mut named = Vec::new();
     for argument in &scripts.paths {
         let mut own = all.clone();
         own.retain(|script| Path::new(script.path).starts_with(argument));
-        match own.first() {
-            _ if argument.is_dir() => flyway::check_directory(argument, &own, history)?,
-            Some(file) if ddl::migrate::flyway::is_migration(file.path) => file.check_contents()?,
-            _ => {}
+        match argument.is_dir() {
+            true => flyway::check_directory(argument, &own, history)?,
+            false => named.extend(own),
         }
     }
+    ddl::migrate::flyway::check_named(&named)?;
     let pending = all.iter().filter(|script| script.is_pending);
     Ok(pending
         .map(|script| (script.path.to_owned(), script.text.to_owned()))

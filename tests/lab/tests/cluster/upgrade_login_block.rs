@@ -108,6 +108,13 @@ async fn only_the_cluster_with_the_clients_accepts_a_superusers_writes() -> Resu
 
     switch_clusters(&fixture, "cutover", "switched").await?;
     ensure_blocked(&lab, node, OLD, NEW)?;
+    let conf = node.data_dir()?.join("postgresql.conf");
+    let original = std::fs::read_to_string(&conf)?;
+    for text in [format!("{original}local_preload_libraries = ''\n"), original] {
+        std::fs::write(&conf, text)?;
+        cluster.pgctl_ok(&["reload"]).await?;
+        ensure_blocked(&lab, node, OLD, NEW)?;
+    }
     add_one(NEW)?;
     let script = lab.dir().join("update.sql");
     std::fs::write(&script, "INSERT INTO public.goods VALUES (2, 0);")?;

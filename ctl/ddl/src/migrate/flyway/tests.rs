@@ -173,3 +173,16 @@ fn contents_that_flyway_reads_differently_are_refused() {
         assert_eq!(found.map(|it| it.difference), expected, "{text} {configuration}");
     }
 }
+
+#[test]
+fn a_named_callback_runs_only_without_migrations() {
+    let script = |path| Script {
+        path,
+        text: "SELECT 1;",
+        configuration: None,
+        is_pending: true,
+    };
+    assert_eq!(check_named(&["beforeClean.sql", "seed.sql"].map(script)), Ok(()));
+    let refusal = check_named(&["V1__a.sql", "beforeClean.sql"].map(script));
+    assert_eq!(refusal.map_err(|it| it.difference), Err(Difference::Callback));
+}
