@@ -10,7 +10,7 @@ use crate::database_replacement;
 use crate::failure::Failure;
 use crate::preflight::Preflight;
 use crate::table_restore::Psql;
-use pg_client::conninfo::Options;
+use pg_client::conninfo::{self, Environment, Options, effective_options};
 use repository::IncarnationKey;
 use serde::Deserialize;
 
@@ -295,7 +295,9 @@ impl Naming {
         // libpq's last resort is the user's name, so any other name is from a service file or a variable.
         let is_from_variable = variable("PGDATABASE").as_ref() == Some(&server.database);
         let database = match () {
-            () if has("dbname") => Origin::Connection,
+            () if has("dbname") || has("service") && given.as_ref().is_some_and(service_names_database) => {
+                Origin::Connection
+            }
             () if is_from_variable => Origin::Environment,
             () if server.database == server.user => Origin::Default,
             () if has("service") => Origin::Connection,
@@ -306,6 +308,13 @@ impl Naming {
             database,
         }
     }
+}
+
+fn service_names_database(given: &Options) -> bool {
+    let options = effective_options(given, &Environment::current()).unwrap_or_default();
+    options
+        .iter()
+        .any(|it| it.keyword.name == "dbname" && matches!(it.origin, conninfo::Origin::Service(_)))
 }
 
 /// Returns the query for each [`Relation`]. A view or a foreign key is no obstacle if it is replaced too.

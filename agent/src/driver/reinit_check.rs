@@ -30,7 +30,8 @@ pub(super) async fn check_reinit(
         .remote_servers()
         .inspect_copy_source(&sources.upstream.1)
         .await?;
-    let source = choose_source(instance, &sources, &upstream).await?;
+    let reuses_data = !delete_old_data && instance.data_directory().is_worth_reusing().await;
+    let source = choose_source(instance, &sources, &upstream, reuses_data).await?;
     let content = upstream.content().await?;
     let old = instance
         .data_directory()
@@ -79,18 +80,24 @@ async fn choose_source(
     instance: &Instance,
     sources: &CopySources,
     upstream: &InspectedSource,
+    reuses_data: bool,
 ) -> Result<String, PgError> {
+    // The differences from old data are fetched with SQL, which takes no WAL sender or slot.
+    let require_capacity = |source: &InspectedSource| match reuses_data {
+        true => Ok(()),
+        false => source.require_capacity(),
+    };
     if let Some(backup) = &sources.backup {
         return Ok(format!("backup \"{backup}\""));
     }
     if let Some((description, standby)) = &sources.standby {
         let inspected = instance.remote_servers().inspect_copy_source(standby).await;
-        match inspected.and_then(|it| it.require_capacity()) {
+        match inspected.and_then(|it| require_capacity(&it)) {
             Ok(()) => return Ok(description.clone()),
             Err(error) => tracing::info!(%error, "cannot copy {description}"),
         }
     }
-    upstream.require_capacity()?;
+    require_capacity(upstream)?;
     Ok(sources.upstream.0.clone())
 }
 

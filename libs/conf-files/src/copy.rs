@@ -53,14 +53,7 @@ const SCHEDULERS: [(&str, &str, &str); 2] = [
 
 /// Libraries whose workers have no such parameter. Their tables can be read without them, so they are not preloaded.
 /// `pg_cron` has one only from version 1.6, and a backup does not show the library's version.
-const UNSTOPPABLE: [&str; 6] = [
-    "pg_cron",
-    "pglogical",
-    "spock",
-    "pgactive",
-    "pg_net",
-    "pg_squeeze",
-];
+const UNSTOPPABLE: [&str; 5] = ["pg_cron", "pglogical", "pgactive", "pg_net", "pg_squeeze"];
 
 /// Returns the settings for a copy of a server that has the settings `original`.
 #[must_use]

@@ -4,7 +4,7 @@ pub(crate) mod backup_session;
 pub(crate) mod backup_source;
 pub(crate) mod base_backup;
 mod required_files;
-mod resume;
+pub(crate) mod resume;
 
 use crate::{Instance, InstanceConfig};
 use base_backup::CopyAttempts;

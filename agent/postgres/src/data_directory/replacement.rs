@@ -1,5 +1,6 @@
 //! Checks that this node can replace its data directory with a new copy. Changes nothing.
 
+use crate::backup::resume::is_worth_reusing;
 use crate::data_directory::copy_space::{SpaceBudget, Usage, nearest_existing};
 use crate::data_directory::data_dir::inaccessible_ancestor;
 use crate::data_directory::directories::external_wal_dir;
@@ -43,6 +44,19 @@ impl DataDirectory<'_> {
         self.instance
             .run_blocking(move |instance| instance.data_directory().check_room(content, deletes_old_data))
             .await
+    }
+
+    /// Returns whether a new copy would reuse this data once it is set aside, and so would not run `pg_basebackup`.
+    pub async fn is_worth_reusing(self) -> bool {
+        let measure = |instance: &crate::Instance| {
+            let data_dir = instance.data_dir();
+            let mut directories = vec![data_dir.join("base")];
+            for tablespace in list_tablespaces(data_dir)? {
+                directories.extend(version_dir(&tablespace.location, instance.major())?);
+            }
+            Ok(is_worth_reusing(&directories))
+        };
+        self.instance.run_blocking(measure).await.unwrap_or(false)
     }
 
     fn check_directories_and_programs(self) -> Result<(), PgError> {

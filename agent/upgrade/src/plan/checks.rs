@@ -39,7 +39,7 @@ pub(crate) async fn plan(
 ) -> Result<PlanReply, UpgradeError> {
     let cluster_session = open(server, "postgres").await?;
     let mut results = vec![
-        check_new_version(server, to_major, bin_dir).await,
+        check_new_version(server, to_major, bin_dir, transfer.is_none()).await,
         check_agents(state),
         check_in_progress(state),
         side_by_side::check_watchdog(state, view),
@@ -164,7 +164,7 @@ async fn query_column(session: &dyn SqlSession, sql: &str) -> Result<Vec<String>
         .collect())
 }
 
-async fn check_new_version(server: &Instance, to: u32, bin_dir: Option<&str>) -> Found {
+async fn check_new_version(server: &Instance, to: u32, bin_dir: Option<&str>, replicates: bool) -> Found {
     // `server_version_num` is, for example, 160004 for version 16.4.
     let current_major = server.version_num() / 10_000;
     let mut findings = Vec::new();
@@ -174,6 +174,10 @@ async fn check_new_version(server: &Instance, to: u32, bin_dir: Option<&str>) ->
         ));
     } else if !agent_postgres::SUPPORTED_MAJORS.contains(&to) {
         findings.push(format!("this agent does not support PostgreSQL {to}"));
+    } else if replicates && to < 15 {
+        findings.push(format!(
+            "PostgreSQL {to} does not report the errors of a subscription; upgrade to 15 or later"
+        ));
     } else if let Err(why) = find_bin_dir(bin_dir, to).await {
         findings.push(why.to_string());
     }

@@ -111,6 +111,10 @@ impl Report {
             "if the copy replaces production, turn on subscriptions and jobs for its next start with: {}",
             self.turn_on
         );
+        eprintln!(
+            "DROP SUBSCRIPTION would drop production's slot; first run ALTER SUBSCRIPTION with DISABLE, and with \
+             SET (slot_name = NONE)"
+        );
         eprintln!("WAL is archived again once a cluster with a repository adopts the directory");
         if !self.other_libraries.is_empty() {
             eprintln!(

@@ -150,6 +150,15 @@ async fn restore_into_a_directory(major: u32) -> Result<()> {
     );
     host.start().await?;
     production.check_is_isolated(host.address).await?;
+    // The printed statements remove the subscription from another copy, and leave production's slot.
+    let other = RestoreHost::new(&production.lab, &production.cluster, "other").await?;
+    other.restore(&["--to-immediate"])?;
+    other.start().await?;
+    wait_for_value(other.address, "SELECT pg_is_in_recovery()", "f").await?;
+    let detach = "ALTER SUBSCRIPTION goods DISABLE; ALTER SUBSCRIPTION goods SET (slot_name = NONE)";
+    sql::query(other.address, detach).await?;
+    sql::query(other.address, "DROP SUBSCRIPTION goods").await?;
+    other.stop()?;
 
     if major < 17 {
         // This rewrites postgresql.auto.conf.

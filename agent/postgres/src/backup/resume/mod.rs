@@ -51,6 +51,14 @@ const CONTROL_FILE: &str = "global/pg_control";
 const SOCKET_PREFIX: &str = ".s.PGSQL.";
 
 /// Resuming an interrupted copy.
+/// Returns whether the directories of an old copy's databases have enough data.
+pub(crate) fn is_worth_reusing(directories: &[PathBuf]) -> bool {
+    let sizes = directories
+        .iter()
+        .filter_map(|path| Some(Usage::of(path).ok()?.allocated));
+    sizes.sum::<u64>() >= MIN_REUSE_BYTES
+}
+
 impl DataCopy<'_> {
     /// Returns the directory of an interrupted copy, if it has enough data to resume. `tablespaces` are the source's
     /// locations.
@@ -96,11 +104,7 @@ impl DataCopy<'_> {
                     &suffix,
                 )?);
             }
-            let bytes: u64 = directories
-                .iter()
-                .filter_map(|path| Some(Usage::of(path).ok()?.allocated))
-                .sum();
-            Ok((bytes >= MIN_REUSE_BYTES).then_some(OldData { root, suffix }))
+            Ok(is_worth_reusing(&directories).then_some(OldData { root, suffix }))
         });
         measured.await.ok().flatten()
     }

@@ -190,6 +190,14 @@ async fn the_source_the_binaries_and_the_volume_must_allow_a_copy() -> Result<()
     ensure!(changes.contains("primary"), "{changes}");
     nodes.sql(fill).await?;
     nodes.ensure_refused(&[], &["max_replication_slots"]).await?;
+    // A copy that reuses old data needs none.
+    let padding = volume.join("data/base/padding");
+    nodes.on_standby(&format!("fallocate -l 64M {padding:?}"))?;
+    nodes.dry_run(&[]).await?;
+    nodes
+        .ensure_refused(&["--delete-old-data"], &["max_replication_slots"])
+        .await?;
+    nodes.on_standby(&format!("rm {padding:?}"))?;
     nodes.sql(free).await?;
 
     // The standby's own WAL sender counts as free.
