@@ -100,7 +100,13 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         Verb::Adopt(args) => adopt::run(globals, args).await,
         Verb::Copy(args) => copy::run(globals, args).await,
         Verb::TakeOver { by, consent, which } => {
-            take_over::run(globals.output, &which.select(globals).await?, by, *consent).await
+            take_over::run(
+                globals.output,
+                &which.select_to_change(globals).await?,
+                by,
+                *consent,
+            )
+            .await
         }
         Verb::Rekey {
             old_key_file,
@@ -109,7 +115,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         } => {
             rekey::run(
                 globals.output,
-                &which.select(globals).await?,
+                &which.select_to_change(globals).await?,
                 old_key_file,
                 *consent,
             )

@@ -42,6 +42,31 @@ impl RepositoryArgs {
         Ok(chosen)
     }
 
+    /// Like [`RepositoryArgs::select`], for a command that deletes or replaces objects.
+    ///
+    /// # Errors
+    /// Also fails if no option selects a cluster, and the default agents and the default file belong to different ones.
+    pub async fn select_to_change(&self, globals: &Globals) -> Result<Repositories, Failure> {
+        let chosen = self.select(globals).await?;
+        let is_implied =
+            globals.cluster().is_none() && !globals.is_typed("config") && !globals.is_typed("endpoint");
+        if is_implied
+            && let Ok((Some(name), system_id)) = chosen.own_cluster()
+            && let Ok(session) = globals.session()
+            && let Ok(cluster) = session.identify().await
+            && !SelectedCluster::of_agents(None, &cluster).matches(&name, system_id.as_deref())
+        {
+            return Err(Failure::usage(format!(
+                "cannot tell which cluster is meant: file \"{}\" belongs to cluster \"{name}\", but the agents at {} \
+                 belong to another, \"{}\"; select one with --cluster or --config",
+                self.config.display(),
+                session.endpoints().join(","),
+                cluster.name
+            )));
+        }
+        Ok(chosen)
+    }
+
     /// Applies only these options, for a command that does not depend on a cluster's name.
     pub fn for_any_cluster(&self) -> Repositories {
         let RepositoryArgs {

@@ -123,6 +123,18 @@ fn options_that_could_mean_two_clusters_are_refused() {
         2,
         "belongs to cluster \"main\"",
     );
+    for command in ["backup expire --last 1", "backup delete any -y"] {
+        clusters.expect(
+            &format!("PGCTL_ENDPOINT={staging} {command}"),
+            2,
+            "which cluster is meant",
+        );
+    }
+    clusters.expect(
+        &format!("PGCTL_ENDPOINT={staging} restore --commit -y"),
+        2,
+        "does not describe a node",
+    );
     clusters.expect("--cluster twin backup expire --last 1", 1, "only other clusters");
     let file = clusters.site.file(None, "old.key");
     let of_other_cluster = format!("restore --commit -y --cluster test --config {}", file.display());

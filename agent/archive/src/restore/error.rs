@@ -77,6 +77,8 @@ impl From<RestoreError> for PortError {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SpaceError {
     #[error(transparent)]
+    Volume(#[from] mounts::MountError),
+    #[error(transparent)]
     Measure(#[from] repository::TablespaceError),
     #[error(
         "not enough free disk space to restore next to the existing data: {needed} required on the volume of \

@@ -94,6 +94,14 @@ impl Archive {
     /// Checks the free space. The old data is kept alongside the restored data.
     fn check_free_space(&self, plan: &InPlacePlan) -> Result<(), SpaceError> {
         let location = self.config.data_dir.parent().unwrap_or(Path::new("/"));
+        for dir in plan
+            .mappings
+            .iter()
+            .map(|it| &it.to)
+            .chain([&self.config.data_dir])
+        {
+            mounts::require_mounted(dir)?;
+        }
         let needed = with_headroom(plan.planned.bytes).saturating_add(WAL_RESERVE_BYTES);
         let mut mappings = plan.mappings.clone();
         mappings

@@ -37,7 +37,7 @@ struct Deletion<'a> {
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let id = args.id.as_str();
-    let (which, is_dry_run) = (args.which.select(globals).await?, args.consent.dry_run);
+    let (which, is_dry_run) = (args.which.select_to_change(globals).await?, args.consent.dry_run);
     let repositories = match is_dry_run {
         true => which.open_each().await?,
         false => which.open_each_to_change().await?,

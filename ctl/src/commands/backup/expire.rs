@@ -83,7 +83,7 @@ struct Archive {
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let (format, is_dry_run) = (globals.output, args.consent.dry_run);
-    let which = args.which.select(globals).await?;
+    let which = args.which.select_to_change(globals).await?;
     let running_backups = match schedule::running_job_ids(globals).await {
         Ok(running_backups) => running_backups,
         Err(_) => {

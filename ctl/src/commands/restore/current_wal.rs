@@ -1,6 +1,7 @@
 //! Has the primary archive its current WAL, so that a restore can reach a recent target.
 
 use crate::commands::select_agent::{NodeSelection, member_by_name};
+use crate::commands::wal::status::fetch_archive_status;
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::output::bytes;
@@ -10,7 +11,7 @@ use crate::wall_time::utc;
 use pg_formats::{Lsn, TimelineId};
 use proto::archive::ArchiveCurrentWalRequest;
 use proto::control::Cluster;
-use repository::{IncarnationKey, RecoveryTarget, RestorePlan};
+use repository::{IncarnationKey, RecoveryTarget, RestorePlan, Segment};
 use std::time::Duration;
 
 /// Longer than the agent waits for the archiver.
@@ -26,6 +27,8 @@ pub(super) enum CurrentWal {
     Requested {
         /// The primary's timeline and position shortly before the request.
         position: Option<(TimelineId, Lsn)>,
+        /// The last segment that the primary had archived after the request.
+        last_segment: Option<String>,
         error: Option<String>,
     },
 }
@@ -37,8 +40,12 @@ impl CurrentWal {
         let until = plan.reach_ms.and_then(|ms| u64::try_from(ms).ok());
         let until = until.map_or_else(|| format!("segment {}", plan.reach), utc);
         let lacks = format!("recent commits that were not archived by {until}");
-        let (position, error) = match self {
-            CurrentWal::Requested { position, error } => (position, error),
+        let (position, last_segment, error) = match self {
+            CurrentWal::Requested {
+                position,
+                last_segment,
+                error,
+            } => (position, last_segment, error),
             CurrentWal::Unknown => {
                 return Some(format!(
                     "any {lacks}; no agent of the cluster could be asked to archive them"
@@ -62,7 +69,12 @@ impl CurrentWal {
                 "{lacks}: this repository is {} of WAL behind the primary",
                 bytes(lsn.0 - end)
             )),
-            _ => None,
+            _ => last_segment
+                .as_ref()
+                .filter(|last| **last > plan.reach)
+                .map(|last| {
+                    format!("{lacks}: the primary has archived segment {last}, but not to this repository")
+                }),
         }
     }
 }
@@ -89,8 +101,15 @@ pub(super) async fn archive_for(
     }
     let primary = cluster.members.iter().find(|member| member.holder);
     let lsn = primary.and_then(|primary| primary.lsn.as_ref()?.parse().ok());
+    let status = match primary {
+        Some(primary) => fetch_archive_status(&session, &primary.peer).await.ok(),
+        None => None,
+    };
     CurrentWal::Requested {
         position: lsn.map(|lsn| (TimelineId(cluster.timeline), lsn)),
+        last_segment: status
+            .map(|it| it.last_archived)
+            .filter(|name| Segment::parse(name).is_some()),
         error,
     }
 }

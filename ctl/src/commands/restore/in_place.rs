@@ -97,10 +97,17 @@ fn check_same_cluster(globals: &Globals, which: &RepositoryArgs, cluster: &Clust
         .is_some_and(|id| *id != cluster.system_id);
     Inapplicable("in an in-place restore, which uses the running cluster's incarnation")
         .refuse("--incarnation", is_other)?;
-    if !globals.is_typed("config") {
+    // An option that selects the agents overrides the file of PGCTL_NODE_CONFIG.
+    let is_selected = globals.cluster().is_some() || globals.is_typed("endpoint");
+    let is_from_variable = std::env::var_os("PGCTL_NODE_CONFIG").is_some() && !is_selected;
+    if !globals.is_typed("config") && !is_from_variable {
         return Ok(());
     }
-    let (name, system_id) = Repositories::in_file(&which.config).own_cluster()?;
+    let (name, system_id) = match Repositories::in_file(&which.config).own_cluster() {
+        // The restore does not need that file, and only root may read it.
+        Err(_) | Ok((None, _)) if !globals.is_typed("config") => return Ok(()),
+        own => own?,
+    };
     let of_agents = SelectedCluster::of_agents(None, cluster);
     if !name.is_some_and(|name| of_agents.matches(&name, system_id.as_deref())) {
         return Err(Failure::usage(format!(
@@ -110,7 +117,7 @@ fn check_same_cluster(globals: &Globals, which: &RepositoryArgs, cluster: &Clust
             cluster.name
         )));
     }
-    Inapplicable("in an in-place restore").warn("--config", true);
+    Inapplicable("in an in-place restore").warn("--config", globals.is_typed("config"));
     Ok(())
 }
 

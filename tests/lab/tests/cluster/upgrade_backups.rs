@@ -139,6 +139,9 @@ async fn a_copy_of_the_cluster_without_clients_accepts_them() -> Result<()> {
     host.start().await?;
     wait_for_value(host.address, "SELECT pg_is_in_recovery()", "f").await?;
     sql::query(host.address, "INSERT INTO t VALUES (1)").await?;
+    let thaw = "SET application_name = 'pgctl-upgrade'; DROP SCHEMA pgctl_upgrade CASCADE";
+    sql::query(host.address, thaw).await?;
+    sql::query(host.address, "CREATE TABLE thawed ()").await?;
     let workers = "SELECT current_setting('max_logical_replication_workers')";
     assert_eq!(sql::value(host.address, workers).await?, "0");
     host.stop()

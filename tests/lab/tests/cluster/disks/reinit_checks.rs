@@ -120,6 +120,13 @@ async fn a_tablespace_inside_the_data_directory_needs_a_free_location() -> Resul
         .sql(&format!("CREATE TABLESPACE app LOCATION '{}'", inside.display()))
         .await?;
     nodes.sql("ALTER TABLE goods SET TABLESPACE app").await?;
+    // A copy that replays CREATE TABLESPACE uses the location in that record.
+    nodes.sql("CHECKPOINT").await?;
+    nodes.sql("CREATE TABLE checkpointed AS SELECT 1").await?;
+    for node in nodes.cluster.nodes() {
+        wait_for_value(node.pg_address()?, "TABLE checkpointed", "1").await?;
+        node.sql("CHECKPOINT").await?;
+    }
     nodes.ensure_refused(&[], &["nested", "tablespace_map"]).await?;
     nodes.ensure_refused(&["--delete-old-data"], &["nested"]).await?;
 
