@@ -63,7 +63,15 @@ async fn tables_come_back_complete_from_a_backup_and_from_a_dump() -> Result<()>
     };
     let target = connection("shop");
     let common = ["--config", &config, "--bin-dir", &bin_dir, "-o", "json"];
-    let from_backup = ["restore", "--scratch", &scratch_dir, "--database", "shop"];
+    // Without a target, replacing live tables needs consent.
+    let from_backup = [
+        "restore",
+        "--yes",
+        "--scratch",
+        &scratch_dir,
+        "--database",
+        "shop",
+    ];
     let from_dump = ["dump", "restore", dump];
     // Runs the restore command `source` with `options`, and returns its JSON report.
     let restore = |source: &[&str], options: &[&str]| -> Result<Value> {
