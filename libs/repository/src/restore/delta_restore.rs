@@ -348,7 +348,7 @@ mod tests {
                 [&id.to_le_bytes()[..], b"rest"].concat(),
             )
         };
-        let refused = |case: &str| prepare(&data_dir, SystemId(7), &[]).expect_err(case);
+        let refused = |case: &str| check(&data_dir, SystemId(7), &[]).expect_err(case);
         assert!(matches!(
             refused("no control file"),
             DestinationError::NotDataDirectory
@@ -378,14 +378,17 @@ mod tests {
         std::os::unix::fs::symlink("/tmp", data_dir.join("pg_wal")).expect("create the symbolic link");
         assert!(matches!(refused("a link"), DestinationError::Symlink(_)));
         fs::remove_file(data_dir.join("pg_wal")).expect("remove the symbolic link");
-        prepare(&data_dir, SystemId(7), &[])
+        check(&data_dir, SystemId(7), &[])
+            .and_then(|()| prepare(&data_dir, SystemId(7), &[]))
             .expect("an unused directory with the same system identifier should be accepted");
         assert!(
             !data_dir.join(CONTROL_FILE).exists(),
             "an unfinished restore must not be startable"
         );
-        prepare(&data_dir, SystemId(7), &[]).expect("an interrupted restore resumes");
-        prepare(&data_dir, SystemId(8), &[])
+        check(&data_dir, SystemId(7), &[])
+            .and_then(|()| prepare(&data_dir, SystemId(7), &[]))
+            .expect("an interrupted restore resumes");
+        check(&data_dir, SystemId(8), &[])
             .expect_err("a marker with another system identifier must be rejected");
     }
 }
