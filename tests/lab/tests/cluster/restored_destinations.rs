@@ -1,6 +1,6 @@
 //! Tests that a restore checks its destination first, and replaces only what the user has named.
 
-use crate::archive::{create_repository_dir, wait_until_archived};
+use crate::archive::create_repository_dir;
 use crate::cli_helpers::{CommandOutput, json, run_pgctl};
 use crate::fixture::start_with_goods;
 use anyhow::{Context, Result, ensure};
@@ -348,7 +348,6 @@ async fn a_backup_that_ended_after_the_target_is_refused_everywhere() -> Result<
     let time = sql::value(server, "SELECT clock_timestamp()").await?;
     sql::query(server, "DELETE FROM goods WHERE id > 1").await?;
     cluster.pgctl_ok(&["backup", "create"]).await?;
-    wait_until_archived(cluster, "n1").await?;
     let config = format!("--config={}", cluster.config_path("n1"));
     let backups = json(cluster, &["backup", "list", &config]).await?;
     let [early, late] = [0, 1].map(|index| backups[index]["id"].as_str().unwrap_or_default());
