@@ -80,7 +80,7 @@ RELEASES = {
     "869b924": "test(=agent_upgrade::rolling_upgrade_from_869b924)",
     "48344fd7": "test(/^agent_upgrade::(rolling_upgrade_from_48344fd7$|mixed_raft::|wrong_chain::)/)",
     "c126b319": "test(/^agent_upgrade::(rolling_upgrade_from_c126b319$|logical_slots::)/)",
-    "a3a83a81": "test(=agent_upgrade::rolling_upgrade_from_a3a83a81)",
+    "a3a83a81": "test(/^agent_upgrade::(rolling_upgrade_from_a3a83a81$|login_block::)/)",
 }
 
 # Each entry has a variable, the tests that need it, and the command that prints its value.

@@ -30,15 +30,14 @@ pub(crate) async fn differences(primary: &Primary) -> Result<Vec<Difference>, Up
     Ok(found)
 }
 
-/// Returns a note for the operator if outdated agents keep the block off.
-pub(crate) fn outdated_agents(state: &ClusterState, view: &ClusterView) -> Option<String> {
+/// Returns the difference that outdated agents make, which keep the block off.
+pub(crate) fn outdated_agents(state: &ClusterState, view: &ClusterView) -> Option<Difference> {
     let reports = view.reports.values().map(|(_, report)| report);
     let outdated = reports.filter(|report| report.predates_login_block());
     let names: Vec<_> = outdated.map(|report| state.name_of(report.node)).collect();
-    (!names.is_empty()).then(|| {
-        format!(
-            "a superuser's writes to the cluster without clients are lost until you update the agents of {}",
-            names.join(", ")
-        )
-    })
+    let detail = format!(
+        "is off, so a superuser's writes to the cluster without clients would be lost; update the agents of {}",
+        names.join(", ")
+    );
+    (!names.is_empty()).then(|| Difference::new("login-block:agents", detail))
 }

@@ -9,6 +9,7 @@
 //! upgraded, and older agents are rejected from then on. An epoch is a numbered period in which one node is primary.
 
 mod logical_slots;
+mod login_block;
 mod mixed_raft;
 mod workload;
 mod wrong_chain;

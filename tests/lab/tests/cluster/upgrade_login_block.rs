@@ -38,7 +38,7 @@ fn psql(lab: &Lab, node: &Node, port: u16, database: &str, args: &[&str]) -> Res
 }
 
 /// Checks that the server on `port` refuses a write in every database, and names the port `other`.
-fn ensure_blocked(lab: &Lab, node: &Node, port: u16, other: u16) -> Result<()> {
+pub fn ensure_blocked(lab: &Lab, node: &Node, port: u16, other: u16) -> Result<()> {
     for database in ["postgres", "template1"] {
         let result = psql(lab, node, port, database, &WRITE);
         let hint = format!("connect to port {other}");

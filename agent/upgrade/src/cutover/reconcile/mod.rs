@@ -42,9 +42,13 @@ const MAX_DIFFERENCES_SHOWN: usize = 8;
 
 /// Selects the parameters that limit a server's subscriptions and are too low for `$DATABASES` more subscriptions.
 /// Each must cover those and the existing subscriptions other than the upgrade's own. `max_worker_processes` must be
-/// one higher, for the logical replication launcher.
-pub(crate) const SUBSCRIBER_LIMITS: &str = "SELECT name, format('is %s, but reverse replication needs %s; \
-    run \"pgctl config set postgres.%s=%2$s\"', setting, needed, name) \
+/// one higher, for the logical replication launcher. A restored copy must not be told to start its subscriptions.
+pub(crate) const SUBSCRIBER_LIMITS: &str = "SELECT name, coalesce(( \
+      SELECT format('is 0 in this restored copy; first disable the subscriptions %s, and set their slot_name to NONE', \
+        string_agg(subname, ', ')) \
+      FROM pg_catalog.pg_subscription WHERE subslotname IS NOT NULL AND name = 'max_logical_replication_workers' \
+        AND setting = '0' AND current_setting('dynamic_library_path') LIKE '%pgctl-restored-copy%' HAVING count(*) > 0), \
+      format('is %s, but reverse replication needs %s; run \"pgctl config set postgres.%s=%2$s\"', setting, needed, name)) \
     FROM pg_catalog.pg_settings, LATERAL (SELECT $DATABASES + (name = 'max_worker_processes')::int + \
       (SELECT count(*) FROM pg_catalog.pg_subscription WHERE subname <> 'pgctl_upgrade') AS needed) n \
     WHERE CASE WHEN name IN ('max_logical_replication_workers', 'max_worker_processes', 'max_replication_slots', \
@@ -161,7 +165,9 @@ impl UpgradeGate<'_> {
     /// that the caller already knows.
     pub async fn pass(&self, mut all_differences: Vec<Difference>) -> Result<GateSnapshot, UpgradeError> {
         // This comes first, because the next step would copy these settings to the cluster that has no clients.
-        let overrides = login_block::differences(self.from).await?;
+        let mut overrides = login_block::differences(self.from).await?;
+        let reports = (self.executor.upgrades.reports)();
+        overrides.extend(login_block::outdated_agents(self.executor.state, &reports));
         self.require_accepted(&overrides)?;
         all_differences.extend(overrides);
         let (from, to) = tokio::try_join!(self.from.open("postgres"), self.to.open("postgres"))?;
@@ -210,8 +216,7 @@ impl UpgradeGate<'_> {
         all_differences.extend(self.apply_globals(globals.clone(), &to).await?);
         // Fail on what the operator has not accepted, and report the rest as remarks.
         self.require_accepted(&all_differences)?;
-        let reports = (self.executor.upgrades.reports)();
-        let mut remarks = Vec::from_iter(login_block::outdated_agents(self.executor.state, &reports));
+        let mut remarks = Vec::new();
         if !all_differences.is_empty() {
             remarks.push(format!(
                 "differences: {}",
