@@ -36,9 +36,10 @@ pub struct CopySetting {
 /// The file in a restored data directory that turns off subscriptions and jobs.
 pub const COPY_FILE: &str = "pgctl.copy.conf";
 pub const PRELOADED: &str = "shared_preload_libraries";
+pub(crate) const WORKERS: &str = "max_logical_replication_workers";
 
 const CORE: [(Activity, &str, &str); 5] = [
-    (Activity::Subscriptions, "max_logical_replication_workers", "0"),
+    (Activity::Subscriptions, WORKERS, "0"),
     (Activity::Archiving, "archive_mode", "off"),
     (Activity::Archiving, "archive_command", ""),
     (Activity::Archiving, "archive_cleanup_command", ""),

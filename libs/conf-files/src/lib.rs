@@ -1,6 +1,7 @@
 //! Reads a server's configuration files as PostgreSQL does, with the permissions of the server's account.
 
 mod copy;
+pub mod publisher_block;
 
 pub use copy::{Activity, COPY_FILE, CopySetting, PRELOADED, copy_settings, other_libraries};
 

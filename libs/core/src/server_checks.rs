@@ -76,7 +76,7 @@ pub const SERVER_CHECKS: [(&Entry, &str); 7] = [
         r#"SELECT format('%s is set for a restored copy, so subscriptions or scheduled jobs do not run', string_agg(name, ', ')),
                    'If the copy replaces production, remove pgctl.copy.conf from each data directory and restart; in a cluster, run "pgctl restart". A cluster that stays a copy can keep the values with pgctl config set.'
             FROM pg_settings
-            WHERE sourcefile LIKE '%/pgctl.copy.conf'
+            WHERE sourcefile LIKE '%/pgctl.copy.conf' AND name NOT IN ('dynamic_library_path', 'recovery_end_command')
               AND (name <> 'max_logical_replication_workers' OR EXISTS (SELECT FROM pg_subscription WHERE subenabled))
             HAVING count(*) > 0"#,
     ),

@@ -129,6 +129,7 @@ impl ConfigFiles<'_> {
         });
         changed |= self.instance.certificate_files().write_certificates()?;
         changed |= self.write_admission_files(conf)?;
+        self.write_publisher_block(conf)?;
         changed |= self.write_hba_files(conf)?;
         if !data_dir.join(INCLUDE_FILE).exists() {
             // The agent did not start this server. Remove `ALTER SYSTEM` values so that the agent's settings apply at
@@ -249,7 +250,32 @@ impl ConfigFiles<'_> {
             durable_file::replace(&main, text, FILE_MODE)?;
         }
         durable_file::replace(&path, &kept, FILE_MODE)?;
-        Ok(())
+        self.clear_spent_restore_command()
+    }
+
+    /// Clears the `restore_command` that `pgctl restore` has written, unless this directory's recovery is under way. The
+    /// files that it needs are gone, or belong to another node, so it would stop every standby.
+    fn clear_spent_restore_command(self) -> Result<(), PgError> {
+        const PLAN_FILE: &str = "pgctl.recovery.json";
+        let data_dir = &self.config.data_dir;
+        let main = data_dir.join("postgresql.conf");
+        let settings = settings_in(&main);
+        let Some(command) = settings
+            .get("restore_command")
+            .filter(|it| it.contains(PLAN_FILE))
+        else {
+            return Ok(());
+        };
+        let plan = mounts::resolve_links(data_dir).join(PLAN_FILE);
+        let is_own = [plan, data_dir.join(PLAN_FILE)]
+            .iter()
+            .any(|path| command.contains(&pg_quote::wal_command_word(&path.to_string_lossy())));
+        if is_own && data_dir.join("recovery.signal").exists() {
+            return Ok(());
+        }
+        let mut text = os_account::read(&main).map_err(PgError::file("read", &main))?;
+        text.extend_from_slice(b"\nrestore_command = '' # the recovery of pgctl restore has ended\n");
+        durable_file::replace(&main, text, FILE_MODE).map(drop)
     }
 
     /// Returns all settings whose values the agent decides, including those for TLS and logical slots.

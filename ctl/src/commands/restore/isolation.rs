@@ -3,9 +3,11 @@
 use super::account::Account;
 use super::launch::shell_word;
 use pg_conf_files::{
-    Activity, COPY_FILE, CopySetting, SettingLine, copy_settings, other_libraries, server_lines,
+    Activity, COPY_FILE, CopySetting, SettingLine, copy_settings, other_libraries, publisher_block,
+    server_lines,
 };
 use pg_formats::parse_setting;
+use repository::RecoverySetup;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,14 +24,29 @@ pub fn original_settings(data_dir: &Path) -> BTreeMap<String, String> {
     original.map(|line| (line.name, line.value)).collect()
 }
 
+/// Returns the settings for a copy of a server that has the settings `original`, if the user can run statements in it.
+pub fn settings_for_users(original: &BTreeMap<String, String>) -> Vec<CopySetting> {
+    [vec![publisher_block::setting(original)], copy_settings(original)].concat()
+}
+
+/// Returns the `recovery_end_command` of a copy.
+pub(super) fn end_command() -> String {
+    format!(
+        "{}; {}",
+        RecoverySetup::end_command(),
+        publisher_block::create_command()
+    )
+}
+
 /// Writes [`COPY_FILE`]. Returns the settings that turn off archiving, which must outlast that file: the copy may write to
 /// production's archive only once it owns it.
 pub(super) fn isolate(data_dir: &Path) -> io::Result<Vec<CopySetting>> {
-    let settings = copy_settings(&original_settings(data_dir)).into_iter();
+    let settings = settings_for_users(&original_settings(data_dir)).into_iter();
     let (archiving, in_file): (Vec<_>, Vec<_>) = settings.partition(|it| it.activity == Activity::Archiving);
     let line = |name: &str, value: &str| format!("{name} = {}\n", pg_quote::setting(value));
     let text = String::from_iter(in_file.iter().map(|it| line(it.name, &it.value)));
-    os_account::write(data_dir.join(COPY_FILE), format!("{HEADING}{text}"))?;
+    let at_promotion = line("recovery_end_command", &end_command());
+    os_account::write(data_dir.join(COPY_FILE), format!("{HEADING}{text}{at_promotion}"))?;
 
     // A value from ALTER SYSTEM would override the file, so it moves to a line before it.
     let is_in_file = |name: &str| in_file.iter().any(|it| it.name == name);
@@ -112,7 +129,7 @@ impl Report {
             self.turn_on
         );
         eprintln!(
-            "DROP SUBSCRIPTION would drop production's slot; first run ALTER SUBSCRIPTION with DISABLE, and with \
+            "to drop a subscription in this copy, first run ALTER SUBSCRIPTION with DISABLE, and with \
              SET (slot_name = NONE)"
         );
         eprintln!("WAL is archived again once a cluster with a repository adopts the directory");

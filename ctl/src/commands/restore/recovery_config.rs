@@ -47,7 +47,7 @@ pub(super) fn configure(
     match purpose {
         Purpose::Standalone(server) => {
             action = server.action;
-            settings.extend(standalone_settings(setup.data, server, config.is_none())?);
+            settings.extend(standalone_settings(setup.data, server)?);
         }
         Purpose::Temporary { socket_dir } => {
             let production = pg_temp_server::file_settings(setup.data);
@@ -85,7 +85,6 @@ fn address(port: u16, socket_dir: &Path) -> [(&'static str, String); 3] {
 fn standalone_settings(
     data_dir: &Path,
     server: &ServerOptions,
-    has_handover: bool,
 ) -> std::io::Result<Vec<(&'static str, String)>> {
     let original = isolation::original_settings(data_dir);
     isolation::admit_clients(data_dir, &original)?;
@@ -94,9 +93,7 @@ fn standalone_settings(
         match setting.name {
             // These lines would stay if a cluster adopted the directory, and override its settings.
             name @ ("archive_cleanup_command" | "recovery_end_command") if !original.contains_key(name) => {}
-            "recovery_end_command" if has_handover => {
-                settings.push((setting.name, RecoverySetup::end_command()))
-            }
+            "recovery_end_command" => settings.push((setting.name, isolation::end_command())),
             name => settings.push((name, setting.value)),
         }
     }

@@ -6,7 +6,7 @@ use super::rebuild::selection::{Mode, Selection};
 use crate::commands::restore::isolation;
 use crate::failure::Failure;
 use agent_core::cluster::InitialState;
-use pg_conf_files::{Activity, COPY_FILE, copy_settings};
+use pg_conf_files::{Activity, COPY_FILE};
 use pg_formats::parse_setting;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -40,7 +40,7 @@ pub(super) fn adopt(file: &mut NodeFile) -> Result<InitialState, Failure> {
     // A restored copy stays isolated, through settings that reach all nodes.
     if is_isolated {
         let original = isolation::original_settings(&data_dir);
-        let mut settings = copy_settings(&original);
+        let mut settings = isolation::settings_for_users(&original);
         settings.retain(|it| it.activity != Activity::Archiving);
         selection.turn_off(&settings, &original);
     }

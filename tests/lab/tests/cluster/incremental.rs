@@ -235,7 +235,9 @@ pub(crate) fn unexpected_verify_errors(restore_host: &RestoreHost) -> Result<Str
     let errors = output.lines().filter(|line| line.contains("error:"));
     let expected_files = [
         "postgresql.auto.conf",
+        "postgresql.conf",
         "pgctl.conf",
+        "pgctl.copy.conf",
         "pgctl-recovery/",
         "pgctl.pass",
         "standby.signal",

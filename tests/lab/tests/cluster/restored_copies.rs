@@ -45,6 +45,11 @@ impl Production {
             .parameter("cron.use_background_workers", "on")
             .parameter("max_logical_replication_workers", "3")
             .build()?;
+        let postgres = cluster.node_mut("n1").config.postgres.as_mut();
+        postgres
+            .context("a data node")?
+            .hba
+            .push("host replication postgres all trust".to_owned());
         let (_, server) = start_in_sync(&mut cluster).await?;
         // pg_cron 1.4 has no schedules below a minute.
         let schedule = if major < 17 { "@reboot" } else { "1 seconds" };
@@ -89,6 +94,17 @@ impl Production {
         assert_eq!(sql::value(copy, RUNS_HERE).await?, "f");
         let workers = "SELECT count(*) FROM pg_stat_subscription WHERE pid IS NOT NULL";
         assert_eq!(sql::value(copy, workers).await?, "0");
+        Ok(())
+    }
+
+    /// Checks that no statement in `copy` reaches the publisher's slot, which is free.
+    async fn check_slot_is_safe(&self, copy: SocketAddr) -> Result<()> {
+        let dropped = sql::query(copy, "DROP SUBSCRIPTION goods").await;
+        let is_blocked =
+            |error: &anyhow::Error| format!("{error:#}").contains("restored-copy-connects-to-no");
+        ensure!(dropped.as_ref().is_err_and(is_blocked), "{dropped:?}");
+        let slots = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'goods'";
+        assert_eq!(sql::value(self.publisher, slots).await?, "1");
         Ok(())
     }
 
@@ -150,6 +166,7 @@ async fn restore_into_a_directory(major: u32) -> Result<()> {
     );
     host.start().await?;
     production.check_is_isolated(host.address).await?;
+    production.check_slot_is_safe(host.address).await?;
     // The printed statements remove the subscription from another copy, and leave production's slot.
     let other = RestoreHost::new(&production.lab, &production.cluster, "other").await?;
     other.restore(&["--to-immediate"])?;
@@ -241,6 +258,7 @@ async fn a_clone_and_an_adopted_copy_are_isolated() -> Result<()> {
     start_first(&mut adopted).await?;
     let server = adopted.node("n1").pg_address()?;
     production.check_is_isolated(server).await?;
+    production.check_slot_is_safe(server).await?;
     run_printed_commands(&adopted, &std::fs::read_to_string(log)?).await?;
     production.check_is_production(server).await
 }
@@ -249,8 +267,10 @@ async fn a_clone_and_an_adopted_copy_are_isolated() -> Result<()> {
 async fn productions_parameters_in_node_toml_do_not_end_the_isolation() -> Result<()> {
     let production = Production::start(18).await?;
     let mut copy = Cluster::builder(&production.lab, "copy")
-        .data_nodes(1)
+        .data_nodes(2)
+        .witnesses(1)
         .postgres(&production.bin_dir)
+        .parameter("wal_level", "logical")
         .parameter("shared_preload_libraries", "pg_cron")
         .parameter("cron.use_background_workers", "on")
         .parameter("max_logical_replication_workers", "3")
@@ -259,13 +279,55 @@ async fn productions_parameters_in_node_toml_do_not_end_the_isolation() -> Resul
     production.recover_on(copy.node("n1"))?;
     let (_, server) = start_in_sync(&mut copy).await?;
     production.check_is_isolated(server).await?;
+    // Each server streams while it is a standby, and is blocked while it is the primary.
+    for name in ["n2", "n1"] {
+        copy.pgctl_ok(&["switchover", "--to", name, "--yes"]).await?;
+        production
+            .check_slot_is_safe(copy.node(name).pg_address()?)
+            .await?;
+        copy.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    }
+    let bin_dir = production.bin_dir.display().to_string();
+    let plan = run_pgctl(&copy, &["upgrade", "plan", "--to", "19", "--bin-dir", &bin_dir]).await?;
+    ensure!(
+        plan.stdout.contains("first disable the subscriptions goods"),
+        "{plan:?}"
+    );
     wait_until("the status reports the isolation", RECOVERY_TIMEOUT, || async {
         let status = run_pgctl(&copy, &["status", "-o", "json"]).await?.stdout;
         ensure!(status.contains("restored-copy"), "{status}");
         Ok(())
     })
     .await?;
-    std::fs::remove_file(copy.node("n1").data_dir()?.join("pgctl.copy.conf"))?;
-    copy.pgctl_ok(&["restart", "--yes"]).await?;
+    for name in ["n1", "n2"] {
+        std::fs::remove_file(copy.node(name).data_dir()?.join("pgctl.copy.conf"))?;
+    }
+    copy.pgctl_ok(&["restart", "--in-place", "--yes"]).await?;
     production.check_is_production(server).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_directory_can_stream_until_it_is_promoted() -> Result<()> {
+    let production = Production::start(18).await?;
+    let host = RestoreHost::new(&production.lab, &production.cluster, "follower").await?;
+    host.restore(&[])?;
+    let (ip, port) = (production.server.ip(), production.server.port());
+    let script = format!(
+        "cd {:?}; mv recovery.signal standby.signal; \
+         echo \"primary_conninfo = 'host={ip} port={port} user=postgres'\" >>postgresql.auto.conf",
+        host.into
+    );
+    host.run(Path::new("/bin/sh"), &["-ec", &script])?;
+    host.start().await?;
+    wait_for_value(
+        host.address,
+        "SELECT status FROM pg_stat_wal_receiver",
+        "streaming",
+    )
+    .await
+    .with_context(|| host.log_tail())?;
+    sql::query(host.address, "SELECT pg_promote()").await?;
+    production.pause_subscription().await?;
+    production.check_slot_is_safe(host.address).await?;
+    host.stop()
 }
