@@ -74,6 +74,9 @@ pub enum PgError {
     /// The server at `to` cannot be copied.
     #[error("cannot copy the server at {to}: {why}")]
     CopySource { to: String, why: String },
+    /// A standby from `origin` would replay `CREATE TABLESPACE` with a `location` that this node cannot use.
+    #[error("{origin} is older than the tablespace at \"{location}\", which this node maps or lacks")]
+    SourceLacksTablespace { origin: String, location: String },
     /// A file operation failed.
     #[error("could not {action} \"{path}\": {source}; {}", advice(.source, .path))]
     File {
@@ -246,6 +249,7 @@ impl PgError {
             | PgError::Volume(_)
             | PgError::TablespaceLocation { .. }
             | PgError::CopySource { .. }
+            | PgError::SourceLacksTablespace { .. }
             | PgError::File { .. }
             | PgError::ControlFile { .. }
             | PgError::Process { .. }

@@ -8,6 +8,7 @@ use super::actions::background::spawn_background;
 use super::actions::proposals::record_event;
 use super::error::PerformError;
 use super::node::{Node, server_of};
+use super::reinit_check::{check_backup, check_server};
 use super::state::BackgroundTask;
 use agent_core::cluster::{ClusterState, ProcedureKind, WorkUnit};
 use agent_core::ids::Epoch;
@@ -71,6 +72,10 @@ pub(super) async fn copy(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Resul
     applied.conf = None;
     // The primary is represented by `None`, because it is never skipped.
     let copy_source = (!is_primary(&node.consensus.state(), &from)).then_some(CopySource::Standby);
+    if let Err(error) = Box::pin(check_server(&node, server, &from)).await {
+        node.record(Outcome::CopyFailed(copy_source));
+        return Err(error);
+    }
     let progress = |bytes: u64, total: Option<u64>| {
         if total.is_some_and(|total| bytes > total / 2) {
             failpoint::reach("standby-copy-half-done");
@@ -109,14 +114,18 @@ pub(super) async fn restore(node: Arc<Node>, backup: String, epoch: Epoch) -> Re
     let (restores, system_id) = source.ok_or(PgError::NotRunning {
         action: "restore without a repository",
     })?;
-    let restored = restore_files(
-        &node,
-        &*restores,
-        system_id,
-        backup.clone(),
-        ProcedureKind::Reinit,
-    )
-    .await;
+    let restored = async {
+        check_backup(&node, server, &backup).await?;
+        restore_files(
+            &node,
+            &*restores,
+            system_id,
+            backup.clone(),
+            ProcedureKind::Reinit,
+        )
+        .await
+    };
+    let restored = restored.await;
     if let Err(error) = restored {
         node.record(Outcome::CopyFailed(Some(CopySource::Repository)));
         return Err(error);

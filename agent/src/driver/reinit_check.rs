@@ -24,12 +24,9 @@ pub(super) async fn check_reinit(
     let instance = &server.instance;
     instance.data_directory().check_local_replacement().await?;
     let backup = newest_backup(node, instance).await;
-    let sources = current_sources(node, server, backup)?;
+    let mut sources = current_sources(node, server, backup)?;
     // Whatever the copy is made from, the standby must then stream from this server.
-    let upstream = instance
-        .remote_servers()
-        .inspect_copy_source(&sources.upstream.1)
-        .await?;
+    let upstream = inspect_upstream(instance, &mut sources).await?;
     let reuses_data = !delete_old_data && instance.data_directory().is_worth_reusing().await;
     let source = choose_source(instance, &sources, &upstream, reuses_data).await?;
     let content = upstream.content().await?;
@@ -41,6 +38,58 @@ pub(super) async fn check_reinit(
         check_safe_to_delete(node, server, &sources.upstream.1).await?;
     }
     Ok(ReinitPlan { old, source })
+}
+
+/// Inspects the first upstream that responds, and makes it that of `sources`. Otherwise returns the first error.
+async fn inspect_upstream(
+    instance: &Instance,
+    sources: &mut CopySources,
+) -> Result<InspectedSource, PgError> {
+    let servers = instance.remote_servers();
+    let first = servers.inspect_copy_source(&sources.upstream.1).await;
+    if first.is_err() {
+        for other in &sources.other_upstreams {
+            if let Ok(inspected) = servers.inspect_copy_source(&other.1).await {
+                sources.upstream = other.clone();
+                return Ok(inspected);
+            }
+        }
+    }
+    first
+}
+
+/// Checks that a standby from the backup `id` could replay the WAL that follows it.
+pub(super) async fn check_backup(node: &Node, server: &ManagedServer, id: &str) -> Result<(), PerformError> {
+    let backup = newest_backup(node, &server.instance)
+        .await
+        .filter(|it| it.id == id);
+    let oids = backup.map(|it| it.tablespaces).unwrap_or_default();
+    let primary = current_sources(node, server, None)?.upstream.1;
+    Ok(server
+        .instance
+        .remote_servers()
+        .check_tablespaces_of_backup(id, &oids, &primary)
+        .await?)
+}
+
+/// Checks the same for a copy of `from`. A copy of the upstream has no alternative.
+pub(super) async fn check_server(
+    node: &Node,
+    server: &ManagedServer,
+    from: &Upstream,
+) -> Result<(), PerformError> {
+    if from.outside {
+        return Ok(());
+    }
+    let primary = current_sources(node, server, None)?.upstream.1;
+    if (&primary.host, primary.port) == (&from.host, from.port) {
+        return Ok(());
+    }
+    Ok(server
+        .instance
+        .remote_servers()
+        .check_tablespaces_of_standby(from, &primary)
+        .await?)
 }
 
 async fn newest_backup(node: &Node, instance: &Instance) -> Option<RestorableBackup> {
@@ -87,12 +136,24 @@ async fn choose_source(
         true => Ok(()),
         false => source.require_capacity(),
     };
+    let servers = instance.remote_servers();
     if let Some(backup) = &sources.backup {
-        return Ok(format!("backup \"{backup}\""));
+        match servers
+            .check_tablespaces_of_backup(&backup.id, &backup.tablespaces, &sources.upstream.1)
+            .await
+        {
+            Ok(()) => return Ok(format!("backup \"{}\"", backup.id)),
+            Err(error) => tracing::info!(%error, "cannot restore a backup"),
+        }
     }
     if let Some((description, standby)) = &sources.standby {
-        let inspected = instance.remote_servers().inspect_copy_source(standby).await;
-        match inspected.and_then(|it| require_capacity(&it)) {
+        let check = async {
+            require_capacity(&servers.inspect_copy_source(standby).await?)?;
+            servers
+                .check_tablespaces_of_standby(standby, &sources.upstream.1)
+                .await
+        };
+        match check.await {
             Ok(()) => return Ok(description.clone()),
             Err(error) => tracing::info!(%error, "cannot copy {description}"),
         }

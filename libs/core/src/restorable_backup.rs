@@ -12,4 +12,6 @@ pub struct RestorableBackup {
     pub stop: Lsn,
     /// The total size of its files.
     pub bytes: u64,
+    /// The OIDs of its external tablespaces.
+    pub tablespaces: Vec<u32>,
 }

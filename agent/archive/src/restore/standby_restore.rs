@@ -244,6 +244,7 @@ impl Restores for Archive {
                 start: entry.start,
                 stop: entry.stop,
                 bytes: entry.source_bytes(),
+                tablespaces: entry.tablespaces.iter().map(|it| it.oid).collect(),
             }))
         }
         .boxed()

@@ -55,11 +55,12 @@ enum NoStandby {
 /// The sources that a node would try if it had no data, in that order. Each server comes with its description.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CopySources {
-    /// The ID of a usable backup.
-    pub backup: Option<String>,
+    pub backup: Option<RestorableBackup>,
     pub standby: Option<(String, Upstream)>,
     /// The primary or, in a standby cluster, the server that this node follows.
     pub upstream: (String, Upstream),
+    /// The other servers of a source cluster, which a standby leader tries in turn.
+    pub other_upstreams: Vec<(String, Upstream)>,
 }
 
 /// Returns the sources of a new copy, or `None` if there is no server to follow.
@@ -72,13 +73,23 @@ pub fn copy_sources(view: &NodeView<'_>) -> Option<CopySources> {
         ))
     };
     if let Some(following) = &view.state.following {
+        let mut other_upstreams = Vec::new();
         let upstream = match view.state.creator? {
             leader if leader == view.me => {
-                let source = super::site::choose_source_server(view, &following.site);
-                (
-                    format!("server {}:{} of the source cluster", source.host, source.port),
-                    source,
-                )
+                let describe = |it: Upstream| {
+                    (
+                        format!("server {}:{} of the source cluster", it.host, it.port),
+                        it,
+                    )
+                };
+                let first = super::site::choose_source_server(view, &following.site);
+                let all = following.site.servers.iter().map(|(host, port)| Upstream {
+                    host: host.clone(),
+                    port: *port,
+                    ..first.clone()
+                });
+                other_upstreams.extend(all.filter(|it| *it != first).map(describe));
+                describe(first)
             }
             leader => server("standby leader", leader)?,
         };
@@ -86,15 +97,17 @@ pub fn copy_sources(view: &NodeView<'_>) -> Option<CopySources> {
             backup: None,
             standby: None,
             upstream,
+            other_upstreams,
         });
     }
     let holder = view.state.holder?;
     Some(CopySources {
-        backup: from_repository(view).ok().flatten().map(|it| it.id.clone()),
+        backup: from_repository(view).ok().flatten().cloned(),
         standby: from_standby(view, holder)
             .ok()
             .and_then(|node| server("standby", node)),
         upstream: server("primary", holder)?,
+        other_upstreams: Vec::new(),
     })
 }
 

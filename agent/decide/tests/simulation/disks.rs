@@ -52,6 +52,7 @@ impl World {
             start: Lsn(position.lsn.0 - 1),
             stop: position.lsn,
             bytes: 1 << 30,
+            tablespaces: Vec::new(),
         })
     }
 

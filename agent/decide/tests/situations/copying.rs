@@ -24,6 +24,7 @@ fn backup() -> RestorableBackup {
         start: Lsn(150),
         stop: Lsn(200),
         bytes: 40 * MIB,
+        tablespaces: Vec::new(),
     }
 }
 

@@ -105,7 +105,14 @@ impl DataCopy<'_> {
         tablespaces: &[String],
         progress: impl Fn(u64, Option<u64>) + Send + Sync,
     ) -> Result<PathBuf, PgError> {
-        if self.attempts.recurring_failures.load(Ordering::Relaxed) >= RESUME_TRIES {
+        // Before version 15, only `pg_basebackup` may request the checkpoint at which a copy begins.
+        let needs_checkpoint = self.instance.major() < 15
+            && self
+                .instance
+                .remote_servers()
+                .has_recent_mapped_tablespace(from)
+                .await?;
+        if needs_checkpoint || self.attempts.recurring_failures.load(Ordering::Relaxed) >= RESUME_TRIES {
             return self.full_copy(from, tablespaces, progress).await;
         }
         self.instance.data_directory().finish_deletion()?;

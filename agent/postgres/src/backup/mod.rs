@@ -3,6 +3,7 @@
 pub(crate) mod backup_session;
 pub(crate) mod backup_source;
 pub(crate) mod base_backup;
+mod replayed_tablespaces;
 mod required_files;
 pub(crate) mod resume;
 

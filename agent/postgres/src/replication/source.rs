@@ -107,21 +107,6 @@ impl RemoteServers<'_> {
         Ok(RewindSource { history })
     }
 
-    /// Returns the locations of the source's external tablespaces. If the source rejects the login, none are assumed: a
-    /// base backup uses another role, and fails if a location is occupied.
-    pub(crate) async fn source_tablespaces(self, from: &Upstream) -> Result<Vec<String>, PgError> {
-        let session = match self.open_source(from).await {
-            Ok(session) => session,
-            Err(PgError::Connect { answered: true, .. }) => return Ok(Vec::new()),
-            Err(error) => return Err(error),
-        };
-        let sql = "SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE pg_tablespace_location(oid) LIKE '/%'";
-        let rows = session
-            .rows("list the tablespaces of the source server", sql, SQL_TIMEOUT)
-            .await?;
-        Ok(rows.into_iter().flatten().flatten().collect())
-    }
-
     /// Opens an SQL session on `from` as the rewind role.
     pub(crate) async fn open_source(self, from: &Upstream) -> Result<Session, PgError> {
         let credentials = self.instance.credentials();

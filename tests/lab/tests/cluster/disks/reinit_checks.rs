@@ -1,11 +1,12 @@
 //! Tests that a standby keeps running unless a new copy of it is possible, and that each remedy makes one possible.
 
 use super::mount_tmpfs;
+use crate::archive::create_repository_dir;
 use crate::cli_helpers::{expect_error_id, json, run_pgctl};
 use crate::fixture::{RECOVERY_TIMEOUT, start_with_goods, wait_for_value};
 use crate::setup_fixture::shell;
 use anyhow::{Context, Result, ensure};
-use lab::{Cluster, Lab, sql, wait_until};
+use lab::{Cluster, ClusterBuilder, Lab, sql, wait_until};
 use nix::sys::signal::Signal;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -20,7 +21,11 @@ struct Nodes {
 
 impl Nodes {
     async fn start(lab: &Lab, name: &str) -> Result<Option<Nodes>> {
-        let mut cluster = Cluster::builder(lab, name).build()?;
+        Nodes::start_from(lab, Cluster::builder(lab, name)).await
+    }
+
+    async fn start_from(lab: &Lab, builder: ClusterBuilder) -> Result<Option<Nodes>> {
+        let mut cluster = builder.build()?;
         let volume = lab.dir().join("volume");
         for name in cluster.names() {
             let node = cluster.node_mut(&name);
@@ -46,6 +51,20 @@ impl Nodes {
 
     fn on_standby(&self, command: &str) -> Result<String> {
         shell(self.cluster.node(&self.standby), command)
+    }
+
+    /// Adds an entry to the standby's `tablespace_map`.
+    async fn map_tablespace(&mut self, from: &Path, to: &Path) -> Result<()> {
+        let node = self.cluster.node_mut(&self.standby);
+        let config = node.host().dir().join("node.toml");
+        let map = format!("\n[postgres.tablespace_map]\n{from:?} = {to:?}\n");
+        let edited = config.with_extension("edited");
+        std::fs::write(&edited, std::fs::read_to_string(&config)? + &map)?;
+        node.config_file = Some(edited);
+        // After `systemctl reload`, the agent exits and systemd starts it again.
+        node.signal_agent(Signal::SIGTERM)?;
+        node.start().await?;
+        self.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await.map(drop)
     }
 
     /// Identifies the standby's server process, and lists the data directories that were set aside.
@@ -120,22 +139,10 @@ async fn a_tablespace_inside_the_data_directory_needs_a_free_location() -> Resul
         .sql(&format!("CREATE TABLESPACE app LOCATION '{}'", inside.display()))
         .await?;
     nodes.sql("ALTER TABLE goods SET TABLESPACE app").await?;
-    // A copy that replays CREATE TABLESPACE uses the location in that record.
-    nodes.sql("CHECKPOINT").await?;
-    nodes.sql("CREATE TABLE checkpointed AS SELECT 1").await?;
-    for node in nodes.cluster.nodes() {
-        wait_for_value(node.pg_address()?, "TABLE checkpointed", "1").await?;
-        node.sql("CHECKPOINT").await?;
-    }
     nodes.ensure_refused(&[], &["nested", "tablespace_map"]).await?;
     nodes.ensure_refused(&["--delete-old-data"], &["nested"]).await?;
 
-    let node = nodes.cluster.node_mut(&nodes.standby);
-    let config = node.host().dir().join("node.toml");
-    let map = format!("\n[postgres.tablespace_map]\n{inside:?} = {outside:?}\n");
-    let edited = config.with_extension("edited");
-    std::fs::write(&edited, std::fs::read_to_string(&config)? + &map)?;
-    node.config_file = Some(edited);
+    let node = nodes.cluster.node(&nodes.standby);
     let leftover = outside.join(format!(
         "PG_{}_1",
         sql::value(
@@ -145,9 +152,7 @@ async fn a_tablespace_inside_the_data_directory_needs_a_free_location() -> Resul
         .await?
     ));
     shell(node, &format!("{}; mkdir {leftover:?}", install(&outside)))?;
-    // After `systemctl reload`, the agent exits and systemd starts it again.
-    node.signal_agent(Signal::SIGTERM)?;
-    node.start().await?;
+    nodes.map_tablespace(&inside, &outside).await?;
     wait_until("the new location is checked", RECOVERY_TIMEOUT, || {
         nodes.ensure_refused(&[], &["leftover data", "move it away"])
     })
@@ -157,6 +162,44 @@ async fn a_tablespace_inside_the_data_directory_needs_a_free_location() -> Resul
     // The standby's own tablespace does not count as leftover data.
     let changes = nodes.dry_run(&[]).await?;
     ensure!(changes.contains(&outside.display().to_string()), "{changes}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_begins_after_the_creation_of_a_mapped_tablespace() -> Result<()> {
+    let lab = Lab::new()?;
+    let repository = create_repository_dir(&lab)?;
+    let builder = Cluster::builder(&lab, "mapped").repository(&repository);
+    let Some(mut nodes) = Nodes::start_from(&lab, builder).await? else {
+        return Ok(());
+    };
+    nodes.cluster.pgctl_ok(&["backup", "create"]).await?;
+    let (original, mapped) = (nodes.volume.join("fast"), nodes.volume.join("mapped"));
+    for node in nodes.cluster.nodes() {
+        let uid = lab.servers_run_as().uid;
+        shell(
+            node,
+            &format!("install -d -m 700 -o {uid} {original:?} {mapped:?}"),
+        )?;
+    }
+    nodes.map_tablespace(&original, &mapped).await?;
+    nodes
+        .sql(&format!(
+            "CREATE TABLESPACE fast LOCATION '{}'",
+            original.display()
+        ))
+        .await?;
+    nodes.sql("ALTER TABLE goods SET TABLESPACE fast").await?;
+    let location = "SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE spcname = 'fast'";
+    for server in nodes.cluster.pg_addresses() {
+        wait_for_value(server, location, &original.display().to_string()).await?;
+    }
+    // Both the backup and the other standby's restartpoint are older than the tablespace.
+    let changes = nodes.dry_run(&[]).await?;
+    ensure!(changes.contains("primary"), "{changes}");
+    nodes.reinit(&[], &[&original]).await?;
+    let standby = nodes.cluster.node(&nodes.standby).pg_address()?;
+    assert_eq!(sql::value(standby, location).await?, mapped.display().to_string());
     Ok(())
 }
 

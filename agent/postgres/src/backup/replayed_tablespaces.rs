@@ -1,0 +1,121 @@
+//! Rejects a source from which a new standby would replay `CREATE TABLESPACE` for a location that it must not use.
+//!
+//! The WAL record has the primary's path, and its replay ignores `tablespace_map`. On a shared machine, the standby would
+//! write to another server's files. If the directory is missing, the standby would not start.
+
+use crate::{PgError, RemoteServers};
+use agent_core::view::Upstream;
+use std::path::Path;
+use std::time::Duration;
+
+const ACTION: &str = "list the tablespaces of the source server";
+const SQL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Selects the tablespaces that may be newer than the last checkpoint or restartpoint. A shutdown checkpoint has no oldest
+/// active transaction.
+const IS_RECENT: &str = "age(xmin) BETWEEN 0 AND \
+    (SELECT age(coalesce(nullif(oldest_active_xid::text, '0'), split_part(next_xid, ':', 2))::xid) \
+     FROM pg_control_checkpoint())";
+
+impl RemoteServers<'_> {
+    /// Returns the OID and location of the source's external tablespaces that meet the SQL `condition`. If the source
+    /// rejects the login, none are assumed: a base backup uses another role, and fails if a location is occupied.
+    async fn tablespaces_where(
+        self,
+        from: &Upstream,
+        condition: &str,
+    ) -> Result<Vec<(u32, String)>, PgError> {
+        let session = match self.open_source(from).await {
+            Ok(session) => session,
+            Err(PgError::Connect { answered: true, .. }) => return Ok(Vec::new()),
+            Err(error) => return Err(error),
+        };
+        let sql = format!(
+            "SELECT oid, pg_tablespace_location(oid) FROM pg_tablespace \
+             WHERE pg_tablespace_location(oid) LIKE '/%' AND {condition}"
+        );
+        let parse = |row: Vec<Option<String>>| {
+            let [oid, location] = <[_; 2]>::try_from(row).ok()?;
+            Some((oid?.parse().ok()?, location?))
+        };
+        let rows = session.rows(ACTION, &sql, SQL_TIMEOUT).await?.into_iter();
+        let parsed: Option<_> = rows.map(parse).collect();
+        parsed.ok_or_else(|| PgError::unexpected(ACTION, "unexpected result"))
+    }
+
+    /// Returns the locations of the source's external tablespaces.
+    pub(crate) async fn source_tablespaces(self, from: &Upstream) -> Result<Vec<String>, PgError> {
+        let tablespaces = self.tablespaces_where(from, "true").await?;
+        Ok(tablespaces.into_iter().map(|(_, location)| location).collect())
+    }
+
+    /// Returns whether a copy that begins at the source's last checkpoint could create a tablespace that this node maps.
+    pub(crate) async fn has_recent_mapped_tablespace(self, from: &Upstream) -> Result<bool, PgError> {
+        if self.config.tablespace_map.is_empty() {
+            return Ok(false);
+        }
+        let recent = self.tablespaces_where(from, IS_RECENT).await?;
+        Ok(recent.iter().any(|(_, location)| self.is_mapped(location)))
+    }
+
+    /// Checks that a copy of `standby` would begin after the creation of each tablespace that this node maps. It may
+    /// begin at the last restartpoint, and the standby may not have replayed all tablespaces of `primary`.
+    ///
+    /// # Errors
+    /// [`PgError::SourceLacksTablespace`] if it would not. Also fails if a server cannot be queried.
+    pub async fn check_tablespaces_of_standby(
+        self,
+        standby: &Upstream,
+        primary: &Upstream,
+    ) -> Result<(), PgError> {
+        if self.config.tablespace_map.is_empty() {
+            return Ok(());
+        }
+        let established = self
+            .tablespaces_where(standby, &format!("NOT ({IS_RECENT})"))
+            .await?;
+        let oids = Vec::from_iter(established.iter().map(|(oid, _)| *oid));
+        let origin = format!("the restartpoint of {}:{}", standby.host, standby.port);
+        self.check_newer(primary, &oids, origin, |location| !self.is_mapped(location))
+            .await
+    }
+
+    /// Checks that this node can use the location of each tablespace that `primary` has and the backup `id` lacks. The
+    /// backup has those in `oids`.
+    ///
+    /// # Errors
+    /// [`PgError::SourceLacksTablespace`] if it cannot. Also fails if the primary cannot be queried.
+    pub async fn check_tablespaces_of_backup(
+        self,
+        id: &str,
+        oids: &[u32],
+        primary: &Upstream,
+    ) -> Result<(), PgError> {
+        let is_usable = |location: &str| {
+            let path = Path::new(location);
+            !self.is_mapped(location) && path.is_dir() && mounts::require_mounted(path).is_ok()
+        };
+        self.check_newer(primary, oids, format!("backup \"{id}\""), is_usable)
+            .await
+    }
+
+    /// Checks the location of each tablespace of `primary` that is not among the `oids` which `origin` has.
+    async fn check_newer(
+        self,
+        primary: &Upstream,
+        oids: &[u32],
+        origin: String,
+        is_usable: impl Fn(&str) -> bool,
+    ) -> Result<(), PgError> {
+        let mut tablespaces = self.tablespaces_where(primary, "true").await?.into_iter();
+        match tablespaces.find(|(oid, location)| !oids.contains(oid) && !is_usable(location)) {
+            Some((_, location)) => Err(PgError::SourceLacksTablespace { origin, location }),
+            None => Ok(()),
+        }
+    }
+
+    fn is_mapped(self, location: &str) -> bool {
+        let mapped = self.config.tablespace_map.get(Path::new(location));
+        mapped.is_some_and(|local| local != Path::new(location))
+    }
+}
