@@ -27,7 +27,8 @@ fn commands(page: &'static str) -> impl Iterator<Item = &'static str> {
     blocks
         .flat_map(str::lines)
         .map(|line| line.trim().trim_start_matches("sudo "))
-        .filter(|line| !line.is_empty())
+        // The systemd scenario runs the command that needs another account.
+        .filter(|line| !line.is_empty() && !line.starts_with("-u postgres"))
 }
 
 /// The commands from the manual of release 0.2.0, on which users may have based scripts.
