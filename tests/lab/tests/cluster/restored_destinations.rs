@@ -3,6 +3,7 @@
 use crate::archive::create_repository_dir;
 use crate::cli_helpers::{CommandOutput, json, run_pgctl};
 use crate::fixture::start_with_goods;
+use crate::setup_fixture::shell;
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, binaries, sql};
 use std::io::Write;
@@ -275,6 +276,43 @@ async fn a_recovered_copy_survives_a_failed_load() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recovered_copy_is_reused_while_the_cluster_is_down() -> Result<()> {
+    let mut shop = Shop::start().await?;
+    let mut rescue = Cluster::builder(&shop.lab, "rescue").data_nodes(1).build()?;
+    (_, shop.server) = start_with_goods(&mut rescue).await?;
+    shop.cluster.node_mut("n1").power_off()?;
+    let login = "user=postgres dbname=postgres";
+    let failed = shop
+        .load("restore --yes --table app.public.ordres", login, 1, "is kept")
+        .await?;
+    ensure!(failed.stderr.contains("with the same target"), "{failed:?}");
+    shop.load("restore --yes --table app.public.orders", login, 0, "reuse")
+        .await?;
+    assert_eq!(shop.orders("postgres").await?, "app 100 5050");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_service_names_the_database_only_with_dbname() -> Result<()> {
+    let shop = Shop::start().await?;
+    shop.restore_point("good").await?;
+    let services = shop.lab.dir().join("services");
+    std::fs::write(&services, "[named]\nuser=app\ndbname=app\n[unnamed]\nuser=app\n")?;
+    for (service, is_accepted) in [("named", true), ("unnamed", false)] {
+        let command = "restore --database staging --to-name good --clean --dry-run";
+        let mut pgctl = shop.cluster.pgctl_command()?;
+        pgctl.args(shop.load_arguments(command, &format!("service={service}"))?);
+        let output = pgctl.env("PGSERVICEFILE", &services).output()?;
+        let is_refused = String::from_utf8_lossy(&output.stderr).contains("does not name");
+        ensure!(
+            output.status.success() == is_accepted && is_refused != is_accepted,
+            "{output:?}"
+        );
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_target_the_latest_commits_are_restored_or_named() -> Result<()> {
     let shop = Shop::start().await?;
     let add = async |id| {
@@ -434,5 +472,19 @@ async fn nothing_is_restored_below_a_missing_volume() -> Result<()> {
         "{refused:?}"
     );
     ensure!(shop.copies()? == 0 && shop.orders("staging").await? == "staging 100 5050");
+
+    let node = shop.cluster.node("n1");
+    let fstab = node.host().dir().join("fstab");
+    std::fs::write(
+        &fstab,
+        format!("/dev/data {} xfs nofail\n", node.data_dir()?.display()),
+    )?;
+    shell(node, &format!("mount --bind {fstab:?} /etc/fstab"))?;
+    let dry_run = ["restore", "--in-place", "--to-immediate", "--dry-run"];
+    let refused = run_pgctl(&shop.cluster, &dry_run).await?;
+    ensure!(
+        refused.code == 1 && refused.stderr.contains("is not mounted"),
+        "{refused:?}"
+    );
     Ok(())
 }

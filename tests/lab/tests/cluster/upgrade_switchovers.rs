@@ -89,3 +89,22 @@ async fn older_versions_lose_the_slots_only_on_request() -> Result<()> {
     )
     .await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replication_to_version_14_is_refused() -> Result<()> {
+    let lab = Lab::new()?;
+    let builder = lab::Cluster::builder(&lab, "oldest").postgres(postgres_version(13)?);
+    let mut cluster = builder.data_nodes(1).parameter("wal_level", "logical").build()?;
+    crate::fixture::start_in_sync(&mut cluster).await?;
+    let bin_dir = postgres_version(14)?.display().to_string();
+    let plan = run_pgctl(
+        &cluster,
+        &["upgrade", "plan", "--to", "14", "--bin-dir", &bin_dir],
+    )
+    .await?;
+    ensure!(
+        plan.code != 0 && plan.stdout.contains("upgrade to 15 or later"),
+        "{plan:?}"
+    );
+    Ok(())
+}
