@@ -121,7 +121,8 @@ pub(super) async fn plan(
         .list_for_promotion(listing_age)
         .await?;
     let own_names = observed.as_ref().and_then(|(_, pg)| pg.slot_names.as_deref());
-    Ok(state.plan_slots(&local, own_names, previous))
+    let segment_size = server.instance.data_directory().segment_size().await?;
+    Ok(state.plan_slots(&local, own_names, previous, segment_size))
 }
 
 /// Records the slots that a promotion has lost or exposed.

@@ -311,6 +311,7 @@ impl World {
                 self.submit_as_operator(command);
             }
             // Write 20 MiB in one commit.
+            Fault::BulkLoad if self.nodes[node].server.options.refuses_clients => {}
             Fault::BulkLoad => {
                 self.commit(node, 20 << 20, CommitOrigin::Client);
             }

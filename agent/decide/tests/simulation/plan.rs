@@ -281,6 +281,8 @@ pub struct Plan {
     pub longest_checkpoint: Time,
     /// Some faults outlast the random ones, and the cluster must commit despite them.
     pub standing_faults: bool,
+    /// The option `failover` of a logical slot that a consumer has yet to create.
+    pub slot_failover: Option<bool>,
     /// A deliberate bug that a procedure test must find.
     pub defect: Option<Defect>,
 }
@@ -380,6 +382,7 @@ impl Plan {
             tasks: false,
             longest_checkpoint: 500 * MS,
             standing_faults: mutant == Some(Mutant::LeadershipStays),
+            slot_failover: None,
             defect: None,
         }
     }
@@ -404,6 +407,8 @@ impl Plan {
             self.faults.push(Fault::StuckServer);
         }
         self.standing_faults = rng.chance(400);
+        let has_slot = rng.chance(400) && !self.old_version.contains(&true);
+        self.slot_failover = has_slot.then(|| rng.chance(500));
     }
 
     /// A cluster of data nodes without random faults.
@@ -437,6 +442,7 @@ impl Plan {
             tasks: true,
             longest_checkpoint: 300 * MS,
             standing_faults: false,
+            slot_failover: None,
             defect: None,
         }
     }

@@ -2,20 +2,23 @@
 //!
 //! Invariants:
 //!
-//! * The consumer skips no commit, and keeps no discarded one unless the slot was reported as exposed.
+//! * The consumer skips no commit, and keeps no discarded one unless the slot was reported as exposed. Only a bulk
+//!   load, which no report may have shown, can take the consumer of such a slot beyond the gap.
 //! * A primary lacks the slot only if it was reported as lost, and a lost slot never comes back.
 
 use crate::changes::Handicap;
+use crate::plan::Fault;
 use crate::postgres::RunState;
 use crate::wal::WalPoint;
 use crate::world::World;
-use agent_core::cluster::{LocalSlot, SlotPlan};
-use agent_core::ids::DataId;
+use agent_core::cluster::{CHANGE_LEVEL, LocalSlot, SlotPlan};
+use agent_core::ids::{DataId, Epoch};
 use agent_core::view::PgObservation;
 use pg_formats::Lsn;
 use std::collections::{BTreeMap, BTreeSet};
 
 const NAME: &str = "feed";
+const SEGMENT_SIZE: u64 = 16 << 20;
 
 #[derive(Debug)]
 pub struct LogicalSlot {
@@ -25,6 +28,9 @@ pub struct LogicalSlot {
     copies: BTreeSet<DataId>,
     /// The end of the WAL that the consumer has received.
     received: WalPoint,
+    /// The epoch of the last primary that the consumer has connected to.
+    epoch: Epoch,
+    is_recorded: bool,
     reported_exposed: bool,
     reported_lost: bool,
     /// Whether a primary has accepted writes without the slot.
@@ -38,6 +44,8 @@ impl World {
             failover,
             copies: BTreeSet::from([data.id]),
             received: data.position,
+            epoch: Epoch(0),
+            is_recorded: false,
             reported_exposed: false,
             reported_lost: false,
             is_lost: false,
@@ -82,6 +90,7 @@ impl World {
             &local.collect(),
             None,
             previous.filter(|pg| state.served_last(pg)),
+            SEGMENT_SIZE,
         )
     }
 
@@ -94,7 +103,9 @@ impl World {
         if plan.dropped.contains(NAME) {
             slot.copies.remove(&data.id);
         }
-        data.position.lsn = data.position.lsn.max(fork.0 + plan.gap_bytes);
+        if data.position.lsn < fork.0 + plan.gap_bytes {
+            data.position.lsn = (fork.0 + plan.gap_bytes).next_multiple_of(SEGMENT_SIZE);
+        }
         self.send_wal(node);
     }
 
@@ -125,6 +136,20 @@ impl World {
 
     /// Lets the consumer read from `node`, which admits clients and is about to write a commit.
     pub fn feed_consumer(&mut self, node: usize) {
+        let (state, server) = (self.raft.newest(), &self.nodes[node].server);
+        let is_frozen =
+            self.nodes[node].host_frozen || self.nodes[node].halted.is_some() || server.hung_until > self.now;
+        // pgctl does not manage what a manually promoted server sends.
+        if is_frozen || server.manually_promoted_at.is_some() {
+            return;
+        }
+        if state.level >= CHANGE_LEVEL
+            && state.promotion.is_some_and(|it| it.epoch == server.epoch)
+            && let Some(failover) = self.plan.slot_failover.take()
+        {
+            self.coverage.count("a consumer created a logical slot");
+            self.create_slot(node, failover);
+        }
         if let Err(violation) = self.try_to_feed(node) {
             self.violation(&format!("n{}: {violation}", node + 1));
         }
@@ -135,6 +160,20 @@ impl World {
         let (Some(slot), Some(end)) = (&mut self.slot, server.position()) else {
             return Ok(());
         };
+        // Without a guard, a replaced primary can still be running. The consumer does not return to it.
+        if server.epoch < slot.epoch {
+            return Ok(());
+        }
+        slot.epoch = server.epoch;
+        // Nothing is promised for a slot that fails before the cluster has learned of it.
+        slot.is_recorded |= self.raft.newest().logical_slots.contains_key(NAME);
+        if !slot.is_recorded {
+            slot.received = WalPoint {
+                lsn: self.wal.start(end.branch),
+                ..end
+            };
+            return Ok(());
+        }
         if !has_slot {
             slot.is_lost |= self
                 .raft
@@ -151,7 +190,7 @@ impl World {
             return Err("a lost slot has come back");
         }
         if !self.wal.contains(end, slot.received) {
-            if end.lsn < slot.received.lsn {
+            if end.lsn < slot.received.lsn && !self.plan.faults.contains(&Fault::BulkLoad) {
                 return Err("the consumer skips a commit");
             }
             if !slot.reported_exposed {

@@ -154,7 +154,7 @@ fn a_promotion_drops_the_slots_that_would_mislead_a_consumer() {
                 ..LocalSlot::default()
             },
         )];
-        let plan = cluster().plan_slots(&local.into(), None, None);
+        let plan = cluster().plan_slots(&local.into(), None, None, 16 << 20);
         (plan.dropped.contains(name), plan.lost.contains("cdc"))
     };
     assert_eq!(plan("cdc", LocalSlotKind::Copy), (false, false));
@@ -162,4 +162,36 @@ fn a_promotion_drops_the_slots_that_would_mislead_a_consumer() {
     assert_eq!(plan("cdc", LocalSlotKind::Own), (true, true));
     assert_eq!(plan("lost_earlier", LocalSlotKind::Copy), (true, true));
     assert_eq!(plan("local", LocalSlotKind::Own), (false, true));
+}
+
+#[test]
+fn a_gap_exceeds_those_of_failed_promotions() {
+    use agent_core::cluster::{Cause, EpochRecord, LocalSlot};
+    let gap_mib = |forks_mib: &[u64], failover| {
+        let mut state = cluster();
+        for (fork, holder) in forks_mib.iter().zip([N2, N3].into_iter().cycle()) {
+            state.history.push_back(EpochRecord {
+                holder,
+                cause: Cause::Failover,
+                position: Some(at(2, fork << 20)),
+                opened_at: None,
+                ..state.history[0].clone()
+            });
+        }
+        let local = [(
+            "cdc".to_owned(),
+            LocalSlot {
+                failover,
+                ..LocalSlot::default()
+            },
+        )];
+        let plan = state.plan_slots(&local.into(), None, None, 16 << 20);
+        plan.dropped.is_empty().then_some(plan.gap_bytes >> 20)
+    };
+    assert_eq!(gap_mib(&[10], false), Some(8));
+    assert_eq!(gap_mib(&[10, 10], false), Some(30));
+    assert_eq!(gap_mib(&[10, 32], false), Some(8));
+    assert_eq!(gap_mib(&[10, 32, 10], false), Some(46));
+    assert_eq!(gap_mib(&[10; 20], false), None);
+    assert_eq!(gap_mib(&[10; 20], true), Some(8));
 }

@@ -29,6 +29,18 @@ impl DataDirectory<'_> {
         Ok(self.control_data()?.map(|control| control.file))
     }
 
+    /// Returns the size of a WAL segment in bytes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the control file cannot be read.
+    pub async fn segment_size(self) -> Result<u64, PgError> {
+        let read = self
+            .instance
+            .run_blocking(|instance| instance.data_directory().existing_control());
+        Ok(read.await?.segment_size)
+    }
+
     pub(crate) fn control_data(self) -> Result<Option<ControlData>, PgError> {
         control_file::read(&self.config.data_dir)
     }

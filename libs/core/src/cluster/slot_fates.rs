@@ -12,6 +12,9 @@ const MIN_GAP_BYTES: u64 = 8 << 20;
 /// A larger gap could fill the disk, so the slots are dropped instead.
 const MAX_GAP_BYTES: u64 = 256 << 20;
 
+/// A promotion writes less WAL than this before its gap.
+const PROMOTION_BYTES: u64 = 1 << 20;
+
 /// A logical slot on the node that is being promoted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LocalSlot {
@@ -64,8 +67,9 @@ impl ClusterState {
         local: &BTreeMap<String, LocalSlot>,
         own_names: Option<&[String]>,
         previous: Option<&PgObservation>,
+        segment_size: u64,
     ) -> SlotPlan {
-        let (expected, gap_bytes) = (self.expected_slots(previous), self.required_gap());
+        let expected = self.expected_slots(previous);
         let listing = previous.and_then(|pg| pg.slot_names.as_ref());
         let was_dropped = |name: &String, slot: &LocalSlot| match (listing, self.last_writable_grant()) {
             (_, None) => false,
@@ -81,6 +85,12 @@ impl ClusterState {
         let mut plan = SlotPlan::default();
         let mut kept = BTreeSet::new();
         for (name, slot) in local {
+            let is_exposed = self.is_exposed(slot.failover);
+            let gap_bytes = if is_exposed {
+                self.required_gap(previous, segment_size)
+            } else {
+                Some(MIN_GAP_BYTES)
+            };
             let is_dropped = match slot.kind {
                 LocalSlotKind::UnusableCopy => true,
                 // The consumer of the previous primary's slot would continue at another consumer's position.
@@ -93,8 +103,8 @@ impl ClusterState {
             }
             kept.insert(name);
             plan.has_failover_slot |= slot.failover;
-            plan.gap_bytes = gap_bytes.unwrap_or(MIN_GAP_BYTES);
-            if slot.kind == LocalSlotKind::Copy && !is_internal_slot(name) && self.is_exposed(slot.failover) {
+            plan.gap_bytes = plan.gap_bytes.max(gap_bytes.unwrap_or(MIN_GAP_BYTES));
+            if slot.kind == LocalSlotKind::Copy && !is_internal_slot(name) && is_exposed {
                 plan.exposed.insert(name.clone());
             }
         }
@@ -112,23 +122,38 @@ impl ClusterState {
     }
 
     /// Returns a gap that covers the WAL which was discarded since the last writes, or `None` if there is no such gap.
-    fn required_gap(&self) -> Option<u64> {
+    /// Each failed promotion may have left a gap of its own that no standby received, and served a consumer beyond it.
+    fn required_gap(&self, previous: Option<&PgObservation>, segment_size: u64) -> Option<u64> {
         let loss = |grant: &EpochRecord| match (grant.may_have_lost_bytes, grant.cause) {
             (None, _) => 0,
             // `async` mode bounds the loss by a report from just before the failure. An operator may accept any loss.
             (Some(bytes), Cause::Failover | Cause::Switchover) => bytes,
             (Some(_), _) => UNKNOWN_LOSS,
         };
-        let gap = self
-            .grants_since_writes()
-            .map(loss)
-            .fold(MIN_GAP_BYTES, u64::saturating_add);
+        let reported_end = previous.and_then(PgObservation::position);
+        let (mut gap, mut reached) = (MIN_GAP_BYTES, reported_end.map_or(0, |it| it.lsn.0));
+        for grant in Vec::from_iter(self.grants_since_writes()).into_iter().rev() {
+            let known_end = |fork: u64| Some(fork.checked_add(loss(grant))?.max(reached));
+            let Some(fork) = grant.position.map(|it| it.lsn.0) else {
+                reached = known_end(reached)?;
+                continue;
+            };
+            let end = known_end(fork)?.checked_add(MIN_GAP_BYTES)?;
+            gap = end - fork;
+            reached = end
+                .checked_add(PROMOTION_BYTES)?
+                .checked_next_multiple_of(segment_size)?;
+        }
         (gap <= MAX_GAP_BYTES).then_some(gap)
     }
 
     /// Returns whether the consumer of a slot may have received WAL that the lease holder lacks.
     fn is_exposed(&self, failover: bool) -> bool {
-        let was_held_back = failover && self.settings.sync_mode != SyncMode::Async;
+        // Consumers wait only for the members of a rule, even if those are too few to confirm a commit.
+        let mut earlier_rules = self.sync.iter().filter(|rule| rule.epoch < self.epoch);
+        let was_held_back = failover
+            && self.settings.sync_mode != SyncMode::Async
+            && earlier_rules.all(|rule| rule.members.len() >= rule.k as usize);
         let grants = self.grants_since_writes();
         let predecessors = grants.clone().skip(1).chain(self.last_writable_grant());
         grants.zip(predecessors).any(|(grant, previous)| {
