@@ -154,7 +154,7 @@ pub fn judge(state: &ClusterState, reports: &[&NodeReport]) -> Service {
     }
 }
 
-/// Returns whether strict mode blocks the primary's commits, while the standbys that it has lost could commit among
+/// Returns whether strict mode blocks the primary's commits, while the other nodes could commit among
 /// themselves. Witnesses may keep such a primary's lease alive, and their own probes wait for no standby.
 fn is_cut_off_from_standbys(state: &ClusterState, reports: &[&NodeReport]) -> bool {
     if state.settings.sync_mode != SyncMode::Strict {
@@ -167,13 +167,21 @@ fn is_cut_off_from_standbys(state: &ClusterState, reports: &[&NodeReport]) -> bo
     let cut_off = measurements(state, reports).filter(|(node, service)| {
         let is_disconnected = matches!(server(*node), Some(Server::Standby(it)) if !it.receiver.as_ref().is_some_and(|it| it.streaming));
         is_disconnected
-            && state.confirms_after_promotion(*node)
-            && !state.maintenance.contains(node)
             && service.control_works
             && service.probe.silent_ms >= state.settings.service_window_ms()
     });
     let required = state.required_standbys() as usize;
-    cut_off.count() > required && state.members_streaming(&primary.standbys).len() < required
+    let confirms = |node: &NodeId| state.confirms_after_promotion(*node) && !state.maintenance.contains(node);
+    let mut confirming = state.members_streaming(&primary.standbys);
+    if confirming.len() >= required {
+        return false;
+    }
+    confirming.extend(cut_off.map(|(node, _)| node).filter(confirms));
+    state.data_members().any(|(next, _)| {
+        state.is_auto_promotable(next)
+            && matches!(server(next), Some(Server::Standby(_)))
+            && confirming.iter().filter(|node| **node != next).count() >= required
+    })
 }
 
 /// Returns whether the primary, or a standby that replays its WAL without a delay, sees steady commits.

@@ -144,7 +144,7 @@ impl World {
         if matches!(self.final_check, crate::final_check::FinalCheck::Running { .. })
             // A run that tests a procedure is left undisturbed too.
             || self.scenario.is_some()
-            || self.service.is_some()
+            || (self.service.is_some() && !self.standing.are_active())
             // Each enumerated change of primary names all its faults.
             || self.slot.is_some()
         {

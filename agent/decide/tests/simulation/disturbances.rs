@@ -164,3 +164,17 @@ fn a_restart_ends_if_its_node_is_the_primary_again() {
     );
     assert_eq!(state.restart, None);
 }
+
+#[test]
+fn a_strict_primary_that_reaches_only_an_asynchronous_standby_is_replaced() {
+    let mut world = healthy_cluster((3, 0), SyncMode::Strict, 2, 1, false);
+    let primary = world.lease_holder();
+    let (synchronous, other) = ((primary + 1) % 3, (primary + 2) % 3);
+    world.set_tag(synchronous, "nofailover", "true");
+    world.set_tag(other, "nosync", "true");
+    advance(&mut world, 5_000 * MS);
+    world.inject_standing(StandingFault::Cut(primary, synchronous));
+    world.after(0, Event::CheckConvergence);
+    world.run_events();
+    assert_eq!((world.lease_holder(), world.checks.violation), (other, None));
+}

@@ -166,3 +166,20 @@ fn five_nodes_survive_every_fault() {
 fn five_nodes_survive_every_pair_of_faults() {
     run_all(5, 0, true);
 }
+
+/// Witnesses can keep the lease of a primary that has lost its standbys.
+#[test]
+fn three_nodes_and_two_witnesses_survive_any_cut_links_of_a_strict_primary() {
+    for (leader, links) in (0..5).flat_map(|leader| (1..16).map(move |links| (leader, links))) {
+        let case = format!("leader {leader}, links {links}");
+        let verbose = std::env::var("PGCTL_SIM_CASE").is_ok_and(|it| it == case);
+        let mut world = healthy_cluster((3, 2), SyncMode::Strict, leader, links, verbose);
+        let primary = world.lease_holder();
+        for link in (0..4).filter(|link| links & 1 << link != 0) {
+            world.inject_standing(StandingFault::Cut(primary, (primary + 1 + link) % 5));
+        }
+        world.after(0, Event::CheckConvergence);
+        world.run_events();
+        assert_eq!(world.checks.violation, None, "{case}");
+    }
+}

@@ -93,6 +93,9 @@ impl World {
             }
             StandingFault::OneWay(from, to) => self.net.cut(from, to),
         }
+        if self.raft.newest().settings.sync_mode == SyncMode::Strict {
+            self.start_observers();
+        }
         self.convergence_deadline = self.now + 2 * CONVERGENCE_TIMEOUT;
         self.standing.progress = Some(Progress {
             acknowledged: self.checks.acknowledged,
@@ -131,7 +134,7 @@ impl World {
             self.standing.progress = Some(progress);
             return true;
         }
-        self.standing = StandingFaults::default();
+        (self.standing, self.service) = Default::default();
         self.convergence_deadline = self.now + CONVERGENCE_TIMEOUT;
         self.heal_all();
         false
@@ -143,14 +146,6 @@ impl World {
         let Some(holder) = state.holder.map(index) else {
             return false;
         };
-        // A primary that keeps its lease is not replaced for lack of standbys.
-        let lease = self.nodes[holder]
-            .agent
-            .as_ref()
-            .and_then(|agent| agent.holder.as_ref());
-        let has_lease =
-            lease.is_some_and(|it| it.epoch() == state.epoch && it.is_valid(self.reading(holder)));
-        let needs_holder = state.settings.sync_mode == SyncMode::Strict && has_lease;
         (0..1_u32 << count).any(|set| {
             let (inside, outside): (Vec<usize>, Vec<usize>) =
                 (0..count).partition(|node| set & 1 << node != 0);
@@ -172,11 +167,7 @@ impl World {
                                 && state.switchover.is_none()
                                 && self.survivors_know_wal_end(holder))))
             };
-            is_majority
-                && (!needs_holder || (inside.contains(&holder) && self.has_enough_standbys(holder, &outside)))
-                && is_connected()
-                && knows_loss()
-                && self.can_fail_over_from(holder, &outside)
+            is_majority && is_connected() && knows_loss() && self.can_fail_over_from(holder, &outside)
         })
     }
 }

@@ -32,6 +32,8 @@ enum Fault {
     AllObservers,
     /// The primary accepts no logins, but open sessions commit.
     OnlyLogins,
+    /// The standing faults of `liveness`.
+    CutLinks,
 }
 
 impl Fault {
@@ -87,8 +89,20 @@ impl World {
         self.service.as_ref().is_none_or(|test| match test.fault {
             Fault::PortClosed | Fault::WalStalls | Fault::Lossy => node != test.first_primary,
             Fault::FollowsTheRole | Fault::OneObserver | Fault::AllObservers => false,
-            Fault::OnlyLogins => true,
+            Fault::OnlyLogins | Fault::CutLinks => true,
         })
+    }
+
+    /// Starts observers whose probes fail only over cut links.
+    pub fn start_observers(&mut self) {
+        let nodes = self.nodes.iter().map(|_| NodeState::default()).collect();
+        self.service.get_or_insert(ServiceTest {
+            fault: Fault::CutLinks,
+            first_primary: 0,
+            cooperates: true,
+            mutant: None,
+            nodes,
+        });
     }
 
     pub fn withholds_lease(&self, node: usize, epoch: Epoch) -> bool {
@@ -130,7 +144,8 @@ impl World {
                 own.observer.end(response, now);
                 own.observer.begin_control(now);
                 let has_path = test.fault != Fault::AllObservers || test.mutant == Some(Mutant::NoControl);
-                if has_path && control(&state, id(node), &reports).is_some() {
+                let is_connected = |other| self.net.is_connected(node, index(other));
+                if has_path && control(&state, id(node), &reports).is_some_and(is_connected) {
                     own.observer.control_answered(now);
                 }
             }
@@ -177,6 +192,7 @@ impl World {
             Fault::PortClosed => is_first,
             Fault::Lossy => is_first && !(self.now / PROBE_INTERVAL).is_multiple_of(6),
             Fault::WalStalls => false,
+            Fault::CutLinks => !self.net.is_connected(from, primary),
             Fault::OneObserver => from == (primary + 1) % self.nodes.len(),
             Fault::FollowsTheRole | Fault::AllObservers | Fault::OnlyLogins => true,
         };
