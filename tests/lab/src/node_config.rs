@@ -58,6 +58,8 @@ pub struct ClusterSection {
     /// For a standby cluster, the connection string of the source cluster.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub follows: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub follows_slot: String,
 }
 
 /// One entry of `members`.
@@ -145,6 +147,7 @@ mod tests {
                 name: "demo".to_owned(),
                 members: vec![member("n1", false), member("w1", true)],
                 follows: String::new(),
+                follows_slot: String::new(),
             },
             peer: Listen { listen: address },
             http: Listen { listen: address },

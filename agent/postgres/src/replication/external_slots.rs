@@ -117,9 +117,6 @@ impl Slots<'_> {
                 let to = target.to_string();
                 call_function(session, "pg_replication_slot_advance", &[name, &to], "").await?;
             }
-            if local.holds_xmin {
-                self.clear_slot_xmin(name, replayed).await?;
-            }
         }
         let inactive = local_slots
             .iter()

@@ -113,8 +113,13 @@ impl Slots<'_> {
         }
         // The rest applies only to a standby.
         if let Some(replayed) = replayed {
+            // A former primary that may be promoted again keeps the `xmin` of its receivers.
+            let last_conf = self.instance.conf_state().last_conf();
+            let has_successor = external.is_some() || last_conf.is_some_and(|it| it.standby_cluster);
             for slot in local_slots.iter().filter(|slot| slot.holds_xmin && !slot.active) {
-                if slot.name.starts_with(SLOT_PREFIX) {
+                if slot.name.starts_with(SLOT_PREFIX)
+                    || (has_successor && is_copy(&self.config.data_dir, &slot.name))
+                {
                     self.clear_slot_xmin(&slot.name, replayed).await?;
                 }
             }

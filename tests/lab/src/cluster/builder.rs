@@ -233,6 +233,7 @@ impl ClusterBuilder {
                     name: format!("{}-{}", self.name, self.lab.run_id()),
                     members: members.clone(),
                     follows: String::new(),
+                    follows_slot: String::new(),
                 },
                 peer: Listen { listen: member.peer },
                 http: Listen {

@@ -343,3 +343,33 @@ async fn logical_slots_stay_until_the_other_site_takes_over() -> Result<()> {
     let feedback = "SELECT count(*) || ' ' || count(backend_xmin) FROM pg_stat_replication";
     crate::fixture::wait_for_value(primary, feedback, "2 0").await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_slot_of_the_promoted_site_does_not_hold_back_its_vacuum() -> Result<()> {
+    let lab = Lab::new()?;
+    let site = |name| {
+        two_nodes_and_a_witness_with(&lab, name, |it| {
+            it.timing("wan").parameter("hot_standby_feedback", "on")
+        })
+    };
+    let (mut east, mut west) = (site("east")?, site("west")?);
+    let (_, server) = crate::fixture::start_with_goods(&mut east).await?;
+    sql::query(server, ROLE).await?;
+    sql::query(server, "SELECT pg_create_physical_replication_slot('west', true)").await?;
+    for name in west.names() {
+        let config = &mut west.node_mut(&name).config.cluster;
+        (config.follows, config.follows_slot) = (conninfo(&east)?, "west".to_owned());
+    }
+    west.start().await?;
+    wait_until_all_follow(&west, "1000 500500").await?;
+    let has_xmin = "SELECT count(xmin) FROM pg_replication_slots WHERE slot_name = 'west'";
+    crate::fixture::wait_for_value(server, has_xmin, "1").await?;
+    pgctl_with_timeout(&east, &["site", "follow", &conninfo(&west)?, "--yes"]).await?;
+    pgctl_with_timeout(&west, &["site", "promote", "--yes"]).await?;
+    let primary = west
+        .node(&west.wait_all_in_sync(RECOVERY_TIMEOUT).await?)
+        .pg_address()?;
+    let xid = sql::value(primary, "SELECT pg_current_xact_id()").await?;
+    let feedback = format!("SELECT count(*) FROM pg_stat_replication WHERE backend_xmin::text::int8 > {xid}");
+    crate::fixture::wait_for_value(primary, &feedback, "1").await
+}
