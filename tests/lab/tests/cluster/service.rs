@@ -143,3 +143,47 @@ async fn a_strict_primary_that_reaches_only_witnesses_is_replaced() -> Result<()
     }
     Ok(())
 }
+
+/// New backends may allocate `spare_kb` beyond the postmaster's memory. Open sessions are not affected.
+async fn exhaust_memory(spare_kb: u64) -> Result<()> {
+    let lab = Lab::new()?;
+    let builder = Cluster::builder(&lab, "memory").postgres(lab::binaries::newest_postgres()?);
+    let mut cluster = builder.timing("default").build()?;
+    let (first, address) = start_with_goods(&mut cluster).await?;
+    let pid = cluster.node(&first).postmaster_pid().context("no server")?;
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let number = |name| -> Option<u32> { status.split_once(name)?.1.split_whitespace().next()?.parse().ok() };
+    let [Some(used_kb), Some(uid), Some(gid)] = ["VmData:", "Uid:", "Gid:"].map(number) else {
+        anyhow::bail!("unexpected process status: {status}");
+    };
+    let limit = format!("--data={}:", (u64::from(used_kb) + spare_kb) << 10);
+    let mut prlimit = tokio::process::Command::new("prlimit");
+    let output = prlimit
+        .uid(uid)
+        .gid(gid)
+        .args([format!("--pid={pid}"), limit])
+        .output()
+        .await?;
+    ensure!(output.status.success(), "{output:?}");
+    let insert = "INSERT INTO goods VALUES (0)";
+    ensure!(
+        lab::sql::query(address, insert).await.is_err(),
+        "the limit has no effect"
+    );
+    wait_for_new_primary(&cluster, &first).await?;
+    cluster
+        .node(&cluster.wait_for_primary(RECOVERY_TIMEOUT).await?)
+        .sql(insert)
+        .await?;
+    wait_for_value(address, "SELECT count(*) FROM goods", "1001").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_primary_without_memory_for_a_handshake_is_replaced() -> Result<()> {
+    exhaust_memory(0).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_primary_without_memory_for_a_session_is_replaced() -> Result<()> {
+    exhaust_memory(400).await
+}
