@@ -188,6 +188,8 @@ pub struct ServerConf {
     /// The end of WAL of a primary that was just shut down cleanly, and starts as a primary again. Otherwise the server
     /// starts as a standby. Applies only at a server start.
     pub resumes_from: Option<pg_formats::Position>,
+    /// Whether the server listens on no TCP port. Applies only at a server start.
+    pub socket_only: bool,
 }
 
 impl ServerConf {
@@ -210,6 +212,7 @@ impl ServerConf {
             recovery: None,
             lowers_limits: false,
             resumes_from: None,
+            socket_only: false,
         }
     }
 }

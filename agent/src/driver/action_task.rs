@@ -133,7 +133,7 @@ pub(super) fn fence_now(node: &Arc<Node>, actions: Vec<NodeAction>) {
 fn describe_action(action: &NodeAction) -> &'static str {
     match action {
         NodeAction::SetDataAside { .. } => "setting the data directory aside",
-        NodeAction::Start { .. } => "server startup",
+        NodeAction::Start { .. } | NodeAction::StartSocketOnly { .. } => "server startup",
         NodeAction::Configure { .. } => "a configuration change",
         NodeAction::StopDiverged { .. }
         | NodeAction::ForgetLaterTimelines

@@ -21,7 +21,7 @@ use super::promote::{open_gate, promote};
 use super::reinit::set_data_aside;
 use super::restore;
 use super::retry_log::warn_if;
-use super::start::start;
+use super::start::{start, start_socket_only};
 use super::state::BackgroundTask;
 use super::stop_reason::StopReason;
 use agent_core::cluster::{Command, SyncRule};
@@ -72,6 +72,7 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
         // Stop the server and rename its data directory, so that a new copy can be made from `source`.
         NodeAction::SetDataAside { why, source } => set_data_aside(node, server, &why, &source).await,
         NodeAction::Start { conf } => start(node, server, conf).await,
+        NodeAction::StartSocketOnly { conf } => start_socket_only(node, server, conf).await,
         NodeAction::Configure { conf, lineage } => configure(node, server, conf, lineage).await,
         NodeAction::StopDiverged { epoch, source } => stop_diverged(node, server, epoch, &source).await,
         NodeAction::ForgetLaterTimelines => forget_later_timelines(node, server).await,

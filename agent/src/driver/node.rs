@@ -413,5 +413,6 @@ pub(super) fn startup_conf(conf: &Conf, recovery: Option<Recovery>) -> ServerCon
         recovery,
         lowers_limits: false,
         resumes_from: None,
+        socket_only: false,
     }
 }

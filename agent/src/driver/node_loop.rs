@@ -490,7 +490,9 @@ fn update_memory(
 /// logical slots.
 fn maintain_slots(node: &Arc<Node>, server: &ManagedServer, view: &NodeView<'_>) {
     let state = &*view.state;
-    if !matches!(view.pg.server, Server::Primary(_) | Server::Standby(_)) || state.system_id.is_none() {
+    let is_running = matches!(view.pg.server, Server::Primary(_) | Server::Standby(_));
+    // A slot's `xmin` is cleared over TCP.
+    if !is_running || view.pg.socket_only || state.system_id.is_none() {
         return;
     }
     let reports = node.reports.view();

@@ -1,5 +1,6 @@
 //! Starts the local PostgreSQL server, and completes a pending restart.
 
+use super::actions::stop::{STOP_STALL_TIMEOUT, stop_locked};
 use super::error::PerformError;
 use super::node::{AppliedConf, ManagedServer, Node, startup_conf};
 use super::restore;
@@ -10,19 +11,46 @@ use agent_postgres::PgError;
 use pg_formats::Position;
 use std::sync::Arc;
 
-/// Starts the server with `conf`. Does nothing if `conf` has an upstream and the node must stay disconnected.
-pub(super) async fn start(node: &Arc<Node>, server: &ManagedServer, conf: Conf) -> Result<(), PerformError> {
-    start_locked(node, server, &mut *server.operation_lock.lock().await, conf, None).await
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum StartAs {
+    Standby,
+    SocketOnlyStandby,
+    /// A primary whose WAL ends here.
+    Primary(Position),
 }
 
-/// Like [`start`], for a caller that holds the operation lock. With `resumes_from`, the end of its WAL, the server
-/// starts as a primary.
+/// Starts the server with `conf`. Does nothing if `conf` has an upstream and the node must stay disconnected.
+pub(super) async fn start(node: &Arc<Node>, server: &ManagedServer, conf: Conf) -> Result<(), PerformError> {
+    start_locked(
+        node,
+        server,
+        &mut *server.operation_lock.lock().await,
+        conf,
+        StartAs::Standby,
+    )
+    .await
+}
+
+/// Stops the server if it runs, and starts it without its TCP port.
+pub(super) async fn start_socket_only(
+    node: &Arc<Node>,
+    server: &ManagedServer,
+    conf: Conf,
+) -> Result<(), PerformError> {
+    let mut applied = server.operation_lock.lock().await;
+    if server.instance.postmaster().borrow().is_some() {
+        stop_locked(server, &mut applied, STOP_STALL_TIMEOUT).await?;
+    }
+    start_locked(node, server, &mut applied, conf, StartAs::SocketOnlyStandby).await
+}
+
+/// Like [`start`], for a caller that holds the operation lock.
 pub(super) async fn start_locked(
     node: &Arc<Node>,
     server: &ManagedServer,
     applied: &mut AppliedConf,
     conf: Conf,
-    resumes_from: Option<Position>,
+    role: StartAs,
 ) -> Result<(), PerformError> {
     if conf.upstream.is_some() && node.must_stay_disconnected() {
         // Since the decision was made, the node has pledged to receive no more WAL from the old primary. Connecting to
@@ -33,7 +61,11 @@ pub(super) async fn start_locked(
     applied.conf = None;
     let state = node.consensus.state();
     let mut start_conf = startup_conf(&conf, restore::recovery(node));
-    start_conf.resumes_from = resumes_from;
+    match role {
+        StartAs::Standby => {}
+        StartAs::SocketOnlyStandby => start_conf.socket_only = true,
+        StartAs::Primary(end) => start_conf.resumes_from = Some(end),
+    }
     // Limits such as `max_connections` may be lowered only when the primary restarts in place, which is recorded as a
     // switchover to itself. No other node takes over then, so WAL written before the next promotion stays in the
     // cluster's timeline history.
@@ -76,7 +108,7 @@ pub(super) async fn start_locked(
         }
     }
     node.lease
-        .close_port(resumes_from.is_none() && conf.refuse_clients && node.may_have_discarded_commits());
+        .close_port(role == StartAs::Standby && conf.refuse_clients && node.may_have_discarded_commits());
     let start_result = server.instance.lifecycle().start(&start_conf).await;
     if restart.is_some() && matches!(start_result, Err(PgError::StillRunning { .. })) {
         // The running server is not this agent's new one, so it must still be restarted.

@@ -273,6 +273,7 @@ pub fn conf(upstream: Option<Upstream>) -> ServerConf {
         recovery: None,
         lowers_limits: false,
         resumes_from: None,
+        socket_only: false,
     }
 }
 

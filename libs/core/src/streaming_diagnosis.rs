@@ -32,6 +32,15 @@ pub struct StreamingDiagnosis {
     pub replays: Option<ReplayProgress>,
 }
 
+/// Returns whether a startup process with this wait event has replayed all WAL that it can find.
+#[must_use]
+pub fn waits_for_wal(wait_event: Option<&str>) -> bool {
+    matches!(
+        wait_event,
+        Some("RecoveryWalStream" | "RecoveryRetrieveRetryInterval")
+    )
+}
+
 /// The running and the installed version, in the format of `server_version_num`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutdatedBinaries {

@@ -118,6 +118,9 @@ pub struct PgObservation {
     /// Whether the files of the running server were deleted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub files_deleted: bool,
+    /// Whether an agent has started the standby without its TCP port. Only the node itself uses this.
+    #[serde(skip)]
+    pub socket_only: bool,
     /// The marks of the timelines from the last checkpoint's on; `None` if they could not be read. Only the node
     /// itself uses them.
     #[serde(skip)]
@@ -539,6 +542,7 @@ impl PgObservation {
             certified: None,
             wal_scan: None,
             files_deleted: false,
+            socket_only: false,
             timeline_marks: None,
             consumer_slots: BTreeMap::new(),
         }

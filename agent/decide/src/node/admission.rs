@@ -1,13 +1,22 @@
 //! The admission rule: a server that has written WAL as a primary serves no client until that WAL is known to be in the
 //! granted history. See "Admission of a former primary" in `docs/safety.md`.
 //!
-//! `pg_hba.conf` enforces the rule. But libpq abandons its host list at such a rejection, so the port is closed too.
+//! `pg_hba.conf` enforces the rule. But libpq abandons its host list at such a rejection, so the port is closed too: by
+//! the packet filter, or else by running the server on its Unix socket only.
 
 use super::{Conf, Decision, NodeAction, NodeMemory, NodeView};
 use agent_core::catalog::check;
 use agent_core::cluster::ClusterState;
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::view::{PgObservation, Server};
+use pg_formats::{ControlFile, ControlState};
+
+/// Returns whether the latest grant includes every commit of a primary that has not run since its clean shutdown.
+fn shutdown_is_in_grant(state: &ClusterState, control: ControlFile) -> bool {
+    let includes_it =
+        |at: pg_formats::Position| at.timeline == control.timeline && control.checkpoint <= at.lsn;
+    control.state == ControlState::ShutDown && state.granted_at.is_some_and(includes_it)
+}
 
 impl NodeMemory {
     /// Returns whether the node `me`, as a standby, may have commits that the next primary lacks.
@@ -29,7 +38,9 @@ impl NodeMemory {
             .filter(|grant| grant.holder == me);
         let is_uncompared = written.is_some_and(|grant| {
             let is_granted_again = state.holder == Some(me) && grant.timeline < state.timeline;
-            !is_granted_again && self.lineage <= Some(grant.epoch)
+            let is_included =
+                grant.epoch < state.epoch && pg.control.is_some_and(|it| shutdown_is_in_grant(state, it));
+            !is_granted_again && !is_included && self.lineage <= Some(grant.epoch)
         });
         // An outdated state lacks the grant, but the node's own files show a later epoch.
         let is_unknown = Some(pledge).max(self.lineage) > Some(state.epoch)
@@ -59,6 +70,19 @@ impl NodeView<'_> {
         has_ended && self.may_have_discarded_commits()
     }
 
+    /// Returns whether the server must not listen on its port. It listens while a failover may need its WAL.
+    fn needs_socket_only(&self) -> bool {
+        let epoch = self.state.epoch;
+        let has_successor = self.state.holder != Some(self.me) && self.pledge <= epoch;
+        let has_unknown_successor = self
+            .peers
+            .iter()
+            .any(|peer| peer.holder.is_some_and(|it| it.epoch > epoch));
+        !self.lease.has_packet_filter
+            && self.awaits_admission()
+            && (has_successor || has_unknown_successor || self.pg.diverged.is_some())
+    }
+
     /// Returns whether the packet filter should refuse all connections. No primary exists while a standby catches up, so
     /// the port may open for that.
     pub(super) fn closes_port(&self) -> bool {
@@ -76,10 +100,15 @@ impl NodeView<'_> {
     }
 }
 
-/// Without a packet filter, only a stopped server refuses connections. So it stays down while this node could not learn
-/// of a new primary.
+/// Stops a standby that runs on its socket only, once it should listen. A pause does not prevent its next start.
+pub(super) fn reopen_port(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
+    let is_closed = view.pg.socket_only && matches!(view.pg.server, Server::Standby(_));
+    (is_closed && !view.needs_socket_only()).then(|| Decision::execute("restart-to-listen", NodeAction::Stop))
+}
+
+/// Without a packet filter, keeps a server down that would have to listen while this node could not learn of a new primary.
 pub(super) fn restrict(view: &NodeView<'_>, decision: Decision<NodeAction>) -> Decision<NodeAction> {
-    if view.lease.has_packet_filter || !view.awaits_admission() {
+    if view.lease.has_packet_filter || !view.awaits_admission() || view.needs_socket_only() {
         return decision;
     }
     let reporting = view.peers.iter().map(|peer| peer.node).chain([view.me]);
@@ -98,15 +127,38 @@ pub(super) fn restrict(view: &NodeView<'_>, decision: Decision<NodeAction>) -> D
     }
 }
 
-/// Applies the rule to a standby that someone else has started, also in a paused cluster.
-pub(super) fn enforce(view: &NodeView<'_>, decision: Decision<NodeAction>) -> Decision<NodeAction> {
+/// Applies the rule to each start and to a standby that is left waiting, whoever started it, also in a paused cluster.
+pub(super) fn enforce(view: &NodeView<'_>, mut decision: Decision<NodeAction>) -> Decision<NodeAction> {
+    if let [NodeAction::Start { conf }] = decision.actions.as_slice()
+        && view.needs_socket_only()
+    {
+        decision.actions = vec![NodeAction::StartSocketOnly { conf: conf.clone() }];
+    }
+    // The server restarts next, so it must not become synchronous, or receive WAL whose replay is delayed.
+    if let [
+        NodeAction::Configure {
+            conf,
+            lineage: Some(_),
+        },
+    ] = decision.actions.as_mut_slice()
+        && view.pg.socket_only
+    {
+        *conf = view.without_upstream();
+    }
     let is_disconnected = matches!(&view.pg.server, Server::Standby(standby) if standby.upstream.is_none());
-    let may_admit = view.conf.as_ref().is_none_or(|conf| !conf.refuse_clients);
-    match is_disconnected && may_admit && decision.actions.is_empty() && view.awaits_admission() {
-        true => decision.then(NodeAction::Configure {
-            conf: view.without_upstream(),
-            lineage: None,
-        }),
-        false => decision,
+    if !is_disconnected || !decision.actions.is_empty() || !view.awaits_admission() {
+        return decision;
+    }
+    let decision = decision.with_reason(check::HISTORY_KNOWN.waiting(
+        "this former primary refuses clients, because it may have commits that its successor lacks",
+        "It accepts them again once it follows the primary. The other checks show what blocks that.",
+    ));
+    let conf = view.without_upstream();
+    if view.needs_socket_only() && !view.pg.socket_only && view.state.promotion.is_some() {
+        decision.then(NodeAction::StartSocketOnly { conf })
+    } else if view.conf.as_ref().is_none_or(|conf| !conf.refuse_clients) {
+        decision.then(NodeAction::Configure { conf, lineage: None })
+    } else {
+        decision
     }
 }

@@ -204,6 +204,8 @@ pub enum NodeAction {
     SetDataAside { why: String, source: Upstream },
     /// Starts the server, as a standby.
     Start { conf: Conf },
+    /// Starts or restarts the server as a standby that listens on its Unix socket only.
+    StartSocketOnly { conf: Conf },
     /// Changes the running server's configuration. `lineage` records that the data is now known to be in that epoch's
     /// timeline history.
     Configure { conf: Conf, lineage: Option<Epoch> },
@@ -420,7 +422,7 @@ fn decide_by_role(view: &NodeView<'_>) -> Decision<NodeAction> {
     if let Some((ours, found)) = view.state.system_id.zip(view.foreign_system_id()) {
         return foreign_data(ours, found);
     }
-    if let Some(decision) = restoring::decide(view) {
+    if let Some(decision) = restoring::decide(view).or_else(|| admission::reopen_port(view)) {
         return decision;
     }
     // `site` decides in a standby cluster. `paused::restrict` limits a decision during a cluster-wide pause. In a
@@ -444,7 +446,7 @@ fn decide_by_role(view: &NodeView<'_>) -> Decision<NodeAction> {
         Some(holder) => standby::decide(view, holder),
     };
     let decision = paused::restrict(view, admission::restrict(view, decision));
-    former_primary::postpone_start(view, admission::enforce(view, decision))
+    admission::enforce(view, former_primary::postpone_start(view, decision))
 }
 
 /// Refuses to use a data directory that belongs to another database cluster.

@@ -11,7 +11,7 @@ use super::NodeView;
 use agent_core::catalog::check;
 use agent_core::ids::NodeId;
 use agent_core::reason::Reason;
-use agent_core::streaming_diagnosis::{StreamingDiagnosis, UpstreamAnswer, UpstreamSlotState};
+use agent_core::streaming_diagnosis::{StreamingDiagnosis, UpstreamAnswer, UpstreamSlotState, waits_for_wal};
 
 /// The remedy for a standby that does not stream, least disruptive first.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -221,11 +221,7 @@ fn standby_or_slot_remedy(view: &NodeView<'_>, diagnosis: &StreamingDiagnosis, n
     };
     // At a damaged record in WAL that it has received, PostgreSQL stops each new WAL receiver before it connects. Only
     // a restart makes it forget that it has that WAL.
-    let waits_for_wal = matches!(
-        diagnosis.replay_wait_event.as_deref(),
-        Some("RecoveryWalStream" | "RecoveryRetrieveRetryInterval")
-    );
-    if waits_for_wal && slot_problem.is_none() {
+    if waits_for_wal(diagnosis.replay_wait_event.as_deref()) && slot_problem.is_none() {
         return Remedy::Restart(check::STANDBY_STREAMS.waiting(
             format!(
                 "upstream \"{name}\" is ready to stream, but this standby waits for WAL without requesting it"

@@ -13,7 +13,7 @@ use crate::Poll;
 use agent_core::catalog::check;
 use agent_core::cluster::{Command, SitePhase, SourceSite};
 use agent_core::ids::NodeId;
-use agent_core::streaming_diagnosis::UpstreamAnswer;
+use agent_core::streaming_diagnosis::{UpstreamAnswer, waits_for_wal};
 use agent_core::time::WallTime;
 use agent_core::view::{Server, ServerPhase, StandbyView, Upstream};
 use std::time::Duration;
@@ -317,11 +317,8 @@ fn decide_for_running_standby(
         .not_streaming
         .as_ref()
         .and_then(|it| it.replay_wait_event.as_deref());
-    let waits_for_wal = matches!(
-        wait_event,
-        Some("RecoveryWalStream" | "RecoveryRetrieveRetryInterval")
-    );
-    let could_stream = answer == Some(&UpstreamAnswer::Streams) && waits_for_wal && !standby.replay_paused;
+    let could_stream =
+        answer == Some(&UpstreamAnswer::Streams) && waits_for_wal(wait_event) && !standby.replay_paused;
     if aims_at_later_timeline && could_stream && waited > REWIND_DELAY && view.state.pause.is_none() {
         return Decision::execute("forget-later-timelines", NodeAction::ForgetLaterTimelines);
     }

@@ -10,7 +10,15 @@ pub fn has_packet_filter(node: usize) -> bool {
 }
 
 impl World {
+    pub fn is_socket_only(&self, node: usize) -> bool {
+        let server = &self.nodes[node].server;
+        server.socket_only == Some(server.generation)
+    }
+
     pub fn check_admission(&mut self, node: usize) {
+        if self.is_socket_only(node) && self.nodes[node].server.promotion_record.is_some() {
+            return self.violation(&format!("n{} is promoted without its TCP port", node + 1));
+        }
         let (server, state) = (&self.nodes[node].server, self.raft.newest());
         // Procedures, such as an in-place restore, discard commits on purpose.
         let has_readers =

@@ -407,6 +407,11 @@ impl World {
             // The remaining actions are skipped during a job, a fence or the making of a pledge (`releasing`).
             _ if has_job || self.agent(node).fencing.is_some() || self.agent(node).releasing => {}
             NodeAction::Start { conf } => self.perform_start(node, conf),
+            NodeAction::StartSocketOnly { conf } => {
+                self.kill_server(node);
+                self.perform_start(node, conf);
+                self.nodes[node].server.socket_only = Some(self.nodes[node].server.generation);
+            }
             NodeAction::Configure { conf, lineage } => self.perform_configure(node, conf, lineage),
             action => self.begin_job(node, action),
         }

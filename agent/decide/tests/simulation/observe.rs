@@ -92,6 +92,7 @@ impl World {
                 checksums: true,
             }),
             probes: self.probe_results(node),
+            socket_only: self.is_socket_only(node),
             data: server.data.map(|data| data.id),
             diverged: server
                 .data

@@ -185,6 +185,8 @@ pub struct Server {
     /// Only the postmaster is dead. The sessions continue until this time.
     pub orphaned_until: Option<Time>,
     pub promotion_record: Option<crate::promotion::PromotionRecord>,
+    /// The generation that was started without its TCP port.
+    pub socket_only: Option<u64>,
     /// How the server is stuck, and in which generation.
     pub stuck: Option<(crate::stuck::Stuck, u64)>,
 }
@@ -252,6 +254,7 @@ impl Server {
             hung_until: 0,
             orphaned_until: None,
             promotion_record: None,
+            socket_only: None,
             stuck: None,
         }
     }

@@ -123,6 +123,7 @@ impl World {
         let is_catching_up = conninfo.application_name.ends_with("_catchup");
         let cascades = upstream_server.run == RunState::Standby
             && !self.nodes[upstream].has_closed_port
+            && !self.is_socket_only(upstream)
             && (is_catching_up || upstream_server.receiver.is_some() || self.source_cluster_data().is_some());
         // The upstream must have WAL to send, respond, accept the login and be reachable.
         if !(upstream_server.run == RunState::Primary || cascades)

@@ -1,10 +1,12 @@
 //! Tests when n1, a primary that has just stopped, starts its server again. n2 and n3 are its standbys.
 
-use crate::fixtures::{N1, N2, N3, NOW, at, down, node_view, report, serving, standby};
+use crate::fixtures::{N1, N2, N3, NOW, at, down, node_view, observed, report, serving, standby};
 use agent_core::cluster::{ClusterState, SyncMode};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::time::MonoTime;
+use agent_core::view::Server;
 use agent_decide::node::{NodeAction, decide};
+use pg_formats::ControlState;
 use std::time::Duration;
 
 /// Returns whether n1 starts its server, which has been down for `down_ms`, while `standbys` are running.
@@ -42,4 +44,46 @@ fn starts_once_the_new_primary_has_committed_or_needs_it() {
     state.promotion = None;
     assert!(!starts(&state, &[N2, N3], 100));
     assert!(starts(&state, &[N2], 100));
+}
+
+#[test]
+fn without_a_packet_filter_it_listens_only_for_a_failover_or_once_admitted() {
+    let first = serving(SyncMode::Quorum);
+    let mut second = first.clone();
+    (second.epoch, second.holder, second.granted_at) = (Epoch(2), Some(N2), Some(at(2, 300)));
+    second.timeline.0 += 1;
+    let actions = |state, pledge, pg| {
+        let mut view = node_view(N1, state, pg);
+        (view.lease.fenced, view.lease.valid, view.lease.has_packet_filter) = (Epoch(1), false, false);
+        (view.pledge, view.memory.lineage) = (Epoch(pledge), Some(Epoch(1)));
+        view.peers = vec![report(N3, standby(at(2, 300), false)).into()];
+        decide(&view).actions
+    };
+    let stopped = |state, checkpoint| {
+        let mut pg = observed(Server::Down, state, 2);
+        pg.control.as_mut().unwrap().checkpoint.0 = checkpoint;
+        pg
+    };
+    for (state, pledge, pg, expected) in [
+        (&first, 2, stopped(ControlState::InProduction, 200), "rejects"),
+        (&second, 2, stopped(ControlState::InProduction, 200), "closed"),
+        (&second, 3, stopped(ControlState::InProduction, 200), "rejects"),
+        (&second, 2, stopped(ControlState::ShutDown, 200), "admits"),
+        (&second, 2, stopped(ControlState::ShutDown, 400), "closed"),
+    ] {
+        let found = match actions(state, pledge, pg).as_slice() {
+            [NodeAction::StartSocketOnly { conf }] if conf.refuse_clients => "closed",
+            [NodeAction::Start { conf }] if conf.refuse_clients => "rejects",
+            [NodeAction::Start { .. }] => "admits",
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(found, expected, "epoch {}, pledge {pledge}", state.epoch);
+    }
+    let mut ahead = standby(at(2, 400), false);
+    assert!(matches!(
+        actions(&second, 2, ahead.clone())[..],
+        [NodeAction::StartSocketOnly { .. }]
+    ));
+    ahead.socket_only = true;
+    assert_eq!(actions(&second, 3, ahead), [NodeAction::Stop]);
 }

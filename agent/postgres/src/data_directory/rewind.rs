@@ -235,6 +235,7 @@ impl Rewinder<'_> {
             });
         let conf = ServerConf {
             refuse_clients: true,
+            socket_only: true,
             ..conf
         };
         self.instance.lifecycle().start(&conf).await?;

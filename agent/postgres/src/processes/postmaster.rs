@@ -31,6 +31,14 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 /// An unexpected exit before this uptime counts as a crash.
 const MIN_UPTIME: Duration = Duration::from_secs(30);
 
+/// Unlike a setting in a file, this shows a later agent how the running server was started.
+const SOCKET_ONLY_ARGUMENT: &str = "--listen-addresses=";
+
+/// Returns whether an agent has started the postmaster `pid` without its TCP port.
+pub(crate) fn is_socket_only(pid: i32) -> bool {
+    Process::read(pid).is_some_and(|it| it.title().split(' ').any(|word| word == SOCKET_ONLY_ARGUMENT))
+}
+
 /// Tracks the running postmaster, if any.
 pub struct ServerProcess {
     /// What the agent needs to find and kill this server's processes: its postmaster and its control groups.
@@ -344,6 +352,7 @@ impl Lifecycle<'_> {
             "config_file={}",
             data_dir.join("postgresql.conf").display()
         ));
+        command.args(conf.socket_only.then_some(SOCKET_ONLY_ARGUMENT));
         // A restored server gets its recovery target on the command line, so that it does not apply to the next start.
         for (name, value) in conf.recovery.iter().flat_map(|recovery| &recovery.settings) {
             command.arg("-c").arg(format!("{name}={value}"));

@@ -258,7 +258,13 @@ impl Observer<'_> {
                 .or(unexpected_exit)
                 .or_else(|| self.login_error()),
         };
+        let standby = self
+            .instance
+            .process()
+            .pid()
+            .filter(|_| matches!(server, Server::Standby(_)));
         PgObservation {
+            socket_only: standby.is_some_and(crate::processes::postmaster::is_socket_only),
             server,
             control: control.map(|control| control.file),
             version_num: self.instance.version_num(),

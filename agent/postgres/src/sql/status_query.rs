@@ -26,7 +26,9 @@ SELECT json_build_object(
       AND (source = 'configuration file' OR lower(name) IN (SELECT files.name FROM files))
       -- Nor do the command and the target of a finished restore.
       AND (me.standby OR name <> 'restore_command')
-      AND NOT (source = 'command line' AND starts_with(name, 'recovery_target'))) END,
+      AND NOT (source = 'command line' AND starts_with(name, 'recovery_target'))
+      -- The agent restarts a former primary by itself to open its port.
+      AND NOT (source = 'command line' AND name = 'listen_addresses' AND setting = '')) END,
   'preloaded', CASE WHEN $1::bool THEN current_setting('shared_preload_libraries') END,
   'replay', CASE WHEN me.standby THEN pg_last_wal_replay_lsn() END,
   'receive', CASE WHEN me.standby THEN pg_last_wal_receive_lsn() END,
@@ -105,10 +107,7 @@ pub struct StatusRow {
 impl StatusRow {
     /// Returns whether the standby has replayed all local WAL and is waiting for more.
     pub fn waits_for_wal(&self) -> bool {
-        matches!(
-            self.startup_waits.as_deref(),
-            Some("RecoveryWalStream" | "RecoveryRetrieveRetryInterval")
-        )
+        agent_core::streaming_diagnosis::waits_for_wal(self.startup_waits.as_deref())
     }
 }
 

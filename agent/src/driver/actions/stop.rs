@@ -7,7 +7,7 @@
 use super::proposals::record_event;
 use crate::driver::error::PerformError;
 use crate::driver::node::{AppliedConf, ManagedServer, Node};
-use crate::driver::start::start_locked;
+use crate::driver::start::{StartAs, start_locked};
 use crate::integrations::HookEvent;
 use agent_core::ids::{Epoch, RequestId};
 use agent_core::view::Server;
@@ -168,7 +168,14 @@ async fn resume(
             return Err(PerformError::LeaseExpired(epoch));
         }
         let started = async {
-            Box::pin(start_locked(node, server, applied, conf.clone(), Some(end.at))).await?;
+            Box::pin(start_locked(
+                node,
+                server,
+                applied,
+                conf.clone(),
+                StartAs::Primary(end.at),
+            ))
+            .await?;
             Ok(server
                 .instance
                 .lifecycle()

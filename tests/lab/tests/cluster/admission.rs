@@ -21,10 +21,9 @@ async fn read_with_libpq(servers: [SocketAddr; 2], attributes: &str) -> Result<S
     Ok(String::from_utf8(output.stdout)?.trim().to_owned())
 }
 
-/// The primary commits locally while it is cut off from the other nodes, but not from its clients.
-async fn cut_off_the_primary(kernel_lease: Option<&str>) -> Result<()> {
-    let lab = Lab::with_hosts()?;
-    let mut cluster = Cluster::builder(&lab, "admission").timing("default").build()?;
+/// Returns a cluster whose primary has committed locally and lost power, that node, and its address before its successor's.
+async fn fail_over(lab: &Lab, kernel_lease: Option<&str>) -> Result<(Cluster, String, [SocketAddr; 2])> {
+    let mut cluster = Cluster::builder(lab, "admission").timing("default").build()?;
     for name in cluster.names() {
         let setting = kernel_lease.map(|it| ("kernel_lease".to_owned(), it.into()));
         cluster.node_mut(&name).config.fencing.extend(setting);
@@ -40,6 +39,13 @@ async fn cut_off_the_primary(kernel_lease: Option<&str>) -> Result<()> {
     let primary = cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
     let servers = [former_at, cluster.node(&primary).pg_address()?];
 
+    Ok((cluster, former, servers))
+}
+
+/// The former primary returns while it is cut off from the other nodes, but not from its clients.
+async fn cut_off_the_primary(kernel_lease: Option<&str>) -> Result<()> {
+    let lab = Lab::with_hosts()?;
+    let (mut cluster, former, servers @ [former_at, _]) = fail_over(&lab, kernel_lease).await?;
     // The second start is that of an agent which finds what the first has left.
     for is_restart in [false, true] {
         if is_restart {
@@ -75,4 +81,74 @@ async fn a_former_primary_closes_its_port() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_former_primary_without_a_packet_filter_stays_stopped() -> Result<()> {
     cut_off_the_primary(Some("off")).await
+}
+
+/// The former primary reaches a majority, and compares its WAL, but a pause prevents its rewind.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_former_primary_without_a_packet_filter_waits_on_its_socket() -> Result<()> {
+    let lab = Lab::with_hosts()?;
+    let (mut cluster, former, servers @ [former_at, _]) = fail_over(&lab, Some("off")).await?;
+    cluster.heal()?;
+    cluster.pgctl_ok(&["pause", "--reason", "a test"]).await?;
+    let data = cluster.node(&former).data_dir()?.to_owned();
+    std::fs::write(data.join("standby.signal"), "")?;
+    cluster.node_mut(&former).start().await?;
+    crate::bad_states::as_server(cluster.node(&former), "pg_ctl start -W -l $PGDATA/manual.log")?;
+    wait_until("the agent has closed the port", RECOVERY_TIMEOUT, || async {
+        ensure!(
+            cluster
+                .pgctl_ok(&["explain"])
+                .await?
+                .contains("former primary refuses clients")
+        );
+        let status = std::fs::read_to_string(data.join("postmaster.pid"))?;
+        ensure!(
+            status.contains("ready") && status.lines().nth(5) == Some(""),
+            "{status}"
+        );
+        Ok(())
+    })
+    .await?;
+    assert_eq!(read_with_libpq(servers, "any").await?, "0");
+
+    cluster.pgctl_ok(&["resume"]).await?;
+    tokio::select! {
+        result = keep_reading(servers) => result,
+        result = wait_for_value(former_at, "SELECT sum(id) FROM goods", "500500") => result,
+    }
+}
+
+async fn keep_reading(servers: [SocketAddr; 2]) -> Result<()> {
+    loop {
+        assert_eq!(read_with_libpq(servers, "any").await?, "0");
+    }
+}
+
+/// A former primary that has not diverged needs no rewind, but a restart.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_former_primary_without_a_packet_filter_never_ends_a_host_list() -> Result<()> {
+    let lab = Lab::with_hosts()?;
+    let (mut cluster, mut former, mut servers) = fail_over(&lab, Some("off")).await?;
+    cluster.heal()?;
+    for has_diverged in [true, false] {
+        if !has_diverged {
+            former = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+            cluster
+                .node(&former)
+                .sql("UPDATE goods SET id = id WHERE id = 1")
+                .await?;
+            cluster.node_mut(&former).power_off()?;
+            let primary = cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
+            servers = [servers[1], cluster.node(&primary).pg_address()?];
+        }
+        let rejoin = async {
+            cluster.node_mut(&former).start().await?;
+            wait_for_value(servers[0], "SELECT sum(id) FROM goods", "500500").await
+        };
+        tokio::select! {
+            result = keep_reading(servers) => result?,
+            result = rejoin => result?,
+        }
+    }
+    Ok(())
 }

@@ -10,7 +10,7 @@ use nix::sys::signal::Signal;
 const SUM: &str = "SELECT sum(id) FROM goods";
 
 /// Runs a script as the server's account, with its programs and data directory.
-fn as_server(node: &Node, script: &str) -> Result<String> {
+pub fn as_server(node: &Node, script: &str) -> Result<String> {
     let bin_dir = &node.config.postgres.as_ref().context("a data node")?.bin_dir;
     let environment = format!("PATH={bin_dir:?}:$PATH PGDATA={:?}", node.data_dir()?);
     shell(

@@ -231,7 +231,10 @@ async fn a_crashed_primary_serves_no_consumer() -> Result<()> {
     )
     .await?;
     let decoded = sql::value(crashed, CHANGES).await;
-    ensure!(decoded.is_err(), "{decoded:?}");
+    ensure!(
+        format!("{decoded:?}").contains("Connection refused"),
+        "{decoded:?}"
+    );
     std::fs::remove_file(lab.dir().join("hold"))?;
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     expect_rows_up_to(&cluster, 1).await
