@@ -83,6 +83,7 @@ pub(super) fn primary_snapshot(at_ms: u64) -> HealthSnapshot {
         }),
         client_gate_open: true,
         fencing: false,
+        awaits_admission: false,
         heartbeat: MonoTime(at_ms),
         view: Arc::new(ClusterView::default()),
         raft_leader: Some(node),

@@ -318,6 +318,10 @@ impl<'a> RequestContext<'a> {
     /// Checks that neither the cluster's state nor this node's tags keep readers away.
     fn accepts_readers(&self) -> Check {
         self.accepts_clients()?;
+        if self.snapshot.awaits_admission {
+            return Err(check::HISTORY_KNOWN
+                .failed("this former primary refuses clients until it follows the primary"));
+        }
         if self.snapshot.state.restores.running.is_some() {
             return Err(check::NO_RESTORE_IN_THE_WAY
                 .failed("an in-place restore is in progress: the data is for inspection only"));

@@ -64,6 +64,8 @@ pub struct HealthSnapshot {
     pub client_gate_open: bool,
     /// Whether this node is killing its server because its lease has ended.
     pub fencing: bool,
+    /// Whether the server, if it is a standby, refuses clients as a former primary.
+    pub awaits_admission: bool,
     /// The time of the latest iteration of the agent's main loop.
     pub heartbeat: MonoTime,
     /// The latest report received from each node.

@@ -30,6 +30,7 @@ pub(super) fn serve(
         lease: None,
         client_gate_open: false,
         fencing: false,
+        awaits_admission: false,
         heartbeat: clock.now(),
         view: Arc::default(),
         raft_leader: None,

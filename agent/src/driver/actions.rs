@@ -259,12 +259,15 @@ async fn configure(
         // The node pledged after the decision was made. Reconnecting to an upstream would break the pledge.
         return Ok(());
     }
-    applied_conf.conf = None;
-    server
-        .instance
-        .reloader()
-        .reconfigure(&server_conf(&conf))
-        .await?;
+    // A reload would make a server without its TCP port log an error about `listen_addresses`.
+    let records_only = lineage.is_some() && conf.upstream.is_none();
+    if applied_conf.conf.take().as_ref() != Some(&conf) || !records_only {
+        server
+            .instance
+            .reloader()
+            .reconfigure(&server_conf(&conf))
+            .await?;
+    }
     applied_conf.conf = Some(conf);
     if lineage.is_some() {
         node.lease.close_port(false);

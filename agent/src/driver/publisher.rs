@@ -34,7 +34,14 @@ pub fn snapshot(node: &Node, name: &str, previous: &HealthSnapshot) -> HealthSna
     } else {
         node.clock.now()
     };
+    let socket_only = node
+        .observed
+        .borrow()
+        .as_ref()
+        .is_some_and(|(_, pg)| pg.socket_only);
+    let awaits_admission = socket_only || node.may_have_discarded_commits();
     HealthSnapshot {
+        awaits_admission,
         node: node.id(),
         name: name.to_owned(),
         membership: node.consensus.membership(),

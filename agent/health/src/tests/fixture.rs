@@ -199,6 +199,7 @@ pub(super) fn snapshot(node: NodeId, server: Server) -> HealthSnapshot {
         lease: None,
         client_gate_open: false,
         fencing: false,
+        awaits_admission: false,
         heartbeat: NOW.mono,
         view: Arc::new(view()),
         raft_leader: Some(N1),

@@ -111,6 +111,14 @@ async fn a_former_primary_without_a_packet_filter_waits_on_its_socket() -> Resul
     .await?;
     assert_eq!(read_with_libpq(servers, "any").await?, "0");
 
+    wait_until("the health check names the cause", RECOVERY_TIMEOUT, || async {
+        let response = cluster.node(&former).http("/replica").await?;
+        assert_eq!(response.status, 503);
+        ensure!(response.body.contains("former primary"), "{}", response.body);
+        Ok(())
+    })
+    .await?;
+
     cluster.pgctl_ok(&["resume"]).await?;
     tokio::select! {
         result = keep_reading(servers) => result,
