@@ -1,7 +1,7 @@
 //! Tests that a former primary rejoins by the cheapest correct method: following, rewinding or reinitializing.
 
 use crate::archive::create_repository_dir;
-use crate::cli_helpers::events;
+use crate::cli_helpers::{epoch, events};
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT};
 use crate::partition::lab_with_network;
 use anyhow::{Context, Result, ensure};
@@ -294,4 +294,28 @@ async fn failed_rewind_reinitializes_and_sets_old_data_aside() -> Result<()> {
     );
     fixture.finish().await?;
     Ok(())
+}
+
+/// The switchover is requested at the first moment at which it is accepted.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_switchover_promotes_the_target_that_was_just_rewound() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut fixture = Fixture::start(&lab, "back", |cluster| cluster.timing("default")).await?;
+    let target = fixture.first_primary.clone();
+    for _ in 0..3 {
+        diverge(&fixture).await?;
+        let cluster = &mut fixture.cluster;
+        let epoch_before = epoch(cluster).await?;
+        cluster.node_mut(&target).start().await?;
+        wait_until("a switchover changes the primary", RECOVERY_TIMEOUT, || async {
+            let output = cluster.pgctl(&["switchover", "--yes", "--to", &target]).await?;
+            ensure!(epoch(cluster).await? > epoch_before, "{output:?}");
+            Ok(())
+        })
+        .await?;
+        assert_eq!(cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?, target);
+        assert_eq!(epoch(cluster).await?, epoch_before + 1);
+    }
+    assert_eq!(events(&fixture.cluster, "diverged-wal-kept").await?.len(), 3);
+    fixture.finish().await.map(drop)
 }
