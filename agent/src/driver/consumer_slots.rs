@@ -93,11 +93,12 @@ pub(super) fn copy_from(
         }
         Some(_) => Cascading::Normally,
     };
+    let timeline = state.timeline;
     let (recorded, task_node) = (state.logical_slots.keys().cloned().collect(), node.clone());
     spawn_background(node, BackgroundTask::LogicalSlots, async move {
         let server = server_of(&task_node)?;
         let slots = server.instance.logical_slots();
-        let result = slots.synchronize(&primary, cascading, &recorded).await;
+        let result = slots.synchronize(&primary, timeline, cascading, &recorded).await;
         if slots.need_other_settings().await? {
             // Actions also write the server's configuration.
             let _operation_guard = server.operation_lock.lock().await;
@@ -122,7 +123,11 @@ pub(super) async fn plan(
         .await?;
     let own_names = observed.as_ref().and_then(|(_, pg)| pg.slot_names.as_deref());
     let segment_size = server.instance.data_directory().segment_size().await?;
-    Ok(state.plan_slots(&local, own_names, previous, segment_size))
+    let mut plan = state.plan_slots(&local, own_names, previous, segment_size);
+    let others = reports.reports.iter().filter(|(id, _)| **id != node.id());
+    let standbys = Vec::from_iter(others.filter_map(|(_, (_, report))| report.pg.as_ref()));
+    state.plan_advances(&mut plan, &local, &standbys);
+    Ok(plan)
 }
 
 /// Records the slots that a promotion has lost or exposed.

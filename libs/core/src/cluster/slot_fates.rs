@@ -4,6 +4,7 @@
 use super::slot_record::SLOT_RECORD_LEVEL;
 use super::{Cause, ClusterState, EpochRecord, SyncMode, UNKNOWN_LOSS};
 use crate::view::{PgObservation, is_internal_slot};
+use pg_formats::Lsn;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,6 +23,8 @@ pub struct LocalSlot {
     pub failover: bool,
     /// Whether the node has seen the original since the previous primary last listed its slots.
     pub is_newer_than_listing: bool,
+    /// Whether the node has not seen the original recently.
+    pub is_outdated: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -44,6 +47,9 @@ pub struct SlotPlan {
     pub dropped: BTreeSet<String>,
     /// The slots whose consumers may have received WAL that this server lacks.
     pub exposed: BTreeSet<String>,
+    /// The outdated copies, each with a position that its consumer has confirmed since.
+    #[serde(default)]
+    pub advanced: BTreeMap<String, Lsn>,
     /// How much WAL stays unused after the timeline switch, so that such a consumer skips no commit.
     pub gap_bytes: u64,
     /// Whether `synchronized_standby_slots` applies to any slot.
@@ -54,7 +60,7 @@ impl SlotPlan {
     /// Returns whether clients must stay out until the plan has been carried out.
     #[must_use]
     pub fn excludes_clients(&self) -> bool {
-        !self.dropped.is_empty() || !self.exposed.is_empty()
+        !self.dropped.is_empty() || !self.exposed.is_empty() || !self.advanced.is_empty()
     }
 }
 
@@ -119,6 +125,26 @@ impl ClusterState {
             .cloned()
             .collect();
         plan
+    }
+
+    /// Adds the outdated copies to `plan`, with the latest positions that `standbys` saw on the previous primary. Such a
+    /// copy may belong to an earlier slot of its name.
+    pub fn plan_advances(
+        &self,
+        plan: &mut SlotPlan,
+        local: &BTreeMap<String, LocalSlot>,
+        standbys: &[&PgObservation],
+    ) {
+        let timeline = self.last_writable_grant().map(|it| it.timeline);
+        for (name, slot) in local {
+            let seen = standbys
+                .iter()
+                .filter_map(|pg| pg.missing_slots.confirmed.get(name));
+            let latest = seen.filter(|it| Some(it.timeline) == timeline).max();
+            if slot.is_outdated && slot.kind == LocalSlotKind::Copy && !plan.dropped.contains(name) {
+                plan.advanced.extend(latest.map(|it| (name.clone(), it.lsn)));
+            }
+        }
     }
 
     /// Returns a gap that covers the WAL which was discarded since the last writes, or `None` if there is no such gap.

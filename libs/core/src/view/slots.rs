@@ -38,6 +38,9 @@ pub struct MissingSlots {
     /// The reason for each of `names`. Older agents omit it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub obstacles: BTreeMap<String, SlotObstacle>,
+    /// The position that each original's consumer had confirmed at the last comparison, on the primary's timeline.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub confirmed: BTreeMap<String, pg_formats::Position>,
 }
 
 impl MissingSlots {

@@ -340,3 +340,29 @@ async fn a_paused_cluster_gets_a_primary_if_the_target_crashes() -> Result<()> {
     cluster.pgctl_ok(&["resume"]).await?;
     expect_rows_up_to(&cluster, 1).await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_returning_standby_does_not_revive_a_slot_that_was_created_again() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut cluster = start(&lab).await?;
+    cluster
+        .pgctl_ok(&["member", "tag", "n3", "nofailover=true"])
+        .await?;
+    cluster.node_mut("n2").power_off()?;
+    let standbys = "SELECT current_setting('synchronous_standby_names') LIKE '%n2%'";
+    wait_for_value(cluster.node("n1").pg_address()?, standbys, "f").await?;
+    for statement in [
+        "SELECT pg_drop_replication_slot('reader')",
+        CREATE_SLOT,
+        "INSERT INTO noted VALUES (1)",
+    ] {
+        cluster.node("n1").sql(statement).await?;
+    }
+    // A standby compares its copies every few seconds.
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    cluster.node_mut("n1").power_off()?;
+    cluster.node_mut("n2").start().await?;
+    assert_eq!(cluster.wait_for_primary(RECOVERY_TIMEOUT).await?, "n2");
+    assert_eq!(sql::value(cluster.node("n2").pg_address()?, CHANGES).await?, "1");
+    Ok(())
+}

@@ -24,7 +24,7 @@ use agent_core::view::{MissingSlots, SlotObstacle, Upstream};
 use nix::sys::signal::Signal;
 use parking_lot::Mutex;
 use pg_formats::layout::slot::TWO_PHASE_AT;
-use pg_formats::{Lsn, allows_logical_slots};
+use pg_formats::{Lsn, Position, TimelineId, allows_logical_slots};
 use plan::{LogicalSlot, Method, Origin, Standby, plan};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -55,6 +55,7 @@ struct CopyState {
     missing: BTreeMap<String, SlotObstacle>,
     /// When a primary was last seen to have each slot.
     last_seen: BTreeMap<String, Instant>,
+    confirmed: BTreeMap<String, Position>,
     /// Whether copies are being made.
     is_copying: bool,
     /// Whether the last comparison found that this standby gets no copies.
@@ -98,6 +99,7 @@ impl LogicalSlotCopies {
             resets: old.resets + 1,
             missing: old.missing,
             last_seen: old.last_seen,
+            confirmed: old.confirmed,
             is_excluded: old.is_excluded,
             written: old.written,
             files: old.files.without_staged(),
@@ -114,6 +116,7 @@ impl LogicalSlotCopies {
             has_obsolete_copies: postmaster.is_some() && state.with_obsolete_copies == postmaster,
             unchecked: state.compared_postmaster != postmaster,
             obstacles: state.missing.clone(),
+            confirmed: state.confirmed.clone(),
         }
     }
 }
@@ -200,6 +203,7 @@ impl LogicalSlots<'_> {
     pub async fn synchronize(
         self,
         primary: &Upstream,
+        timeline: TimelineId,
         cascading: Cascading,
         recorded: &BTreeSet<String>,
     ) -> Result<(), PgError> {
@@ -255,6 +259,16 @@ impl LogicalSlots<'_> {
                 .iter()
                 .map(|slot| (slot.name.clone(), Instant::now()))
                 .collect();
+            let confirmed = |slot: &LogicalSlot| {
+                Some((
+                    slot.name.clone(),
+                    Position {
+                        timeline,
+                        lsn: slot.confirmed_lsn?,
+                    },
+                ))
+            };
+            state.confirmed = originals.iter().filter_map(confirmed).collect();
             let missing = state.files.explain(plan.missing);
             state.is_changing = state.missing != missing;
             state.missing = missing;

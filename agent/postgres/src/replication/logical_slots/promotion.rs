@@ -17,6 +17,11 @@ use std::time::{Duration, Instant};
 const ACTION: &str = "prepare the logical replication slots for a promotion";
 const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A copy that was last compared before this is advanced at a promotion. An ordinary failover is quicker.
+const OUTDATED_AFTER: Duration = Duration::from_secs(8);
+/// How long clients wait for all those copies.
+const ADVANCE_LIMIT: Duration = Duration::from_secs(10);
+
 impl LogicalSlots<'_> {
     async fn run(self, sql: &str) -> Result<Vec<Vec<Option<String>>>, PgError> {
         self.instance
@@ -94,6 +99,7 @@ impl LogicalSlots<'_> {
                 },
                 failover: slot.failover,
                 is_newer_than_listing: seen.is_some() && seen <= listing_age,
+                is_outdated: seen.is_none_or(|age| age > OUTDATED_AFTER),
             };
             slots.insert(slot.name, local);
         }
@@ -114,10 +120,37 @@ impl LogicalSlots<'_> {
             self.run(&format!("{sql} WHERE {}", is_one_of(&plan.dropped)))
                 .await?;
         }
+        let deadline = Instant::now() + ADVANCE_LIMIT;
+        for (slot, confirmed) in &plan.advanced {
+            if let Err(error) = self.advance_outdated(slot, fork.min(*confirmed), deadline).await {
+                tracing::warn!(slot, %error, "could not advance a logical replication slot; its consumer may receive old changes again");
+            }
+        }
         if plan.gap_bytes == 0 {
             return Ok(());
         }
         self.leave_wal_gap(fork, Lsn(fork.0 + plan.gap_bytes)).await
+    }
+
+    async fn advance_outdated(self, slot: &str, to: Lsn, deadline: Instant) -> Result<(), PgError> {
+        let slot = sql_literal(slot);
+        let sql = format!(
+            "SELECT database FROM pg_replication_slots WHERE slot_name = {slot} AND confirmed_flush_lsn < '{to}'"
+        );
+        let Some(database) = self.run(&sql).await?.concat().pop().flatten() else {
+            return Ok(());
+        };
+        let session = self
+            .instance
+            .sessions()
+            .session_in(&database, SQL_TIMEOUT)
+            .await?;
+        let left = deadline.saturating_duration_since(Instant::now());
+        let sql = format!(
+            "SET statement_timeout = {}; SELECT pg_replication_slot_advance({slot}, '{to}')",
+            left.as_millis().max(1)
+        );
+        session.execute(ACTION, &sql, left + SQL_TIMEOUT).await
     }
 
     /// Switches WAL segments until the insert position has reached `end`.
