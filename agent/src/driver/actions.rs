@@ -26,6 +26,7 @@ use super::state::BackgroundTask;
 use super::stop_reason::StopReason;
 use agent_core::cluster::{Command, SyncRule};
 use agent_core::ids::Epoch;
+use agent_core::site_handover::RemoteState;
 use agent_core::view::Upstream;
 use agent_decide::node::{Conf, NodeAction, Outcome};
 use agent_ports::wall_time::stamp as wall;
@@ -198,11 +199,32 @@ async fn create_database(node: Arc<Node>) -> Result<(), PerformError> {
     Ok(())
 }
 
+/// In a standby cluster, replaces `from` by the primary of the source cluster, if that responds. A standby's control file
+/// stays on the old timeline until its next restartpoint, so `pg_rewind` would find nothing to do.
+async fn prefer_source_primary(node: &Node, server: &ManagedServer, from: Upstream) -> Upstream {
+    let state = node.consensus.state();
+    let Some(site) = state
+        .following
+        .as_ref()
+        .filter(|_| from.outside)
+        .map(|it| &it.site)
+    else {
+        return from;
+    };
+    let probed = Box::pin(server.instance.remote_servers().probe_site(site)).await;
+    let mut servers = site.servers.iter().cloned().zip(probed);
+    match servers.find(|(_, it)| matches!(it.state, RemoteState::Primary { .. })) {
+        Some(((host, port), _)) => Upstream { host, port, ..from },
+        None => from,
+    }
+}
+
 /// Rewinds the data directory to the timeline history of `from`, the upstream server in `epoch`.
 async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), PerformError> {
     let server = server_of(&node)?;
     let mut applied_conf = server.operation_lock.lock().await;
     super::wal_backlog::archive_before_rewind(&node, server).await;
+    let from = prefer_source_primary(&node, server, from).await;
     applied_conf.conf = None;
     // If the agent dies during the rewind, its next start must not use the partial result.
     node.record(Outcome::RewindBegan);
