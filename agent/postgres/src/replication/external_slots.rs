@@ -134,7 +134,7 @@ impl Slots<'_> {
     }
 
     /// Creates a copy, and advances it to `target`. If it were promoted while it is behind, no other copy would count.
-    async fn create_external_slot_copy(self, session: &Session, name: &str, target: Lsn) {
+    pub(crate) async fn create_external_slot_copy(self, session: &Session, name: &str, target: Lsn) {
         // `true` is `immediately_reserve`, which makes the slot retain WAL from now on.
         let sql = format!(
             "SELECT CASE WHEN lsn < '{target}' THEN (pg_replication_slot_advance(slot_name, '{target}')).end_lsn \

@@ -71,18 +71,32 @@ impl Slots<'_> {
         let mut local_slots = read_physical_slots(&session).await?;
         // Only a primary passes its slots.
         self.record_external_slots(replayed.is_none().then_some(&local_slots))?;
+        let in_standby_cluster = self
+            .instance
+            .conf_state()
+            .last_conf()
+            .is_some_and(|it| it.standby_cluster);
+        // A former primary that may be promoted again leaves the slots of its receivers as they are.
+        let has_successor = external.is_some() || in_standby_cluster;
         for slot in local_slots.iter().filter(|slot| !slot.active) {
             let is_obsolete = match slot.name.starts_with(SLOT_PREFIX) {
                 true => slot.lost || !wanted.contains_key(&slot.name),
                 false => {
                     slot.lost
-                        && external.is_some()
+                        && has_successor
                         && replayed.is_some()
                         && is_copy(&self.config.data_dir, &slot.name)
                 }
             };
             if is_obsolete {
                 call_function(&session, "pg_drop_replication_slot", &[&slot.name], "").await?;
+                // The other site needs its slot after a switch back, and cannot use an invalidated one from version 18 on.
+                if let Some(replayed) =
+                    replayed.filter(|_| in_standby_cluster && !slot.name.starts_with(SLOT_PREFIX))
+                {
+                    self.create_external_slot_copy(&session, &slot.name, replayed)
+                        .await;
+                }
             }
         }
         local_slots.retain(|slot| slot.active || !slot.lost);
@@ -113,9 +127,6 @@ impl Slots<'_> {
         }
         // The rest applies only to a standby.
         if let Some(replayed) = replayed {
-            // A former primary that may be promoted again keeps the `xmin` of its receivers.
-            let last_conf = self.instance.conf_state().last_conf();
-            let has_successor = external.is_some() || last_conf.is_some_and(|it| it.standby_cluster);
             for slot in local_slots.iter().filter(|slot| slot.holds_xmin && !slot.active) {
                 if slot.name.starts_with(SLOT_PREFIX)
                     || (has_successor && is_copy(&self.config.data_dir, &slot.name))

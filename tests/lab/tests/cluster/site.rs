@@ -345,7 +345,7 @@ async fn logical_slots_stay_until_the_other_site_takes_over() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_slot_of_the_promoted_site_does_not_hold_back_its_vacuum() -> Result<()> {
+async fn the_slot_of_the_promoted_site_holds_back_no_vacuum_and_serves_a_switch_back() -> Result<()> {
     let lab = Lab::new()?;
     let site = |name| {
         two_nodes_and_a_witness_with(&lab, name, |it| {
@@ -371,5 +371,56 @@ async fn the_slot_of_the_promoted_site_does_not_hold_back_its_vacuum() -> Result
         .pg_address()?;
     let xid = sql::value(primary, "SELECT pg_current_xact_id()").await?;
     let feedback = format!("SELECT count(*) FROM pg_stat_replication WHERE backend_xmin::text::int8 > {xid}");
-    crate::fixture::wait_for_value(primary, &feedback, "1").await
+    crate::fixture::wait_for_value(primary, &feedback, "1").await?;
+
+    east.pgctl_ok(&["config", "set", "slot_budget_bytes=64MB"])
+        .await?;
+    let start = "SELECT restart_lsn FROM pg_replication_slots WHERE slot_name = 'west'";
+    let replaced = format!(
+        "SELECT restart_lsn > '{}' FROM ({start}) slot",
+        sql::value(server, start).await?
+    );
+    wait_until("the invalidated slot was replaced", RECOVERY_TIMEOUT, || async {
+        sql::query(primary, "SELECT pg_switch_wal(); CHECKPOINT").await?;
+        sql::query(server, "CHECKPOINT").await?;
+        ensure!(sql::value(server, &replaced).await? == "t");
+        Ok(())
+    })
+    .await?;
+    let follow = ["site", "follow", &conninfo(&east)?, "--slot", "west", "--yes"];
+    pgctl_with_timeout(&west, &follow).await?;
+    pgctl_with_timeout(&east, &["site", "promote", "--yes"]).await?;
+    let primary = east.node(&east.wait_all_in_sync(RECOVERY_TIMEOUT).await?);
+    primary.sql("INSERT INTO goods VALUES (1001)").await?;
+    wait_until_all_follow(&west, "1001 501501").await
+}
+
+/// The first server in the connection string is a standby by then, whose last restartpoint is on the old timeline.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_cluster_that_is_ahead_of_a_failover_is_rewound() -> Result<()> {
+    let lab = Lab::new()?;
+    let site = |name| two_nodes_and_a_witness_with(&lab, name, |it| it.sync_mode("strict"));
+    let (mut east, mut west) = (site("east")?, site("west")?);
+    let (first, server) = crate::fixture::start_with_goods(&mut east).await?;
+    ensure!(first == "n1");
+    sql::query(server, &format!("{ROLE}; {GRANT_REWIND_PRIVILEGES}")).await?;
+    for name in west.names() {
+        west.node_mut(&name).config.cluster.follows = conninfo(&east)?;
+    }
+    west.start().await?;
+    wait_until_all_follow(&west, "1000 500500").await?;
+    let unsent = "COPY (SELECT pid FROM pg_stat_replication WHERE sync_state <> 'async') TO PROGRAM 'kill -STOP $(cat)'; \
+        SET synchronous_commit = local; SELECT pg_logical_emit_message(true, 'filler', repeat('x', 1000000)); \
+        INSERT INTO goods VALUES (-1)";
+    sql::query(server, unsent).await?;
+    wait_until_all_follow(&west, "1001 500499").await?;
+    east.node_mut("n1").power_off()?;
+    crate::fixture::wait_for_value(east.node("n2").pg_address()?, "SELECT pg_is_in_recovery()", "f").await?;
+    east.node_mut("n1").start().await?;
+    east.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    east.node("n2").sql("INSERT INTO goods VALUES (1001)").await?;
+    wait_until_all_follow(&west, "1001 501501").await?;
+    let events = west.pgctl_ok(&["events"]).await?;
+    ensure!(!events.contains("data-set-aside"), "{events}");
+    Ok(())
 }
