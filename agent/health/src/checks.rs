@@ -319,8 +319,9 @@ impl<'a> RequestContext<'a> {
     fn accepts_readers(&self) -> Check {
         self.accepts_clients()?;
         if self.snapshot.awaits_admission {
-            return Err(check::HISTORY_KNOWN
-                .failed("this former primary refuses clients until it follows the primary"));
+            return Err(check::HISTORY_KNOWN.failed(
+                "the server has no open port, or is a former primary that does not follow the primary yet",
+            ));
         }
         if self.snapshot.state.restores.running.is_some() {
             return Err(check::NO_RESTORE_IN_THE_WAY

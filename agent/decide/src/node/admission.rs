@@ -6,7 +6,7 @@
 
 use super::{Conf, Decision, NodeAction, NodeMemory, NodeView};
 use agent_core::catalog::check;
-use agent_core::cluster::ClusterState;
+use agent_core::cluster::{ClusterState, EpochRecord};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::view::{PgObservation, Server};
 use pg_formats::{ControlFile, ControlState};
@@ -16,6 +16,12 @@ fn shutdown_is_in_grant(state: &ClusterState, control: ControlFile) -> bool {
     let includes_it =
         |at: pg_formats::Position| at.timeline == control.timeline && control.checkpoint <= at.lsn;
     control.state == ControlState::ShutDown && state.granted_at.is_some_and(includes_it)
+}
+
+/// Returns the grant under which the node `me` has itself written its newest timeline.
+fn own_grant<'a>(state: &'a ClusterState, me: NodeId, pg: &PgObservation) -> Option<&'a EpochRecord> {
+    let grant = state.last_grant_of_timeline(pg.control?.newest_timeline());
+    grant.filter(|grant| grant.holder == me)
 }
 
 impl NodeMemory {
@@ -32,11 +38,7 @@ impl NodeMemory {
         if self.restored.is_some() || state.is_standby_cluster() {
             return false;
         }
-        let written = pg
-            .control
-            .and_then(|control| state.last_grant_of_timeline(control.newest_timeline()))
-            .filter(|grant| grant.holder == me);
-        let is_uncompared = written.is_some_and(|grant| {
+        let is_uncompared = own_grant(state, me, pg).is_some_and(|grant| {
             let is_granted_again = state.holder == Some(me) && grant.timeline < state.timeline;
             let is_included =
                 grant.epoch < state.epoch && pg.control.is_some_and(|it| shutdown_is_in_grant(state, it));
@@ -100,10 +102,14 @@ impl NodeView<'_> {
     }
 }
 
-/// Stops a standby that runs on its socket only, once it should listen. A pause does not prevent its next start.
+/// Stops a standby that runs on its socket only, once it should listen. An operator may have started it that way, so a
+/// pause prevents this, unless the node is a former primary or a change of primary was requested.
 pub(super) fn reopen_port(view: &NodeView<'_>) -> Option<Decision<NodeAction>> {
     let is_closed = view.pg.socket_only && matches!(view.pg.server, Server::Standby(_));
-    (is_closed && !view.needs_socket_only()).then(|| Decision::execute("restart-to-listen", NodeAction::Stop))
+    let may_restart =
+        || view.state.promotion_pause().is_none() || own_grant(&view.state, view.me, &view.pg).is_some();
+    (is_closed && !view.needs_socket_only() && may_restart())
+        .then(|| Decision::execute("restart-to-listen", NodeAction::Stop))
 }
 
 /// Without a packet filter, keeps a server down that would have to listen while this node could not learn of a new primary.

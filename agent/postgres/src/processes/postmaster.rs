@@ -31,13 +31,8 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 /// An unexpected exit before this uptime counts as a crash.
 const MIN_UPTIME: Duration = Duration::from_secs(30);
 
-/// Unlike a setting in a file, this shows a later agent how the running server was started.
+/// Unlike a setting in a file, this shows a later agent that a restart opens the port.
 const SOCKET_ONLY_ARGUMENT: &str = "--listen-addresses=";
-
-/// Returns whether an agent has started the postmaster `pid` without its TCP port.
-pub(crate) fn is_socket_only(pid: i32) -> bool {
-    Process::read(pid).is_some_and(|it| it.title().split(' ').any(|word| word == SOCKET_ONLY_ARGUMENT))
-}
 
 /// Tracks the running postmaster, if any.
 pub struct ServerProcess {

@@ -200,6 +200,7 @@ impl Observer<'_> {
             ),
             _ => None,
         };
+        let socket_only = matches!(&server, Some(Ok(status)) if status.socket_only);
         // Determine the server's state: from a job such as a rewind, else from the status query or its failure, else
         // (if no server is running) from the data directory.
         let server = match (self.instance.data_directory().job(), server) {
@@ -258,13 +259,8 @@ impl Observer<'_> {
                 .or(unexpected_exit)
                 .or_else(|| self.login_error()),
         };
-        let standby = self
-            .instance
-            .process()
-            .pid()
-            .filter(|_| matches!(server, Server::Standby(_)));
         PgObservation {
-            socket_only: standby.is_some_and(crate::processes::postmaster::is_socket_only),
+            socket_only: socket_only && matches!(server, Server::Standby(_)),
             server,
             control: control.map(|control| control.file),
             version_num: self.instance.version_num(),

@@ -27,8 +27,8 @@ SELECT json_build_object(
       -- Nor do the command and the target of a finished restore.
       AND (me.standby OR name <> 'restore_command')
       AND NOT (source = 'command line' AND starts_with(name, 'recovery_target'))
-      -- The agent restarts a former primary by itself to open its port.
-      AND NOT (source = 'command line' AND name = 'listen_addresses' AND setting = '')) END,
+      -- The agent restarts a standby by itself to open its port.
+      AND NOT (me.standby AND source = 'command line' AND name = 'listen_addresses' AND setting = '')) END,
   'preloaded', CASE WHEN $1::bool THEN current_setting('shared_preload_libraries') END,
   'replay', CASE WHEN me.standby THEN pg_last_wal_replay_lsn() END,
   'receive', CASE WHEN me.standby THEN pg_last_wal_receive_lsn() END,
@@ -58,6 +58,8 @@ SELECT json_build_object(
   'read_only', CASE WHEN current_setting('default_transaction_read_only')::bool
     THEN (SELECT source IN ('configuration file', 'command line') FROM pg_settings
       WHERE name = 'default_transaction_read_only') ELSE false END,
+  'socket_only', CASE WHEN me.standby AND current_setting('listen_addresses') = ''
+    THEN (SELECT source = 'command line' FROM pg_settings WHERE name = 'listen_addresses') ELSE false END,
   'standbys', CASE WHEN NOT me.standby THEN (SELECT json_agg(json_build_object(
     'pid', pid, 'application_name', application_name, 'state', sender.state, 'sync_state', sync_state,
     'flush', flush_lsn, 'replay', replay_lsn) ORDER BY application_name, pid)
@@ -101,6 +103,8 @@ pub struct StatusRow {
     pub certificate: Option<String>,
     /// Whether the configuration or the command line turns `default_transaction_read_only` on.
     pub read_only: bool,
+    /// Whether a standby's command line has turned its TCP port off.
+    pub socket_only: bool,
     pub standbys: Option<Vec<SenderRow>>,
 }
 

@@ -93,6 +93,14 @@ async fn a_former_primary_without_a_packet_filter_waits_on_its_socket() -> Resul
     let data = cluster.node(&former).data_dir()?.to_owned();
     std::fs::write(data.join("standby.signal"), "")?;
     cluster.node_mut(&former).start().await?;
+    // Until then, the agent takes itself for the lease holder, and fences any server.
+    let endpoint = cluster.node(&former).peer_address().to_string();
+    wait_until("the agent knows of its successor", RECOVERY_TIMEOUT, || async {
+        let status = crate::cli_helpers::json(&cluster, &["status", "--endpoint", &endpoint]).await?;
+        ensure!(status["epoch"].as_u64() > Some(1), "{status}");
+        Ok(())
+    })
+    .await?;
     crate::bad_states::as_server(cluster.node(&former), "pg_ctl start -W -l $PGDATA/manual.log")?;
     wait_until("the agent has closed the port", RECOVERY_TIMEOUT, || async {
         ensure!(
@@ -159,4 +167,26 @@ async fn a_former_primary_without_a_packet_filter_never_ends_a_host_list() -> Re
         }
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_was_started_without_its_port_gets_it_after_the_pause() -> Result<()> {
+    let lab = Lab::with_hosts()?;
+    let mut cluster = Cluster::builder(&lab, "portless").build()?;
+    ensure!(start_with_goods(&mut cluster).await?.0 == "n1");
+    cluster.pgctl_ok(&["pause"]).await?;
+    let standby = cluster.node("n2");
+    crate::bad_states::as_server(
+        standby,
+        "pg_ctl stop; pg_ctl start -l $PGDATA/manual.log -o \"-h ''\"",
+    )?;
+    let postmaster = standby.postmaster_pid();
+    wait_until("the health check names the cause", RECOVERY_TIMEOUT, || async {
+        ensure!(standby.http("/replica").await?.body.contains("no open port"));
+        Ok(())
+    })
+    .await?;
+    assert_eq!(standby.postmaster_pid(), postmaster);
+    cluster.pgctl_ok(&["resume"]).await?;
+    wait_for_value(standby.pg_address()?, "SELECT sum(id) FROM goods", "500500").await
 }
