@@ -11,6 +11,7 @@ use agent_core::probe_results::LATE_MS;
 use agent_core::readiness::{Check, Readiness};
 use agent_core::service::{
     CommitProgress, Service, ServiceFailover, ServiceReport, judge, majority_finds, measurements,
+    too_few_standbys,
 };
 use agent_core::stopwatch::Stopwatch;
 use agent_core::time::MonoTime;
@@ -97,6 +98,7 @@ pub struct Observer {
     has_committed: bool,
     rejected: Option<(MonoTime, String)>,
     served_ms: u64,
+    lacks_standbys_since: Option<MonoTime>,
     last_tick: Option<MonoTime>,
     withholds: Option<(Epoch, MonoTime)>,
 }
@@ -242,6 +244,8 @@ impl Observer {
             (self.control, self.control_answered) = Default::default();
         }
         self.control.tick(now);
+        self.lacks_standbys_since =
+            too_few_standbys(state, reports).map(|_| self.lacks_standbys_since.unwrap_or(now));
         let verdict = (judge(state, reports) == Service::Unable).then(|| may_replace(state, reports));
         if is_bound && matches!(verdict, Some(Ok(()))) {
             self.withholds = Some((
@@ -265,6 +269,9 @@ impl Observer {
             control_works: self.control_answered.is_some()
                 && self.control.overdue_ms(limit_ms, window_ms) <= window_ms / 5,
             served_ms: self.served_ms,
+            lacks_standbys_ms: self
+                .lacks_standbys_since
+                .map_or(0, |since| now.0.saturating_sub(since.0)),
             rejection: rejected.map(|(_, why)| why.clone()),
             withholds_lease: self.withholds.is_some(),
             obstacle: verdict.and_then(Result::err).map(|obstacle| obstacle.to_string()),

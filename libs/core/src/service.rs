@@ -11,7 +11,7 @@ use crate::time::MonoTime;
 use crate::view::{NodeReport, Server};
 use pg_formats::{Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 /// The feature level from which `service_failover` can be changed.
 pub const SERVICE_LEVEL: u64 = 5;
@@ -80,6 +80,8 @@ pub struct ServiceReport {
     pub control_works: bool,
     /// How long the primary has served without giving such cause.
     pub served_ms: u64,
+    /// For how long the primary has had fewer streaming standbys than `strict` mode requires.
+    pub lacks_standbys_ms: u64,
     /// The error, if the server has refused the probe for a whole window.
     pub rejection: Option<String>,
     /// Whether this voter has stopped renewing the lease.
@@ -154,16 +156,32 @@ pub fn judge(state: &ClusterState, reports: &[&NodeReport]) -> Service {
     }
 }
 
-/// Returns whether strict mode blocks the primary's commits, while the other nodes could commit among
-/// themselves. Witnesses may keep such a primary's lease alive, and their own probes wait for no standby.
+fn server_of<'a>(node: NodeId, reports: &[&'a NodeReport]) -> Option<&'a Server> {
+    Some(&reports.iter().find(|it| it.node == node)?.pg.as_ref()?.server)
+}
+
+/// Returns the members that stream from the primary, if they are too few for `strict` mode.
+#[must_use]
+pub fn too_few_standbys(state: &ClusterState, reports: &[&NodeReport]) -> Option<BTreeSet<NodeId>> {
+    let holder = state
+        .holder
+        .filter(|_| state.settings.sync_mode == SyncMode::Strict)?;
+    let Server::Primary(primary) = server_of(holder, reports)? else {
+        return None;
+    };
+    Some(state.members_streaming(&primary.standbys))
+        .filter(|it| it.len() < state.required_standbys() as usize)
+}
+
+/// Returns whether strict mode has blocked the primary's commits for a whole window, while the other nodes could commit
+/// among themselves. Witnesses may keep such a primary's lease alive, and their own probes wait for no standby.
 fn is_cut_off_from_standbys(state: &ClusterState, reports: &[&NodeReport]) -> bool {
-    if state.settings.sync_mode != SyncMode::Strict {
-        return false;
-    }
-    let server = |node| Some(&reports.iter().find(|it| it.node == node)?.pg.as_ref()?.server);
-    let Some(Server::Primary(primary)) = state.holder.and_then(server) else {
+    let has_lasted = measurements(state, reports)
+        .any(|(_, it)| it.lacks_standbys_ms >= state.settings.service_window_ms());
+    let Some(mut confirming) = too_few_standbys(state, reports).filter(|_| has_lasted) else {
         return false;
     };
+    let server = |node| server_of(node, reports);
     let cut_off = measurements(state, reports).filter(|(node, service)| {
         let is_disconnected = matches!(server(*node), Some(Server::Standby(it)) if !it.receiver.as_ref().is_some_and(|it| it.streaming));
         is_disconnected
@@ -172,10 +190,6 @@ fn is_cut_off_from_standbys(state: &ClusterState, reports: &[&NodeReport]) -> bo
     });
     let required = state.required_standbys() as usize;
     let confirms = |node: &NodeId| state.confirms_after_promotion(*node) && !state.maintenance.contains(node);
-    let mut confirming = state.members_streaming(&primary.standbys);
-    if confirming.len() >= required {
-        return false;
-    }
     confirming.extend(cut_off.map(|(node, _)| node).filter(confirms));
     state.data_members().any(|(next, _)| {
         state.is_auto_promotable(next)

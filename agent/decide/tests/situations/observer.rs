@@ -1,8 +1,8 @@
 //! Tests what an observer concludes from the responses of the primary.
 
-use crate::fixtures::serving;
+use crate::fixtures::{N1, N2, N3, at, primary, report, serving, standby};
 use agent_core::cluster::SyncMode;
-use agent_core::service::{CommitProgress, ServiceReport};
+use agent_core::service::{CommitProgress, Service, ServiceReport, judge};
 use agent_core::time::MonoTime;
 use agent_decide::observer::{Observer, Probe, Response};
 use pg_formats::Lsn;
@@ -100,4 +100,27 @@ fn a_long_queue_excuses_slow_logins_but_packet_loss_does_not() {
     };
     assert_eq!(overdue_ms(&[220, 250, 280]), 0);
     assert!(overdue_ms(&[1, 1_001, 1_001]) >= state.settings.service_window_ms() / 2);
+}
+
+#[test]
+fn a_strict_primary_survives_a_short_absence_of_its_last_standby() {
+    let state = serving(SyncMode::Strict);
+    let mut observer = Observer::new(state.timeline);
+    observer.begin(false, MonoTime(0));
+    // n3 never reaches the primary. n2 streams until the 20th second.
+    let verdicts = (0..160).map(|round| {
+        let now = MonoTime(round * 250);
+        let streaming: &[_] = if now.0 < 20_000 { &[(N2, 300)] } else { &[] };
+        let first = report(N1, primary(at(2, 300), 100, 1, streaming));
+        let second = report(N2, standby(at(2, 300), !streaming.is_empty()));
+        let mut third = report(N3, standby(at(2, 300), false));
+        observer.control_answered(now);
+        third.service = Some(observer.tick(&state, &[&first, &second], true, now));
+        (now.0, judge(&state, &[&first, &second, &third]))
+    });
+    let refuted_at = verdicts
+        .filter(|(_, it)| *it == Service::Unable)
+        .map(|(now, _)| now)
+        .min();
+    assert_eq!(refuted_at, Some(20_000 + state.settings.service_window_ms()));
 }
