@@ -14,7 +14,7 @@ use super::stall::STEP_STALL_TIMEOUT;
 use super::successor::{NoSuccessor, successor};
 use super::{Decision, NodeAction, NodeView, fenced, restarts, unhealthy};
 use agent_core::catalog::check;
-use agent_core::cluster::SitePhase;
+use agent_core::cluster::{SitePhase, SyncMode};
 use agent_core::ids::RequestId;
 use agent_core::reason::Reason;
 use agent_core::service::majority_finds;
@@ -435,7 +435,8 @@ fn when_primary(view: &NodeView<'_>, primary: &PrimaryView) -> Tenure {
     if has_accepted_writes(view) || served_ago.is_some_and(|ago| ago < FIRST_COMMIT_STALL_TIMEOUT) {
         return Tenure::Keep(Justification::Serves);
     }
-    let is_stalled = view.memory.stall.stalled_for(view.now) >= FIRST_COMMIT_STALL_TIMEOUT;
+    let limit = first_commit_limit(view, primary);
+    let is_stalled = view.memory.stall.stalled_for(view.now) >= limit;
     if !is_stalled || view.peers.iter().any(|peer| is_catching_up(view, primary, peer)) {
         return step("waiting for the first commit to be acknowledged");
     }
@@ -444,13 +445,24 @@ fn when_primary(view: &NodeView<'_>, primary: &PrimaryView) -> Tenure {
     }
     let problem = format!(
         "the first commit of the new primary was not acknowledged within {}",
-        HumanDuration(FIRST_COMMIT_STALL_TIMEOUT)
+        HumanDuration(limit)
     );
     if lacks_synchronous_standbys(view) {
         let why = NoSuccessor::TooFewStandbys;
         return Tenure::Keep(Justification::NoSuccessor { problem, why });
     }
     release_to_successor(view, "holder-stalls", problem)
+}
+
+/// A primary that its standbys do not reach gets as long as one that has lost them.
+fn first_commit_limit(view: &NodeView<'_>, primary: &PrimaryView) -> Duration {
+    let state = &view.state;
+    let streaming = state.members_streaming(&primary.standbys);
+    match state.settings.sync_mode == SyncMode::Strict && streaming.len() < state.required_standbys() as usize
+    {
+        true => FIRST_COMMIT_STALL_TIMEOUT.min(Duration::from_millis(state.settings.service_window_ms())),
+        false => FIRST_COMMIT_STALL_TIMEOUT,
+    }
 }
 
 /// Returns whether fewer standbys are running than a commit needs. Any other primary would then wait too.
@@ -460,7 +472,10 @@ fn lacks_synchronous_standbys(view: &NodeView<'_>) -> bool {
         matches!(server, Some(Server::Standby(_))) && view.state.may_be_synchronous(peer.node)
     });
     let required = view.state.sync_rule().map_or(0, |rule| rule.k);
-    running.count() < required as usize
+    // This node would follow the successor, and so add to the standbys if that is not one of them.
+    let is_added = view.state.may_be_synchronous(view.me)
+        && successor(view).is_ok_and(|it| !view.state.may_be_synchronous(it));
+    running.count() + usize::from(is_added) < required as usize
 }
 
 /// Returns whether a standby has WAL to replay or receive before it can acknowledge a commit of any primary.

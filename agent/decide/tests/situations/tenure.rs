@@ -288,3 +288,35 @@ fn phase_is_compatible_with_other_versions() {
         assert_eq!(server.phase(), Some(ServerPhase::Unknown));
     }
 }
+
+#[test]
+fn a_strict_primary_that_no_standby_reaches_yields_after_one_window() {
+    let mut state = granted(2);
+    state.settings.sync_mode = SyncMode::Strict;
+    let yields = |seconds, standbys| {
+        released(&stalled(
+            N1,
+            &state,
+            primary(at(2, 300), 100, 1, standbys),
+            seconds,
+        ))
+        .is_some()
+    };
+    assert_eq!(
+        [yields(14, &[]), yields(15, &[]), yields(29, &[(N2, 300)])],
+        [false, true, false]
+    );
+}
+
+#[test]
+fn a_strict_primary_yields_to_a_standby_that_can_only_be_its_primary() {
+    let mut state = granted(2);
+    state.settings.sync_mode = SyncMode::Strict;
+    state.sync = vec![rule(1, N1, 1, &[]).with_data_ids(|_| Some(agent_core::ids::DataId(1)))];
+    state
+        .tags
+        .insert(N2, [("nosync".to_owned(), "true".to_owned())].into());
+    let mut view = stalled(N1, &state, primary(at(2, 300), 100, 1, &[]), 30);
+    view.peers.retain(|peer| peer.node == N2);
+    assert!(released(&view).is_some());
+}

@@ -72,15 +72,22 @@ impl Candidates<'_> {
                 }),
             };
         }
-        // Every running standby would pledge. Together they must overlap each quorum that may have acknowledged a commit.
+        // Every running standby would pledge. Together they must overlap each quorum that may have acknowledged a commit,
+        // unless one has reached the position of a later grant.
         let data_of = |node| self.observation(node)?.data;
         let pledging: Pledged = running
             .iter()
             .map(|(_, it)| (it.node, data_of(it.node)))
             .collect();
+        let is_proved = |quorum: &Quorum| {
+            state.level > 0
+                && running
+                    .iter()
+                    .any(|(at, _)| state.has_all_commits_of(quorum.epoch, *at))
+        };
         let is_covered = Quorum::possible(&state.sync)
             .iter()
-            .all(|quorum| quorum.covered_by(&pledging));
+            .all(|quorum| quorum.covered_by(&pledging) || is_proved(quorum));
         is_covered
             .then_some(best.node)
             .ok_or(NoSuccessor::CommitsMayBeMissing)
