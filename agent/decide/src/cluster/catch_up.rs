@@ -81,6 +81,13 @@ impl CatchUpProgress {
         self.advanced
     }
 
+    /// Returns the time by which the current attempt has ended if it stalls, unless its nodes have stalled before.
+    pub(super) fn first_attempt_end(&self) -> Option<MonoTime> {
+        let attempt = self.attempt.as_ref()?;
+        let is_first = !self.stalls.contains_key(&pair_of(&attempt.request));
+        is_first.then(|| attempt.since.plus(STALL_TIMEOUT + Duration::from_secs(1)))
+    }
+
     pub(super) fn record_reports(&mut self, state: &ClusterState, reports: &ClusterView) {
         if let Some(manual) = &state.manual_failover
             && self.manual_failover.as_ref() != Some(&manual.request)

@@ -560,3 +560,32 @@ fn leadership_stays_while_the_target_of_a_manual_failover_catches_up() {
     pass(&mut view, 20);
     assert_eq!(decide(&view).rule, "transfer-leadership");
 }
+
+#[test]
+fn an_accepted_loss_outlasts_a_stalled_source_despite_a_short_deadline() {
+    let mut state = cluster(SyncMode::Quorum, 0, &[]);
+    state.settings.switchover_deadline_ms = 2_000;
+    request_failover(&mut state, N2, true);
+    let mut view = pledged(&state, &[(N2, 300), (N3, 400)]);
+    for _ in 0..5 {
+        assert_eq!(next(&mut view), Next::Stream(N2, N3));
+        pass(&mut view, 1);
+    }
+    assert_eq!(next(&mut view), Next::Grant(N2));
+}
+
+#[test]
+fn a_new_raft_leader_does_not_prolong_the_wait_for_a_missing_target() {
+    let mut state = cluster(SyncMode::Quorum, 2, &[]);
+    request_failover(&mut state, N2, false);
+    let mut view = pledged(&state, &[(N1, 400), (N3, 400)]);
+    pass(&mut view, 2);
+    let is_dropped = [29_000, 30_000].map(|wall| {
+        view.wall = WallTime(wall);
+        matches!(
+            decide(&view).actions.first(),
+            Some(ClusterAction::Propose(Command::DropFailoverRequest { .. }))
+        )
+    });
+    assert_eq!(is_dropped, [false, true]);
+}

@@ -11,6 +11,13 @@ use agent_core::cluster::{Command, ManualFailoverRequest};
 use agent_core::ids::NodeId;
 use std::time::Duration;
 
+/// How long a round waits for the position of a target whose request has already expired.
+const PLEDGE_TIME: Duration = Duration::from_millis(1_500);
+
+fn age(view: &CoordinatorView<'_>, request: &ManualFailoverRequest) -> Duration {
+    Duration::from_millis(view.wall.0.saturating_sub(request.since.0))
+}
+
 /// Waits for the primary to step down, which it does only if the target is a running standby. The wait is limited, so
 /// that the request cannot take effect much later, when the target returns.
 pub(super) fn wait_for_step_down(
@@ -19,7 +26,6 @@ pub(super) fn wait_for_step_down(
     request: &ManualFailoverRequest,
 ) -> Step {
     let limit = Duration::from_millis(view.state.settings.switchover_deadline_ms);
-    let waited = Duration::from_millis(view.wall.0.saturating_sub(request.since.0));
     let failure = format!(
         "node \"{}\" remains the primary: it saw no running standby on node \"{}\" within {} s",
         view.name(holder),
@@ -27,7 +33,7 @@ pub(super) fn wait_for_step_down(
         limit.as_secs()
     );
     let wait = Wait::in_progress(Decision::idle("primary-has-not-yielded"));
-    Step::Wait(wait.until(view.now.plus(limit.saturating_sub(waited)), failure))
+    Step::Wait(wait.until(view.now.plus(limit.saturating_sub(age(view, request))), failure))
 }
 
 /// Promotes the requested node. A request that stays blocked must not leave the cluster without a primary, so it fails
@@ -61,5 +67,17 @@ pub(super) fn step(
         .catch_up
         .last_advance()
         .map_or(round.started, |at| at.max(round.started));
-    Step::Wait(wait.until(since.plus(limit), failure))
+    // An accepted loss takes effect only once every source has had its attempt.
+    let attempt_end = view
+        .memory
+        .catch_up
+        .first_attempt_end()
+        .filter(|_| request.accept_data_loss);
+    let mut deadline = since.plus(limit).max(attempt_end.unwrap_or(since));
+    // A new Raft leader begins a new round, which must not prolong the wait for a target that has no position.
+    if round.position_of(request.to).is_none() {
+        let request_expires = view.now.plus(limit.saturating_sub(age(view, request)));
+        deadline = deadline.min(request_expires.max(round.started.plus(PLEDGE_TIME)));
+    }
+    Step::Wait(wait.until(deadline, failure))
 }
