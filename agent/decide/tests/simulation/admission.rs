@@ -29,6 +29,11 @@ impl World {
         else {
             return;
         };
+        // Data that has replaced the former primary's has only received that WAL, like any standby.
+        let writer = self.checks.writers.get(&end.branch);
+        if writer.is_some_and(|it| Some(*it) != self.data_of(node)) {
+            return;
+        }
         // An operator has started that server.
         if self.wal.has_ungranted_wal(end) {
             return;

@@ -39,6 +39,8 @@ pub struct Checks {
     newest_acknowledged: Epoch,
     /// The epoch of the latest promotion, and its branch: an index into the simulator's tree of WAL histories.
     pub newest: Option<(Epoch, usize)>,
+    /// The data directory that was promoted onto each branch.
+    pub writers: BTreeMap<usize, agent_core::ids::DataId>,
     /// Data directories that were rewound, each with its position before the rewind.
     pub rewound: Vec<(Replica, WalPoint)>,
     /// The positions of the acknowledged commits that agents wrote, such as the first commit of an epoch.

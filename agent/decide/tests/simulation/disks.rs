@@ -180,6 +180,9 @@ impl World {
         self.coverage
             .count("a standby could not replay the WAL that it had pledged");
         self.trace(|| format!("--- n{} can replay only up to {readable_lsn}", node + 1));
+        if self.standing.are_active() {
+            self.restart_time_limit();
+        }
         self.kill_server(node);
         data.position.lsn = readable_lsn;
         self.nodes[node].server.data = Some(data);

@@ -5,6 +5,7 @@
 
 use crate::clock::{MS, Time};
 use crate::faults::FaultEvent;
+use crate::postgres::RunState;
 use crate::raft::{id, index};
 use crate::world::{CONVERGENCE_TIMEOUT, World};
 use agent_core::cluster::SyncMode;
@@ -96,6 +97,11 @@ impl World {
         if self.raft.newest().settings.sync_mode == SyncMode::Strict {
             self.start_observers();
         }
+        self.restart_time_limit();
+    }
+
+    /// Each new fault gets the whole time limit.
+    pub fn restart_time_limit(&mut self) {
         self.convergence_deadline = self.now + 2 * CONVERGENCE_TIMEOUT;
         self.standing.progress = Some(Progress {
             acknowledged: self.checks.acknowledged,
@@ -167,7 +173,16 @@ impl World {
                                 && state.switchover.is_none()
                                 && self.survivors_know_wal_end(holder))))
             };
-            is_majority && is_connected() && knows_loss() && self.can_fail_over_from(holder, &outside)
+            // A primary that lacks standbys stays, even if it could be the standby of another.
+            let lacks_standbys = state.settings.sync_mode == SyncMode::Strict
+                && inside.contains(&holder)
+                && self.nodes[holder].server.run == RunState::Primary
+                && !self.has_enough_standbys(holder, &outside);
+            is_majority
+                && !lacks_standbys
+                && is_connected()
+                && knows_loss()
+                && self.can_fail_over_from(holder, &outside)
         })
     }
 }

@@ -465,6 +465,7 @@ impl World {
         self.check_true_history(node);
         let branch = self.wal.begin(timeline.0, Some(data.position));
         self.wal.set_mark(branch, mark);
+        self.checks.writers.insert(branch, data.id);
         let position = WalPoint {
             branch,
             lsn: data.position.lsn + RECORD_BYTES,
