@@ -124,8 +124,12 @@ pub(super) async fn plan(
     let own_names = observed.as_ref().and_then(|(_, pg)| pg.slot_names.as_deref());
     let segment_size = server.instance.data_directory().segment_size().await?;
     let mut plan = state.plan_slots(&local, own_names, previous, segment_size);
-    let others = reports.reports.iter().filter(|(id, _)| **id != node.id());
-    let standbys = Vec::from_iter(others.filter_map(|(_, (_, report))| report.pg.as_ref()));
+    let standbys = Vec::from_iter(
+        reports
+            .reports
+            .values()
+            .filter_map(|(_, report)| report.pg.as_ref()),
+    );
     state.plan_advances(&mut plan, &local, &standbys);
     Ok(plan)
 }

@@ -401,6 +401,7 @@ impl ControlFixture {
                 proof: Vec::new(),
                 timeline: state.timeline,
                 position: None,
+                previous_end: None,
                 granted_at: WallTime(1),
                 opened_at: None,
                 steps: Vec::new(),

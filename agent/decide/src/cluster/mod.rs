@@ -281,6 +281,11 @@ impl CoordinatorView<'_> {
         // Agents below feature level (protocol version) 3 would drop the field.
         if let Some(decided) = change.decided.as_mut().filter(|_| self.state.level >= 3) {
             decided.steps = self.step_durations();
+            let clean_end = change.receipt.and_then(|it| it.clean_end);
+            let end = self.memory.primary_wal.end.max(clean_end);
+            decided.previous_end = end
+                .filter(|_| self.state.level >= agent_core::cluster::CHANGE_LEVEL)
+                .map(|it| it.lsn);
         }
         ClusterAction::Propose(Command::ChangeEpoch(Box::new(change)))
     }

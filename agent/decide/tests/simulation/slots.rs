@@ -103,8 +103,8 @@ impl World {
         if plan.dropped.contains(NAME) {
             slot.copies.remove(&data.id);
         }
-        if data.position.lsn < fork.0 + plan.gap_bytes {
-            data.position.lsn = (fork.0 + plan.gap_bytes).next_multiple_of(SEGMENT_SIZE);
+        if data.position.lsn < plan.gap_end(fork).0 {
+            data.position.lsn = plan.gap_end(fork).0.next_multiple_of(SEGMENT_SIZE);
         }
         self.send_wal(node);
     }

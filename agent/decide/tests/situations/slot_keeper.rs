@@ -1,12 +1,18 @@
 //! Tests that a failover keeps the logical slot `cdc` while a responding node has it. The server of the primary n1 has
 //! crashed, and commits waited for n2 or n3.
 
-use crate::fixtures::{N1, N2, N3, at, coordinator_view, down, pledged_at, report, round, serving, standby};
-use agent_core::cluster::{ClusterState, Command, FEATURE_LEVEL, Switchover, SwitchoverPhase, SyncMode};
+use crate::fixtures::{
+    N1, N2, N3, at, coordinator_view, down, pledged_at, report, round, rule, serving, standby,
+};
+use agent_core::cluster::{
+    CHANGE_LEVEL, Candidates, Cause, ClusterState, Command, EpochRecord, FEATURE_LEVEL, LocalSlot,
+    LocalSlotKind, SlotPlan, Switchover, SwitchoverPhase, SyncMode,
+};
 use agent_core::ids::{Epoch, NodeId, RequestId};
 use agent_core::time::{MonoTime, WallTime};
 use agent_core::view::FenceReceipt;
 use agent_decide::cluster::{ClusterAction, CoordinatorView, decide};
+use pg_formats::Lsn;
 use std::collections::BTreeSet;
 
 #[derive(Debug, PartialEq)]
@@ -145,7 +151,6 @@ fn a_slot_that_a_serving_primary_lacks_counts_as_dropped() {
 
 #[test]
 fn a_promotion_drops_the_slots_that_would_mislead_a_consumer() {
-    use agent_core::cluster::{LocalSlot, LocalSlotKind};
     let plan = |name: &str, kind| {
         let local = [(
             name.to_owned(),
@@ -166,7 +171,6 @@ fn a_promotion_drops_the_slots_that_would_mislead_a_consumer() {
 
 #[test]
 fn a_gap_exceeds_those_of_failed_promotions() {
-    use agent_core::cluster::{Cause, EpochRecord, LocalSlot};
     let gap_mib = |forks_mib: &[u64], failover| {
         let mut state = cluster();
         for (fork, holder) in forks_mib.iter().zip([N2, N3].into_iter().cycle()) {
@@ -194,4 +198,53 @@ fn a_gap_exceeds_those_of_failed_promotions() {
     assert_eq!(gap_mib(&[10, 32, 10], false), Some(46));
     assert_eq!(gap_mib(&[10; 20], false), None);
     assert_eq!(gap_mib(&[10; 20], true), Some(8));
+}
+
+/// Returns the plan for an exposed slot after a grant at 10 MiB. The previous primary has last reported `reported_mib`.
+fn plan_after(cause: Cause, previous_end_mib: u64, reported_mib: u64) -> SlotPlan {
+    let mut state = cluster();
+    state.level = CHANGE_LEVEL;
+    state.history.push_back(EpochRecord {
+        holder: N2,
+        cause,
+        why: EpochRecord::CLEAN_SHUTDOWN_MARKER.to_owned(),
+        position: Some(at(2, 10 << 20)),
+        previous_end: Some(Lsn(previous_end_mib << 20)),
+        opened_at: None,
+        ..state.history[0].clone()
+    });
+    let mut previous = standby(at(5, reported_mib << 20), false);
+    previous.slot_names = Some(vec!["cdc".to_owned()]);
+    let local = [("cdc".to_owned(), LocalSlot::default())];
+    state.plan_slots(&local.into(), None, Some(&previous), 16 << 20)
+}
+
+#[test]
+fn every_node_derives_the_same_gap_from_the_grant() {
+    for reported_mib in [0, 90] {
+        assert_eq!(plan_after(Cause::Failover, 50, reported_mib).gap_bytes >> 20, 48);
+    }
+}
+
+#[test]
+fn a_clean_shutdown_exposes_a_slot_if_the_target_has_missed_its_end() {
+    let is_exposed = |end_mib| plan_after(Cause::Switchover, end_mib, 0).exposed.contains("cdc");
+    assert_eq!([is_exposed(10), is_exposed(11)], [false, true]);
+}
+
+#[test]
+fn a_standby_beyond_the_last_grant_is_a_successor() {
+    let mut state = cluster();
+    state.epoch = state.epoch.next();
+    state.sync = vec![rule(1, N2, 1, &[N1]), rule(2, N1, 1, &[N3])];
+    state.history.push_back(EpochRecord {
+        epoch: state.epoch,
+        position: Some(at(2, 300)),
+        ..state.history[0].clone()
+    });
+    let has_successor = |lsn| {
+        let third = report(N3, standby(at(2, lsn), false));
+        Candidates::new(&state, [&third]).successor().is_ok()
+    };
+    assert_eq!([has_successor(299), has_successor(300)], [false, true]);
 }

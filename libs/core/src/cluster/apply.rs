@@ -309,6 +309,7 @@ impl ClusterState {
             why: change.why.clone(),
             proof: decision.proof,
             steps: decision.steps,
+            previous_end: decision.previous_end,
             timeline,
             mark: decision.mark,
             position,

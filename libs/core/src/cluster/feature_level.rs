@@ -15,7 +15,7 @@ use super::{
 use crate::reason::Reason;
 use crate::time::WallTime;
 use crate::timeline_mark::TimelineMark;
-use pg_formats::TimelineId;
+use pg_formats::{Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
 
 /// The highest feature level that this version supports. Commands, fields and settings of a level are used only once
@@ -33,7 +33,8 @@ use serde::{Deserialize, Serialize};
 ///   the synchronous rules and the history; the reason why a primary stopped; repository IDs; imported state;
 ///   consecutive timelines; restarting the primary within its epoch; comparisons with the primary.
 /// * 5: `service_failover`, `slot_wait_ms` and the record of logical slots.
-/// * 6: the record of a requested change of primary; whether a switchover must keep the slots.
+/// * 6: the record of a requested change of primary; whether a switchover must keep the slots; the end of the previous
+///   primary's WAL in a grant.
 pub const FEATURE_LEVEL: u64 = 6;
 
 /// The result of the coordinator's promotion gate, and the revision of the state that it was based on.
@@ -54,6 +55,9 @@ pub struct GateDecision {
     /// The steps before the grant, with their durations in milliseconds.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub steps: Vec<(String, u64)>,
+    /// The furthest known end of the previous lease holder's WAL. Requires feature level 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous_end: Option<Lsn>,
 }
 
 impl EpochChange {
@@ -70,6 +74,7 @@ impl EpochChange {
             mark: state.mark_for(&self),
             proof: describe_checks(checks),
             steps: Vec::new(),
+            previous_end: None,
         });
         self
     }
@@ -109,6 +114,7 @@ impl ClusterState {
                 mark: None,
                 proof: describe_checks(&checks),
                 steps: Vec::new(),
+                previous_end: None,
             });
         }
         // From level 1 on, accept the coordinator's attached decision if the state has not changed since it was made.

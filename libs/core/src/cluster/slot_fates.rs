@@ -2,8 +2,8 @@
 //! "Logical consumers" in `docs/safety.md`.
 
 use super::slot_record::SLOT_RECORD_LEVEL;
-use super::{Cause, ClusterState, EpochRecord, SyncMode, UNKNOWN_LOSS};
-use crate::view::{PgObservation, is_internal_slot};
+use super::{CHANGE_LEVEL, Cause, ClusterState, EpochRecord, SyncMode, UNKNOWN_LOSS};
+use crate::view::{PgObservation, is_internal_slot, is_table_sync_slot};
 use pg_formats::Lsn;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ pub struct LocalSlot {
     pub failover: bool,
     /// Whether the node has seen the original since the previous primary last listed its slots.
     pub is_newer_than_listing: bool,
-    /// Whether the node has not seen the original recently.
+    /// Whether the node has not recently brought the copy up to the original's position.
     pub is_outdated: bool,
 }
 
@@ -52,11 +52,19 @@ pub struct SlotPlan {
     pub advanced: BTreeMap<String, Lsn>,
     /// How much WAL stays unused after the timeline switch, so that such a consumer skips no commit.
     pub gap_bytes: u64,
+    /// The granted position, from which the gap counts however often the step is repeated.
+    pub gap_start: Option<Lsn>,
     /// Whether `synchronized_standby_slots` applies to any slot.
     pub has_failover_slot: bool,
 }
 
 impl SlotPlan {
+    /// Returns the end of the gap on a server that was promoted at `fork` or earlier.
+    #[must_use]
+    pub fn gap_end(&self, fork: Lsn) -> Lsn {
+        Lsn(self.gap_start.unwrap_or(fork).0 + self.gap_bytes)
+    }
+
     /// Returns whether clients must stay out until the plan has been carried out.
     #[must_use]
     pub fn excludes_clients(&self) -> bool {
@@ -88,7 +96,10 @@ impl ClusterState {
                 self.level >= SLOT_RECORD_LEVEL && !is_internal_slot(name) && !expected.contains(name)
             }
         };
-        let mut plan = SlotPlan::default();
+        let mut plan = SlotPlan {
+            gap_start: self.granted_at.map(|it| it.lsn),
+            ..SlotPlan::default()
+        };
         let mut kept = BTreeSet::new();
         for (name, slot) in local {
             let is_exposed = self.is_exposed(slot.failover);
@@ -114,8 +125,11 @@ impl ClusterState {
                 plan.exposed.insert(name.clone());
             }
         }
-        let is_missing =
-            |name: &&String| !is_internal_slot(name) && own_names.is_some_and(|own| !own.contains(name));
+        let is_missing = |name: &&String| match is_table_sync_slot(name) {
+            // A major upgrade copies its tables again.
+            true => self.upgrade.is_none(),
+            false => !is_internal_slot(name) && own_names.is_some_and(|own| !own.contains(name)),
+        };
         let others = listing.into_iter().flatten().filter(is_missing);
         plan.lost = expected
             .iter()
@@ -149,6 +163,7 @@ impl ClusterState {
 
     /// Returns a gap that covers the WAL which was discarded since the last writes, or `None` if there is no such gap.
     /// Each failed promotion may have left a gap of its own that no standby received, and served a consumer beyond it.
+    /// So every node must arrive at the same gaps, from the grants alone, unless those lack the known ends.
     fn required_gap(&self, previous: Option<&PgObservation>, segment_size: u64) -> Option<u64> {
         let loss = |grant: &EpochRecord| match (grant.may_have_lost_bytes, grant.cause) {
             (None, _) => 0,
@@ -156,9 +171,12 @@ impl ClusterState {
             (Some(bytes), Cause::Failover | Cause::Switchover) => bytes,
             (Some(_), _) => UNKNOWN_LOSS,
         };
-        let reported_end = previous.and_then(PgObservation::position);
+        let reported_end = previous
+            .and_then(PgObservation::position)
+            .filter(|_| self.level < CHANGE_LEVEL);
         let (mut gap, mut reached) = (MIN_GAP_BYTES, reported_end.map_or(0, |it| it.lsn.0));
         for grant in Vec::from_iter(self.grants_since_writes()).into_iter().rev() {
+            reached = reached.max(grant.previous_end.map_or(0, |it| it.0));
             let known_end = |fork: u64| Some(fork.checked_add(loss(grant))?.max(reached));
             let Some(fork) = grant.position.map(|it| it.lsn.0) else {
                 reached = known_end(reached)?;
@@ -186,7 +204,11 @@ impl ClusterState {
             let keeps_all_wal = match grant.cause {
                 Cause::Creation | Cause::Adoption | Cause::Renewal | Cause::PledgeRepair => true,
                 Cause::Failover | Cause::ManualFailover => previous.holder == grant.holder,
-                Cause::Switchover => grant.why.contains(EpochRecord::CLEAN_SHUTDOWN_MARKER),
+                // A target that was disconnected during the shutdown lacks the last WAL.
+                Cause::Switchover => {
+                    grant.why.contains(EpochRecord::CLEAN_SHUTDOWN_MARKER)
+                        && grant.previous_end <= grant.position.map(|it| it.lsn)
+                }
                 Cause::Restore | Cause::Recovery => return true,
             };
             grant.may_have_lost_bytes.is_some() || !(keeps_all_wal || was_held_back)

@@ -253,6 +253,9 @@ pub struct EpochRecord {
     pub mark: Option<crate::timeline_mark::TimelineMark>,
     /// The lease holder's position at the grant.
     pub position: Option<pg_formats::Position>,
+    /// The furthest known end of the previous lease holder's WAL. Requires feature level 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous_end: Option<pg_formats::Lsn>,
     pub granted_at: WallTime,
     /// When the lease holder started to accept writes, if it has.
     pub opened_at: Option<WallTime>,

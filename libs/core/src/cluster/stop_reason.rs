@@ -95,6 +95,7 @@ mod tests {
     fn record(epoch: u64) -> EpochRecord {
         EpochRecord {
             mark: None,
+            previous_end: None,
             epoch: Epoch(epoch),
             holder: NodeId(epoch),
             holder_name: format!("n{epoch}"),

@@ -11,7 +11,10 @@ use super::{
 use crate::ids::{NodeId, RequestId};
 use crate::readiness::{Check, CheckOutcome};
 use crate::time::WallTime;
-use crate::view::{ClusterView, NodeReport, SlotObstacle, UPGRADE_SLOT_PREFIX, describe_missing_slots};
+use crate::view::{
+    ClusterView, NodeReport, PgObservation, SlotObstacle, UPGRADE_SLOT_PREFIX, describe_missing_slots,
+    is_table_sync_slot,
+};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -359,6 +362,16 @@ impl<'a> Candidates<'a> {
         )
     }
 
+    /// Returns the slots of a subscription's initial table copies that `node` lacks. A major upgrade copies its tables again.
+    fn missing_table_slots(&self, node: NodeId) -> Vec<&'a str> {
+        let names =
+            |pg: Option<&'a PgObservation>| pg.into_iter().flat_map(|it| it.slot_names.iter().flatten());
+        let originals =
+            names(self.primary).filter(|name| is_table_sync_slot(name) && self.state.upgrade.is_none());
+        let missing = originals.filter(|name| !names(self.observation(node)).any(|copy| copy == *name));
+        missing.map(String::as_str).collect()
+    }
+
     fn check_consumer_slots(&self, node: NodeId) -> Result<(), TargetError> {
         let refuse = |id, kind: &str, missing: &str, remedy: &str| {
             let finding = format!(
@@ -369,6 +382,11 @@ impl<'a> Candidates<'a> {
         };
         if let Some((missing, remedy)) = describe_missing_slots(&self.missing_slots(node)) {
             return refuse(TargetError::LACKS_LOGICAL_SLOTS, "logical", &missing, remedy);
+        }
+        let table_slots = self.missing_table_slots(node).join(", ");
+        if !table_slots.is_empty() && self.primary_condition() == PrimaryCondition::Serving {
+            let remedy = "Wait until the subscriber has copied its tables, or drop the slots if it is gone.";
+            return refuse(TargetError::LACKS_LOGICAL_SLOTS, "logical", &table_slots, remedy);
         }
         match self.missing_physical_slots(node).filter(|it| !it.is_empty()) {
             Some(missing) if self.primary_condition() == PrimaryCondition::Serving => {

@@ -1,6 +1,8 @@
 //! Tests that a standby has a logical slot only when it can decode from the consumer's position, and which node is
 //! promoted if some lack it. The slot `reader` decodes the rows of the table `noted`.
 
+mod outdated;
+
 use crate::cli_helpers::{events, json, run_pgctl};
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT, wait_for_value};
 use crate::logical_slot_consumers::{slot_status, wait_for_copies};

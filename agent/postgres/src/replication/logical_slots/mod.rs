@@ -15,7 +15,7 @@ mod sql_copy;
 mod state_file;
 
 pub(crate) use ownership::{consumer_slots, is_copy, mark_as_copy};
-pub(crate) use state_file::{remove_damaged_own_slots, restart_lsn, slot_names};
+pub(crate) use state_file::{is_unusable_table_slot, remove_damaged_own_slots, restart_lsn, slot_names};
 
 use crate::configuration::conf_text::sql_literal;
 use crate::sql::session::Session;
@@ -55,7 +55,10 @@ struct CopyState {
     missing: BTreeMap<String, SlotObstacle>,
     /// When a primary was last seen to have each slot.
     last_seen: BTreeMap<String, Instant>,
+    /// The position that each original's consumer had confirmed then.
     confirmed: BTreeMap<String, Position>,
+    /// The copies that could not be advanced that far, because replay was behind.
+    awaiting_replay: BTreeSet<String>,
     /// Whether copies are being made.
     is_copying: bool,
     /// Whether the last comparison found that this standby gets no copies.
@@ -100,6 +103,7 @@ impl LogicalSlotCopies {
             missing: old.missing,
             last_seen: old.last_seen,
             confirmed: old.confirmed,
+            awaiting_replay: old.awaiting_replay,
             is_excluded: old.is_excluded,
             written: old.written,
             files: old.files.without_staged(),
@@ -269,6 +273,7 @@ impl LogicalSlots<'_> {
                 ))
             };
             state.confirmed = originals.iter().filter_map(confirmed).collect();
+            state.awaiting_replay = plan.advance.iter().map(|slot| slot.name.clone()).collect();
             let missing = state.files.explain(plan.missing);
             state.is_changing = state.missing != missing;
             state.missing = missing;
@@ -392,12 +397,15 @@ impl LogicalSlots<'_> {
             .session_in(&slot.database, SQL_TIMEOUT)
             .await?;
         let sql = format!(
-            "SELECT pg_replication_slot_advance(slot_name, least('{}', pg_last_wal_replay_lsn())) \
-             FROM pg_replication_slots WHERE slot_name = {} AND confirmed_flush_lsn < pg_last_wal_replay_lsn()",
+            "SELECT '{0}' <= pg_last_wal_replay_lsn(), pg_replication_slot_advance(slot_name, least('{0}', pg_last_wal_replay_lsn())) \
+             FROM pg_replication_slots WHERE slot_name = {1} AND confirmed_flush_lsn < pg_last_wal_replay_lsn()",
             slot.confirmed_lsn.unwrap_or_default(),
             sql_literal(&slot.name)
         );
-        session.execute(ACTION, &sql, ADVANCE_TIMEOUT).await
+        if session.text(ACTION, &sql, ADVANCE_TIMEOUT).await?.as_deref() == Some("t") {
+            self.state().awaiting_replay.remove(&slot.name);
+        }
+        Ok(())
     }
 }
 

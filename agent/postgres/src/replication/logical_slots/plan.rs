@@ -247,13 +247,13 @@ fn is_tied_to_primary(slot: &LogicalSlot) -> bool {
         || (slot.name.starts_with(UPGRADE_SLOT_PREFIX) && !slot.failover)
 }
 
-/// Returns whether a slot is worth copying. Short-lived slots, such as those of table synchronization, are not.
+/// Returns whether a slot is worth copying. That of a table's initial copy is only if PostgreSQL synchronizes it.
 pub fn needs_copy(slot: &LogicalSlot) -> bool {
     let is_internal = slot.name.starts_with(SLOT_PREFIX) || is_tied_to_primary(slot);
     slot.confirmed_lsn.is_some()
         && !slot.temporary
         && !slot.lost
-        && !is_table_sync_slot(&slot.name)
+        && (slot.failover || !is_table_sync_slot(&slot.name))
         && !is_internal
 }
 

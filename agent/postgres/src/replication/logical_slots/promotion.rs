@@ -99,7 +99,8 @@ impl LogicalSlots<'_> {
                 },
                 failover: slot.failover,
                 is_newer_than_listing: seen.is_some() && seen <= listing_age,
-                is_outdated: seen.is_none_or(|age| age > OUTDATED_AFTER),
+                is_outdated: seen.is_none_or(|age| age > OUTDATED_AFTER)
+                    || state.awaiting_replay.contains(&slot.name),
             };
             slots.insert(slot.name, local);
         }
@@ -120,16 +121,17 @@ impl LogicalSlots<'_> {
             self.run(&format!("{sql} WHERE {}", is_one_of(&plan.dropped)))
                 .await?;
         }
+        // The gap comes first, because this server's own subscriptions commit meanwhile.
+        if plan.gap_bytes > 0 {
+            self.leave_wal_gap(fork, plan.gap_end(fork)).await?;
+        }
         let deadline = Instant::now() + ADVANCE_LIMIT;
         for (slot, confirmed) in &plan.advanced {
             if let Err(error) = self.advance_outdated(slot, fork.min(*confirmed), deadline).await {
                 tracing::warn!(slot, %error, "could not advance a logical replication slot; its consumer may receive old changes again");
             }
         }
-        if plan.gap_bytes == 0 {
-            return Ok(());
-        }
-        self.leave_wal_gap(fork, Lsn(fork.0 + plan.gap_bytes)).await
+        Ok(())
     }
 
     async fn advance_outdated(self, slot: &str, to: Lsn, deadline: Instant) -> Result<(), PgError> {

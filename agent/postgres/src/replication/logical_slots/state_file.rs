@@ -36,6 +36,11 @@ pub fn flags(data_dir: &Path, name: &str) -> Option<(bool, bool)> {
     usable_flags(&os_account::read(slots_dir(data_dir).join(name).join("state")).ok()?)
 }
 
+/// Returns whether `name` belongs to a table's initial copy, and is invalidated or would end with a promotion.
+pub fn is_unusable_table_slot(data_dir: &Path, name: &str) -> bool {
+    agent_core::view::is_table_sync_slot(name) && flags(data_dir, name).is_none()
+}
+
 /// Returns the slots that PostgreSQL has synchronized, including the invalidated ones.
 pub fn synced_slots(data_dir: &Path) -> Vec<String> {
     let is_synced = |name: &String| {

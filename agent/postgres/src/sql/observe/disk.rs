@@ -6,7 +6,7 @@ use crate::Observer;
 use crate::data_directory::control_file::ControlData;
 use crate::data_directory::data_dir::DataDirCondition;
 use crate::data_directory::data_id::{self, DataIdentity};
-use crate::replication::logical_slots::consumer_slots;
+use crate::replication::logical_slots::{consumer_slots, is_unusable_table_slot};
 use crate::wal::timeline_marks;
 use agent_core::timeline_mark::TimelineMarks;
 use agent_core::view::WalReset;
@@ -65,6 +65,7 @@ impl Observer<'_> {
                 let mut slot_names = crate::replication::logical_slots::slot_names(data_dir);
                 if let Some(names) = &mut slot_names {
                     names.retain(|name| !crate::replication::external_slots::is_builtin(name));
+                    names.retain(|name| !is_unusable_table_slot(data_dir, name));
                 }
                 let consumer_slots = consumer_slots(data_dir, instance.major(), control.as_ref());
                 let wal_reset = control.and_then(|it| instance.memory().resets.observe(data_dir, &it));

@@ -116,6 +116,7 @@ impl Plan {
             timeline: self.position.timeline,
             mark: self.mark,
             position: Some(self.position),
+            previous_end: None,
             granted_at: at,
             opened_at: None,
             may_have_lost_bytes: Some(UNKNOWN_LOSS),

@@ -220,6 +220,17 @@ fn names_what_prevents_a_copy() {
 }
 
 #[test]
+fn the_slot_of_a_table_copy_is_copied_once_it_has_failover() {
+    let original = LogicalSlot {
+        failover: true,
+        ..slot("pg_16394_sync_16385_7301", 5)
+    };
+    let plan = compare(standby(Method::Native), &[], std::slice::from_ref(&original));
+    assert!(plan.missing.contains_key(&original.name));
+    assert_eq!(plan.create, [original]);
+}
+
+#[test]
 fn ignores_short_lived_and_upgrade_slots() {
     let primary = [
         slot("pg_16394_sync_16385_7301", 5),
