@@ -84,7 +84,9 @@ async fn a_switchover_keeps_the_slot_of_a_table_that_is_catching_up() -> Result<
         )
         .await?;
     }
-    let copy = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{TABLE_SLOT}'");
+    let copy = format!(
+        "SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{TABLE_SLOT}' AND NOT temporary"
+    );
     wait_for_value(new, &copy, "1").await?;
     cluster.pgctl_ok(&["switchover", "--yes"]).await?;
     assert_eq!(
@@ -102,6 +104,7 @@ async fn before_17_a_switchover_loses_the_slot_of_a_table_only_on_request() -> R
         .node("n1")
         .sql(&CREATE_SLOT.replace("reader", TABLE_SLOT))
         .await?;
+    tokio::time::sleep(UNTIL_SEEN / 2).await;
     let switchover = ["switchover", "--yes", "--lose-slots"];
     expect_error_id(&cluster, &switchover[..2], "lacks-logical-slots", &[TABLE_SLOT]).await?;
     cluster.pgctl_ok(&switchover).await?;
