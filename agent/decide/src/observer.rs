@@ -1,11 +1,13 @@
-//! One voter's measurement of the primary's service, and its decision to stop renewing the lease.
+//! One node's measurement of the primary's service, and its decision to stop renewing the lease.
 //!
 //! The agent runs the probes and passes their outcomes to an [`Observer`]. `agent_core::service` judges the reports of
 //! all observers. See "A primary that cannot serve" in `docs/safety.md`.
 //!
 //! Invariant: a decision here can only withhold a renewal, which the lease already tolerates as a lost datagram.
 
-use agent_core::cluster::{Candidates, Cause, ClusterState, EpochRecord, NoSuccessor, SwitchoverPhase};
+use agent_core::cluster::{
+    Candidates, Cause, ClusterState, EpochRecord, NoSuccessor, SwitchoverPhase, SyncMode,
+};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::probe_results::LATE_MS;
 use agent_core::readiness::{Check, Readiness};
@@ -111,8 +113,15 @@ pub fn subject(state: &ClusterState, me: NodeId) -> Option<(NodeId, TimelineId)>
         .as_ref()
         .is_some_and(|it| it.phase == SwitchoverPhase::Stopping);
     let must_serve = state.promotion.is_some() && state.clients.refused.is_none() && !is_stopping;
-    let is_measured =
-        must_serve && state.settings.service_failover != ServiceFailover::Off && state.voters.votes(me);
+    // Only the standbys know whether a strict primary is cut off from them, and they need not be voters.
+    let may_be_cut_off = state.settings.sync_mode == SyncMode::Strict
+        && state.confirms_after_promotion(me)
+        && state.data_members().any(|(node, _)| node == me)
+        && state
+            .streams_from(me)
+            .is_none_or(|upstream| state.holder == Some(upstream));
+    let is_observer = state.voters.votes(me) || may_be_cut_off;
+    let is_measured = must_serve && state.settings.service_failover != ServiceFailover::Off && is_observer;
     let holder = state.holder.filter(|holder| is_measured && *holder != me)?;
     Some((holder, state.timeline))
 }

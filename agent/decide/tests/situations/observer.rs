@@ -1,10 +1,10 @@
 //! Tests what an observer concludes from the responses of the primary.
 
-use crate::fixtures::{N1, N2, N3, at, primary, report, serving, standby};
+use crate::fixtures::{N1, N2, N3, at, nodes, primary, report, serving, standby};
 use agent_core::cluster::SyncMode;
 use agent_core::service::{CommitProgress, Service, ServiceReport, judge};
 use agent_core::time::MonoTime;
-use agent_decide::observer::{Observer, Probe, Response};
+use agent_decide::observer::{Observer, Probe, Response, subject};
 use pg_formats::Lsn;
 
 /// Probes for a minute. `respond` gets the probe and the time, and returns the response with its duration. Returns the
@@ -123,4 +123,14 @@ fn a_strict_primary_survives_a_short_absence_of_its_last_standby() {
         .map(|(now, _)| now)
         .min();
     assert_eq!(refuted_at, Some(20_000 + state.settings.service_window_ms()));
+}
+
+#[test]
+fn a_standby_without_a_vote_observes_only_a_strict_primary() {
+    for (mode, observes) in [(SyncMode::Strict, true), (SyncMode::Quorum, false)] {
+        let mut state = serving(mode);
+        state.voters = Default::default();
+        state.apply_voters(1, &[nodes(&[N1, N2])]);
+        assert_eq!(subject(&state, N3).is_some(), observes, "{mode:?}");
+    }
 }
