@@ -230,6 +230,8 @@ impl World {
             self.propose(node, Command::VotersSettled { version });
         }
         if !was_valid {
+            // The lease may expire again before the next check.
+            self.checks.lease_expired_since.remove(&node);
             self.wake_node_loop(node);
         }
         self.arm_deadline(node);

@@ -178,8 +178,17 @@ impl World {
                 && inside.contains(&holder)
                 && self.nodes[holder].server.run == RunState::Primary
                 && !self.has_enough_standbys(holder, &outside);
+            // A primary that keeps its lease is not given up for standbys that have yet to be copied.
+            let needs_copies = || {
+                let is_lost = |node: &usize| outside.contains(node) || self.usable_data(*node).is_none();
+                state.settings.sync_mode == SyncMode::Strict
+                    && self.nodes[holder].server.run == RunState::Primary
+                    && !inside.contains(&holder)
+                    && !self.can_fail_over_from(holder, &Vec::from_iter((0..count).filter(is_lost)))
+            };
             is_majority
                 && !lacks_standbys
+                && !needs_copies()
                 && is_connected()
                 && knows_loss()
                 && self.can_fail_over_from(holder, &outside)

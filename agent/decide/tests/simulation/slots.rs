@@ -139,8 +139,14 @@ impl World {
         let (state, server) = (self.raft.newest(), &self.nodes[node].server);
         let is_frozen =
             self.nodes[node].host_frozen || self.nodes[node].halted.is_some() || server.hung_until > self.now;
+        // A standby that is misrouted to a primary which nothing has fenced confirms WAL through its slot there.
+        let has_stray_standby = self.nodes[node].unguarded
+            && server.senders.iter().any(|sender| {
+                let upstream = self.nodes[sender.node].server.upstream.as_ref();
+                upstream.is_some_and(|(upstream, _)| *upstream != node)
+            });
         // pgctl does not manage what a manually promoted server sends.
-        if is_frozen || server.manually_promoted_at.is_some() {
+        if is_frozen || has_stray_standby || server.manually_promoted_at.is_some() {
             return;
         }
         if state.level >= CHANGE_LEVEL
