@@ -134,8 +134,12 @@ impl World {
             };
         }
         if let Some((primary, _)) = measured {
-            let view = self.agent(node).reports.clone();
-            let reports = view.recent(now, REPORT_MAX_AGE);
+            // The primary's report counts for a whole window.
+            let mut view = self.agent(node).reports.clone();
+            view.reports
+                .retain(|sender, (at, _)| *sender == primary || now.since(*at) <= REPORT_MAX_AGE);
+            let window = std::time::Duration::from_millis(state.settings.service_window_ms());
+            let reports = view.recent(now, window);
             if self.now >= test.nodes[node].next_probe {
                 let response = self.probe(&test, node, index(primary));
                 let own = &mut test.nodes[node];
