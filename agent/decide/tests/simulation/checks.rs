@@ -41,7 +41,7 @@ pub struct Checks {
     pub newest: Option<(Epoch, usize)>,
     /// The data directory that was promoted onto each branch.
     pub writers: BTreeMap<usize, agent_core::ids::DataId>,
-    /// Data directories that were rewound, each with its position before the rewind.
+    /// Data directories that were rewound or set aside, each with its position before that.
     pub rewound: Vec<(Replica, WalPoint)>,
     /// The positions of the acknowledged commits that agents wrote, such as the first commit of an epoch.
     agent_commits: Vec<Position>,

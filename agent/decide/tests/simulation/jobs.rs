@@ -48,6 +48,17 @@ impl Job {
 const START_LSN: u64 = 1 << 24;
 
 impl World {
+    /// Records where the node's data ends, for the simulator's checks.
+    fn record_replaced_data(&mut self, node: usize) {
+        if let Some(before) = self.nodes[node].server.data {
+            let replica = Replica {
+                node: id(node),
+                data: Some(before.id),
+            };
+            self.checks.rewound.push((replica, before.position));
+        }
+    }
+
     /// Returns the name of the job that is modifying the data directory, if any.
     pub fn busy_with_data(&self, node: usize) -> Option<&'static str> {
         let job = self.nodes[node].agent.as_ref()?.job.as_ref()?;
@@ -181,14 +192,7 @@ impl World {
             },
             NodeAction::Rewind { epoch, .. } => match self.source_data(node, job.source) {
                 Some(data) if same_server => {
-                    // Record where the data ended before the rewind, for the simulator's checks.
-                    if let Some(before) = self.nodes[node].server.data {
-                        let replica = Replica {
-                            node: id(node),
-                            data: Some(before.id),
-                        };
-                        self.checks.rewound.push((replica, before.position));
-                    }
+                    self.record_replaced_data(node);
                     let id = self.allocate_data_id(node);
                     self.nodes[node].server.data = Some(Data {
                         id,
@@ -226,6 +230,7 @@ impl World {
                 if self.nodes[node].server.run == RunState::Down
                     && self.source_data(node, job.source).is_some() =>
             {
+                self.record_replaced_data(node);
                 self.nodes[node].server.data = None;
                 self.forget_lineage(node);
             }
