@@ -105,7 +105,8 @@ pub struct Observer {
     withholds: Option<(Epoch, MonoTime)>,
 }
 
-/// Returns the primary that `me` must measure, with the timeline that identifies its promotion.
+/// Returns the primary that `me` must measure, with the timeline that identifies its promotion. Besides the voters, the
+/// standbys of a `strict` primary measure it.
 #[must_use]
 pub fn subject(state: &ClusterState, me: NodeId) -> Option<(NodeId, TimelineId)> {
     let is_stopping = state

@@ -71,7 +71,7 @@ pub fn report(node: &Node) -> NodeReport {
     NodeReport {
         node: node.id(),
         incarnation: node.incarnation,
-        pg,
+        pg: pg.map(|pg| driver_state.memory.reportable(pg)),
         voter: node.lease.voter_report(state.epoch.next()),
         holder,
         pledge: lease.pledge,

@@ -12,15 +12,18 @@ use std::time::Duration;
 /// A primary that crashes again within this many milliseconds of its restart is replaced, whatever slots it has.
 const RESTART_INTERVAL_MS: u64 = 600_000;
 
-/// Returns whether an automatic failover has not used up `slot_wait_ms`. A switchover counts as one while its
-/// target has pledged no position.
+/// Returns whether no operator has chosen the next primary, or a switchover's target has pledged no position.
+fn is_automatic(view: &CoordinatorView<'_>) -> bool {
+    let round = view.memory.round.as_ref();
+    let lacks_target = |it: &Switchover| round.is_some_and(|round| round.position_of(it.to).is_none());
+    view.state.manual_failover.is_none() && view.state.switchover.as_ref().is_none_or(lacks_target)
+}
+
+/// Returns whether an automatic failover has not used up `slot_wait_ms`.
 fn may_wait(view: &CoordinatorView<'_>) -> bool {
     let round = view.memory.round.as_ref();
     let waited = round.map_or(Duration::ZERO, |round| view.now.since(round.started));
-    let lacks_target = |it: &Switchover| round.is_some_and(|round| round.position_of(it.to).is_none());
-    view.state.manual_failover.is_none()
-        && view.state.switchover.as_ref().is_none_or(lacks_target)
-        && waited < Duration::from_millis(view.state.settings.slot_wait_ms)
+    is_automatic(view) && waited < Duration::from_millis(view.state.settings.slot_wait_ms)
 }
 
 /// Returns whether a node has data that its agent is expected to start, and has not just failed to become primary.
@@ -50,7 +53,7 @@ pub(super) fn awaited_standby(view: &CoordinatorView<'_>, change: &EpochChange) 
 }
 
 /// Returns whether the primary's server has stopped, is worth starting again, and has more logical slots than any
-/// standby. A primary that the other voters have found unable to serve is not.
+/// standby that can still be promoted in time. A primary that the other voters have found unable to serve is not worth it.
 pub(super) fn only_crashed_primary_has_slots(view: &CoordinatorView<'_>) -> bool {
     let candidates = view.candidates();
     let Some((holder, pg)) = view.state.holder.zip(candidates.last_primary()) else {
@@ -63,8 +66,18 @@ pub(super) fn only_crashed_primary_has_slots(view: &CoordinatorView<'_>) -> bool
             && view.wall.0.abs_diff(last.granted_at.0) < RESTART_INTERVAL_MS
     });
     let primary = candidates.assess(holder);
-    let mut standbys = candidates.standbys().filter(Fitness::is_eligible);
-    may_wait(view)
+    let has_pledged = |node| {
+        view.memory
+            .round
+            .as_ref()
+            .is_some_and(|it| it.position_of(node).is_some())
+    };
+    let is_in_time = |node| may_wait(view) || has_pledged(node);
+    let mut standbys = candidates
+        .standbys()
+        .filter(|it| it.is_eligible() && is_in_time(it.node));
+    is_automatic(view)
+        && is_in_time(holder)
         && candidate::current_receipt(view).is_some_and(|receipt| receipt.epoch == view.state.epoch)
         && !view.memory.lease_was_withheld
         && !was_just_restarted

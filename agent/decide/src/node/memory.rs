@@ -291,6 +291,16 @@ impl Memory {
 }
 
 impl NodeMemory {
+    /// Returns an observation as the other nodes should see it. Until a rewind ends, the slots' files remain, but
+    /// no server will start with them.
+    #[must_use]
+    pub fn reportable(&self, mut pg: PgObservation) -> PgObservation {
+        if self.rewind_incomplete || self.is_rewinding {
+            pg.consumer_slots.clear();
+        }
+        pg
+    }
+
     fn apply_stored(&mut self) {
         self.lineage = self.stored.lineage;
         self.rewind_incomplete = self.stored.broken && !self.is_rewinding;

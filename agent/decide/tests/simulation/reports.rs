@@ -84,7 +84,7 @@ impl World {
         NodeReport {
             node: id(node),
             incarnation: sim_node.incarnation,
-            pg: is_data_node.then(|| self.observe(node)),
+            pg: is_data_node.then(|| agent.memory.reportable(self.observe(node))),
             voter: agent.voter.report(state.epoch.next(), reading),
             holder,
             pledge: if self.mutant == Some(Mutant::ReleaseNotDurable) {

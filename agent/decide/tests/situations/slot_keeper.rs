@@ -104,7 +104,9 @@ fn a_standby_with_the_slot_is_awaited_and_caught_up_for_a_limited_time() {
     let state = cluster();
     let starting = [(N1, 300), (N2, 300)];
     assert_eq!(next(&view(&state, &starting, &[N1, N3], 7_000)), Next::Wait);
-    assert_eq!(next(&view(&state, &starting, &[N1, N3], 8_000)), Next::Grant(N2));
+    assert_eq!(next(&view(&state, &starting, &[N3], 8_000)), Next::Grant(N2));
+    // The crashed primary is back, and has the slot too.
+    assert_eq!(next(&view(&state, &starting, &[N1, N3], 8_000)), Next::Grant(N1));
     let far_behind = [(N2, 1 << 30), (N3, 300)];
     assert_eq!(
         next(&view(&state, &far_behind, &[N1, N3], 7_000)),
@@ -247,4 +249,18 @@ fn a_standby_beyond_the_last_grant_is_a_successor() {
         Candidates::new(&state, [&third]).successor().is_ok()
     };
     assert_eq!([has_successor(299), has_successor(300)], [false, true]);
+}
+
+#[test]
+fn a_standby_whose_rewind_was_interrupted_is_not_awaited_for_its_slot() {
+    let state = cluster();
+    let mut view = view(&state, &[(N1, 300), (N2, 300)], &[N1, N3], 1_000);
+    assert_eq!(next(&view), Next::Wait);
+    let mut memory = agent_decide::node::NodeMemory::default();
+    memory.rewind_incomplete = true;
+    let mut pg = down();
+    pg.consumer_slots.insert("cdc".to_owned(), true);
+    let reported = report(N3, memory.reportable(pg));
+    view.reports.reports.get_mut(&N3).expect("it reports").1 = reported.into();
+    assert_eq!(next(&view), Next::Grant(N1));
 }
