@@ -186,8 +186,19 @@ impl World {
                     && !inside.contains(&holder)
                     && !self.can_fail_over_from(holder, &Vec::from_iter((0..count).filter(is_lost)))
             };
+            // A lease holder that has lost WAL since its grant no longer vouches for the commits in it.
+            let needs_lost_wal = || {
+                let end = self.nodes[holder]
+                    .server
+                    .position()
+                    .map(|it| self.wal.position(it));
+                end.is_some()
+                    && end < state.granted_at
+                    && !self.can_fail_over_from(holder, &[&outside[..], &[holder]].concat())
+            };
             is_majority
                 && !lacks_standbys
+                && !needs_lost_wal()
                 && !needs_copies()
                 && is_connected()
                 && knows_loss()

@@ -172,8 +172,8 @@ impl World {
         }
         slot.epoch = server.epoch;
         // Nothing is promised for a slot that fails before the cluster has learned of it.
-        slot.is_recorded |= self.raft.newest().logical_slots.contains_key(NAME);
         if !slot.is_recorded {
+            slot.is_recorded = self.raft.newest().logical_slots.contains_key(NAME);
             slot.received = WalPoint {
                 lsn: self.wal.start(end.branch),
                 ..end
