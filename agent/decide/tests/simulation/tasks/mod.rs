@@ -125,6 +125,22 @@ impl World {
     /// Describes the first procedure that has not finished, or whose effects are incomplete.
     pub fn unfinished_procedure(&self) -> Option<String> {
         let state = self.raft.newest();
+        // A cascading standby gets no copy of the slot, so a restart that has no other successor needs an operator.
+        let standbys = state
+            .data_members()
+            .map(|(node, _)| node)
+            .filter(|it| state.holder != Some(*it));
+        let successors = Vec::from_iter(standbys.filter(|it| state.is_auto_promotable(*it)));
+        let lacks_slot = |it: &agent_core::ids::NodeId| {
+            state.streams_from(*it).is_some() && !self.has_slot(crate::raft::index(*it))
+        };
+        if state.restart.is_some()
+            && !state.logical_slots.is_empty()
+            && !successors.is_empty()
+            && successors.iter().all(lacks_slot)
+        {
+            return None;
+        }
         let rollout = state.rollouts.current.as_ref();
         let restore = state.restores.running.as_ref().map(|running| running.phase);
         let unfinished = [
