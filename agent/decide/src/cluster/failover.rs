@@ -552,6 +552,19 @@ pub(super) fn repair_orphaned_pledge(
     regrant_to_holder(view, holder, "mend-stray-pledge", why, Clone::clone)
 }
 
+/// Repairs a pledge although a restart in place has not ended. That takes a commit, which may need the pledged standby.
+pub(super) fn repair_pledge_after_restart(
+    view: &CoordinatorView<'_>,
+    holder: NodeId,
+) -> Option<Decision<ClusterAction>> {
+    let report = view
+        .state
+        .restart_in_place(holder)
+        .and(view.fresh_report(holder))?;
+    let has_started = matches!(report.pg.as_ref()?.server, Server::Primary(_));
+    (has_started && !report.holder?.client_gate_open).then(|| repair_orphaned_pledge(view, holder))?
+}
+
 /// Grants the next epoch to the current lease holder without interrupting it. `rule` is the label of the decision. The
 /// closure derives the new synchronous rule (which standbys commits wait for) from the current one.
 pub(super) fn regrant_to_holder(

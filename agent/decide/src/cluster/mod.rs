@@ -208,8 +208,8 @@ pub fn decide(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
         }
         Assessment::Serving => {
             let mut evaluator = ProcedureEvaluator::new(view, Primary::Serving(holder));
-            let decision = evaluator
-                .run_controlling()
+            let decision = failover::repair_pledge_after_restart(view, holder)
+                .or_else(|| evaluator.run_controlling())
                 .or_else(|| failover::repair_orphaned_pledge(view, holder))
                 .or_else(|| failover::end_abandoned_change(view, holder))
                 .or_else(|| feature_level::raise(view))

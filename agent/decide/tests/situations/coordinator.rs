@@ -495,6 +495,33 @@ fn repairs_orphaned_pledge_without_changing_primary() {
 }
 
 #[test]
+fn an_orphaned_pledge_does_not_block_the_first_commit_after_a_restart_in_place() {
+    let mut state = serving(SyncMode::Strict);
+    state.level = agent_core::cluster::FEATURE_LEVEL;
+    state.switchover = Some(agent_core::cluster::Switchover {
+        request: request("restart"),
+        from: N1,
+        to: N1,
+        epoch: state.epoch,
+        phase: agent_core::cluster::SwitchoverPhase::Stopping,
+        since: WallTime(0),
+        keeps_slots: false,
+    });
+    for (client_gate_open, rule) in [(true, "switchover-stopping"), (false, "mend-stray-pledge")] {
+        let mut reports = healthy_reports();
+        reports[0]
+            .holder
+            .as_mut()
+            .expect("n1 has the lease")
+            .client_gate_open = client_gate_open;
+        reports[2].pledge = Epoch(2);
+        let mut view = coordinator_view(N2, &state, reports);
+        view.memory.orphaned_pledge_since = Some(MonoTime(NOW.0 - 10_000));
+        assert_rule(&view, rule);
+    }
+}
+
+#[test]
 fn cold_start_regrants_holder_with_unreplicated_commits() {
     let mut state = serving(SyncMode::Quorum);
     // In epoch 1, n1's commits waited for no standby.
