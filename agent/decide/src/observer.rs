@@ -17,7 +17,7 @@ use agent_core::service::{
 };
 use agent_core::stopwatch::Stopwatch;
 use agent_core::time::MonoTime;
-use agent_core::view::{NodeReport, Server};
+use agent_core::view::{ClusterView, NodeReport, REPORT_MAX_AGE, Server};
 use pg_formats::TimelineId;
 use std::time::Duration;
 
@@ -125,6 +125,26 @@ pub fn subject(state: &ClusterState, me: NodeId) -> Option<(NodeId, TimelineId)>
     let is_measured = must_serve && state.settings.service_failover != ServiceFailover::Off && is_observer;
     let holder = state.holder.filter(|holder| is_measured && *holder != me)?;
     Some((holder, state.timeline))
+}
+
+/// Returns the reports that an observer relies on. The primary's counts for a whole window, because its network may be
+/// at fault.
+#[must_use]
+pub fn relevant_reports<'a>(
+    state: &ClusterState,
+    view: &'a ClusterView,
+    now: MonoTime,
+) -> Vec<&'a NodeReport> {
+    let window = Duration::from_millis(state.settings.service_window_ms());
+    let max_age = |sender| {
+        if state.holder == Some(sender) {
+            window
+        } else {
+            REPORT_MAX_AGE
+        }
+    };
+    let fresh = |sender: &NodeId| view.fresh(*sender, now, max_age(*sender)).map(|report| &**report);
+    view.reports.keys().filter_map(fresh).collect()
 }
 
 /// Returns the standby that serves as the control: another node if possible, since that tests the network.

@@ -7,8 +7,10 @@ use super::node::Node;
 use crate::server_config::credentials;
 use agent_core::ids::NodeId;
 use agent_core::service::CommitProgress;
-use agent_core::view::{ClusterView, NodeReport, REPORT_MAX_AGE};
-use agent_decide::observer::{CONNECT_RETRANSMISSION, Observer, Response, control, subject};
+use agent_core::view::{ClusterView, NodeReport};
+use agent_decide::observer::{
+    CONNECT_RETRANSMISSION, Observer, Response, control, relevant_reports, subject,
+};
 use agent_postgres::DEFAULT_DATABASE;
 use parking_lot::Mutex;
 use pg_client::settings::Group;
@@ -63,8 +65,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// Calls `work` with the recent reports, including those that nodes without a Raft leader have sent to this one. The
-/// primary's report counts for a whole window, because its network may be at fault.
+/// Calls `work` with the recent reports, including those that nodes without a Raft leader have sent to this one.
 fn with_reports<T>(node: &Node, work: impl FnOnce(&[&NodeReport]) -> T) -> T {
     let (state, mut view, now) = (
         node.consensus.state(),
@@ -76,10 +77,7 @@ fn with_reports<T>(node: &Node, work: impl FnOnce(&[&NodeReport]) -> T) -> T {
             view.reports.insert(*sender, (*at, report.clone()));
         }
     }
-    let window = Duration::from_millis(state.settings.service_window_ms());
-    view.reports
-        .retain(|sender, (at, _)| state.holder == Some(*sender) || now.since(*at) <= REPORT_MAX_AGE);
-    work(&view.recent(now, window))
+    work(&relevant_reports(&state, &view, now))
 }
 
 async fn decide(node: &Node, observer: &Mutex<Observer>) {

@@ -1,8 +1,8 @@
 //! Judges from the observers' reports whether clients can log in to the primary and commit.
 //!
-//! An *observer* is a voter other than the primary. It queries the primary over the clients' address, and a standby as
-//! a *control* of its own network. The failover, `pgctl status` and the metrics all use [`judge`]. See "A primary that
-//! cannot serve" in `docs/safety.md`.
+//! An *observer* is a voter other than the primary or, in `strict` mode, any standby that may be synchronous. It queries
+//! the primary over the clients' address, and a standby as a *control* of its own network. The failover, `pgctl status`
+//! and the metrics all use [`judge`]. See "A primary that cannot serve" in `docs/safety.md`.
 
 use crate::cluster::{ClusterState, Settings, SyncMode};
 use crate::ids::NodeId;

@@ -10,7 +10,7 @@ use agent_core::cluster::{EpochRecord, SyncMode};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::service::{CommitProgress, ServiceReport};
 use agent_core::shared::Shared;
-use agent_core::view::{NodeReport, REPORT_MAX_AGE};
+use agent_core::view::NodeReport;
 use agent_decide::observer::{Observer, Response, control, subject};
 use pg_formats::{Lsn, TimelineId};
 
@@ -134,12 +134,8 @@ impl World {
             };
         }
         if let Some((primary, _)) = measured {
-            // The primary's report counts for a whole window.
-            let mut view = self.agent(node).reports.clone();
-            view.reports
-                .retain(|sender, (at, _)| *sender == primary || now.since(*at) <= REPORT_MAX_AGE);
-            let window = std::time::Duration::from_millis(state.settings.service_window_ms());
-            let reports = view.recent(now, window);
+            let view = self.agent(node).reports.clone();
+            let reports = agent_decide::observer::relevant_reports(&state, &view, now);
             if self.now >= test.nodes[node].next_probe {
                 let response = self.probe(&test, node, index(primary));
                 let own = &mut test.nodes[node];
