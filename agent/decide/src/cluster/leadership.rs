@@ -60,9 +60,11 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterActio
         return None;
     }
     let recent = |node| view.reports.fresh(node, view.now, MAX_AGE);
+    // A new leader may know a node only from the reports that it received before its election.
+    let was_heard = |node: &NodeId| recent(view.me).is_some_and(|own| own.stranded.contains(node));
     let is_needed = |node: &&NodeId| {
         state.members.contains_key(node)
-            && recent(**node).is_none_or(|report| report.stranded.contains(node))
+            && recent(**node).map_or_else(|| !was_heard(node), |report| report.stranded.contains(node))
             && (state.holder == Some(**node) || !commits(view))
     };
     // Taking the next voter after this one tries each in turn if several links are cut.

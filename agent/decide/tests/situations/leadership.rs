@@ -22,3 +22,14 @@ fn leadership_stays_only_while_a_new_primary_may_acquire_its_lease() {
     // A paused cluster begins no round.
     assert!(hands_over(60_000, false));
 }
+
+#[test]
+fn a_new_leader_that_has_heard_the_stranded_node_keeps_its_role() {
+    let state = serving(SyncMode::Quorum);
+    for (heard_by_leader, hands_over) in [(nodes(&[]), true), (nodes(&[N3]), false)] {
+        let mut reports = [N1, N2].map(|node| report(node, standby(at(2, 300), false)));
+        (reports[0].stranded, reports[1].stranded) = (nodes(&[N3]), heard_by_leader);
+        let view = coordinator_view(N2, &state, reports.into());
+        assert_eq!(decide(&view).rule == "transfer-leadership", hands_over);
+    }
+}
