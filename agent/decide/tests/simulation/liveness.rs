@@ -131,7 +131,11 @@ impl World {
             self.coverage
                 .count("standing faults left no connected majority with the data");
         } else {
-            if self.now - progress.excused > TIME_LIMIT + 2 * self.plan.longest_copy + 3 * slowest_replay {
+            // A catch-up tries the passwords of unfinished rotations one by one, in attempts that grow slowly.
+            let passwords = self.raft.newest().former_passwords.len().saturating_sub(4) as u64 * 4_000 * MS;
+            if self.now - progress.excused
+                > TIME_LIMIT + 2 * self.plan.longest_copy + 3 * slowest_replay + passwords
+            {
                 let why = self.convergence_blocker();
                 self.violation(&format!(
                     "commits did not resume despite a connected majority: {why}"
@@ -196,7 +200,15 @@ impl World {
                     && end < state.granted_at
                     && !self.can_fail_over_from(holder, &[&outside[..], &[holder]].concat())
             };
+            // The former voters keep renewing the lease of a primary that was cut off before it learned of a change.
+            let has_former_voters = || {
+                !inside.contains(&holder)
+                    && self.nodes[holder].agent.is_some()
+                    && self.nodes[holder].server.run == RunState::Primary
+                    && self.state(holder).voters.version < state.voters.version
+            };
             is_majority
+                && !has_former_voters()
                 && !lacks_standbys
                 && !needs_lost_wal()
                 && !needs_copies()

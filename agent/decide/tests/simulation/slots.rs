@@ -26,8 +26,8 @@ pub struct LogicalSlot {
     failover: bool,
     /// The data directories that have the slot. A rewind or a copy creates a new one.
     copies: BTreeSet<DataId>,
-    /// The end of the WAL that the consumer has received.
-    received: WalPoint,
+    /// The end of the WAL that the consumer has received since the cluster has known the slot.
+    received: Option<WalPoint>,
     /// The epoch of the last primary that the consumer has connected to.
     epoch: Epoch,
     is_recorded: bool,
@@ -43,7 +43,7 @@ impl World {
         self.slot = Some(LogicalSlot {
             failover,
             copies: BTreeSet::from([data.id]),
-            received: data.position,
+            received: None,
             epoch: Epoch(0),
             is_recorded: false,
             reported_exposed: false,
@@ -174,10 +174,6 @@ impl World {
         // Nothing is promised for a slot that fails before the cluster has learned of it.
         if !slot.is_recorded {
             slot.is_recorded = self.raft.newest().logical_slots.contains_key(NAME);
-            slot.received = WalPoint {
-                lsn: self.wal.start(end.branch),
-                ..end
-            };
             return Ok(());
         }
         if !has_slot {
@@ -195,8 +191,8 @@ impl World {
         if slot.is_lost {
             return Err("a lost slot has come back");
         }
-        if !self.wal.contains(end, slot.received) {
-            if end.lsn < slot.received.lsn && !self.plan.faults.contains(&Fault::BulkLoad) {
+        if let Some(discarded) = slot.received.filter(|it| !self.wal.contains(end, *it)) {
+            if end.lsn < discarded.lsn && !self.plan.faults.contains(&Fault::BulkLoad) {
                 return Err("the consumer skips a commit");
             }
             if !slot.reported_exposed {
@@ -218,8 +214,8 @@ impl World {
             .filter(|_| slot.failover)
             .map(flushed);
         let lsn = limits.fold(end.lsn, u64::min);
-        if lsn > slot.received.lsn.max(self.wal.start(end.branch)) {
-            slot.received = WalPoint { lsn, ..end };
+        if lsn > self.wal.start(end.branch) && slot.received.is_none_or(|it| lsn > it.lsn) {
+            slot.received = Some(WalPoint { lsn, ..end });
         }
         Ok(())
     }
