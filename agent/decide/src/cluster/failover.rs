@@ -11,7 +11,9 @@
 //!
 //! See `docs/safety.md`, sections 2 to 4.
 
-use super::{ClusterAction, CoordinatorView, ReleaseRound, candidate, catch_up, slot_keeper, stonith};
+use super::{
+    ClusterAction, CoordinatorView, ReleaseRound, candidate, catch_up, procedures, slot_keeper, stonith,
+};
 use crate::Decision;
 use agent_core::catalog::check;
 use agent_core::cluster::{
@@ -526,7 +528,7 @@ pub(super) fn end_abandoned_change(
 
 /// Handles a voter that has pledged to the next epoch although the lease holder is healthy. That voter can no longer
 /// renew the current epoch's lease. So the next epoch is granted to the same lease holder, which continues without
-/// interruption.
+/// interruption. No procedure delays this, because its next commit may need the pledged standby.
 pub(super) fn repair_orphaned_pledge(
     view: &CoordinatorView<'_>,
     holder: NodeId,
@@ -538,10 +540,10 @@ pub(super) fn repair_orphaned_pledge(
         .reports
         .values()
         .any(|(_, report)| report.pledge > epoch);
-    let is_healthy = holder_is_healthy(view, holder);
+    let continues = holder_is_healthy(view, holder) && !procedures::is_stopping_primary(view, holder);
     let since = view.memory.orphaned_pledge_since?;
     // Act only once this state has lasted for one lease renewal interval.
-    if !has_orphaned_pledge || !is_healthy || view.now.since(since) < view.state.settings.timing.renew() {
+    if !has_orphaned_pledge || !continues || view.now.since(since) < view.state.settings.timing.renew() {
         return None;
     }
     let why = format!(
@@ -550,19 +552,6 @@ pub(super) fn repair_orphaned_pledge(
         view.name(holder)
     );
     regrant_to_holder(view, holder, "mend-stray-pledge", why, Clone::clone)
-}
-
-/// Repairs a pledge although a restart in place has not ended. That takes a commit, which may need the pledged standby.
-pub(super) fn repair_pledge_after_restart(
-    view: &CoordinatorView<'_>,
-    holder: NodeId,
-) -> Option<Decision<ClusterAction>> {
-    let report = view
-        .state
-        .restart_in_place(holder)
-        .and(view.fresh_report(holder))?;
-    let has_started = matches!(report.pg.as_ref()?.server, Server::Primary(_));
-    (has_started && !report.holder?.client_gate_open).then(|| repair_orphaned_pledge(view, holder))?
 }
 
 /// Grants the next epoch to the current lease holder without interrupting it. `rule` is the label of the decision. The

@@ -208,9 +208,8 @@ pub fn decide(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
         }
         Assessment::Serving => {
             let mut evaluator = ProcedureEvaluator::new(view, Primary::Serving(holder));
-            let decision = failover::repair_pledge_after_restart(view, holder)
+            let decision = failover::repair_orphaned_pledge(view, holder)
                 .or_else(|| evaluator.run_controlling())
-                .or_else(|| failover::repair_orphaned_pledge(view, holder))
                 .or_else(|| failover::end_abandoned_change(view, holder))
                 .or_else(|| feature_level::raise(view))
                 .or_else(|| feature_level::add_data_ids_to_rule(view, holder))
@@ -282,10 +281,11 @@ impl CoordinatorView<'_> {
         if let Some(decided) = change.decided.as_mut().filter(|_| self.state.level >= 3) {
             decided.steps = self.step_durations();
             let clean_end = change.receipt.and_then(|it| it.clean_end);
-            let end = self.memory.primary_wal.end.max(clean_end);
-            decided.previous_end = end
-                .filter(|_| self.state.level >= agent_core::cluster::CHANGE_LEVEL)
-                .map(|it| it.lsn);
+            // No report may have followed the promotion, whose gap for logical consumers moved the end far ahead.
+            let first_write = self.state.promotion.map(|it| it.lsn);
+            let end = self.memory.primary_wal.end.max(clean_end).map(|it| it.lsn);
+            let is_recorded = self.state.level >= agent_core::cluster::CHANGE_LEVEL;
+            decided.previous_end = end.max(first_write).filter(|_| is_recorded);
         }
         ClusterAction::Propose(Command::ChangeEpoch(Box::new(change)))
     }

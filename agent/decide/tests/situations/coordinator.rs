@@ -495,19 +495,27 @@ fn repairs_orphaned_pledge_without_changing_primary() {
 }
 
 #[test]
-fn an_orphaned_pledge_does_not_block_the_first_commit_after_a_restart_in_place() {
+fn only_a_primary_that_is_about_to_stop_keeps_an_orphaned_pledge() {
+    use agent_core::cluster::SwitchoverPhase::{Preparing, Stopping};
     let mut state = serving(SyncMode::Strict);
     state.level = agent_core::cluster::FEATURE_LEVEL;
-    state.switchover = Some(agent_core::cluster::Switchover {
-        request: request("restart"),
-        from: N1,
-        to: N1,
-        epoch: state.epoch,
-        phase: agent_core::cluster::SwitchoverPhase::Stopping,
-        since: WallTime(0),
-        keeps_slots: false,
-    });
-    for (client_gate_open, rule) in [(true, "switchover-stopping"), (false, "mend-stray-pledge")] {
+    for (to, phase, client_gate_open, rule) in [
+        (N2, Preparing, true, "mend-stray-pledge"),
+        (N2, Stopping, true, "switchover-stopping"),
+        (N2, Stopping, false, "switchover-stopping"),
+        (N1, Preparing, true, "mend-stray-pledge"),
+        (N1, Stopping, true, "switchover-stopping"),
+        (N1, Stopping, false, "mend-stray-pledge"),
+    ] {
+        state.switchover = Some(agent_core::cluster::Switchover {
+            request: request("change"),
+            from: N1,
+            to,
+            epoch: state.epoch,
+            phase,
+            since: WallTime(0),
+            keeps_slots: false,
+        });
         let mut reports = healthy_reports();
         reports[0]
             .holder
@@ -519,6 +527,17 @@ fn an_orphaned_pledge_does_not_block_the_first_commit_after_a_restart_in_place()
         view.memory.orphaned_pledge_since = Some(MonoTime(NOW.0 - 10_000));
         assert_rule(&view, rule);
     }
+}
+
+#[test]
+fn a_grant_records_the_first_write_of_a_primary_that_never_reported() {
+    let mut state = serving(SyncMode::Quorum);
+    state.level = agent_core::cluster::FEATURE_LEVEL;
+    let after_gap = pg_formats::Lsn(32 << 20);
+    state.promotion.as_mut().expect("n1 serves").lsn = after_gap;
+    let view = after_the_fence(&state, &[(N2, pledged_at(2, 200)), (N3, pledged_at(2, 200))]);
+    let decided = granted(assert_rule(&view, "grant-epoch")).decided;
+    assert_eq!(decided.and_then(|it| it.previous_end), Some(after_gap));
 }
 
 #[test]

@@ -29,10 +29,11 @@ use super::failover::EndedEpoch;
 use agent_core::cluster::{
     ClusterState, Command, InPlaceRestore, ManualFailoverRequest, PlannedSwitchover, ProcedureCommand,
     ProcedureKey, ProcedureKind, ProcedureRecord, Reinit, RestartCommand, RollingRestart, SitePhase,
-    Switchover, UpgradePhase,
+    Switchover, SwitchoverPhase, UpgradePhase,
 };
 use agent_core::ids::{NodeId, RequestId};
 use agent_core::time::WallTime;
+use agent_core::view::Server;
 use step::Step;
 
 /// The state of the primary, as the coordinator has assessed it.
@@ -217,6 +218,20 @@ impl<'a> Procedure<'a> {
                 return None;
             }
         })
+    }
+}
+
+/// Returns whether a procedure waits for the server of `holder` to stop.
+pub(super) fn is_stopping_primary(view: &CoordinatorView<'_>, holder: NodeId) -> bool {
+    // A restart in place keeps its phase until the restarted server has committed, and then admits clients.
+    let has_restarted = view.state.restart_in_place(holder).is_some()
+        && view.fresh_report(holder).is_some_and(|report| {
+            let server = report.pg.as_ref().map(|pg| &pg.server);
+            matches!(server, Some(Server::Primary(_))) && report.holder.is_some_and(|it| !it.client_gate_open)
+        });
+    match Procedure::in_control(&view.state, Primary::Serving(holder)) {
+        Some(Procedure::Switchover(running)) => running.phase == SwitchoverPhase::Stopping && !has_restarted,
+        stopping => stopping.is_some(),
     }
 }
 
