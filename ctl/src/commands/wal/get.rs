@@ -4,9 +4,11 @@
 use super::prefetch_process;
 use crate::failure::Failure;
 use crate::repositories::Repositories;
+use nix::unistd::Uid;
 use pg_conf_files::publisher_block;
 use repository::{Error, RecoveryFile, RecoveryPlan, RecoveryReader, Repository, WalName};
 use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -46,7 +48,11 @@ pub async fn run(
         ))
     })?;
     let data_dir = plan_file.parent().unwrap_or(Path::new("."));
-    if !is_background {
+    // A server runs as the owner of its data directory. It could not use or remove what another account creates there.
+    let is_foreign = data_dir
+        .metadata()
+        .is_ok_and(|it| it.uid() != Uid::effective().as_raw());
+    if !is_foreign && !is_background {
         publisher_block::update_in_recovery(data_dir, matches!(name, WalName::Segment(_)))
             .map_err(|error| stop_recovery(format!("could not isolate the restored copy: {error}")))?;
     }
