@@ -80,7 +80,7 @@ RELEASES = {
     "869b924": "test(=agent_upgrade::rolling_upgrade_from_869b924)",
     "48344fd7": "test(/^agent_upgrade::(rolling_upgrade_from_48344fd7$|mixed_raft::|wrong_chain::)/)",
     "c126b319": "test(/^agent_upgrade::(rolling_upgrade_from_c126b319$|logical_slots::)/)",
-    "a3a83a81": "test(/^agent_upgrade::(rolling_upgrade_from_a3a83a81$|login_block::)/)",
+    "a3a83a81": "test(/^agent_upgrade::(rolling_upgrade_from_a3a83a81$|exposed_slots::|login_block::)/)",
 }
 
 # Each entry has a variable, the tests that need it, and the command that prints its value.
@@ -89,7 +89,9 @@ PREREQUISITES = [
     (
         "PGCTL_TEST_PG_ALL_BINDIRS",
         "test(/^(backup_files|comparison|interfaces|lifecycle|version_19|upgrade_(switchovers|to_19|twice))::/) | "
-        + cluster("agent_upgrade::logical_slots environments::temp_servers logical_slot_consumers logical_slot_copies")
+        + cluster("agent_upgrade::exposed_slots agent_upgrade::logical_slots environments::temp_servers")
+        + " | "
+        + cluster("logical_slot_consumers logical_slot_copies")
         + " | test(=promotion::restarting_standby_copies_missing_slots)",
         "scripts/test-servers 13 14 15 16 17 18 19",
     ),

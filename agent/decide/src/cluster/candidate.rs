@@ -359,20 +359,25 @@ fn bytes_behind(view: &CoordinatorView<'_>, round: &ReleaseRound, to: NodeId) ->
         .filter(|release| view.state.was_granted_with(release.data))
         .and_then(position);
     let end = pledged_end.or_else(|| view.memory.primary_wal.known_end())?;
-    // Raise `end` to the highest other known position: the pledges, the highest reported end of WAL, and the primary's
-    // position when it was chosen (`granted_at`). These can exceed `end` only if it is from an epoch that had not
-    // started to write.
+    // Raise `end` to the highest other known position: the pledges, the highest reported end of WAL, the primary's
+    // position when it was chosen (`granted_at`), and its first write. These can exceed `end` only if it is from an
+    // epoch that had not started to write.
     let valid = round
         .released
         .iter()
         .filter(|(node, release)| position_is_valid(view, **node, release));
     let others = valid.filter_map(|(_, release)| release.position);
+    let first_write = view.state.promotion.map(|it| Position {
+        timeline: it.timeline,
+        lsn: it.lsn,
+    });
     let reported_ends = view
         .memory
         .primary_wal
         .end
         .into_iter()
-        .chain(view.state.granted_at);
+        .chain(view.state.granted_at)
+        .chain(first_write);
     let highest_end = others.chain(reported_ends).fold(end, Position::max);
     view.state.missing_bytes(candidate_position, highest_end)
 }

@@ -528,7 +528,7 @@ pub(super) fn end_abandoned_change(
 
 /// Handles a voter that has pledged to the next epoch although the lease holder is healthy. That voter can no longer
 /// renew the current epoch's lease. So the next epoch is granted to the same lease holder, which continues without
-/// interruption. No procedure delays this, because its next commit may need the pledged standby.
+/// interruption. This precedes the procedures of a serving primary, whose next commit may need the pledged standby.
 pub(super) fn repair_orphaned_pledge(
     view: &CoordinatorView<'_>,
     holder: NodeId,

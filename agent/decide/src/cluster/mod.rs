@@ -285,7 +285,7 @@ impl CoordinatorView<'_> {
             let first_write = self.state.promotion.map(|it| it.lsn);
             let end = self.memory.primary_wal.end.max(clean_end).map(|it| it.lsn);
             let is_recorded = self.state.level >= agent_core::cluster::CHANGE_LEVEL;
-            decided.previous_end = end.max(first_write).filter(|_| is_recorded);
+            decided.previous_end = end.filter(|_| is_recorded).and(end.max(first_write));
         }
         ClusterAction::Propose(Command::ChangeEpoch(Box::new(change)))
     }

@@ -283,6 +283,8 @@ pub struct Plan {
     pub standing_faults: bool,
     /// The option `failover` of a logical slot that a consumer has yet to create.
     pub slot_failover: Option<bool>,
+    /// Until the faults end, the agents support only the previous release's feature level.
+    pub holds_level_back: bool,
     /// A deliberate bug that a procedure test must find.
     pub defect: Option<Defect>,
 }
@@ -383,6 +385,7 @@ impl Plan {
             longest_checkpoint: 500 * MS,
             standing_faults: mutant == Some(Mutant::LeadershipStays),
             slot_failover: None,
+            holds_level_back: false,
             defect: None,
         }
     }
@@ -409,6 +412,7 @@ impl Plan {
         self.standing_faults = rng.chance(400);
         let has_slot = rng.chance(400) && !self.old_version.contains(&true);
         self.slot_failover = has_slot.then(|| rng.chance(500));
+        self.holds_level_back = has_slot && rng.chance(200);
     }
 
     /// A cluster of data nodes without random faults.
@@ -443,6 +447,7 @@ impl Plan {
             longest_checkpoint: 300 * MS,
             standing_faults: false,
             slot_failover: None,
+            holds_level_back: false,
             defect: None,
         }
     }

@@ -8,7 +8,7 @@ use crate::event::Msg;
 use crate::mutants::Mutant;
 use crate::raft::id;
 use crate::world::{REPORT_INTERVAL, World};
-use agent_core::cluster::FEATURE_LEVEL;
+use agent_core::cluster::{CHANGE_LEVEL, FEATURE_LEVEL};
 use agent_core::shared::Shared;
 use agent_core::time::MonoTime;
 use agent_core::view::{HolderReport, NodeReport, RestartReport};
@@ -110,6 +110,8 @@ impl World {
             archive: self.archive_report(node).filter(|_| is_data_node),
             level: if sim_node.runs_old_version {
                 0
+            } else if self.plan.holds_level_back && !self.healed {
+                CHANGE_LEVEL - 1
             } else {
                 FEATURE_LEVEL
             },

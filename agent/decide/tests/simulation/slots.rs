@@ -149,7 +149,7 @@ impl World {
         if is_frozen || has_stray_standby || server.manually_promoted_at.is_some() {
             return;
         }
-        if state.level >= CHANGE_LEVEL
+        if state.level >= CHANGE_LEVEL - u64::from(self.plan.holds_level_back)
             && state.promotion.is_some_and(|it| it.epoch == server.epoch)
             && let Some(failover) = self.plan.slot_failover.take()
         {

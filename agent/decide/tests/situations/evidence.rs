@@ -352,6 +352,12 @@ fn async_failover_needs_recent_end_of_wal() {
         "wait-for-the-gate",
         "the primary kept writing after it lost contact with the coordinator"
     );
+    state.promotion.as_mut().expect("n1 serves").lsn = pg_formats::Lsn(401);
+    assert_eq!(
+        decided(&state, known_end(300, 4_900)),
+        "wait-for-the-gate",
+        "the first write followed the last report"
+    );
     state.promotion = None;
     assert_eq!(
         decided(&state, PrimaryWalEstimate::default()),

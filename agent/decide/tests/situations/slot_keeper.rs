@@ -180,6 +180,7 @@ fn a_gap_exceeds_those_of_failed_promotions() {
                 holder,
                 cause: Cause::Failover,
                 position: Some(at(2, fork << 20)),
+                previous_end: Some(Lsn(0)),
                 opened_at: None,
                 ..state.history[0].clone()
             });
@@ -226,6 +227,30 @@ fn every_node_derives_the_same_gap_from_the_grant() {
     for reported_mib in [0, 90] {
         assert_eq!(plan_after(Cause::Failover, 50, reported_mib).gap_bytes >> 20, 48);
     }
+}
+
+#[test]
+fn an_exposed_slot_is_dropped_if_the_previous_end_is_unknown() {
+    let gap_mib = |holders: &[NodeId], reported_mib: Option<u64>| {
+        let mut state = cluster();
+        for holder in holders {
+            state.history.push_back(EpochRecord {
+                holder: *holder,
+                cause: Cause::Failover,
+                position: Some(at(2, 10 << 20)),
+                opened_at: None,
+                ..state.history[0].clone()
+            });
+        }
+        let previous = reported_mib.map(|mib| standby(at(2, mib << 20), false));
+        let local = [("cdc".to_owned(), LocalSlot::default())];
+        let plan = state.plan_slots(&local.into(), None, previous.as_ref(), 16 << 20);
+        plan.lost.is_empty().then_some(plan.gap_bytes >> 20)
+    };
+    assert_eq!(gap_mib(&[N2], Some(50)), Some(48));
+    assert_eq!(gap_mib(&[N2], None), None);
+    assert_eq!(gap_mib(&[N2, N3], Some(50)), None, "n2 may have observed more");
+    assert_eq!(gap_mib(&[N1, N3], None), Some(30), "n1 has pledged its end");
 }
 
 #[test]

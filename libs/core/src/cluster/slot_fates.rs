@@ -2,7 +2,7 @@
 //! "Logical consumers" in `docs/safety.md`.
 
 use super::slot_record::SLOT_RECORD_LEVEL;
-use super::{CHANGE_LEVEL, Cause, ClusterState, EpochRecord, SyncMode, UNKNOWN_LOSS};
+use super::{Cause, ClusterState, EpochRecord, SyncMode, UNKNOWN_LOSS};
 use crate::view::{PgObservation, is_internal_slot, is_table_sync_slot};
 use pg_formats::Lsn;
 use serde::{Deserialize, Serialize};
@@ -102,7 +102,7 @@ impl ClusterState {
         };
         let mut kept = BTreeSet::new();
         for (name, slot) in local {
-            let is_exposed = self.is_exposed(slot.failover);
+            let is_exposed = self.is_exposed(slot.failover, previous);
             let gap_bytes = if is_exposed {
                 self.required_gap(previous, segment_size)
             } else {
@@ -161,9 +161,17 @@ impl ClusterState {
         }
     }
 
-    /// Returns a gap that covers the WAL which was discarded since the last writes, or `None` if there is no such gap.
+    /// Returns the furthest known end of the WAL that preceded `grant`. Nodes differ in what they have observed, so an
+    /// observation counts only until a second node is granted an epoch.
+    fn end_before(&self, grant: &EpochRecord, previous: Option<&PgObservation>) -> Option<Lsn> {
+        let observed = previous.and_then(PgObservation::position).map(|it| it.lsn);
+        let is_only_grant = self.grants_since_writes().count() == 1;
+        grant.previous_end.or(observed.filter(|_| is_only_grant))
+    }
+
+    /// Returns a gap that covers the WAL which was discarded since the last writes, or `None` if no such gap is known.
     /// Each failed promotion may have left a gap of its own that no standby received, and served a consumer beyond it.
-    /// So every node must arrive at the same gaps, from the grants alone, unless those lack the known ends.
+    /// So every node must arrive at the same gaps.
     fn required_gap(&self, previous: Option<&PgObservation>, segment_size: u64) -> Option<u64> {
         let loss = |grant: &EpochRecord| match (grant.may_have_lost_bytes, grant.cause) {
             (None, _) => 0,
@@ -171,10 +179,13 @@ impl ClusterState {
             (Some(bytes), Cause::Failover | Cause::Switchover) => bytes,
             (Some(_), _) => UNKNOWN_LOSS,
         };
-        let reported_end = previous
-            .and_then(PgObservation::position)
-            .filter(|_| self.level < CHANGE_LEVEL);
-        let (mut gap, mut reached) = (MIN_GAP_BYTES, reported_end.map_or(0, |it| it.lsn.0));
+        let first = self.grants_since_writes().last()?;
+        let own_end = first.position.filter(|_| {
+            self.last_writable_grant()
+                .is_some_and(|it| it.holder == first.holder)
+        });
+        let first_end = self.end_before(first, previous).or(own_end.map(|it| it.lsn))?;
+        let (mut gap, mut reached) = (MIN_GAP_BYTES, first_end.0);
         for grant in Vec::from_iter(self.grants_since_writes()).into_iter().rev() {
             reached = reached.max(grant.previous_end.map_or(0, |it| it.0));
             let known_end = |fork: u64| Some(fork.checked_add(loss(grant))?.max(reached));
@@ -192,7 +203,7 @@ impl ClusterState {
     }
 
     /// Returns whether the consumer of a slot may have received WAL that the lease holder lacks.
-    fn is_exposed(&self, failover: bool) -> bool {
+    fn is_exposed(&self, failover: bool, observed: Option<&PgObservation>) -> bool {
         // Consumers wait only for the members of a rule, even if those are too few to confirm a commit.
         let mut earlier_rules = self.sync.iter().filter(|rule| rule.epoch < self.epoch);
         let was_held_back = failover
@@ -207,7 +218,7 @@ impl ClusterState {
                 // A target that was disconnected during the shutdown lacks the last WAL.
                 Cause::Switchover => {
                     grant.why.contains(EpochRecord::CLEAN_SHUTDOWN_MARKER)
-                        && grant.previous_end <= grant.position.map(|it| it.lsn)
+                        && self.end_before(grant, observed) <= grant.position.map(|it| it.lsn)
                 }
                 Cause::Restore | Cause::Recovery => return true,
             };

@@ -8,6 +8,7 @@
 //! The cluster's feature level is the protocol version that all its agents understand. It rises after the last agent is
 //! upgraded, and older agents are rejected from then on. An epoch is a numbered period in which one node is primary.
 
+mod exposed_slots;
 mod logical_slots;
 mod login_block;
 mod mixed_raft;
