@@ -284,8 +284,10 @@ impl CoordinatorView<'_> {
             // No report may have followed the promotion, whose gap for logical consumers moved the end far ahead.
             let first_write = self.state.promotion.map(|it| it.lsn);
             let end = self.memory.primary_wal.end.max(clean_end).map(|it| it.lsn);
+            // A standby alone does not show the end: its upstream may be another standby, or may never have answered.
+            let is_known = self.memory.primary_wal.reported_at.is_some() || clean_end.is_some();
             let is_recorded = self.state.level >= agent_core::cluster::CHANGE_LEVEL;
-            decided.previous_end = end.filter(|_| is_recorded).and(end.max(first_write));
+            decided.previous_end = end.max(first_write).filter(|_| is_known && is_recorded);
         }
         ClusterAction::Propose(Command::ChangeEpoch(Box::new(change)))
     }

@@ -535,13 +535,14 @@ fn a_grant_records_the_first_write_of_a_primary_that_never_reported() {
     state.level = agent_core::cluster::FEATURE_LEVEL;
     let after_gap = pg_formats::Lsn(32 << 20);
     state.promotion.as_mut().expect("n1 serves").lsn = after_gap;
-    let recorded_end = |reported| {
+    let recorded_end = |reported_at| {
         let mut view = after_the_fence(&state, &[(N2, pledged_at(2, 200)), (N3, pledged_at(2, 200))]);
-        view.memory.primary_wal.end = reported;
+        view.memory.primary_wal.end = Some(at(1, 100));
+        view.memory.primary_wal.reported_at = reported_at;
         granted(assert_rule(&view, "grant-epoch")).decided?.previous_end
     };
-    assert_eq!(recorded_end(Some(at(1, 100))), Some(after_gap));
-    assert_eq!(recorded_end(None), None, "all agents have restarted since");
+    assert_eq!(recorded_end(Some(MonoTime(0))), Some(after_gap));
+    assert_eq!(recorded_end(None), None, "only standbys have reported");
 }
 
 #[test]
