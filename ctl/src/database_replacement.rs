@@ -54,18 +54,19 @@ const OBJECTS: &str = "SELECT DISTINCT o::text FROM pg_depend, pg_identify_objec
     UNION ALL SELECT 'large object ' || oid FROM pg_largeobject_metadata;";
 
 /// Selects the statements that restore the settings and privileges of the database for which `condition` holds.
-/// `pg_restore` applies those only to a database that it creates.
-pub fn properties(condition: &str) -> String {
+/// `pg_restore` applies those only to a database that it creates. The SQL expression `database` is the name in the
+/// statements.
+pub fn properties(condition: &str, database: &str) -> String {
     format!(
         "SELECT format('ALTER %s SET %s = %s', \
-           CASE setrole WHEN 0 THEN '' ELSE format('ROLE %s IN ', setrole::regrole) END || format('DATABASE %I', datname), \
+           CASE setrole WHEN 0 THEN '' ELSE format('ROLE %s IN ', setrole::regrole) END || format('DATABASE %I', {database}), \
            name, CASE WHEN name !~ '^(search_path|temp_tablespaces|.*_libraries)$' THEN quote_literal(value) \
              WHEN value IN ('', '\"\"') THEN quote_literal('') ELSE value END) \
          FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) setting, \
            split_part(setting, '=', 1) name, substr(setting, length(name) + 2) value WHERE {condition} \
-         UNION ALL SELECT format('REVOKE ALL ON DATABASE %I FROM PUBLIC', datname) \
+         UNION ALL SELECT format('REVOKE ALL ON DATABASE %I FROM PUBLIC', {database}) \
          FROM pg_database d WHERE {condition} AND datacl IS NOT NULL \
-         UNION ALL SELECT format('GRANT %s ON DATABASE %I TO %s%s', privilege_type, datname, \
+         UNION ALL SELECT format('GRANT %s ON DATABASE %I TO %s%s', privilege_type, {database}, \
            CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END, \
            CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END) \
          FROM pg_database d, aclexplode(datacl) WHERE {condition} AND grantee <> datdba"
@@ -167,7 +168,7 @@ impl Replacement {
                EXECUTE format('COMMENT ON DATABASE %I IS %L', old.datname, old.comment); \
                FOREACH statement IN ARRAY statements LOOP EXECUTE statement; END LOOP; \
              END $do$;",
-            properties(&format!("d.oid = {oid}"))
+            properties(&format!("d.oid = {oid}"), "datname")
         );
         self.maintenance
             .lines(&exchange)

@@ -74,6 +74,7 @@ struct ClusterSection {
 }
 
 /// An open repository and the selected incarnation in it.
+#[derive(Clone)]
 pub struct OpenedRepository {
     pub repository: Repository,
     pub incarnation_key: IncarnationKey,

@@ -334,12 +334,14 @@ pub trait Restores: Send + Sync + 'static {
         destination: RestoreDestination,
         progress: RestoreProgress,
     ) -> BoxFuture<'_, Result<(), PortError>>;
-    /// Plans a recovery to `target`. Fails with the reason if the target is unreachable.
+    /// Plans a recovery to `target`, which may be in the unarchived WAL of the old data directory. That is at `aside` once
+    /// it has been renamed. Fails with the reason if the target is unreachable.
     fn plan(
         &self,
         system_id: SystemId,
         major: u32,
         target: RestoreTarget,
+        aside: Option<std::path::PathBuf>,
     ) -> BoxFuture<'_, Result<PlannedRestore, PortError>>;
     /// Serves WAL to the local server according to this plan, and suspends its archiving. `None` restores normal
     /// operation.
@@ -372,6 +374,8 @@ pub struct PlannedRestore {
     pub recovery_plan: String,
     /// The server's `recovery_target...` settings.
     pub settings: Vec<(String, String)>,
+    /// Where the recovery must stop, if the target was resolved to a WAL record.
+    pub stop: Option<agent_core::cluster::StopPoint>,
     /// A description of the plan for the user.
     pub description: Vec<String>,
 }

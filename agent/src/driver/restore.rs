@@ -149,7 +149,12 @@ async fn try_restore(
         target.backup = Some(marker.data.backup.clone());
     }
     let planned = restores
-        .plan(system_id, major, target)
+        .plan(
+            system_id,
+            major,
+            target,
+            earlier_marker.as_ref().and_then(|it| it.aside.clone()),
+        )
         .await
         .map_err(PerformError::Restore)?;
     // If an earlier attempt has already set the old data directory aside, keep its location and its recorded condition.
@@ -175,6 +180,7 @@ async fn try_restore(
             round,
             ready: false,
             backup: planned.backup.clone(),
+            stop: planned.stop,
         },
         aside: aside_dir,
         aside_condition: earlier_marker

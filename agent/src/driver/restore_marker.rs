@@ -129,6 +129,7 @@ mod tests {
                 round: 2,
                 ready: true,
                 backup: "b".to_owned(),
+                stop: None,
             },
             aside: Some(PathBuf::from("/data.before")),
             aside_condition: AsideCondition {

@@ -82,7 +82,7 @@ pub use inspect::{IncarnationSummary, ObjectTotals, RepositorySummary, inspect};
 pub use owner::{Owner, claim, foreign_owner, owner, take_over};
 pub use repository::Repository;
 pub use restore::delta_restore::is_interrupted;
-pub use restore::dropped_database::check_unfinished_drop;
+pub use restore::planner::{plan_restore, plan_with_unarchived_wal};
 pub use restore::recovery::{ForkSegment, RecoveryPlan};
 pub use restore::recovery_reader::{RecoveryFile, RecoveryReader};
 pub use restore::recovery_setup::RecoverySetup;
@@ -93,7 +93,6 @@ pub use restore::tablespaces::{
     FileSystemSpace, TablespaceMapping, TablespaceRemap, check as check_places, map_tablespaces,
     required_space, restored_sizes,
 };
-pub use restore::target_search::{check_commit_after_target, plan_with_wal_search};
 pub use restore::timeline_choice::{Ambiguous, TimelineNote};
 pub use restore::{Destination, RestoreStats, restore, restore_into};
 pub use retention::expiry::single_backup::{
@@ -126,5 +125,5 @@ pub use wal::page_header::{SegmentHeader, check_segment, has_pages_of};
 pub use wal::read_ahead::{Fetch, FetchOutcome, ReadAhead, read_ahead_depth};
 pub use wal::wal_check::{WalDamage, WalFault};
 pub use wal::wal_name::{Segment, WalName};
-pub use wal::wal_scan::{first_commit_after, last_record_in};
+pub use wal::wal_scan::last_record_in;
 pub use wal::{FetchedWal, PutOutcome, WalFileContent, WalSource};

@@ -1,6 +1,7 @@
 //! Restores a standby or the whole cluster from a repository.
 
 pub(super) mod error;
+mod in_place_plan;
 mod newer_wal;
 pub(super) mod recovery_wal;
 pub(super) mod restore_in_place;

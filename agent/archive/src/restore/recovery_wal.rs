@@ -107,6 +107,11 @@ impl RecoveryWalSource {
         self.active.lock().clone()
     }
 
+    /// Returns the WAL directory of the data directory that the active restore has set aside.
+    pub(crate) fn aside_wal(&self) -> Option<PathBuf> {
+        self.active()?.aside_wal.clone()
+    }
+
     pub(crate) fn is_active(&self) -> bool {
         self.active().is_some()
     }

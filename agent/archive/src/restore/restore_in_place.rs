@@ -1,354 +1,27 @@
-//! Plans an in-place restore (point-in-time recovery of the running cluster), and handles the requests of `pgctl
-//! restore --in-place`.
+//! Handles the requests of `pgctl restore --in-place` (point-in-time recovery of the running cluster).
 //!
 //! One node restores a backup and pauses at the recovery target. The operator inspects the data, and then commits the
 //! restore, aborts it, or steps to another target, which starts a new round.
 //!
 //! `handle_request` turns each request into a command for the Raft log. For a new target, `preflight` first makes a
-//! plan, so that an impossible restore is refused before anything is stopped. Planning has three stages:
-//!
-//! * The `repository` crate chooses the backup, the timeline and the WAL to replay (`RestorePlan`).
-//! * `plan_from_repository` converts that into a `PlannedRestore` for the rest of the agent. It has the recovery
-//!   settings, a description for the operator, and a serialized `RecoveryPlan`, by which WAL is later served to the
-//!   server.
-//! * `plan_in_place` adds this node's tablespace locations (`InPlacePlan`).
-//!
-//! An `incarnation` is the part of a repository that belongs to one cluster name and system identifier.
+//! plan, so that an impossible restore is refused before anything is stopped.
 
 use crate::Archive;
-use crate::restore::error::{RestoreError, SpaceError};
+use crate::restore::in_place_plan::{InPlacePlan, Requested, describe_target};
 use agent_core::cluster::{ClusterState, Command, RestoreCommand, RestorePoint, RestoreTarget};
 use agent_core::ids::RequestId;
 use agent_ports::grpc_error::refuse;
 use agent_ports::wall_time::stamp;
-use agent_ports::{Consensus, PlannedRestore, ProposeError};
-use pg_formats::{SystemId, TimelineId};
+use agent_ports::{Consensus, ProposeError};
+use pg_formats::TimelineId;
 use proto::archive::{RestoreClusterReply, RestoreClusterRequest, RestoreClusterTarget};
-use repository::{
-    BackupMetadata, IncarnationKey, Inventory, RecoveryPlan, RecoveryTarget, Repository, RestoreEstimate,
-    RestorePlan, RestoreRequest, Tablespace, TablespaceMapping, TimelineNote, backups, chain,
-    check_unfinished_drop, first_commit_after, inventory, latest_drill_speed, plan_with_wal_search,
-    required_space, restored_sizes, show_time, show_time_exactly,
-};
-use std::path::{Path, PathBuf};
+use repository::{RecoveryTarget, show_time, show_time_exactly};
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Code, Status};
-use units::Size;
 
 /// How long to wait for a restore command to be committed.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The space reserved for replayed WAL, in addition to the backup's files.
-const WAL_RESERVE_BYTES: u64 = 256 << 20;
-
-impl Archive {
-    /// Plans the restore with the first repository that can reach the target. If `major` is set, the backup must be of
-    /// that PostgreSQL major version.
-    pub(crate) async fn plan_in_place(
-        &self,
-        system_id: SystemId,
-        major: Option<u32>,
-        target: &Requested,
-    ) -> Result<InPlacePlan, RestoreError> {
-        let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
-        let (usable, last_error) = self.repository_set.usable(&incarnation).await;
-        let mut last_error = last_error.map_or(RestoreError::NoRepository, RestoreError::Repository);
-        for opened in usable {
-            match plan_from_repository(&opened.plain, &incarnation, major, target).await {
-                Ok(found) => {
-                    let mappings = found
-                        .tablespaces
-                        .iter()
-                        .map(|tablespace| self.map_tablespace(tablespace))
-                        .collect();
-                    return Ok(InPlacePlan {
-                        planned: found.planned,
-                        target: found.target,
-                        mappings,
-                    });
-                }
-                Err(error) => {
-                    last_error = RestoreError::InRepository {
-                        repository: opened.plain.name().to_owned(),
-                        source: Box::new(error),
-                    };
-                }
-            }
-        }
-        Err(last_error)
-    }
-
-    /// Maps a tablespace to its location on this node.
-    fn map_tablespace(&self, tablespace: &Tablespace) -> TablespaceMapping {
-        // Normalize the path, for example by dropping a trailing slash, before the lookup.
-        let location: PathBuf = tablespace.location.components().collect();
-        let local_location = self.config.tablespace_map.get(&location);
-        TablespaceMapping {
-            oid: tablespace.oid,
-            from: tablespace.location.clone(),
-            to: local_location.cloned().unwrap_or(location),
-            bytes: tablespace.bytes,
-        }
-    }
-
-    /// Checks the free space. The old data is kept alongside the restored data.
-    fn check_free_space(&self, plan: &InPlacePlan) -> Result<(), SpaceError> {
-        let location = self.config.data_dir.parent().unwrap_or(Path::new("/"));
-        for dir in plan
-            .mappings
-            .iter()
-            .map(|it| &it.to)
-            .chain([&self.config.data_dir])
-        {
-            mounts::require_mounted(dir)?;
-        }
-        let needed = with_headroom(plan.planned.bytes).saturating_add(WAL_RESERVE_BYTES);
-        let mut mappings = plan.mappings.clone();
-        mappings
-            .iter_mut()
-            .for_each(|location| location.bytes = with_headroom(location.bytes));
-        for space in required_space(location, needed, &mappings)? {
-            if space.free_bytes < space.needed_bytes {
-                return Err(SpaceError::Insufficient {
-                    dirs: space.places,
-                    needed: Size(space.needed_bytes),
-                    free: Size(space.free_bytes),
-                });
-            }
-        }
-        Ok(())
-    }
-}
-
-/// A recovery target as the operator gave it. The replicated state holds times in milliseconds only, so the
-/// microseconds are kept separately.
-pub(crate) struct Requested {
-    pub target: RestoreTarget,
-    /// The microseconds to add to a target time.
-    pub microseconds: u16,
-}
-
-impl Requested {
-    /// Returns the target in the form that the `repository` crate plans with, in which a time is in microseconds.
-    fn point(&self) -> RecoveryTarget {
-        match &self.target.point {
-            RestorePoint::Immediate => RecoveryTarget::Immediate,
-            RestorePoint::Time(ms) => {
-                RecoveryTarget::Time(ms.saturating_mul(1_000).saturating_add(self.microseconds.into()))
-            }
-            RestorePoint::Lsn(lsn) => RecoveryTarget::Lsn(*lsn),
-            RestorePoint::Xid(xid) => RecoveryTarget::Xid(*xid),
-            RestorePoint::Name(name) => RecoveryTarget::Name(name.clone()),
-        }
-    }
-}
-
-/// A plan for reaching the target, with the tablespace locations on this node.
-pub(crate) struct InPlacePlan {
-    pub planned: PlannedRestore,
-    target: RestoreTarget,
-    mappings: Vec<TablespaceMapping>,
-}
-
-/// The plan that one repository yields.
-struct RepositoryPlan {
-    planned: PlannedRestore,
-    /// The target, with the results of the WAL search filled in, so that the node makes the same choices once the
-    /// cluster is down.
-    target: RestoreTarget,
-    tablespaces: Vec<Tablespace>,
-}
-
-impl InPlacePlan {
-    /// Returns the description for the operator, with one more line for each tablespace.
-    fn lines(&self) -> Vec<String> {
-        let tablespace_lines = self.mappings.iter().map(|mapping| {
-            format!(
-                "tablespace {} at {}, {}",
-                mapping.oid,
-                mapping.to.display(),
-                Size(mapping.bytes)
-            )
-        });
-        self.planned
-            .description
-            .iter()
-            .cloned()
-            .chain(tablespace_lines)
-            .collect()
-    }
-}
-
-/// Adds a margin of 20%.
-fn with_headroom(bytes: u64) -> u64 {
-    bytes.saturating_add(bytes / 5)
-}
-
-/// Plans the restore from one repository. If `major` is set, the backup must be of that PostgreSQL major version.
-async fn plan_from_repository(
-    repository: &Repository,
-    incarnation: &IncarnationKey,
-    major: Option<u32>,
-    requested: &Requested,
-) -> Result<RepositoryPlan, RestoreError> {
-    let target = &requested.target;
-    let all_backups = backups(repository, incarnation).await?;
-    let archived = inventory(repository, incarnation).await?;
-    let recovery_target = requested.point();
-    // Choose the backup and the timeline. This may search the archived WAL for the target.
-    let restore_request = RestoreRequest {
-        target: &recovery_target,
-        backup: target.backup.as_deref(),
-        timeline: target.timeline,
-    };
-    let planned = plan_with_wal_search(
-        repository,
-        incarnation,
-        &all_backups,
-        &archived,
-        &restore_request,
-        |_| (),
-    )
-    .await?;
-    // Find the backup with its ancestors, and check its version (`server_version` is 180001 for 18.1).
-    let chain = chain(&all_backups, &planned.backup);
-    let chain = chain.ok_or_else(|| RestoreError::BackupDeleted {
-        backup: planned.backup.clone(),
-    })?;
-    let (bytes, tablespaces) = restored_sizes(&chain);
-    let backup_metadata = chain.last().ok_or(RestoreError::EmptyPlan)?;
-    if let Some(major) = major.filter(|major| *major != backup_metadata.server_version / 10_000) {
-        return Err(RestoreError::WrongVersion {
-            backup: backup_metadata.id.clone(),
-            found: backup_metadata.server_version / 10_000,
-            expected: major,
-        });
-    }
-    let chosen = (&planned, *backup_metadata);
-    check_unfinished_drop(repository, incarnation, &archived, chosen, target.exclusive).await?;
-    let recovery_plan = RecoveryPlan::from_plan(&planned, repository, incarnation, &archived);
-    // Describe the plan, with a duration that is estimated from the last drill (a test restore). An unreadable drill
-    // result must not prevent the restore.
-    let speed = latest_drill_speed(repository, incarnation).await.ok().flatten();
-    let total_bytes = tablespaces
-        .iter()
-        .fold(bytes, |sum, tablespace| sum + tablespace.bytes);
-    let estimate = RestoreEstimate::new(&planned, backup_metadata, total_bytes, &archived, speed.as_ref());
-    let mut lines = [describe(&planned, backup_metadata, &archived), estimate.lines()].concat();
-    lines.extend(
-        repository::unreliable(&all_backups, &backup_metadata.id).map(|found| format!("WARNING   {found}")),
-    );
-    // Store the choices of this plan in the target, so that planning it again has the same result.
-    let mut resolved_target = target.clone();
-    if matches!(recovery_target, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_)) {
-        // Without `target_at`, the search did not find the transaction or restore point.
-        if target.backup.is_none() && planned.target_at.is_none() {
-            lines.push(
-                "MISSING   the target is not in the WAL archived since the oldest backup; recovery can \
-                 reach it only if it was written after the last archived segment"
-                    .to_owned(),
-            );
-        }
-        resolved_target.backup = Some(planned.backup.clone());
-        // Pin the timeline only if the archive offers a choice.
-        if archived.newest_timeline() != Some(planned.timeline) || archived.has_wal_outside(planned.timeline)
-        {
-            resolved_target.timeline = Some(planned.timeline);
-        }
-    }
-    // The target may be on a timeline that the cluster has since abandoned. Record that timeline, because a step to or
-    // from another timeline history must restore the backup again.
-    if let Some(TimelineNote::Abandoned { timeline }) = planned.timeline_note {
-        resolved_target.timeline = Some(timeline);
-    }
-    // The replicated state cannot hold microseconds, so convert such a target time to an LSN.
-    if let (RecoveryTarget::Time(us), 1..) = (&recovery_target, requested.microseconds) {
-        // Recovery to a time stops before the first later commit, so that position is an equivalent target.
-        // An exclusive target omits a commit at exactly that time, so it is one microsecond earlier.
-        let last_included_us = us - i64::from(target.exclusive);
-        let stop_lsn =
-            first_commit_after(repository, incarnation, &archived, &planned, last_included_us).await;
-        resolved_target = RestoreTarget {
-            point: RestorePoint::Lsn(stop_lsn?),
-            exclusive: true,
-            backup: Some(planned.backup.clone()),
-            timeline: Some(planned.timeline),
-        };
-        lines.push(format!(
-            "stops     {}, the first commit after {}",
-            describe_target(&resolved_target),
-            show_time_exactly(last_included_us)
-        ));
-    }
-    let planned = PlannedRestore {
-        backup: backup_metadata.id.clone(),
-        bytes,
-        recovery_plan: serde_json::to_string(&recovery_plan).map_err(RestoreError::EncodePlan)?,
-        settings: settings(target, &planned, &archived),
-        description: lines,
-    };
-    Ok(RepositoryPlan {
-        planned,
-        target: resolved_target,
-        tablespaces,
-    })
-}
-
-/// Returns the recovery settings. The server pauses at the target, and stays there until the cluster promotes it.
-fn settings(target: &RestoreTarget, planned: &RestorePlan, archived: &Inventory) -> Vec<(String, String)> {
-    let inclusive = if target.exclusive { "off" } else { "on" };
-    let fixed_settings = [
-        ("recovery_target_inclusive", inclusive.to_owned()),
-        ("recovery_target_action", "pause".to_owned()),
-        ("hot_standby", "on".to_owned()),
-    ];
-    planned
-        .target_settings(archived)
-        .into_iter()
-        .chain(fixed_settings)
-        .map(|(name, value)| (name.to_owned(), value))
-        .collect()
-}
-
-/// Formats the plan for the operator: its backup, timeline and WAL range, then warnings and WAL gaps (`holes`). `reach`
-/// is how far the archived WAL extends, and `reach_ms` is the corresponding time.
-fn describe(planned: &RestorePlan, entry: &BackupMetadata, archived: &Inventory) -> Vec<String> {
-    let mut lines = vec![
-        format!(
-            "backup    {} of {}, ended {}, {}",
-            entry.id,
-            entry.node,
-            show_time(entry.ended_ms),
-            Size(entry.bytes)
-        ),
-        format!("timeline  {}", planned.describe_timeline(archived)),
-        format!(
-            "WAL       at most {} segments of {}, up to {}",
-            planned.segments,
-            Size(archived.segment_bytes),
-            planned.reach
-        ),
-    ];
-    if let Some(ms) = planned.reach_ms {
-        lines.push(format!(
-            "          archived until {}; later WAL is read from the node's data directory",
-            show_time(ms)
-        ));
-    }
-    lines.extend(
-        planned
-            .timeline_note
-            .iter()
-            .map(|note| format!("WARNING   {note}")),
-    );
-    lines.extend(planned.holes.iter().map(|gap| {
-        format!(
-            "MISSING   {} to {}: recovery cannot continue past this gap",
-            gap.first, gap.last
-        )
-    }));
-    lines
-}
 
 /// Parses the target of a request. An empty `backup` and a `timeline` of zero leave that choice to the planner.
 fn parse_target(wire: Option<RestoreClusterTarget>) -> Result<Requested, Status> {
@@ -400,17 +73,6 @@ fn describe_requested(requested: &Requested) -> String {
             format!("{before}{}", show_time_exactly(us))
         }
         _ => describe_target(&requested.target),
-    }
-}
-
-fn describe_target(target: &RestoreTarget) -> String {
-    let before = if target.exclusive { "just before " } else { "" };
-    match &target.point {
-        RestorePoint::Immediate => "the end of the backup".to_owned(),
-        RestorePoint::Time(ms) => format!("{before}{}", show_time(*ms)),
-        RestorePoint::Lsn(lsn) => format!("{before}{lsn}"),
-        RestorePoint::Xid(xid) => format!("{before}transaction {xid}"),
-        RestorePoint::Name(name) => format!("restore point {name}"),
     }
 }
 
@@ -565,7 +227,7 @@ async fn preflight(
         )
     })?;
     let plan = archive
-        .plan_in_place(system_id, None, target)
+        .plan_in_place(system_id, None, target, archive.recovering.aside_wal())
         .await
         .map_err(|error| {
             precondition_error(

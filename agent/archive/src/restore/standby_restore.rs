@@ -307,12 +307,20 @@ impl Restores for Archive {
         system_id: SystemId,
         major: u32,
         target: RestoreTarget,
+        aside: Option<std::path::PathBuf>,
     ) -> BoxFuture<'_, Result<PlannedRestore, PortError>> {
-        let target = crate::restore::restore_in_place::Requested {
+        let target = crate::restore::in_place_plan::Requested {
             target,
             microseconds: 0,
         };
-        async move { Ok(self.plan_in_place(system_id, Some(major), &target).await?.planned) }.boxed()
+        let aside_wal = aside.map(|dir| dir.join("pg_wal"));
+        async move {
+            Ok(self
+                .plan_in_place(system_id, Some(major), &target, aside_wal)
+                .await?
+                .planned)
+        }
+        .boxed()
     }
 
     fn set_recovery_plan(&self, plan: Option<ActiveRecoveryPlan>) -> Result<(), PortError> {

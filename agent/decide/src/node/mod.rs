@@ -132,6 +132,9 @@ pub struct RestoredData {
     pub ready: bool,
     /// The backup that was restored.
     pub backup: String,
+    /// Where the recovery must stop, if the target was resolved to a WAL record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop: Option<agent_core::cluster::StopPoint>,
 }
 
 /// The settings in the agent's include file.

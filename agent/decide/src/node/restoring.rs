@@ -20,6 +20,7 @@ use agent_core::cluster::{
 use agent_core::time::WallTime;
 use agent_core::view::{Server, StandbyView};
 use pg_formats::ControlState;
+use std::cmp::Ordering;
 
 impl RestoredData {
     /// Returns whether this node may offer the restored data's WAL position for a promotion, which requires that the
@@ -175,6 +176,27 @@ fn report_target_reached(
         );
     }
     // The zero times are placeholders, because decisions have no clock.
+    let propose = |action| {
+        NodeAction::Propose(Command::Restore {
+            request: None,
+            action: Box::new(action),
+            at: WallTime(0),
+        })
+    };
+    let (id, round) = (running.id.clone(), running.round);
+    match restored.stop.map(|stop| stop.compare(standby.replay)) {
+        // Replay also pauses where the primary had higher limits, such as `max_connections`. A start applies those.
+        Some(Ordering::Less) => return Decision::execute("restart-paused-restore", NodeAction::Stop),
+        Some(Ordering::Greater) => {
+            let why = format!("recovery has passed its target, and paused at {}", standby.replay);
+            if running.last_error.as_ref() == Some(&why) {
+                return wait(view, &why);
+            }
+            let failure = propose(RestoreCommand::AttemptFailed { id, round, why });
+            return Decision::execute("restore-passed-its-target", failure);
+        }
+        Some(Ordering::Equal) | None => {}
+    }
     let reached = RestoreReached {
         position: standby.position,
         backup: restored.backup.clone(),
@@ -183,15 +205,7 @@ fn report_target_reached(
     };
     Decision::execute(
         "restore-reached",
-        NodeAction::Propose(Command::Restore {
-            request: None,
-            action: Box::new(RestoreCommand::Reached {
-                id: running.id.clone(),
-                round: running.round,
-                reached,
-            }),
-            at: WallTime(0),
-        }),
+        propose(RestoreCommand::Reached { id, round, reached }),
     )
 }
 

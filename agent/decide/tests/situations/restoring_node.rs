@@ -11,12 +11,12 @@
 
 use crate::fixtures::{N1, N2, N3, NOW, at, down, node_view, observed, primary, serving, standby};
 use crate::restore::{apply_restore, committed, id, reached, restoring, running, target_lsn};
-use agent_core::cluster::{RestoreCommand, RestorePhase, SyncMode};
+use agent_core::cluster::{RestoreCommand, RestorePhase, StopPoint, SyncMode};
 use agent_core::ids::Epoch;
 use agent_core::time::MonoTime;
 use agent_core::view::{PgObservation, Server};
 use agent_decide::node::{NodeAction, NodeView, RestoredData, decide};
-use pg_formats::{ControlState, Position};
+use pg_formats::{ControlState, Lsn, Position};
 
 /// Returns the marker of a restored data directory. `round` increases with each new target, and `ready` means that all
 /// files are restored.
@@ -26,6 +26,7 @@ fn data(round: u32, ready: bool) -> RestoredData {
         round,
         ready,
         backup: "b1".to_owned(),
+        stop: None,
     }
 }
 
@@ -436,4 +437,25 @@ fn restored_data_reports_position_only_after_commit() {
     let why = String::new();
     apply_restore(&mut committing, Some("no"), RestoreCommand::Abort { why }).expect("aborted");
     assert!(!data(1, true).may_report_position(&committing));
+}
+
+#[test]
+fn only_a_pause_at_the_planned_record_is_the_target() {
+    let state = restoring(RestorePhase::Restoring);
+    let stop = Some(StopPoint {
+        last_record: Lsn(120),
+        next_record: Some(Lsn(150)),
+    });
+    for (lsn, rule, action) in [
+        (120, "restart-paused-restore", "Stop"),
+        (150, "restore-reached", "Propose"),
+        (151, "restore-passed-its-target", "Propose"),
+    ] {
+        let mut view = node_view(N2, &state, paused(at(2, lsn)));
+        view.memory.restored = Some(RestoredData {
+            stop,
+            ..data(1, true)
+        });
+        assert_decides(rule, &view, rule, action);
+    }
 }

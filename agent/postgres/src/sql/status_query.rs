@@ -32,7 +32,7 @@ SELECT json_build_object(
   'preloaded', CASE WHEN $1::bool THEN current_setting('shared_preload_libraries') END,
   'replay', CASE WHEN me.standby THEN pg_last_wal_replay_lsn() END,
   'receive', CASE WHEN me.standby THEN pg_last_wal_receive_lsn() END,
-  'replay_age_ms', CASE WHEN me.standby THEN greatest(0,
+  'replay_age_ms', CASE WHEN me.standby AND pg_last_xact_replay_timestamp() IS NOT NULL THEN greatest(0,
     1000 * extract(epoch FROM clock_timestamp() - pg_last_xact_replay_timestamp()))::bigint END,
   'paused', CASE WHEN me.standby THEN pg_is_wal_replay_paused() END,
   'has_target', CASE WHEN me.standby THEN current_setting('recovery_target') || current_setting('recovery_target_time')

@@ -43,11 +43,12 @@ struct RestoreOutput {
 pub(super) async fn run(globals: &Globals, request: &DirectoryRequest) -> Result<(), Failure> {
     let format = globals.output;
     let repositories = request.which.select(globals).await?;
-    let opened = incarnation::open(&repositories, &request.target).await?;
-    let planned = plan_restore(&request.target, &opened, Some(globals)).await?;
+    let sources = incarnation::open(&repositories, &request.target).await?;
+    let planned = plan_restore(&request.target, &sources, Some(globals)).await?;
+    let opened = &planned.opened;
     let mappings = tablespaces::map_locations(&request.tablespace_map, &planned)?;
     let Some(into) = &request.into else {
-        Preflight::of_archives([&opened]).print();
+        Preflight::of_archives([opened]).print();
         return preview(format, &planned, None, &mappings);
     };
     if request.consent.dry_run {
@@ -60,7 +61,7 @@ pub(super) async fn run(globals: &Globals, request: &DirectoryRequest) -> Result
     }
     tablespaces::check(into, request.delta, &request.tablespace_map, &planned, &mappings)?;
     let replaces_data = request.delta && into.join("global/pg_control").exists();
-    let preflight = describe(&opened, into, &mappings, replaces_data);
+    let preflight = describe(opened, into, &mappings, replaces_data);
     if request.consent.dry_run {
         preflight.print();
         return Ok(());
@@ -84,7 +85,6 @@ pub(super) async fn run(globals: &Globals, request: &DirectoryRequest) -> Result
 
     let server = launch::with_free_port(&request.server);
     let restore = FileRestore {
-        opened: &opened,
         config: &repositories.config,
         planned: &planned,
         mappings: &mappings,
@@ -112,7 +112,7 @@ pub(super) async fn run(globals: &Globals, request: &DirectoryRequest) -> Result
     }
     eprintln!("after starting the server, connect with: {connect}");
     isolation.print();
-    cluster_settings::print_unrestored(&opened).await;
+    cluster_settings::print_unrestored(opened).await;
     output::line(format!(
         "restored {} files, {}; start the recovery with: {start}",
         stats.files,

@@ -5,14 +5,13 @@ use super::planning::PreparedPlan;
 use super::recovery_config::{self, Purpose};
 use crate::failure::Failure;
 use crate::progress::Progress;
-use crate::repositories::{OpenedRepository, repository_failure};
+use crate::repositories::repository_failure;
 use repository::{Destination, RecoverySetup, RestoreStats, TablespaceMapping};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 /// A restore that has passed its checks.
 pub(super) struct FileRestore<'a> {
-    pub opened: &'a OpenedRepository,
     /// The file that lists the repository, for a server that runs as the caller.
     pub config: &'a Path,
     pub planned: &'a PreparedPlan,
@@ -33,12 +32,12 @@ impl FileRestore<'_> {
     /// Returns the canonical path of the data directory, and what was restored.
     pub(super) async fn run(&self, into: &Path) -> Result<(PathBuf, RestoreStats), Failure> {
         let FileRestore {
-            opened,
             planned,
             mappings,
             account,
             ..
         } = *self;
+        let opened = &planned.opened;
         if let Some(account) = account {
             self.provide_directories(into, account)?;
         }
@@ -63,13 +62,8 @@ impl FileRestore<'_> {
         };
         let configure_recovery = |data: &Path| {
             let config = account.is_none().then_some(self.config);
-            recovery_config::configure(
-                &RecoverySetup { data, ..setup },
-                self.purpose,
-                planned.exclusive,
-                config,
-            )
-            .map_err(|error| std::io::Error::other(format!("could not configure recovery: {error}")))
+            recovery_config::configure(&RecoverySetup { data, ..setup }, self.purpose, config)
+                .map_err(|error| std::io::Error::other(format!("could not configure recovery: {error}")))
         };
         let destination = Destination {
             data_dir: &into,

@@ -5,12 +5,60 @@ use crate::failure::Failure;
 use crate::repositories::{OpenedRepository, Repositories};
 use repository::{IncarnationKey, RecoveryTarget, predecessor_at, predecessors, readable_backups};
 
-/// Opens the repository. Without `--incarnation`, a target time or backup from before a major upgrade selects the old
-/// version's incarnation.
-pub(super) async fn open(repositories: &Repositories, target: &Target) -> Result<OpenedRepository, Failure> {
-    let mut opened = repositories.open().await?;
+/// The same incarnation in each repository that a restore can use.
+pub(super) struct Sources {
+    pub first: OpenedRepository,
+    pub others: Vec<OpenedRepository>,
+}
+
+impl Sources {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &OpenedRepository> {
+        [&self.first].into_iter().chain(&self.others)
+    }
+}
+
+/// Opens the repositories, and warns of those that are unavailable. Without `--incarnation`, a target time or backup from
+/// before a major upgrade selects the old version's incarnation.
+pub(super) async fn open(repositories: &Repositories, target: &Target) -> Result<Sources, Failure> {
+    let (mut available, mut failures) = (Vec::new(), Vec::new());
+    for config in repositories.read_each()?.0 {
+        match repositories.with_repository(Some(&config.name)).open().await {
+            Ok(opened) => available.push(opened),
+            Err(failure) => failures.push((config.name, failure)),
+        }
+    }
+    let mut first = match (available.is_empty(), failures.is_empty()) {
+        (false, _) => available.remove(0),
+        (true, false) => return Err(failures.remove(0).1),
+        // This explains that none is configured.
+        (true, true) => repositories.open().await?,
+    };
+    for (name, failure) in &failures {
+        warn_unused(name, &failure.message());
+    }
+    for other in available.extract_if(.., |it| it.incarnation_key != first.incarnation_key) {
+        warn_unused(
+            &other.config.name,
+            &format!("it would use {}", options(&other.incarnation_key)),
+        );
+    }
+    select_predecessor(repositories, target, &mut first).await;
+    for other in &mut available {
+        other.incarnation_key = first.incarnation_key.clone();
+    }
+    Ok(Sources {
+        first,
+        others: available,
+    })
+}
+
+pub(super) fn warn_unused(repository: &str, why: &dyn std::fmt::Display) {
+    eprintln!("warning: repository \"{repository}\" is not used: {why}");
+}
+
+async fn select_predecessor(repositories: &Repositories, target: &Target, opened: &mut OpenedRepository) {
     let predecessor = match (&repositories.incarnation, &target.backup, &target.point) {
-        (None, Some(id), _) => predecessor_with_backup(&opened, id).await,
+        (None, Some(id), _) => predecessor_with_backup(opened, id).await,
         (None, None, RecoveryTarget::Time(micros)) => {
             predecessor_at(&opened.repository, &opened.incarnation_key, micros / 1_000).await
         }
@@ -29,7 +77,6 @@ pub(super) async fn open(repositories: &Repositories, target: &Target) -> Result
             eprintln!("warning: could not check whether the target precedes a major upgrade: {error}")
         }
     }
-    Ok(opened)
 }
 
 async fn predecessor_with_backup(

@@ -1,25 +1,28 @@
 //! Plans a restore from the contents of the repository.
 
 use super::current_wal::{self, CurrentWal};
-use super::incarnation;
+use super::incarnation::{self, Sources};
 use super::request::Target;
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::output::bytes;
 use crate::repositories::{OpenedRepository, repository_failure};
 use crate::wall_time::utc;
-use pg_formats::TimelineId;
+use pg_formats::{Lsn, TimelineId};
 use repository::{
-    Ambiguous, BackupMetadata, Inventory, PlanError, RecoveryTarget, RestoreEstimate, RestorePlan,
-    RestoreRequest, Segment, Tablespace, chain, check_commit_after_target, check_unfinished_drop, inventory,
-    inventory_from, last_record_in, latest_drill_speed, plan_with_wal_search, restored_sizes,
+    BackupMetadata, Inventory, PlanError, RecoveryTarget, RestoreEstimate, RestorePlan, RestoreRequest,
+    Segment, Tablespace, chain, inventory, inventory_from, last_record_in, latest_drill_speed,
+    restored_sizes,
 };
 
 /// A restore plan, with the backup and the archived WAL that it uses.
 pub(super) struct PreparedPlan {
     pub plan: RestorePlan,
-    /// Whether recovery stops just before the target.
-    pub exclusive: bool,
+    /// The repository to restore from.
+    pub opened: OpenedRepository,
+    /// Whether that was chosen among several.
+    names_repository: bool,
+    warnings: Vec<String>,
     /// The backup to restore.
     pub entry: BackupMetadata,
     /// The listing of the archived WAL from which the plan was made.
@@ -51,6 +54,9 @@ impl PreparedPlan {
         if let Some(ms) = plan.reach_ms {
             lines.push(format!("          archived until {}", time(ms)));
         }
+        if self.names_repository {
+            lines.push(format!("from      repository {}", self.opened.config.name));
+        }
         lines.extend(self.lacks.iter().map(|lacks| format!("LACKS     {lacks}")));
         lines.extend(plan.timeline_note.iter().map(|note| format!("WARNING   {note}")));
         lines.extend(plan.holes.iter().map(|gap| {
@@ -63,11 +69,24 @@ impl PreparedPlan {
     }
 }
 
+/// Fails unless a recovery whose replayed WAL ends at `end` has stopped where `plan` says.
+pub(super) fn check_reached(plan: &RestorePlan, end: Lsn) -> Result<(), Failure> {
+    match plan.stop.filter(|stop| stop.compare(end).is_ne()) {
+        None => Ok(()),
+        Some(stop) => Err(Failure::local(format!(
+            "recovery ended at {end}, but its target is the WAL record at {}",
+            stop.last_record
+        ))),
+    }
+}
+
 /// Why there is no plan.
 struct NoPlan {
     failure: Failure,
     /// Whether the target may be in WAL that is not archived yet.
     may_be_recent: bool,
+    /// Whether the target occurs in several histories, which a repository that is behind may not know.
+    is_ambiguous: bool,
 }
 
 impl From<Failure> for NoPlan {
@@ -75,17 +94,19 @@ impl From<Failure> for NoPlan {
         NoPlan {
             failure,
             may_be_recent: false,
+            is_ambiguous: false,
         }
     }
 }
 
-/// Chooses the backup, timeline and WAL that reach the recovery target. If the target needs it, the cluster that
+/// Chooses the repository, backup, timeline and WAL that reach the recovery target. If the target needs it, the cluster that
 /// `agents` reaches archives its current WAL.
 pub(super) async fn plan_restore(
     target: &Target,
-    opened: &OpenedRepository,
+    sources: &Sources,
     agents: Option<&Globals>,
 ) -> Result<PreparedPlan, Failure> {
+    let opened = &sources.first;
     let archive_current_wal = async || match agents {
         Some(globals) => current_wal::archive_for(globals, &opened.incarnation_key, &target.point).await,
         None => CurrentWal::Unknown,
@@ -98,12 +119,12 @@ pub(super) async fn plan_restore(
         }
         RecoveryTarget::Immediate | RecoveryTarget::Time(_) | RecoveryTarget::Lsn(_) => None,
     };
-    let mut planned = plan_from_archive(target, opened).await;
+    let mut planned = plan_from_best(target, sources).await;
     if current.is_none()
         && planned.as_ref().is_err_and(|it| it.may_be_recent)
         && !matches!(archive_current_wal().await, CurrentWal::Unknown)
     {
-        planned = plan_from_archive(target, opened).await;
+        planned = plan_from_best(target, sources).await;
     }
     let mut planned = planned.map_err(|no_plan| no_plan.failure);
     if let (Ok(planned), Some(current), RecoveryTarget::Latest) = (&mut planned, current, &target.point) {
@@ -115,6 +136,35 @@ pub(super) async fn plan_restore(
         *hint = format!("{hint} {alternatives}");
     }
     planned
+}
+
+/// Plans in every repository, and chooses the one with the latest history.
+async fn plan_from_best(target: &Target, sources: &Sources) -> Result<PreparedPlan, NoPlan> {
+    let (mut plans, mut failures) = (Vec::new(), Vec::new());
+    for opened in sources.iter() {
+        match Box::pin(plan_from_archive(target, opened)).await {
+            Ok(planned) => plans.push(planned),
+            Err(no_plan) if no_plan.is_ambiguous => return Err(no_plan),
+            Err(no_plan) => failures.push((&opened.config.name, no_plan)),
+        }
+    }
+    // Among equals, this is the first.
+    let best = plans
+        .into_iter()
+        .rev()
+        .max_by_key(|it| it.plan.recency(&it.wal_inventory));
+    let Some(mut best) = best else {
+        let recent = failures.iter().position(|(_, it)| it.may_be_recent);
+        return Err(failures.remove(recent.unwrap_or(0)).1);
+    };
+    for (name, no_plan) in failures {
+        incarnation::warn_unused(name, &no_plan.failure.message());
+    }
+    best.warnings
+        .iter()
+        .for_each(|warning| eprintln!("warning: {warning}"));
+    best.names_repository = !sources.others.is_empty();
+    Ok(best)
 }
 
 async fn plan_from_archive(target: &Target, opened: &OpenedRepository) -> Result<PreparedPlan, NoPlan> {
@@ -163,6 +213,18 @@ async fn gap_hint(opened: &OpenedRepository, wal_inventory: &Inventory, error: &
     ))
 }
 
+fn hint_for(error: &PlanError) -> &'static str {
+    match error {
+        PlanError::TargetNotFound => {
+            "If the target is recent, repeat the command on a node of the running cluster. \
+             If it is old, its WAL may have expired: a pin keeps only the backup, for --to-immediate. \
+             For a prepared transaction, specify --backup to let the server search for it."
+        }
+        PlanError::WithinDropDatabase { .. } => "An earlier time also keeps the database.",
+        _ => "Check `pgctl backup list` and `pgctl wal holes`.",
+    }
+}
+
 /// Plans the restore from `backups` and the WAL in `wal_inventory`, and estimates its size and duration.
 async fn plan_from_inventory(
     target: &Target,
@@ -170,106 +232,62 @@ async fn plan_from_inventory(
     backups: &[BackupMetadata],
     wal_inventory: Inventory,
 ) -> Result<PreparedPlan, NoPlan> {
-    let timeline = target.timeline.map(TimelineId);
-    let no_plan = |message: String, hint: &str| Failure::Refused {
-        id: "no-plan".to_owned(),
-        message,
-        hint: hint.to_owned(),
-    };
-    let plan_request = RestoreRequest {
+    let request = RestoreRequest {
         target: &target.point,
+        exclusive: target.exclusive,
         backup: target.backup.as_deref(),
-        timeline,
+        timeline: target.timeline.map(TimelineId),
     };
     let (repository, incarnation) = (&opened.repository, &opened.incarnation_key);
-    let plan = plan_with_wal_search(
+    let progress =
+        |segment: &str| show_status_line(&format!("searching for the recovery target in {segment}"));
+    let plan = repository::plan_restore(
         repository,
         incarnation,
         backups,
         &wal_inventory,
-        &plan_request,
-        |segment| {
-            show_status_line(&format!("searching for the recovery target in {segment}"));
-        },
-    );
-    // A time target also needs a later commit in the archive, or the server could not tell where to stop.
-    let plan = match plan.await {
-        Ok(plan) => match check_commit_after_target(repository, incarnation, &wal_inventory, &plan).await {
-            Some(why) => Err(why),
-            None => Ok(plan),
-        },
-        Err(why) => Err(why),
-    };
+        &request,
+        progress,
+    )
+    .await;
     show_status_line("");
     let plan = match plan {
         Ok(plan) => plan,
         Err(why) => {
             let hint = gap_hint(opened, &wal_inventory, &why).await;
-            let hint = hint
-                .as_deref()
-                .unwrap_or("Check `pgctl backup list` and `pgctl wal holes`.");
             return Err(NoPlan {
-                failure: no_plan(why.to_string(), hint),
-                may_be_recent: matches!(
-                    why,
-                    PlanError::TargetNotArchived { .. }
-                        | PlanError::TooLate { .. }
-                        // The archiver stores several segments at once, so a later one can arrive first.
-                        | PlanError::Gap { .. }
-                        | PlanError::Ambiguous(Ambiguous::AfterEnd { .. })
-                ),
+                failure: Failure::Refused {
+                    id: "no-plan".to_owned(),
+                    message: why.to_string(),
+                    hint: hint.unwrap_or_else(|| hint_for(&why).to_owned()),
+                },
+                may_be_recent: why.may_be_recent(),
+                is_ambiguous: why.is_ambiguous(),
             });
         }
     };
-    // `target_at` is where the target was found. The search misses prepared transactions, so with --backup, the server
-    // may look for a transaction ID.
-    let needs_search = match target.point {
-        RecoveryTarget::Name(_) => true,
-        RecoveryTarget::Xid(_) => target.backup.is_none(),
-        _ => false,
-    };
-    if needs_search && plan.target_at.is_none() {
-        return Err(no_plan(
-            "no such restore point or transaction in the WAL archived since the oldest backup".to_owned(),
-            "If the target is recent, repeat the command on a node of the running cluster. \
-             If it is old, its WAL may have expired: a pin keeps only the backup, for --to-immediate. \
-             For a prepared transaction, specify --backup to let the server search for it.",
-        )
-        .into());
-    }
     // The chain is the chosen backup, preceded by the backups that it is based on.
     let chain = chain(backups, &plan.backup);
     let chain = chain.ok_or_else(|| Failure::local("a backup required by the restore plan is missing"))?;
     let sizes = restored_sizes(&chain);
     let backup = chain.last().map(|backup| (*backup).clone());
     let backup = backup.ok_or_else(|| Failure::local("restore plan contains no backup"))?;
-    check_unfinished_drop(
-        repository,
-        incarnation,
-        &wal_inventory,
-        (&plan, &backup),
-        target.exclusive,
-    )
-    .await
-    .map_err(|why| no_plan(why.to_string(), "An earlier time also keeps the database."))?;
-    if let Some(warning) = repository::unreliable(backups, &backup.id) {
-        eprintln!("warning: {warning}");
-    }
+    let mut warnings = Vec::from_iter(repository::unreliable(backups, &backup.id).map(|it| it.to_string()));
     let newer = backups
         .iter()
         .filter(|it| it.ended_ms > backup.ended_ms && target.backup.is_none());
     if let Some(verdict) = newer.rev().find_map(|it| repository::unreliable(backups, &it.id)) {
-        eprintln!("warning: using the older backup \"{}\"; {verdict}", backup.id);
+        warnings.push(format!("using the older backup \"{}\"; {verdict}", backup.id));
     }
     if let Some(behind) = backup
         .behind_bytes
         .filter(|it| *it > 0 && plan.target == repository::RecoveryTarget::Immediate)
     {
         let behind = bytes(behind);
-        eprintln!(
-            "warning: backup \"{}\" was taken {behind} of WAL behind the primary",
+        warnings.push(format!(
+            "backup \"{}\" was taken {behind} of WAL behind the primary",
             backup.id
-        );
+        ));
     }
     // The time estimate uses the speed of the last restore drill (a test restore). An unreadable report must not
     // prevent the restore.
@@ -284,7 +302,9 @@ async fn plan_from_inventory(
     let forecast = RestoreEstimate::new(&plan, &backup, total_bytes, &wal_inventory, drill_speed.as_ref());
     Ok(PreparedPlan {
         plan,
-        exclusive: target.exclusive,
+        opened: opened.clone(),
+        names_repository: false,
+        warnings,
         lacks: None,
         entry: backup,
         wal_inventory,

@@ -19,7 +19,7 @@ use pg_client::Target;
 use pg_conf_files::{Activity, copy_settings};
 use pg_formats::{Lsn, TimelineHistory, TimelineId, overrides_setting};
 use pg_temp_server::{PORT, TempServer};
-use repository::{RecoverySetup, TablespaceMapping, TablespaceRemap};
+use repository::{RecoverySetup, RestorePlan, TablespaceMapping, TablespaceRemap};
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -77,12 +77,11 @@ impl TargetArgs {
 }
 
 /// A restore whose backup and WAL have been chosen.
-pub struct PlannedCopy<'a> {
+pub struct PlannedCopy {
     config: PathBuf,
     tablespace_map: Vec<TablespaceRemap>,
     /// Whether the operator has chosen the timeline.
     has_timeline: bool,
-    source: &'a OpenedRepository,
     planned: PreparedPlan,
 }
 
@@ -91,7 +90,7 @@ pub struct RestoredCopy {
     work_dir: PathBuf,
     server: TempServer,
     account: Option<Account>,
-    timeline: TimelineId,
+    plan: RestorePlan,
 }
 
 /// How to run the server during recovery.
@@ -133,13 +132,9 @@ pub fn selects_own_certificate(name: &str, value: &str) -> bool {
     }
 }
 
-impl<'a> PlannedCopy<'a> {
+impl PlannedCopy {
     /// Plans the restore. `config` is a file that lists the repository, for a server that runs as the caller.
-    pub async fn new(
-        target: &TargetArgs,
-        source: &'a OpenedRepository,
-        config: &Path,
-    ) -> Result<Self, Failure> {
+    pub async fn new(target: &TargetArgs, source: &OpenedRepository, config: &Path) -> Result<Self, Failure> {
         let TargetArgs {
             to_time,
             to_lsn,
@@ -158,12 +153,15 @@ impl<'a> PlannedCopy<'a> {
             timeline,
             ..TargetOptions::default()
         };
-        let planned = plan_restore(&options.into_target()?, source, None).await?;
+        let sources = super::incarnation::Sources {
+            first: source.clone(),
+            others: Vec::new(),
+        };
+        let planned = plan_restore(&options.into_target()?, &sources, None).await?;
         Ok(PlannedCopy {
             config: config.to_owned(),
             tablespace_map,
             has_timeline: timeline.is_some(),
-            source,
             planned,
         })
     }
@@ -223,7 +221,6 @@ impl<'a> PlannedCopy<'a> {
         let server = TempServer::in_dir(work_dir);
         tablespaces::describe(&mappings).for_each(|line| eprintln!("{line}"));
         let restore = FileRestore {
-            opened: self.source,
             config: &self.config,
             planned: &self.planned,
             mappings: &mappings,
@@ -236,7 +233,7 @@ impl<'a> PlannedCopy<'a> {
             work_dir: work_dir.to_owned(),
             server,
             account,
-            timeline: self.planned.plan.timeline,
+            plan: self.planned.plan,
         })
     }
 }
@@ -258,7 +255,7 @@ impl RestoredCopy {
         let login = Target::socket(&self.work_dir, PORT, options.superuser).with("dbname", "template1");
         self.server.start(postgres).await.map_err(failure)?;
         let reached = query(&login, REACHED_SQL).await?.concat();
-        let [timeline, last_commit] = reached.as_slice() else {
+        let [timeline, last_commit, end] = reached.as_slice() else {
             return Err(Failure::local("the restored server did not report its timeline"));
         };
         if u32::from_str_radix(timeline, 16).ok() <= Some(options.highest_timeline.0) {
@@ -266,6 +263,10 @@ impl RestoredCopy {
                 "the restored server chose timeline {timeline}, which is in use"
             )));
         }
+        let end = end
+            .parse()
+            .map_err(|_| Failure::local("the restored server did not report where its recovery ended"))?;
+        super::planning::check_reached(&self.plan, end)?;
         eprintln!("recovered; last replayed commit: {last_commit}");
         let parameters = self
             .disable_missing_paths(&login, options.lacks_certificate)
@@ -357,7 +358,7 @@ impl RestoredCopy {
     /// Returns the command that starts the server. This is its first start, so it has its own configuration.
     fn prepare(&self, options: &RecoveryOptions<'_>) -> std::io::Result<Command> {
         // PostgreSQL is promoted to the first timeline that has no history file.
-        for timeline in self.timeline.0 + 1..=options.highest_timeline.0 {
+        for timeline in self.plan.timeline.0 + 1..=options.highest_timeline.0 {
             let path = self.data_dir().join(format!("pg_wal/{timeline:08X}.history"));
             os_account::write(path, TimelineHistory::PLACEHOLDER)?;
         }
@@ -396,9 +397,10 @@ impl RestoredCopy {
     }
 }
 
-/// Selects the timeline in hexadecimal, and the time of the last replayed commit.
+/// Selects the timeline in hexadecimal, the time of the last replayed commit, and the end of the replayed WAL.
 const REACHED_SQL: &str = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8), \
-                           coalesce(pg_last_xact_replay_timestamp()::text, 'none since the backup began')";
+                           coalesce(pg_last_xact_replay_timestamp()::text, 'none since the backup began'), \
+                           pg_last_wal_replay_lsn()";
 
 /// Keeps a clone from consuming or dropping the replication slots of its source's subscriptions.
 async fn detach_subscriptions(login: &Target) -> Result<Vec<String>, Failure> {

@@ -37,7 +37,6 @@ pub(super) enum Purpose<'a> {
 pub(super) fn configure(
     setup: &RecoverySetup<'_>,
     purpose: Purpose<'_>,
-    exclusive: bool,
     config: Option<&Path>,
 ) -> Result<(), ConfigureError> {
     let executable = std::env::current_exe()?;
@@ -63,8 +62,6 @@ pub(super) fn configure(
             Action::Shutdown => "shutdown",
         };
         settings.push(("recovery_target_action", action.to_owned()));
-        let inclusive = if exclusive { "off" } else { "on" };
-        settings.push(("recovery_target_inclusive", inclusive.to_owned()));
     }
     let unreadable_ssl_file = setup.configure(&executable, config.as_deref(), settings)?;
     if let Some(file) = unreadable_ssl_file.filter(|_| !matches!(purpose, Purpose::Node { .. })) {

@@ -42,7 +42,7 @@ struct Extracted {
 
 /// Where the extracted data goes.
 enum Sink<'a> {
-    Database { psql: Psql, clean: bool },
+    Database { psql: Psql, name: String, clean: bool },
     File(&'a Path, NewFile),
 }
 
@@ -52,7 +52,7 @@ pub(super) async fn run(globals: &Globals, request: &ExtractRequest) -> Result<(
     let environment = Environment::check(globals, request).await?;
     let (sink, preflight, replaced) = match &request.output {
         ExtractOutput::File(path) => {
-            let preflight = Preflight::of_archives([&environment.opened]).database(&database);
+            let preflight = Preflight::of_archives([&environment.sources.first]).database(&database);
             let sink = Sink::File(path, NewFile::create(path, 0o600)?);
             (
                 sink,
@@ -68,16 +68,21 @@ pub(super) async fn run(globals: &Globals, request: &ExtractRequest) -> Result<(
                 true => Objects::Database(&database),
                 false => Objects::Relations(&database, tables.iter().map(|it| Pattern::parse(it)).collect()),
             };
-            let source = &environment.opened.incarnation_key;
+            let source = &environment.sources.first.incarnation_key;
             let destination = Load {
                 source,
                 objects,
                 clean: *clean,
             }
             .check(&psql)?;
+            let name = destination.database.clone();
             let replaced = clean.then_some((destination.database, destination.kinship));
             (
-                Sink::Database { psql, clean: *clean },
+                Sink::Database {
+                    psql,
+                    name,
+                    clean: *clean,
+                },
                 destination.preflight,
                 replaced,
             )
@@ -168,10 +173,13 @@ impl<'a> Source<'a> {
         let mut report = Report::default();
         if tables.is_empty() {
             output::warn_unlogged("the restore");
-            for statement in self
-                .psql
-                .lines(&database_replacement::properties("datname = current_database()"))?
-            {
+            // The statements must not change the source, which may be live next to the destination.
+            let name = match &sink {
+                Sink::Database { name, .. } => pg_quote::literal(name),
+                Sink::File(..) => "datname".to_owned(),
+            };
+            let properties = database_replacement::properties("datname = current_database()", &name);
+            for statement in self.psql.lines(&properties)? {
                 let statement = redact::sql(&statement);
                 report.warn(format!(
                     "a property of the database is not loaded; to restore it, run: {statement}"
@@ -179,8 +187,8 @@ impl<'a> Source<'a> {
             }
         }
         match sink {
-            Sink::Database { psql, clean } if tables.is_empty() => self.load_database(&psql, clean)?,
-            Sink::Database { psql, clean } => report = self.load_tables(tables, &psql, clean)?,
+            Sink::Database { psql, clean, .. } if tables.is_empty() => self.load_database(&psql, clean)?,
+            Sink::Database { psql, clean, .. } => report = self.load_tables(tables, &psql, clean)?,
             Sink::File(path, file) => {
                 if tables.is_empty() {
                     let mut command = self.custom_format_dump_command(&[]);

@@ -4,17 +4,17 @@
 
 use super::account::Account;
 use super::files::FileRestore;
+use super::incarnation::{self, Sources};
 use super::kept_copy::{self, LockedDir, Record, Wanted};
-use super::planning::{PreparedPlan, plan_restore};
+use super::planning::{PreparedPlan, check_reached, plan_restore};
 use super::recovery_config::Purpose;
 use super::request::{ExtractOutput, ExtractRequest};
-use super::{incarnation, tablespaces};
+use super::tablespaces;
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::output::shell_word;
 use crate::pg_tools::{self, PostgresSection};
 use crate::preflight::Preflight;
-use crate::repositories::OpenedRepository;
 use pg_formats::Lsn;
 use pg_temp_server::{PORT, TempServer, TempServerError};
 use repository::{PlanError, RecoveryTarget, TablespaceMapping};
@@ -23,7 +23,7 @@ use std::process::Command;
 
 /// The archive to restore from, and the programs and the account that can run its backups.
 pub(super) struct Environment {
-    pub opened: OpenedRepository,
+    pub sources: Sources,
     pub postgres: PostgresSection,
     config: PathBuf,
     account: Option<Account>,
@@ -34,12 +34,17 @@ pub(super) struct Environment {
 impl Environment {
     pub(super) async fn check(globals: &Globals, request: &ExtractRequest) -> Result<Environment, Failure> {
         let repositories = request.which.select(globals).await?;
-        let opened = incarnation::open(&repositories, &request.target).await?;
+        let sources = incarnation::open(&repositories, &request.target).await?;
         let postgres = repositories.postgres()?;
         let account = Account::resolve(request.os_user.as_deref(), postgres.os_user.as_deref())?;
         // All backups of an incarnation have the same major version.
-        let backup = opened.backups().await?.pop();
-        let backup = backup.ok_or_else(|| Failure::refused("no-plan", PlanError::NoBackup.to_string()))?;
+        let mut backup = sources.first.backups().await.map(|mut all| all.pop());
+        for other in &sources.others {
+            if !matches!(backup, Ok(Some(_))) {
+                backup = other.backups().await.map(|mut all| all.pop());
+            }
+        }
+        let backup = backup?.ok_or_else(|| Failure::refused("no-plan", PlanError::NoBackup.to_string()))?;
         let major = backup.server_version / 10_000;
         let given = request
             .bin_dir
@@ -57,7 +62,7 @@ impl Environment {
             pg_tools::check_runs(&bin_dir.join(name))?;
         }
         Ok(Environment {
-            opened,
+            sources,
             postgres,
             config: repositories.config,
             account,
@@ -100,8 +105,8 @@ impl<'a> PlannedServer<'a> {
         })?;
         let dir = kept_copy::new_path(&parent);
         pg_temp_server::check_socket_dir(&dir).map_err(failure)?;
-        let planned = plan_restore(&request.target, &environment.opened, Some(globals)).await?;
-        let wanted = Wanted::new(&environment.opened.incarnation_key, &request.target, &planned);
+        let planned = plan_restore(&request.target, &environment.sources, Some(globals)).await?;
+        let wanted = Wanted::new(&planned.opened.incarnation_key, &request.target, &planned);
         let mut kept = kept_copy::find(&parent, &wanted);
         let reusable = kept.iter().position(|(_, record)| record.satisfies(&wanted));
         let server = PlannedServer {
@@ -167,7 +172,6 @@ impl<'a> PlannedServer<'a> {
             account.provide_dir(&self.dir, false)?;
         }
         let restore = FileRestore {
-            opened: &environment.opened,
             config: &environment.config,
             planned: &self.planned,
             mappings: &self.mappings,
@@ -180,9 +184,9 @@ impl<'a> PlannedServer<'a> {
         restore.run(server.data_dir()).await?;
         eprintln!("waiting for the temporary server to finish recovery");
         start(&mut server, environment).await?;
-        let end = dir
-            .record(self.wanted, replayed_end(&server, environment).await?)?
-            .end;
+        let end = replayed_end(&server, environment).await?;
+        check_reached(&self.planned.plan, end)?;
+        dir.record(self.wanted, end)?;
         Ok(RestoredServer {
             server,
             dir,

@@ -92,7 +92,7 @@ pub use requested_change::{CHANGE_LEVEL, RequestedChange};
 pub use restarts::{RESTART_IN_EPOCH_LEVEL, RestartCommand, RestartOutcome, RollingRestart};
 pub use restore::{
     InPlaceRestore, PastRestore, RestoreCommand, RestorePhase, RestorePoint, RestoreReached, RestoreTarget,
-    RestoredTimeline, Restores,
+    RestoredTimeline, Restores, StopPoint,
 };
 pub use rollout::{
     CancelFilter, PastRollout, ROLLOUT_BYTES_MAX, ROLLOUT_STEPS_MAX, Rollout, RolloutCommand, RolloutLimits,

@@ -11,8 +11,9 @@ use super::outcome::{Outcome, conflict};
 use super::{Applied, ClusterState, EpochChange, MemberKind};
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::time::WallTime;
-use pg_formats::{Position, TimelineId};
+use pg_formats::{Lsn, Position, TimelineId};
 use serde::{Deserialize, Serialize};
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 /// The number of finished restores that are retained. A node that missed more is reinitialized.
@@ -28,7 +29,7 @@ pub enum RestorePoint {
     Immediate,
     /// A time, in milliseconds since 1970.
     Time(i64),
-    Lsn(pg_formats::Lsn),
+    Lsn(Lsn),
     Xid(u64),
     /// A restore point of `pg_create_restore_point`.
     Name(String),
@@ -59,6 +60,29 @@ impl RestoreTarget {
             (RestorePoint::Lsn(to), _) => *to > reached.lsn,
             (RestorePoint::Time(to), RestorePoint::Time(from)) => to > from,
             _ => false,
+        }
+    }
+}
+
+/// The WAL records between which a recovery must stop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StopPoint {
+    /// The start of the last record to replay.
+    pub last_record: Lsn,
+    /// The start of the record after it, if that was archived.
+    pub next_record: Option<Lsn>,
+}
+
+impl StopPoint {
+    /// Returns whether a recovery whose replayed WAL ends at `end` is before this point, at it, or beyond it.
+    #[must_use]
+    pub fn compare(self, end: Lsn) -> Ordering {
+        if end <= self.last_record {
+            Ordering::Less
+        } else if self.next_record.is_some_and(|next| end > next) {
+            Ordering::Greater
+        } else {
+            Ordering::Equal
         }
     }
 }

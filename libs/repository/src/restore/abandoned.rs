@@ -9,7 +9,7 @@
 
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::error::Error;
-use crate::restore::restore_plan::{PlanError, RecoveryTarget, RestoreRequest, newest_descendant};
+use crate::restore::restore_plan::{PlanError, RecoveryTarget, RestoreRequest};
 use crate::restore::target_search::{ReadSegment, commit_time, locate, stops_at_record};
 use crate::restore::timeline_choice::{Ambiguous, TimelineNote};
 use crate::wal::inventory::Inventory;
@@ -97,17 +97,8 @@ pub(crate) async fn check_timeline(
     request: &RestoreRequest<'_>,
     progress: &(dyn Fn(&str) + Sync),
 ) -> Result<Option<TimelineNote>, PlanError> {
-    let requested_backup = backups
-        .iter()
-        .find(|backup| Some(backup.id.as_str()) == request.backup);
-    let default_timeline = requested_backup.map(|backup| newest_descendant(inventory, backup));
-    // Follow the chosen timeline, or else the newest one that the requested backup can reach, or else the newest of
-    // all.
-    let Some(current) = request
-        .timeline
-        .or(default_timeline)
-        .or(inventory.newest_timeline())
-    else {
+    let requested_backup = request.named_backup(backups);
+    let Some(current) = request.followed_timeline(backups, inventory) else {
         return Ok(None);
     };
     let search = BranchSearch {
@@ -147,9 +138,9 @@ pub(crate) async fn check_timeline(
             // transaction ID too, perhaps in WAL that is not archived yet.
             if let (RecoveryTarget::Name(_), &[timeline]) = (target, abandoned.as_slice()) {
                 let in_history = RestoreRequest {
-                    target,
                     backup: None,
                     timeline: Some(current),
+                    ..*request
                 };
                 let found = locate(read, backups, inventory, &in_history, progress)
                     .await

@@ -3,8 +3,8 @@
 //! WAL is abandoned if it is no longer in the history of the cluster's current timeline.
 
 use crate::backup::backup_metadata::tests::entry;
+use crate::restore::planner::plan_reading;
 use crate::restore::restore_plan::{PlanError, RecoveryTarget, RestorePlan, RestoreRequest};
-use crate::restore::target_search::plan_reading;
 use crate::restore::target_search::tests::{commit, restore_point};
 use crate::restore::timeline_choice::{Ambiguous, TimelineNote};
 use crate::wal::inventory::Inventory;
@@ -65,6 +65,7 @@ impl Archive {
         let read = |segment: Segment| std::future::ready(Ok(self.wal.get(&segment).cloned())).boxed();
         let request = RestoreRequest {
             target: &target,
+            exclusive: false,
             backup,
             timeline: timeline.map(TimelineId),
         };

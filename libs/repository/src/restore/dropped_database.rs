@@ -1,19 +1,14 @@
 //! Detects a recovery target that would leave a database half dropped.
 //!
-//! Recovery stops at the first commit after the target, and replays everything before that commit. `DROP DATABASE` is
-//! not transactional: it marks the database invalid and removes its files before it commits. So a target shortly before
-//! that commit, such as the statement's time in the server log, restores a database that cannot be used.
+//! `DROP DATABASE` is not transactional: it marks the database invalid and removes its files before it commits. So a
+//! target shortly before that commit, such as the statement's time in the server log, restores a database that cannot be
+//! used.
 
 use crate::backup::backup_metadata::BackupMetadata;
-use crate::format::layout::IncarnationKey;
-use crate::repository::Repository;
-use crate::restore::restore_plan::{PlanError, RecoveryTarget, RestorePlan};
-use crate::restore::target_search::{commit_time, stops_at_record};
-use crate::wal::inventory::Inventory;
-use crate::wal::wal_name::{Segment, WalName};
+use crate::restore::restore_plan::PlanError;
+use crate::restore::stop_search::History;
+use crate::restore::target_search::commit_time;
 use crate::wal::wal_records::{record_type, xid};
-use crate::wal::wal_scan::{find_record, replayable_segments};
-use futures::FutureExt;
 use pg_formats::Lsn;
 
 /// `RM_HEAP_ID` and `XLOG_HEAP_INPLACE`.
@@ -23,55 +18,30 @@ const RM_DBASE_ID: u8 = 4;
 const SHARED_CATALOG: [u8; 8] = [0x80, 6, 0, 0, 0, 0, 0, 0];
 /// A record's first block reference ends within this many bytes.
 const BLOCK_REFERENCE_END: usize = 48;
-/// The most WAL to read. The search begins near the target, unless archiving was far behind.
+/// The most WAL to read, from the segment before the target's.
 const MAX_SEARCH_BYTES: u64 = 512 << 20;
 
-/// Checks that recovery along `plan` does not replay the beginning of a `DROP DATABASE` without its commit.
-/// `is_exclusive` means that recovery stops before its target. Unreadable WAL is left to the recovery to report.
-///
-/// # Errors
-/// Names the latest LSN target that keeps the database.
-pub async fn check_unfinished_drop(
-    repository: &Repository,
-    incarnation: &IncarnationKey,
-    inventory: &Inventory,
-    (plan, backup): (&RestorePlan, &BackupMetadata),
-    is_exclusive: bool,
+/// Checks that a recovery of `backup` up to `last_record` does not replay the beginning of a `DROP DATABASE` without its
+/// commit. Unreadable WAL is left to the recovery to report. The error names the latest LSN that keeps the database.
+pub(crate) async fn check_unfinished_drop(
+    history: &History<'_, '_>,
+    backup: &BackupMetadata,
+    last_record: Lsn,
 ) -> Result<(), PlanError> {
-    let segments = replayable_segments(inventory, plan);
-    let near_target = match (&plan.target, plan.target_at) {
-        (RecoveryTarget::Time(micros), _) => {
-            let is_later = |segment| inventory.written_ms.get(segment) >= Some(&(micros / 1_000));
-            segments.iter().position(is_later)
-        }
-        (RecoveryTarget::Xid(_), Some(at)) if is_exclusive => {
-            let target = inventory.segment_number(at);
-            segments.iter().position(|(_, number)| *number == target)
-        }
-        _ => None,
-    };
-    let Some(near_target) = near_target else {
-        return Ok(());
-    };
-    let limit = usize::try_from(MAX_SEARCH_BYTES / inventory.segment_bytes.max(1)).unwrap_or(usize::MAX);
-    let segments = segments
-        .into_iter()
-        .skip(near_target.saturating_sub(1))
-        .take(limit.max(2));
-    let segments =
-        segments.map(|(timeline, number)| Segment::numbered(timeline, number, inventory.segment_bytes));
-    let read = |segment| {
-        let fetched = repository.get_wal(incarnation, WalName::Segment(segment));
-        fetched.map(|fetched| Ok(Some(fetched?.content))).boxed()
-    };
-    let mut search = DropSearch::new(plan.target.clone(), backup.server_version);
-    let visit = |at: Lsn, record: &[u8]| (at >= plan.start).then(|| search.visit(at, record))?;
-    let found = find_record(&read, segments.collect(), inventory.segment_bytes, visit).await;
+    let segment_bytes = history.segment_bytes();
+    let from = Lsn(last_record.0.saturating_sub(segment_bytes)).max(backup.start);
+    let limit = usize::try_from(MAX_SEARCH_BYTES / segment_bytes).unwrap_or(usize::MAX);
+    let first = history.index_of(from);
+    let mut search = DropSearch::new(last_record, backup.server_version);
+    let visit = |at: Lsn, record: &[u8]| (at >= backup.start).then(|| search.visit(at, record))?;
+    let found = history
+        .scan(first..first.saturating_add(limit.max(2)), visit)
+        .await;
     found.ok().flatten().unwrap_or(Ok(()))
 }
 
 struct DropSearch {
-    target: RecoveryTarget,
+    last_record: Lsn,
     /// The record type `XLOG_DBASE_DROP`.
     drop_type: u8,
     previous: Option<Lsn>,
@@ -84,9 +54,9 @@ struct DropSearch {
 }
 
 impl DropSearch {
-    fn new(target: RecoveryTarget, server_version: u32) -> DropSearch {
+    fn new(last_record: Lsn, server_version: u32) -> DropSearch {
         DropSearch {
-            target,
+            last_record,
             drop_type: if server_version >= 150_000 { 0x20 } else { 0x10 },
             previous: None,
             before_update: None,
@@ -98,6 +68,7 @@ impl DropSearch {
     /// Examines the next record. Returns the result of the search once it is known.
     fn visit(&mut self, at: Lsn, record: &[u8]) -> Option<Result<(), PlanError>> {
         let (previous, kind, xid) = (self.previous.replace(at), record_type(record)?, xid(record)?);
+        self.has_stopped = at > self.last_record;
         let head = &record[..record.len().min(BLOCK_REFERENCE_END)];
         if kind == HEAP_INPLACE && head.windows(8).any(|bytes| bytes == SHARED_CATALOG) {
             self.before_update = previous.filter(|_| !self.has_stopped);
@@ -109,7 +80,6 @@ impl DropSearch {
                 .or(previous.filter(|_| !self.has_stopped));
             self.dropping = before.map(|before| (xid, before));
         } else if commit_time(record).is_some() {
-            self.has_stopped |= stops_at_record(&self.target, at, record) == Some(true);
             self.dropping
                 .take_if(|(dropper, _)| *dropper == xid && !self.has_stopped);
         }
@@ -125,9 +95,9 @@ mod tests {
     use crate::wal::wal_records::tests::record;
 
     /// Searches records at the LSNs 1, 2, 3 and so on: `.` is unrelated, `i` invalidates, `d` drops, `m` removes the
-    /// files of a moved database, `C` is the drop's commit, and `c` another one. The target precedes the record `stop`.
-    fn search(records: &str, stop: i64) -> Option<u64> {
-        let mut search = DropSearch::new(RecoveryTarget::Time(946_684_800_000_000 + stop - 1), 160_000);
+    /// files of a moved database, `C` is the drop's commit, and `c` another one.
+    fn search(records: &str, last_record: u64) -> Option<u64> {
+        let mut search = DropSearch::new(Lsn(last_record), 160_000);
         let found = records.chars().zip(1_i64..).find_map(|(kind, at)| {
             let mut bytes = match kind {
                 'i' => record(10, 0x70, &SHARED_CATALOG),
@@ -146,16 +116,18 @@ mod tests {
 
     #[test]
     fn only_a_drop_that_is_replayed_without_its_commit_is_found() {
-        assert_eq!(search("c.i.dC", 2), Some(2));
+        assert_eq!(search("c.i.dC", 5), Some(2));
+        assert_eq!(search("c.i.dC", 3), Some(2), "an LSN before the removal");
+        assert_eq!(search("c.i.dC", 2), None, "the suggested target");
         assert_eq!(
-            search("c.icdC", 4),
+            search("c.icdC", 3),
             Some(2),
             "another commit precedes the removal"
         );
-        assert_eq!(search("c.dC", 2), Some(2), "older servers do not invalidate");
-        assert_eq!(search("cci.dC", 2), None, "recovery stops before the drop");
-        assert_eq!(search("c.idCc", 6), None, "the drop has committed");
-        assert_eq!(search("cic.idC", 3), None, "vacuum wrote the first update");
-        assert_eq!(search("c.mc", 2), None);
+        assert_eq!(search("c.dC", 3), Some(2), "older servers do not invalidate");
+        assert_eq!(search("cci.dC", 1), None, "recovery stops before the drop");
+        assert_eq!(search("c.idCc", 5), None, "the drop has committed");
+        assert_eq!(search("cic.idC", 2), None, "vacuum wrote the first update");
+        assert_eq!(search("c.mc", 3), None);
     }
 }

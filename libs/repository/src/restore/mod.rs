@@ -10,12 +10,14 @@ mod abandoned_tests;
 pub(super) mod delta_restore;
 pub(super) mod direct_io;
 pub(super) mod dropped_database;
+pub(super) mod planner;
 pub(super) mod recovery;
 pub(super) mod recovery_reader;
 pub(super) mod recovery_setup;
 pub(super) mod restore_estimate;
 pub(super) mod restore_plan;
 pub(super) mod staging;
+pub(super) mod stop_search;
 pub(super) mod tablespace_records;
 pub(super) mod tablespaces;
 #[cfg(test)]

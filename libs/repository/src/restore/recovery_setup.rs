@@ -231,7 +231,7 @@ impl RecoverySetup<'_> {
         let config = RepositoryConfig::directory(&self.config.name, readable.unwrap_or(&directory));
         let mut copied = 0;
         if readable.is_none() {
-            let (recovery_plan, target) = (self.recovery_plan(), &self.plan.target);
+            let (recovery_plan, target) = (self.recovery_plan(), &self.plan.server_target());
             // `stage` copies the WAL that the recovery needs into the repository that `config` describes.
             copied = Box::pin(recovery_plan.stage(
                 self.repository,
@@ -274,7 +274,7 @@ impl RestorePlan {
         } else {
             "current".to_owned()
         };
-        let target = match &self.target {
+        let target = match &self.server_target() {
             RecoveryTarget::Latest => None,
             RecoveryTarget::Immediate => Some(("recovery_target", "immediate".to_owned())),
             RecoveryTarget::Time(us) => Some(("recovery_target_time", timestamp::format_micros(*us))),
@@ -282,8 +282,14 @@ impl RestorePlan {
             RecoveryTarget::Xid(xid) => Some(("recovery_target_xid", xid.to_string())),
             RecoveryTarget::Name(name) => Some(("recovery_target_name", name.clone())),
         };
+        let inclusive = if self.exclusive && self.stop.is_none() {
+            "off"
+        } else {
+            "on"
+        };
         target
             .into_iter()
+            .flat_map(|target| [target, ("recovery_target_inclusive", inclusive.to_owned())])
             .chain([("recovery_target_timeline", timeline)])
             .collect()
     }

@@ -240,6 +240,8 @@ mod tests {
             start: pg_formats::Lsn(0),
             target,
             target_at: None,
+            exclusive: false,
+            stop: None,
             timeline_note: None,
             timeline,
             spans: vec![SegmentRange {

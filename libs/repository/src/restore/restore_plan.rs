@@ -10,6 +10,7 @@ use crate::backup::backup_metadata::{BackupMetadata, chain, complete_backups};
 use crate::restore::timeline_choice::{Ambiguous, TimelineNote};
 use crate::timestamp::show_briefly;
 use crate::wal::inventory::{Inventory, SegmentRange, WalGap};
+use agent_core::cluster::StopPoint;
 use pg_formats::{Lsn, TimelineId};
 use serde::Serialize;
 
@@ -34,6 +35,8 @@ pub enum RecoveryTarget {
 #[derive(Debug, Clone, Copy)]
 pub struct RestoreRequest<'a> {
     pub target: &'a RecoveryTarget,
+    /// Whether recovery stops just before the target instead of just after it.
+    pub exclusive: bool,
     pub backup: Option<&'a str>,
     pub timeline: Option<TimelineId>,
 }
@@ -42,8 +45,7 @@ pub struct RestoreRequest<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TargetLocation {
     pub timeline: TimelineId,
-    /// The LSN of the latest record at which recovery stops. `None` if the search found none, because the target is not
-    /// archived or does not precede a timeline switch.
+    /// The LSN of the record by which the server would recognize the target. `None` if it is not archived.
     pub at: Option<Lsn>,
 }
 
@@ -59,6 +61,11 @@ pub struct RestorePlan {
     /// The LSN of the target transaction or restore point, if it was searched for and found in the archive.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target_at: Option<Lsn>,
+    #[serde(skip)]
+    pub exclusive: bool,
+    /// Where recovery stops, if the target was resolved to a WAL record.
+    #[serde(skip)]
+    pub stop: Option<StopPoint>,
     pub timeline: TimelineId,
     /// A warning for the operator about the timeline.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -119,15 +126,28 @@ pub enum PlanError {
     #[error("WAL archive does not reach {target}: its last segment is {reach}")]
     TooLate { target: String, reach: String },
     #[error(
-        "WAL archive contains no commit after {target}, so recovery cannot determine where to stop. The \
-         last segment, {reach}, was archived at {until}. Omit the target to recover all archived WAL, or \
-         retry after the next segment is archived."
+        "WAL archive contains no commit after {target}{}, so recovery cannot determine where to stop. Its last \
+         segment is {reach}. {nearest}",
+        if *.is_in_future { ", which is in the future" } else { "" }
     )]
     TargetNotArchived {
         target: String,
+        is_in_future: bool,
         reach: String,
-        until: String,
+        /// A sentence that names the nearest possible target.
+        nearest: String,
     },
+    #[error(
+        "WAL archive has no commit shortly before {target}, so it does not show that backup \"{backup}\" precedes that \
+         time. The nearest possible target is --to-time '{nearest}'."
+    )]
+    NoEarlierCommit {
+        target: String,
+        backup: String,
+        nearest: String,
+    },
+    #[error("no such restore point or transaction in the WAL archived since the oldest backup")]
+    TargetNotFound,
     #[error(
         "no complete backup is in the history of timeline {newest}, the cluster's newest. The newest \
          backup, \"{backup}\", is on abandoned timeline {timeline}. To restore that timeline, specify \
@@ -151,7 +171,29 @@ pub enum PlanError {
     Ambiguous(#[from] Ambiguous),
 }
 
-/// Chooses a backup and the WAL to replay. `backup` and `timeline` override the automatic choice.
+impl PlanError {
+    /// Returns whether the target occurs in several histories.
+    #[must_use]
+    pub fn is_ambiguous(&self) -> bool {
+        matches!(self, PlanError::Ambiguous(Ambiguous::Target { .. }))
+    }
+
+    /// Returns whether the target may be in WAL that is not archived yet.
+    #[must_use]
+    pub fn may_be_recent(&self) -> bool {
+        matches!(
+            self,
+            PlanError::TargetNotArchived { .. }
+                | PlanError::TargetNotFound
+                | PlanError::TooLate { .. }
+                // The archiver stores several segments at once, so a later one can arrive first.
+                | PlanError::Gap { .. }
+                | PlanError::Ambiguous(Ambiguous::AfterEnd { .. })
+        )
+    }
+}
+
+/// Chooses a backup and the WAL to replay, without reading any. `backup` and `timeline` override the automatic choice.
 ///
 /// # Errors
 /// Explains why the restore is impossible, and suggests an alternative.
@@ -164,6 +206,7 @@ pub fn plan(
 ) -> Result<RestorePlan, PlanError> {
     let request = RestoreRequest {
         target,
+        exclusive: false,
         backup,
         timeline,
     };
@@ -231,6 +274,8 @@ fn plan_from(
         target_at: location
             .and_then(|location| location.at)
             .filter(|_| matches!(request.target, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_))),
+        exclusive: request.exclusive,
+        stop: None,
         timeline,
         timeline_note: None,
         reach: inventory.segment_name(reach_at.0, reach_at.1),
@@ -240,58 +285,47 @@ fn plan_from(
         spans,
         holes,
     };
-    check_target_reachable(&plan, inventory)?;
+    check_target_reachable(&plan, inventory, location.and_then(|location| location.at))?;
     Ok(match request.timeline {
         Some(_) => plan,
         None => narrow_to_target_timeline(plan, inventory, chosen, location),
     })
 }
 
-/// Rejects a plan whose recovery would end before its target.
-fn check_target_reachable(plan: &RestorePlan, inventory: &Inventory) -> Result<(), PlanError> {
-    // Below, `reach_at.1` is the number of the last reachable segment, and `at / 1_000` converts a target time from
-    // microseconds to milliseconds.
-    let gap = plan.holes.first();
-    // `may_exceed_reach` is whether the target may lie beyond that segment, which matters if a gap follows.
-    let may_exceed_reach = match &plan.target {
-        RecoveryTarget::Immediate => false,
-        // "Latest" includes all archived WAL.
-        RecoveryTarget::Latest => true,
-        // A target that was not located may be anywhere, so assume that it is after the gap.
-        RecoveryTarget::Xid(_) | RecoveryTarget::Name(_) => plan
-            .target_at
-            .is_none_or(|at| inventory.segment_number(at) > plan.reach_at.1),
-        RecoveryTarget::Lsn(lsn) => inventory.segment_number(*lsn) > plan.reach_at.1,
-        // A time after the last reachable segment was archived may be inside the gap.
-        RecoveryTarget::Time(at) => plan.reach_ms.is_none_or(|reach| at / 1_000 > reach),
+/// Rejects a plan whose recovery would end before its target, which is at `found_at` if a search has found it.
+fn check_target_reachable(
+    plan: &RestorePlan,
+    inventory: &Inventory,
+    found_at: Option<Lsn>,
+) -> Result<(), PlanError> {
+    let position = match (&plan.target, found_at) {
+        (RecoveryTarget::Immediate, _) => return Ok(()),
+        (_, Some(at)) => Some(at),
+        (RecoveryTarget::Lsn(lsn), None) => Some(*lsn),
+        (_, None) => None,
     };
-    if let (Some(gap), true) = (gap, may_exceed_reach) {
-        return Err(PlanError::Gap {
+    // The end of a timeline whose primary has failed can exist only in the first segment of its successor.
+    let next = plan.reach_at.1 + 1;
+    let end = inventory
+        .fork_segment_copy(plan.timeline, next)
+        .filter(|_| plan.holes.is_empty())
+        .map_or(Lsn(next.saturating_mul(inventory.segment_bytes)), |(_, fork)| {
+            fork
+        });
+    match (position, plan.holes.first()) {
+        (Some(at), _) if at < end => Ok(()),
+        // A target without a position may be anywhere, so assume that it is after the gap.
+        (_, Some(gap)) => Err(PlanError::Gap {
             first: gap.first.clone(),
             last: gap.last.clone(),
             reach: plan.reach.clone(),
-        });
-    }
-    // The server stops at the first commit after the target time, and fails if there is none. A store's timestamps can
-    // be rounded down to seconds, and come from another clock, so a close target is left to the search of the WAL.
-    if let (RecoveryTarget::Time(at), Some(reach_ms)) = (&plan.target, plan.reach_ms)
-        && at / 1_000 > reach_ms.saturating_add(5_000)
-    {
-        return Err(PlanError::TargetNotArchived {
-            target: show_briefly(*at),
+        }),
+        (Some(at), None) => Err(PlanError::TooLate {
+            target: at.to_string(),
             reach: plan.reach.clone(),
-            until: crate::timestamp::format_millis(reach_ms),
-        });
+        }),
+        (None, None) => Ok(()),
     }
-    if let RecoveryTarget::Lsn(lsn) = &plan.target
-        && inventory.segment_number(*lsn) > plan.reach_at.1
-    {
-        return Err(PlanError::TooLate {
-            target: lsn.to_string(),
-            reach: plan.reach.clone(),
-        });
-    }
-    Ok(())
 }
 
 /// Describes the target if `backup` ended after it.
@@ -301,7 +335,8 @@ fn target_before_end(
     location: Option<TargetLocation>,
 ) -> Option<String> {
     match (target, location.and_then(|location| location.at)) {
-        (RecoveryTarget::Time(at), _) => (backup.ended_ms > at / 1_000).then(|| show_briefly(*at)),
+        (RecoveryTarget::Time(time), Some(at)) => (backup.stop > at).then(|| show_briefly(*time)),
+        (RecoveryTarget::Time(at), None) => (backup.ended_ms > at / 1_000).then(|| show_briefly(*at)),
         (RecoveryTarget::Lsn(lsn), _) => (backup.stop > *lsn).then(|| lsn.to_string()),
         (RecoveryTarget::Xid(_) | RecoveryTarget::Name(_), Some(at)) => {
             (backup.stop > at).then(|| format!("the recovery target at {at}"))
@@ -461,6 +496,27 @@ fn narrow_to_target_timeline(
 }
 
 impl RestorePlan {
+    /// Ranks the plans that several repositories have for one request. The one that knows the latest history is the
+    /// greatest.
+    #[must_use]
+    pub fn recency(&self, inventory: &Inventory) -> (Option<TimelineId>, Lsn) {
+        let position = match self.target {
+            RecoveryTarget::Latest => Lsn(self.reach_at.1.saturating_mul(inventory.segment_bytes)),
+            RecoveryTarget::Immediate => self.start,
+            RecoveryTarget::Name(_) => self.target_at.unwrap_or_default(),
+            RecoveryTarget::Time(_) | RecoveryTarget::Lsn(_) | RecoveryTarget::Xid(_) => Lsn(0),
+        };
+        (inventory.newest_timeline(), position)
+    }
+
+    /// Returns the target that the server is given. It does not search for one that was resolved.
+    pub(crate) fn server_target(&self) -> RecoveryTarget {
+        self.stop.map_or_else(
+            || self.target.clone(),
+            |stop| RecoveryTarget::Lsn(stop.last_record),
+        )
+    }
+
     /// Describes the plan's timeline for display.
     #[must_use]
     pub fn describe_timeline(&self, inventory: &Inventory) -> String {

@@ -1,27 +1,15 @@
-//! Locates a recovery target in the archived WAL.
-//!
-//! The server recognizes the target when replay reaches it, but two choices must be made before the server starts:
-//! * For a transaction or restore point, which backups ended before it.
-//! * For a target before a failover, which timeline it is on. If recovery ends before its target timeline begins,
-//!   PostgreSQL writes a history in which that timeline ends before it starts.
+//! Finds a transaction or a restore point in the archived WAL, and recognizes the records at which a recovery stops.
 
 use crate::backup::backup_metadata::{BackupMetadata, complete_backups};
 use crate::error::Error;
-use crate::format::layout::IncarnationKey;
-use crate::repository::Repository;
-use crate::restore::abandoned::check_timeline;
-use crate::restore::restore_plan::{
-    PlanError, RecoveryTarget, RestorePlan, RestoreRequest, TargetLocation, newest_descendant,
-    plan_with_location,
-};
-use crate::restore::timeline_choice::TimelineNote;
+use crate::restore::restore_plan::{RecoveryTarget, RestoreRequest, TargetLocation, newest_descendant};
 use crate::wal::inventory::{Inventory, SegmentRange};
-use crate::wal::wal_name::{Segment, WalName};
+use crate::wal::wal_name::Segment;
 use crate::wal::wal_records::{RecordReader, main_data, record_type, xid};
-use crate::wal::wal_scan::{find_record, first_commit_after};
+use crate::wal::wal_scan::find_record;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, StreamExt};
-use pg_formats::Lsn;
+use pg_formats::{Lsn, TimelineId};
 
 /// The maximum amount of WAL that is read concurrently.
 const MAX_READ_AHEAD_BYTES: u64 = 64 << 20;
@@ -39,121 +27,44 @@ const ABORT_PREPARED: u8 = 0x40;
 /// PostgreSQL's timestamp epoch, 2000-01-01, in Unix milliseconds.
 const POSTGRES_EPOCH_MS: i64 = 946_684_800_000;
 
-/// Like `restore_plan::plan`, but first searches the archived WAL for the target if necessary. For a transaction or
-/// restore point, it may read all WAL since the oldest backup, newest first. Calls `progress` with the name of each
-/// segment read.
-///
-/// # Errors
-/// Explains why the restore cannot be planned.
-pub async fn plan_with_wal_search(
-    repository: &Repository,
-    incarnation: &IncarnationKey,
-    backups: &[BackupMetadata],
-    inventory: &Inventory,
-    request: &RestoreRequest<'_>,
-    progress: impl Fn(&str) + Send + Sync,
-) -> Result<RestorePlan, PlanError> {
-    // An unreadable record of an old version must not prevent every restore of the current one.
-    if let (RecoveryTarget::Time(micros), None) = (request.target, request.backup)
-        && let Ok(Some(old)) = crate::predecessor_at(repository, incarnation, micros / 1_000).await
-    {
-        return Err(PlanError::BeforeUpgrade(old.incarnation().to_owned()));
-    }
-    let read = |segment: Segment| {
-        async move {
-            match repository.get_wal(incarnation, WalName::Segment(segment)).await {
-                Ok(fetched) => Ok(Some(fetched.content)),
-                // Skip the segment, because the target may be in another one.
-                Err(error) if error.is_missing() || matches!(error, Error::Damaged { .. }) => Ok(None),
-                Err(error) => Err(error),
-            }
-        }
-        .boxed()
-    };
-    plan_reading(&read, backups, inventory, request, &progress).await
-}
-
-/// Implements `plan_with_wal_search`, with `read` as the source of WAL segments.
-pub(crate) async fn plan_reading(
-    read: &ReadSegment<'_>,
-    backups: &[BackupMetadata],
-    inventory: &Inventory,
-    request: &RestoreRequest<'_>,
-    progress: &(dyn Fn(&str) + Sync),
-) -> Result<RestorePlan, PlanError> {
-    let timeline_note = check_timeline(read, backups, inventory, request, progress).await?;
-    // If the target is on an abandoned timeline (outside the current history), plan as if the request had named it.
-    let request = &match timeline_note {
-        Some(TimelineNote::Abandoned { timeline }) => RestoreRequest {
-            timeline: Some(timeline),
-            ..*request
-        },
-        _ => *request,
-    };
-    let found = match locate(read, backups, inventory, request, progress).await {
-        Ok(found) => found,
-        // The restore can proceed, because the server finds a time or LSN without this search.
-        Err(_) if matches!(request.target, RecoveryTarget::Time(_) | RecoveryTarget::Lsn(_)) => None,
-        Err(error) => return Err(PlanError::SearchFailed(error.to_string())),
-    };
-    Ok(RestorePlan {
-        timeline_note,
-        ..plan_with_location(backups, inventory, request, found)?
-    })
-}
-
-/// Returns an error if a plan has a time target and no later commit is archived, because the server could then not
-/// determine where to stop. Returns `None` if there is a later commit, or if the WAL could not be read.
-pub async fn check_commit_after_target(
-    repository: &Repository,
-    incarnation: &IncarnationKey,
-    inventory: &Inventory,
-    plan: &RestorePlan,
-) -> Option<PlanError> {
-    let RecoveryTarget::Time(at) = plan.target else {
-        return None;
-    };
-    // The end of a timeline whose primary has failed can exist only in the first segment of its successor.
-    if inventory
-        .fork_segment_copy(plan.timeline, plan.reach_at.1 + 1)
-        .is_some()
-    {
-        let later = first_commit_after(repository, incarnation, inventory, plan, at).await;
-        return later
-            .err()
-            .filter(|error| matches!(error, PlanError::TargetNotArchived { .. }));
-    }
-    let read = |segment: Segment| {
-        async move {
-            let fetched = repository.get_wal(incarnation, WalName::Segment(segment)).await?;
-            Ok(Some(fetched.content))
-        }
-        .boxed()
-    };
-    let search = TargetSearch {
-        read: &read,
-        progress: &|_| (),
-        inventory,
-        spans: plan.spans.clone(),
-        target: &plan.target,
-    };
-    // With the largest LSN as its end, the search covers the whole archive.
-    let later = search.find_stop_before(Lsn(u64::MAX)).await;
-    matches!(later, Ok(None)).then(|| PlanError::TargetNotArchived {
-        target: crate::timestamp::show_briefly(at),
-        reach: plan.reach.clone(),
-        until: plan
-            .reach_ms
-            .map(crate::timestamp::format_millis)
-            .unwrap_or_default(),
-    })
-}
-
 /// Reads the content of a segment. `None` means that the search should skip the segment.
 pub(crate) type ReadSegment<'a> =
     dyn Fn(Segment) -> BoxFuture<'a, Result<Option<Vec<u8>>, Error>> + Sync + 'a;
 
-/// Searches for the target. Returns `None` if its location cannot affect the plan.
+impl RestoreRequest<'_> {
+    pub(crate) fn named_backup<'b>(&self, backups: &'b [BackupMetadata]) -> Option<&'b BackupMetadata> {
+        backups
+            .iter()
+            .find(|backup| Some(backup.id.as_str()) == self.backup)
+    }
+
+    /// Returns the chosen timeline, or else the newest one that the named backup can reach, or else the newest of all.
+    pub(crate) fn followed_timeline(
+        &self,
+        backups: &[BackupMetadata],
+        inventory: &Inventory,
+    ) -> Option<TimelineId> {
+        self.timeline
+            .or_else(|| Some(newest_descendant(inventory, self.named_backup(backups)?)))
+            .or(inventory.newest_timeline())
+    }
+}
+
+impl Inventory {
+    /// Returns the timeline on which the WAL at `at` was written, in the history of `followed`.
+    pub(crate) fn timeline_of(&self, at: Lsn, followed: TimelineId) -> TimelineId {
+        let mut switches = self
+            .histories
+            .get(&followed)
+            .into_iter()
+            .flat_map(|history| &history.switches);
+        switches
+            .find(|switch| at < switch.end)
+            .map_or(followed, |switch| switch.timeline)
+    }
+}
+
+/// Searches for a transaction or a restore point. Returns `None` if no backup leads to the followed timeline.
 pub(crate) async fn locate(
     read: &ReadSegment<'_>,
     backups: &[BackupMetadata],
@@ -161,23 +72,7 @@ pub(crate) async fn locate(
     request: &RestoreRequest<'_>,
     progress: &(dyn Fn(&str) + Sync),
 ) -> Result<Option<TargetLocation>, Error> {
-    // A time or an LSN can be compared with a backup's end, so it needs a search only to choose the timeline.
-    let needs_search = match request.target {
-        RecoveryTarget::Latest | RecoveryTarget::Immediate => false,
-        RecoveryTarget::Time(_) | RecoveryTarget::Lsn(_) => request.timeline.is_none(),
-        RecoveryTarget::Xid(_) | RecoveryTarget::Name(_) => true,
-    };
-    let named = backups
-        .iter()
-        .find(|backup| Some(backup.id.as_str()) == request.backup);
-    let is_found_by_name = matches!(request.target, RecoveryTarget::Xid(_) | RecoveryTarget::Name(_));
-    let named = named.filter(|_| is_found_by_name);
-    let Some(followed_timeline) = request
-        .timeline
-        .or(named.map(|backup| newest_descendant(inventory, backup)))
-        .or(inventory.newest_timeline())
-        .filter(|_| needs_search)
-    else {
+    let Some(followed_timeline) = request.followed_timeline(backups, inventory) else {
         return Ok(None);
     };
     // The WAL to search runs from the oldest backup that can reach the followed timeline.
@@ -199,40 +94,14 @@ pub(crate) async fn locate(
         spans,
         target: request.target,
     };
-    let switches = inventory
-        .histories
-        .get(&followed_timeline)
-        .map(|history| history.switches.as_slice());
-    let switches = switches.unwrap_or_default();
-    // Returns the timeline on which the WAL at this LSN was written.
-    let timeline_at = |at: Lsn| {
-        switches
-            .iter()
-            .find(|switch| at < switch.end)
-            .map_or(followed_timeline, |switch| switch.timeline)
+    let at = match request.named_backup(backups) {
+        Some(backup) => search.find_for_backup(backup).await?,
+        None => search.find_xid_or_name(&candidates).await?,
     };
-    if is_found_by_name {
-        let at = match named {
-            Some(backup) => search.find_for_backup(backup).await?,
-            None => search.find_xid_or_name(&candidates).await?,
-        };
-        let timeline = at.map_or(followed_timeline, timeline_at);
-        return Ok(Some(TargetLocation { timeline, at }));
-    }
-    // For a time or an LSN, only its timeline matters. Check each timeline switch, oldest first.
-    for switch in switches.iter().filter(|switch| search.may_be_before(switch.end)) {
-        if let Some(at) = search.find_stop_before(switch.end).await? {
-            let timeline = timeline_at(at);
-            return Ok(Some(TargetLocation {
-                timeline,
-                at: Some(at),
-            }));
-        }
-    }
-    Ok(Some(TargetLocation {
-        timeline: followed_timeline,
-        at: None,
-    }))
+    let timeline = at.map_or(followed_timeline, |at| {
+        inventory.timeline_of(at, followed_timeline)
+    });
+    Ok(Some(TargetLocation { timeline, at }))
 }
 
 /// A backward search through the WAL of one timeline history. `spans` lists the segments of each timeline in it, oldest
@@ -269,11 +138,11 @@ impl TargetSearch<'_, '_> {
     }
 
     /// Scans the WAL before `end` for the target, newest segment first. After each segment, calls `is_enough` with its
-    /// number and its result, and stops if that returns true.
+    /// number and its first match, and stops if that returns true.
     async fn scan_backward(
         &self,
         end: Lsn,
-        mut is_enough: impl FnMut(u64, SegmentMatch) -> bool,
+        mut is_enough: impl FnMut(u64, Option<Lsn>) -> bool,
     ) -> Result<(), Error> {
         let segment_bytes = self.inventory.segment_bytes.max(1);
         let concurrency =
@@ -291,7 +160,7 @@ impl TargetSearch<'_, '_> {
             let content = content?.unwrap_or_default();
             let mut reader = RecordReader::new(&content);
             let continuation = std::mem::replace(&mut later_continuation, reader.leading_continuation());
-            let mut segment_match = SegmentMatch::default();
+            let mut first = None;
             while let Some(mut record) = reader.next_record() {
                 let at = Lsn(segment.start(segment_bytes).0 + record.offset as u64);
                 if at >= end {
@@ -300,11 +169,10 @@ impl TargetSearch<'_, '_> {
                 if record.is_truncated {
                     record.bytes.extend(&continuation);
                 }
-                let stops = stops_at_record(self.target, at, &record.bytes);
-                segment_match.is_relevant |= stops.is_some();
-                segment_match.first = segment_match.first.or(stops.filter(|stops| *stops).map(|_| at));
+                first =
+                    first.or((stops_at_record(self.target, at, &record.bytes) == Some(true)).then_some(at));
             }
-            if is_enough(segment.number(segment_bytes), segment_match) {
+            if is_enough(segment.number(segment_bytes), first) {
                 break;
             }
         }
@@ -315,8 +183,8 @@ impl TargetSearch<'_, '_> {
     /// returns the first match after the newest backup that precedes a match.
     async fn find_xid_or_name(&self, backups: &[&BackupMetadata]) -> Result<Option<Lsn>, Error> {
         let mut found = None;
-        self.scan_backward(Lsn(u64::MAX), |number, scan| {
-            found = scan.first.or(found);
+        self.scan_backward(Lsn(u64::MAX), |number, first| {
+            found = first.or(found);
             // Keep scanning back to the start of the newest backup before the match, in case there is an earlier one.
             found.is_some_and(|at| {
                 let before = backups.iter().filter(|entry| entry.stop <= at);
@@ -343,57 +211,14 @@ impl TargetSearch<'_, '_> {
         };
         let mut found = find_record(self.read, segments, segment_bytes, stop).await?;
         if found.is_none() {
-            self.scan_backward(backup.start, |_, scan| {
-                found = scan.first;
+            self.scan_backward(backup.start, |_, first| {
+                found = first;
                 found.is_some()
             })
             .await?;
         }
         Ok(found)
     }
-
-    /// Returns whether the target may precede the timeline switch at `end`. Commits before a switch are older than the
-    /// archiving of the new timeline's first segment.
-    fn may_be_before(&self, end: Lsn) -> bool {
-        match self.target {
-            RecoveryTarget::Lsn(lsn) => *lsn < end,
-            RecoveryTarget::Time(at) => {
-                let number = self.inventory.segment_number(end);
-                // Find the timeline that has the segment of the switch. The target is in microseconds, and the
-                // archiving time in milliseconds.
-                let next = self
-                    .spans
-                    .iter()
-                    .find(|span| span.contains(span.timeline, number));
-                let archived_ms =
-                    next.and_then(|span| self.inventory.written_ms.get(&(span.timeline, number)));
-                archived_ms.is_none_or(|archived_ms| *archived_ms >= at / 1_000)
-            }
-            // This check is used only for time and LSN targets.
-            _ => false,
-        }
-    }
-
-    /// Returns a record before `end` at which the server would stop, if any. It is the first such record in the newest
-    /// segment that has records relevant to the target.
-    async fn find_stop_before(&self, end: Lsn) -> Result<Option<Lsn>, Error> {
-        let mut found = None;
-        self.scan_backward(end, |_, segment_match| {
-            found = segment_match.first;
-            segment_match.is_relevant
-        })
-        .await?;
-        Ok(found)
-    }
-}
-
-/// The result of scanning one segment for the target.
-#[derive(Debug, Default)]
-struct SegmentMatch {
-    /// Whether any record is relevant to the target.
-    is_relevant: bool,
-    /// The first record at which the server stops.
-    first: Option<Lsn>,
 }
 
 /// The time of a commit or abort record, in Unix microseconds.

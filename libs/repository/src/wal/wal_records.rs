@@ -15,6 +15,7 @@ pub(crate) const LONG_HEADER: u16 = 2;
 /// The size of a record's header. The next constants are the offsets of its fields.
 const RECORD_HEADER_BYTES: usize = 24;
 const XID_OFFSET: usize = 4;
+const PREVIOUS_OFFSET: usize = 8;
 pub(crate) const INFO_OFFSET: usize = 16;
 pub(crate) const RMID_OFFSET: usize = 17;
 /// The maximum number of bytes returned per record. That covers a tablespace creation, whose path has at most 1024
@@ -43,6 +44,12 @@ pub(crate) fn record_type(record: &[u8]) -> Option<(u8, u8)> {
 pub(crate) fn xid(record: &[u8]) -> Option<u32> {
     let field = record.get(XID_OFFSET..)?.first_chunk::<4>()?;
     Some(u32::from_le_bytes(*field))
+}
+
+/// Returns the LSN of the record before this one.
+pub(crate) fn previous_record(record: &[u8]) -> Option<pg_formats::Lsn> {
+    let field = record.get(PREVIOUS_OFFSET..)?.first_chunk::<8>()?;
+    Some(pg_formats::Lsn(u64::from_le_bytes(*field)))
 }
 
 /// Returns the part of the record's main data (its payload) that is in `record`, and the full length of that data.

@@ -3,15 +3,12 @@
 use crate::error::Error;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::restore::restore_plan::{PlanError, RestorePlan};
-use crate::restore::target_search::{ReadSegment, commit_time};
-use crate::timestamp;
-use crate::wal::inventory::Inventory;
+use crate::restore::target_search::ReadSegment;
 use crate::wal::wal_name::{Segment, WalName};
 use crate::wal::wal_records::RecordReader;
 use futures::future::FutureExt;
 use futures::stream::{self, StreamExt};
-use pg_formats::{Lsn, TimelineId};
+use pg_formats::Lsn;
 
 /// The number of segments that are read concurrently.
 const CONCURRENCY: usize = 2;
@@ -76,71 +73,4 @@ pub async fn last_record_in(
         last = Some(Lsn(segment.start(segment_bytes).0 + record.offset as u64));
     }
     Ok(last)
-}
-
-/// Lists the segments that `plan` can replay, as (timeline, segment number). `plan.spans` has one range of segment
-/// numbers per timeline, and `plan.reach_at` is the last segment before any gap in the archive.
-pub(crate) fn replayable_segments(inventory: &Inventory, plan: &RestorePlan) -> Vec<(TimelineId, u64)> {
-    let mut segments: Vec<(TimelineId, u64)> = Vec::new();
-    for range in &plan.spans {
-        // The segment after `reach_at` may be missing only because a new timeline forked off within it. That timeline
-        // begins with a copy of the segment, which then serves as a substitute at the end of the last range.
-        let last_number = plan.reach_at.1;
-        let substitute = inventory
-            .fork_segment_copy(range.timeline, last_number + 1)
-            .filter(|_| range.contains(plan.timeline, last_number + 1));
-        let numbers = (range.first..=range.last.min(last_number)).map(|number| (range.timeline, number));
-        segments.extend(numbers.chain(substitute.map(|(timeline, _)| (timeline, last_number + 1))));
-    }
-    segments
-}
-
-/// Returns the LSN of the first commit after the time `until`, in Unix microseconds. A recovery along `plan` that stops
-/// before this record includes all commits up to `until`.
-///
-/// # Errors
-/// Fails if no later commit is archived, or a segment cannot be read.
-pub async fn first_commit_after(
-    repository: &Repository,
-    incarnation: &IncarnationKey,
-    inventory: &Inventory,
-    plan: &RestorePlan,
-    until: i64,
-) -> Result<Lsn, PlanError> {
-    let read = |segment: Segment| {
-        async move {
-            Ok(Some(
-                repository
-                    .get_wal(incarnation, WalName::Segment(segment))
-                    .await?
-                    .content,
-            ))
-        }
-        .boxed()
-    };
-    // A segment that was archived well before `until` cannot have a later commit, so it is skipped. Archive times are
-    // in milliseconds, whereas `until` is in microseconds.
-    let is_early = |segment: &(TimelineId, u64)| {
-        let written = inventory.written_ms.get(segment);
-        written.is_some_and(|ms| *ms < until / 1_000 - CLOCK_SKEW_MS)
-    };
-    let segments = replayable_segments(inventory, plan)
-        .into_iter()
-        .skip_while(is_early)
-        .map(|(timeline, number)| Segment::numbered(timeline, number, inventory.segment_bytes))
-        .collect();
-    // In a last segment that was taken from the next timeline, only the WAL before the fork counts.
-    let end = inventory
-        .fork_segment_copy(plan.timeline, plan.reach_at.1 + 1)
-        .map_or(Lsn(u64::MAX), |(_, end)| end);
-    let position_if_later_commit = |at: Lsn, record: &[u8]| {
-        ((plan.start..end).contains(&at) && commit_time(record)? > until).then_some(at)
-    };
-    let found = find_record(&read, segments, inventory.segment_bytes, position_if_later_commit).await;
-    let found = found.map_err(|error| PlanError::SearchFailed(error.to_string()))?;
-    found.ok_or_else(|| PlanError::TargetNotArchived {
-        target: timestamp::format_micros(until),
-        reach: plan.reach.clone(),
-        until: plan.reach_ms.map(timestamp::format_millis).unwrap_or_default(),
-    })
 }

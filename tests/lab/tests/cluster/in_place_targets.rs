@@ -4,11 +4,11 @@
 //! another target. The fixture's table has 1000 rows in the backup, 2000 after the transaction `xid` and at the restore
 //! point, and 2500 later. In the status, `trouble` is the released name for the current error.
 
-use crate::archive::create_repository_dir;
-use crate::fixture::RECOVERY_TIMEOUT;
+use crate::archive::{create_repository_dir, wait_until_archived};
+use crate::fixture::{RECOVERY_TIMEOUT, start_with_goods, wait_for_value};
 use crate::in_place::{DIGEST_1000_ROWS, DIGEST_2000_ROWS, DIGEST_2500_ROWS, RESTORE_POINT, RestoreFixture};
 use anyhow::{Context, Result, ensure};
-use lab::{Lab, wait_until};
+use lab::{Cluster, Lab, sql, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reaches_every_target_kind_and_reports_missing_target() -> Result<()> {
@@ -38,11 +38,19 @@ async fn reaches_every_target_kind_and_reports_missing_target() -> Result<()> {
             .await
             .with_context(|| format!("{target:?}"))?;
     }
-    // The restore point does not exist, and the server would wait for it forever.
+    let mistyped = ["restore", "--step", "--to-name", "never made"];
+    let refused = fixture.cluster.pgctl(&mistyped).await?;
+    let status = fixture.restore(&["--status"]).await?;
+    ensure!(
+        !refused.status.success() && status["phase"] == "inspecting",
+        "{refused:?} {status}"
+    );
+    // After a named backup, the server looks for a transaction that may have been prepared. It would wait forever.
+    let backup = status["backup"].as_str().context("a backup")?;
     let mut step = fixture
         .cluster
         .pgctl_command()?
-        .args(["restore", "--step", "--to-name", "never made"])
+        .args(["restore", "--step", "--to-xid", "4000000", "--backup", backup])
         .spawn()?;
     let reported = wait_until("the unreachable target is reported", RECOVERY_TIMEOUT, || async {
         let status = fixture.restore(&["--status"]).await?;
@@ -58,4 +66,74 @@ async fn reaches_every_target_kind_and_reports_missing_target() -> Result<()> {
     step.wait()?;
     reported.with_context(|| fixture.logs())?;
     fixture.abort().await
+}
+
+/// Replay pauses where a limit was raised, although the cluster's setting is low again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pause_for_a_reverted_limit_is_not_the_target() -> Result<()> {
+    let lab = Lab::new()?;
+    let builder = Cluster::builder(&lab, "reverted").data_nodes(1);
+    let mut cluster = builder.repository(&create_repository_dir(&lab)?).build()?;
+    let (_, primary) = start_with_goods(&mut cluster).await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    for (name, raised) in [("max_locks_per_transaction", "300"), ("max_connections", "250")] {
+        let show = format!("SHOW {name}");
+        for value in [raised.to_owned(), sql::value(primary, &show).await?] {
+            cluster
+                .pgctl_ok(&["config", "set", &format!("postgres.{name}={value}")])
+                .await?;
+            cluster.pgctl_ok(&["restart", "--yes"]).await?;
+            wait_for_value(primary, &show, &value).await?;
+        }
+    }
+    sql::query(primary, "INSERT INTO goods VALUES (1001)").await?;
+    sql::query(primary, "SELECT pg_create_restore_point('good')").await?;
+    sql::query(primary, "DELETE FROM goods").await?;
+    cluster
+        .pgctl_ok(&["restore", "--in-place", "--yes", "--to-name", "good"])
+        .await?;
+    assert_eq!(sql::value(primary, "SELECT sum(id) FROM goods").await?, "501501");
+    cluster.pgctl_ok(&["restore", "--commit", "--yes"]).await?;
+    assert_eq!(sql::value(primary, "SELECT sum(id) FROM goods").await?, "501501");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_target_that_could_not_be_archived_is_reached_and_a_mistyped_one_stops_nothing() -> Result<()> {
+    let lab = Lab::new()?;
+    let repository = create_repository_dir(&lab)?;
+    let builder = Cluster::builder(&lab, "unarchived").data_nodes(1);
+    let mut cluster = builder.repository(&repository).build()?;
+    let (name, primary) = start_with_goods(&mut cluster).await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    wait_until_archived(&cluster, &name).await?;
+    // The archiver does not store the next segment, because a file has the place of its status directory.
+    let status_dir = cluster.node(&name).data_dir()?.join("pg_wal/archive_status");
+    std::fs::rename(&status_dir, lab.dir().join("archive_status"))?;
+    std::fs::write(&status_dir, "")?;
+    sql::query(primary, "INSERT INTO goods VALUES (1001)").await?;
+    sql::query(primary, "SELECT pg_create_restore_point('good')").await?;
+    sql::query(primary, "DELETE FROM goods").await?;
+
+    let in_place = ["restore", "--in-place", "--yes", "--to-name"];
+    let mistyped = cluster.pgctl(&[&in_place[..], &["god"]].concat()).await?;
+    ensure!(!mistyped.status.success(), "{mistyped:?}");
+    assert_eq!(sql::value(primary, "SELECT pg_is_in_recovery()").await?, "f");
+    let archived = cluster
+        .pgctl(&[
+            "restore",
+            "--config",
+            &cluster.config_path(&name),
+            "--dry-run",
+            "--to-name",
+            "good",
+        ])
+        .await?;
+    ensure!(
+        !archived.status.success(),
+        "the target was archived: {archived:?}"
+    );
+    cluster.pgctl_ok(&[&in_place[..], &["good"]].concat()).await?;
+    assert_eq!(sql::value(primary, "SELECT sum(id) FROM goods").await?, "501501");
+    Ok(())
 }

@@ -113,3 +113,42 @@ async fn a_database_goes_back_in_time_or_stays_as_it_was() -> Result<()> {
     ensure!(sql::query_in(server, &kept, "TABLE notes").await?.len() == 1);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_printed_properties_are_for_the_destination() -> Result<()> {
+    let lab = Lab::new()?;
+    let builder = Cluster::builder(&lab, "renamed").data_nodes(1);
+    let mut cluster = builder.repository(&create_repository_dir(&lab)?).build()?;
+    let (name, server) = start_with_goods(&mut cluster).await?;
+    for statement in [
+        "CREATE ROLE app; CREATE ROLE clerk",
+        "CREATE DATABASE shop",
+        "CREATE DATABASE rescue",
+    ] {
+        sql::query(server, statement).await?;
+    }
+    sql::query_in(server, "shop", SHOP).await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    let (config, scratch) = (cluster.config_path(&name), lab.dir().display().to_string());
+    let rescue = format!("postgresql://postgres@{server}/rescue");
+    let source = [
+        "restore",
+        "--config",
+        &config,
+        "--scratch",
+        &scratch,
+        "--database",
+        "shop",
+    ];
+    let loaded = run_pgctl(&cluster, &[&source[..], &["--connection", &rescue]].concat()).await?;
+    ensure!(loaded.code == 0, "{loaded:?}");
+    let lines = loaded.stderr.lines();
+    let statements =
+        Vec::from_iter(lines.filter_map(|line| Some(line.split_once("to restore it, run: ")?.1)));
+    ensure!(!statements.iter().any(|it| it.contains("shop")), "{statements:?}");
+    sql::query(server, &statements.join(";")).await?;
+    let settings = "SELECT count(DISTINCT ARRAY(SELECT setconfig::text FROM pg_db_role_setting WHERE setdatabase = d.oid \
+        ORDER BY setrole)) FROM pg_database d WHERE datname IN ('shop', 'rescue')";
+    assert_eq!(sql::value(server, settings).await?, "1");
+    Ok(())
+}

@@ -100,11 +100,27 @@ async fn repairs_and_restores_from_second_repository() -> Result<()> {
         .pgctl_ok(&["backup", "verify", "--config", &config])
         .await?;
 
-    // The main repository is lost together with the machine.
+    // The machine is lost while the main repository lacks the last commit.
+    let earlier = objects(&main_repository, "/wal/")?;
+    sql::query(address, "INSERT INTO goods VALUES (2001)").await?;
+    wait_until_archived(&cluster, &primary).await?;
     cluster.node_mut(&primary).power_off()?;
-    fs::remove_dir_all(&main_repository)?;
+    for segment in objects(&main_repository, "/wal/")? {
+        if !earlier.contains(&segment) {
+            fs::remove_file(main_repository.join(segment))?;
+        }
+    }
     let restore_host = RestoreHost::new(&lab, &cluster, "bare").await?;
-    restore_host.restore(&["--repository", "far"])?;
+    restore_every_row(&restore_host, &[]).await?;
+
+    // The main repository is lost too.
+    fs::remove_dir_all(&main_repository)?;
+    restore_every_row(&restore_host, &[]).await?;
+    restore_every_row(&restore_host, &["--repository", "far"]).await
+}
+
+async fn restore_every_row(restore_host: &RestoreHost, options: &[&str]) -> Result<()> {
+    restore_host.restore(options)?;
     restore_host.start().await?;
     let same = lab::wait_for_rows("every row is restored", DEADLINE, || async {
         let found = sql::value(
@@ -112,7 +128,7 @@ async fn repairs_and_restores_from_second_repository() -> Result<()> {
             "SELECT count(*) || ' ' || sum(id) FROM goods",
         )
         .await?;
-        ensure!(found == "2000 2001000", "{found}");
+        ensure!(found == "2001 2003001", "{found}");
         Ok(())
     })
     .await;

@@ -48,6 +48,7 @@ impl World {
                 .backup
                 .clone()
                 .expect("the simulated operator names a backup"),
+            stop: None,
         };
         self.set_restore_mark(node, Some(RestoreMark { data, previous_data }));
         self.forget_lineage(node);

@@ -34,7 +34,8 @@ const STANDBY_SQL: &str = "SELECT concat_ws(' ', pg_conf_load_time(), pid, statu
       CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() END), \
     greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn())::text, pg_last_wal_replay_lsn()::text, \
     latest_end_lsn::text, \
-    greatest(0, 1000 * extract(epoch FROM clock_timestamp() - pg_last_xact_replay_timestamp()))::bigint \
+    CASE WHEN pg_last_xact_replay_timestamp() IS NOT NULL \
+      THEN greatest(0, 1000 * extract(epoch FROM clock_timestamp() - pg_last_xact_replay_timestamp()))::bigint END \
     FROM pg_stat_get_wal_receiver()";
 /// Returns a row for each WAL sender, or one row if there is none.
 const PRIMARY_SQL: &str = "SELECT concat_ws(' ', pg_conf_load_time(), pid, state, sync_state), \

@@ -121,18 +121,6 @@ fn a_target_beyond_the_archive_is_refused() {
 }
 
 #[test]
-fn a_rounded_timestamp_of_the_last_segment_does_not_refuse_a_time() {
-    let inventory = inventory_with(&[(1, 3..=9)], &[]);
-    let latest = plan(&two_backups(), &inventory, &RecoveryTarget::Latest, None, None);
-    let mut planned = latest.expect("planning should succeed");
-    planned.reach_ms = Some(10_000);
-    for (time, is_reachable) in [(10_999, true), (70_000, false)] {
-        planned.target = RecoveryTarget::time_ms(time);
-        assert_eq!(check_target_reachable(&planned, &inventory).is_ok(), is_reachable);
-    }
-}
-
-#[test]
 fn operator_can_choose_timeline() {
     let inventory = inventory_with(&[(1, 3..=14), (2, 10..=12)], &[(2, FORK)]);
     let first_timeline = plan(
@@ -261,6 +249,7 @@ fn target_before_failover_uses_its_own_timeline() {
     ] {
         let request = RestoreRequest {
             target: &target,
+            exclusive: false,
             backup: None,
             timeline: None,
         };

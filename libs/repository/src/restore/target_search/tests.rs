@@ -2,8 +2,10 @@
 
 use super::*;
 use crate::backup::backup_metadata::tests::entry;
+use crate::restore::planner::plan_reading;
+use crate::restore::restore_plan::{PlanError, RestorePlan};
 use crate::wal::wal_records::tests::{SEGMENT, filler, record, wal};
-use pg_formats::{TimelineHistory, TimelineId, TimelineSwitch};
+use pg_formats::{TimelineHistory, TimelineSwitch};
 use std::collections::BTreeMap;
 
 const BYTES: u64 = SEGMENT as u64;
@@ -88,6 +90,33 @@ fn fixture() -> Fixture {
 }
 
 impl Fixture {
+    async fn plan(&self, target: RecoveryTarget, exclusive: bool) -> Result<RestorePlan, PlanError> {
+        let request = RestoreRequest {
+            target: &target,
+            exclusive,
+            backup: None,
+            timeline: None,
+        };
+        let read = |segment: Segment| std::future::ready(Ok(self.wal.get(&segment).cloned())).boxed();
+        plan_reading(&read, &self.backups, &self.inventory, &request, &|_| ()).await
+    }
+
+    /// Returns the transactions that a recovery along `plan` commits, from the first segment on.
+    fn replayed(&self, plan: &RestorePlan) -> Vec<u32> {
+        let last = plan.stop.expect("the target should be resolved").last_record;
+        let mut xids = Vec::new();
+        for number in 1..=last.0 / BYTES {
+            let timeline = if number < 5 { TimelineId(1) } else { plan.timeline };
+            let mut reader = RecordReader::new(&self.wal[&Segment::numbered(timeline, number, BYTES)]);
+            while let Some(record) = reader.next_record() {
+                if number * BYTES + record.offset as u64 <= last.0 && commit_time(&record.bytes).is_some() {
+                    xids.extend(xid(&record.bytes));
+                }
+            }
+        }
+        xids
+    }
+
     /// Returns the timeline and the segment number at which the search locates `target`.
     async fn locate_target(
         &self,
@@ -96,6 +125,7 @@ impl Fixture {
     ) -> Option<(u32, Option<u64>)> {
         let request = RestoreRequest {
             target,
+            exclusive: false,
             backup: None,
             timeline: timeline.map(TimelineId),
         };
@@ -148,70 +178,109 @@ async fn duplicate_restore_point_resolves_to_first_after_backup() {
 }
 
 #[tokio::test]
-async fn time_after_last_commit_has_no_stopping_point() {
-    let fixture = fixture();
-    let read = |segment: Segment| {
-        let content = fixture.wal.get(&segment).cloned();
-        async move { Ok(content) }.boxed()
-    };
-    let newest = &fixture.backups[3];
-    let spans = fixture
-        .inventory
-        .recovery_ranges(TimelineId(2), newest.start, TimelineId(2));
-    let last = 8 * MINUTE + MINUTE / 2;
-    for (ms, has_later_commit) in [(last - 1, true), (last, false)] {
-        let target = RecoveryTarget::time_ms(ms);
-        let search = TargetSearch {
-            read: &read,
-            progress: &|_| (),
-            inventory: &fixture.inventory,
-            spans: spans.clone().expect("the timeline history should be known"),
-            target: &target,
-        };
-        let later = search
-            .find_stop_before(Lsn(u64::MAX))
-            .await
-            .expect("the search should succeed");
-        assert_eq!(later.is_some(), has_later_commit, "{ms}");
+async fn every_time_has_exactly_its_commits_whatever_the_other_clocks_show() {
+    let all = [1, 101, 2, 102, 3, 103, 4, 104, 5, 205, 6, 206, 7, 207, 8];
+    for skew in [-20 * MINUTE, -MINUTE, 0, MINUTE, 20 * MINUTE] {
+        let mut fixture = fixture();
+        fixture
+            .inventory
+            .written_ms
+            .values_mut()
+            .for_each(|ms| *ms += skew);
+        for backup in &mut fixture.backups {
+            (backup.ended_ms, backup.stop) = (backup.ended_ms + skew, Lsn(backup.start.0 + BYTES / 4));
+        }
+        // The abandoned commits of timeline 1 have the same times as those of timeline 2.
+        fixture.inventory.remove_segment(TimelineId(1), 5);
+        fixture.inventory.remove_segment(TimelineId(1), 6);
+        for (count, ms) in (4..=all.len()).zip((5..).map(|halves| halves * MINUTE / 2)) {
+            for exclusive in [false, true] {
+                let plan = fixture.plan(RecoveryTarget::time_ms(ms), exclusive).await;
+                let plan = plan.unwrap_or_else(|error| panic!("{skew} {ms} {exclusive}: {error}"));
+                let expected = &all[..count - usize::from(exclusive)];
+                assert_eq!(fixture.replayed(&plan), expected, "{skew} {ms} {exclusive}");
+                let backup = fixture.backups.iter().find(|it| it.id == plan.backup).unwrap();
+                assert!(Some(backup.stop) <= plan.stop.unwrap().next_record, "{skew} {ms}");
+            }
+        }
     }
 }
 
 #[tokio::test]
-async fn time_target_resolves_to_timeline_active_then() {
-    let mut fixture = fixture();
-    let half = MINUTE / 2;
-    for (target, found) in [
-        (RecoveryTarget::time_ms(4 * MINUTE), (1, Some(5))),
-        (RecoveryTarget::time_ms(5 * MINUTE - 1), (1, Some(5))),
-        // The next commit is on timeline 2.
-        (RecoveryTarget::time_ms(5 * MINUTE), (2, None)),
-        (RecoveryTarget::time_ms(7 * MINUTE), (2, None)),
-        (RecoveryTarget::Lsn(Lsn(4 * BYTES)), (1, Some(5))),
-        (RecoveryTarget::Lsn(Lsn(5 * BYTES + BYTES / 2)), (2, None)),
-        (RecoveryTarget::Lsn(Lsn(5 * BYTES + BYTES / 2 - 1)), (2, None)),
-    ] {
-        assert_eq!(
-            fixture.locate_target(&target, None).await,
-            Some(found),
-            "{target:?}"
-        );
-        assert_eq!(
-            fixture.locate_target(&target, Some(2)).await,
-            None,
-            "no search is needed if the operator has chosen the timeline"
+async fn a_time_after_the_last_commit_is_refused_with_a_possible_target() {
+    let (fixture, last) = (fixture(), 8 * MINUTE + MINUTE / 2);
+    assert!(
+        fixture
+            .plan(RecoveryTarget::time_ms(last - 1), false)
+            .await
+            .is_ok()
+    );
+    for (ms, is_in_future) in [(last, false), (9_000_000_000_000, true)] {
+        let error = fixture
+            .plan(RecoveryTarget::time_ms(ms), false)
+            .await
+            .unwrap_err()
+            .to_string();
+        assert_eq!(error.contains("in the future"), is_in_future, "{error}");
+        let suggested = error
+            .split_once("--to-lsn ")
+            .unwrap()
+            .1
+            .split(' ')
+            .next()
+            .unwrap();
+        let plan = fixture
+            .plan(RecoveryTarget::Lsn(suggested.parse().unwrap()), false)
+            .await;
+        assert_eq!(fixture.replayed(&plan.unwrap()).last(), Some(&208));
+    }
+}
+
+#[tokio::test]
+async fn a_time_in_missing_wal_is_refused_whatever_the_other_clocks_show() {
+    for skew in [-20 * MINUTE, 0, 20 * MINUTE] {
+        let mut fixture = fixture();
+        fixture.inventory.remove_segment(TimelineId(1), 3);
+        fixture
+            .inventory
+            .written_ms
+            .values_mut()
+            .for_each(|ms| *ms += skew);
+        fixture.backups[1].from_standby = true;
+        fixture.backups[1].ended_ms += skew;
+        let within = fixture.plan(RecoveryTarget::time_ms(3 * MINUTE), false).await;
+        assert!(within.is_err(), "{skew}: {within:?}");
+        assert!(
+            fixture
+                .plan(RecoveryTarget::time_ms(2 * MINUTE), false)
+                .await
+                .is_ok()
         );
     }
-    // Nothing of timeline 2 is archived yet.
-    fixture.inventory.segments.remove(&TimelineId(2));
-    fixture.backups.truncate(2);
-    let before = fixture
-        .locate_target(&RecoveryTarget::time_ms(4 * MINUTE), None)
-        .await;
-    assert_eq!(before, Some((1, Some(4))), "a commit follows {half} ms later");
-    let unknown = fixture
-        .locate_target(&RecoveryTarget::time_ms(4 * MINUTE + half), None)
-        .await;
-    assert_eq!(unknown, Some((2, None)));
+    let mut damaged = fixture();
+    damaged.wal.remove(&Segment::numbered(TimelineId(1), 3, BYTES));
+    let within = damaged.plan(RecoveryTarget::time_ms(3 * MINUTE), false).await;
+    assert!(matches!(within, Err(PlanError::SearchFailed(_))), "{within:?}");
+}
+
+#[tokio::test]
+async fn transactions_and_restore_points_are_resolved_or_refused() {
+    let (fixture, name) = (fixture(), |name: &str| RecoveryTarget::Name(name.to_owned()));
+    for (target, exclusive, last) in [
+        (RecoveryTarget::Xid(103), false, Some(103)),
+        (RecoveryTarget::Xid(103), true, Some(3)),
+        (name("in 3"), true, Some(3)),
+        (RecoveryTarget::Xid(999), false, None),
+        (name("mistyped"), false, None),
+    ] {
+        let plan = fixture.plan(target.clone(), exclusive).await;
+        let replayed = plan.map(|plan| fixture.replayed(&plan).pop().unwrap());
+        assert_eq!(
+            replayed,
+            last.ok_or(PlanError::TargetNotFound),
+            "{target:?} {exclusive}"
+        );
+    }
 }
 
 #[tokio::test]
@@ -240,6 +309,7 @@ async fn a_named_backup_must_end_before_every_kind_of_target() {
     ] {
         let request = RestoreRequest {
             target: &target,
+            exclusive: false,
             backup: Some("new"),
             timeline: None,
         };

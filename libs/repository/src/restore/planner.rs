@@ -1,0 +1,278 @@
+//! Plans a restore from one repository: chooses the timeline, resolves the target to a WAL record, and only then chooses
+//! the backup. The server is given that record's LSN, so it cannot stop anywhere else.
+
+use crate::backup::backup_metadata::{BackupMetadata, complete_backups};
+use crate::error::Error;
+use crate::format::layout::IncarnationKey;
+use crate::repository::Repository;
+use crate::restore::abandoned::check_timeline;
+use crate::restore::dropped_database::check_unfinished_drop;
+use crate::restore::restore_plan::{
+    PlanError, RecoveryTarget, RestorePlan, RestoreRequest, TargetLocation, plan_with_location,
+};
+use crate::restore::stop_search::{Commit, History, Search, Side, TargetRecord};
+use crate::restore::target_search::{ReadSegment, locate};
+use crate::restore::timeline_choice::TimelineNote;
+use crate::timestamp::{format_micros, show_briefly};
+use crate::wal::inventory::Inventory;
+use crate::wal::page_header::check_segment;
+use crate::wal::wal_name::{Segment, WalName};
+use futures::FutureExt;
+use pg_formats::{Lsn, TimelineId};
+use std::path::Path;
+
+/// Plans a restore. For a transaction or restore point, this may read all WAL since the oldest backup, newest first. Calls
+/// `progress` with the name of each segment that it reads.
+///
+/// # Errors
+/// Explains why the restore is impossible.
+pub async fn plan_restore(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    backups: &[BackupMetadata],
+    inventory: &Inventory,
+    request: &RestoreRequest<'_>,
+    progress: impl Fn(&str) + Send + Sync,
+) -> Result<RestorePlan, PlanError> {
+    // An unreadable record of an old version must not prevent every restore of the current one.
+    if let (RecoveryTarget::Time(micros), None) = (request.target, request.backup)
+        && let Ok(Some(old)) = crate::predecessor_at(repository, incarnation, micros / 1_000).await
+    {
+        return Err(PlanError::BeforeUpgrade(old.incarnation().to_owned()));
+    }
+    let read = |segment| read_archived(repository, incarnation, segment).boxed();
+    plan_reading(&read, backups, inventory, request, &progress).await
+}
+
+/// Plans a restore to a target in the segments of `wal_dir` that continue the archive. The plan's `reach` is still the
+/// archive's, so the caller must supply those segments to the server. Returns `None` if they do not have the target.
+pub async fn plan_with_unarchived_wal(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    backups: &[BackupMetadata],
+    inventory: &Inventory,
+    request: &RestoreRequest<'_>,
+    wal_dir: &Path,
+) -> Option<RestorePlan> {
+    let (timeline, system_id) = (inventory.newest_timeline()?, backups.first()?.system_id);
+    let last = *inventory.segments.get(&timeline)?.last()?;
+    let read_local = |segment: Segment| async move {
+        let path = wal_dir.join(segment.to_string());
+        let reading = tokio::task::spawn_blocking(move || os_account::read_large(path).ok());
+        let content: Vec<u8> = reading.await.ok()??;
+        // This rejects a recycled file, whose page header has another address.
+        check_segment(segment, system_id, &content)
+            .is_ok()
+            .then_some(content)
+    };
+    let mut extended = inventory.clone();
+    for number in last + 1..u64::MAX {
+        let segment = Segment::numbered(timeline, number, inventory.segment_bytes);
+        if read_local(segment).await.is_none() {
+            break;
+        }
+        extended.segments.entry(timeline).or_default().insert(number);
+    }
+    if !extended.has(timeline, last + 1) {
+        return None;
+    }
+    let read = |segment: Segment| {
+        async move {
+            match inventory.has(segment.timeline, segment.number(inventory.segment_bytes)) {
+                true => read_archived(repository, incarnation, segment).await,
+                false => Ok(read_local(segment).await),
+            }
+        }
+        .boxed()
+    };
+    let complete: Vec<BackupMetadata> = complete_backups(backups, inventory)
+        .into_iter()
+        .cloned()
+        .collect();
+    let plan = plan_reading(&read, &complete, &extended, request, &|_| ())
+        .await
+        .ok()?;
+    (plan.reach_at > (timeline, last)).then(|| RestorePlan {
+        reach: inventory.segment_name(timeline, last),
+        reach_at: (timeline, last),
+        reach_ms: inventory.written_ms.get(&(timeline, last)).copied(),
+        ..plan
+    })
+}
+
+/// Returns `None` for a segment that is damaged or has been deleted, because the target may be in another one.
+async fn read_archived(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    segment: Segment,
+) -> Result<Option<Vec<u8>>, Error> {
+    match repository.get_wal(incarnation, WalName::Segment(segment)).await {
+        Ok(fetched) => Ok(Some(fetched.content)),
+        Err(error) if error.is_missing() || matches!(error, Error::Damaged { .. }) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Implements `plan_restore`, with `read` as the source of WAL segments.
+pub(crate) async fn plan_reading(
+    read: &ReadSegment<'_>,
+    backups: &[BackupMetadata],
+    inventory: &Inventory,
+    request: &RestoreRequest<'_>,
+    progress: &(dyn Fn(&str) + Sync),
+) -> Result<RestorePlan, PlanError> {
+    let timeline_note = check_timeline(read, backups, inventory, request, progress).await?;
+    // If the target is on an abandoned timeline (outside the current history), plan as if the request had named it.
+    let request = match timeline_note {
+        Some(TimelineNote::Abandoned { timeline }) => RestoreRequest {
+            timeline: Some(timeline),
+            ..*request
+        },
+        _ => *request,
+    };
+    let Some(timeline) = request.followed_timeline(backups, inventory) else {
+        return plan_with_location(backups, inventory, &request, None);
+    };
+    let planner = Planner {
+        history: History::new(read, progress, inventory, timeline),
+        backups,
+        inventory,
+        request,
+        timeline,
+    };
+    let side = if request.exclusive {
+        Side::Before
+    } else {
+        Side::After
+    };
+    let plan = match request.target {
+        RecoveryTarget::Latest | RecoveryTarget::Immediate => planner.plan_unresolved(request.target)?,
+        RecoveryTarget::Time(time) => planner.plan_time(*time).await?,
+        RecoveryTarget::Lsn(lsn) => planner.plan_lsn(*lsn, side).await?,
+        RecoveryTarget::Xid(_) | RecoveryTarget::Name(_) => {
+            let is_xid = matches!(request.target, RecoveryTarget::Xid(_));
+            let found = locate(read, backups, inventory, &request, progress).await;
+            let found = found.map_err(|error| PlanError::SearchFailed(error.to_string()))?;
+            match found.and_then(|it| it.at) {
+                Some(at) => {
+                    planner
+                        .plan_lsn(at, if is_xid { side } else { Side::After })
+                        .await?
+                }
+                // The search misses prepared transactions, so the server may look for one after a named backup.
+                None if is_xid && request.backup.is_some() => planner.plan_unresolved(request.target)?,
+                None => {
+                    return planner
+                        .plan_unresolved(request.target)
+                        .and(Err(PlanError::TargetNotFound));
+                }
+            }
+        }
+    };
+    Ok(RestorePlan {
+        timeline_note,
+        ..plan
+    })
+}
+
+/// One request, whose timeline has been chosen.
+struct Planner<'a, 'r> {
+    history: History<'a, 'r>,
+    backups: &'a [BackupMetadata],
+    inventory: &'a Inventory,
+    request: RestoreRequest<'a>,
+    timeline: TimelineId,
+}
+
+impl Planner<'_, '_> {
+    /// Plans the request for `target` without reading WAL. Its errors also explain why a search has found nothing.
+    fn plan_unresolved(&self, target: &RecoveryTarget) -> Result<RestorePlan, PlanError> {
+        let request = RestoreRequest {
+            target,
+            ..self.request
+        };
+        plan_with_location(self.backups, self.inventory, &request, None)
+    }
+
+    fn backup_of(&self, plan: &RestorePlan) -> Result<&BackupMetadata, PlanError> {
+        let backup = self.backups.iter().find(|it| it.id == plan.backup);
+        backup.ok_or_else(|| PlanError::NoSuchBackup(plan.backup.clone()))
+    }
+
+    async fn plan_lsn(&self, lsn: Lsn, side: Side) -> Result<RestorePlan, PlanError> {
+        match self.history.find_lsn(lsn, side).await?.target {
+            Some(target) => self.plan_to(target).await,
+            None => self
+                .plan_unresolved(self.request.target)
+                .and(Err(PlanError::TooLate {
+                    target: lsn.to_string(),
+                    reach: self.history.last_segment(),
+                })),
+        }
+    }
+
+    async fn plan_time(&self, time: i64) -> Result<RestorePlan, PlanError> {
+        let until = time.saturating_sub(i64::from(self.request.exclusive));
+        let likely = self
+            .backups
+            .iter()
+            .rfind(|it| it.ended_ms <= time / 1_000 && it.can_reach(self.inventory, self.timeline));
+        let guess = likely.map_or(Lsn(0), |it| it.start);
+        let Search { target, last_commit } = self.history.find_time(until, guess).await?;
+        let Some(target) = target else {
+            self.plan_unresolved(&RecoveryTarget::Immediate)?;
+            return Err(PlanError::TargetNotArchived {
+                target: show_briefly(time),
+                is_in_future: time > jiff::Timestamp::now().as_microsecond(),
+                reach: self.history.last_segment(),
+                nearest: self.suggest(last_commit),
+            });
+        };
+        if last_commit.is_some() {
+            return self.plan_to(target).await;
+        }
+        // The WAL before the first later commit is missing. The time at which a backup ended shows that it precedes the
+        // target only if it is from the clock that timed the commits.
+        self.plan_unresolved(self.request.target)?;
+        let plan = self.plan_to(target).await?;
+        let backup = self.backup_of(&plan)?;
+        if backup.from_standby || backup.ended_ms > time / 1_000 {
+            return Err(PlanError::NoEarlierCommit {
+                target: show_briefly(time),
+                backup: plan.backup,
+                nearest: target.time.map(format_micros).unwrap_or_default(),
+            });
+        }
+        Ok(plan)
+    }
+
+    /// Names the last archived commit as a target, if a recovery can stop there.
+    fn suggest(&self, last_commit: Option<Commit>) -> String {
+        let is_possible = |(at, _): &Commit| self.plan_unresolved(&RecoveryTarget::Lsn(*at)).is_ok();
+        let Some((at, time)) = last_commit.filter(is_possible) else {
+            return "Omit the target to recover all archived WAL.".to_owned();
+        };
+        let timeline = match self.request.timeline.is_some() || self.inventory.has_wal_outside(self.timeline)
+        {
+            true => format!(" --timeline {}", self.timeline),
+            false => String::new(),
+        };
+        format!(
+            "To recover up to the last archived commit, of {}, use --to-lsn {at}{timeline} as the target.",
+            format_micros(time)
+        )
+    }
+
+    async fn plan_to(&self, target: TargetRecord) -> Result<RestorePlan, PlanError> {
+        let location = TargetLocation {
+            timeline: self.inventory.timeline_of(target.stop.last_record, self.timeline),
+            at: Some(target.at),
+        };
+        let plan = plan_with_location(self.backups, self.inventory, &self.request, Some(location))?;
+        check_unfinished_drop(&self.history, self.backup_of(&plan)?, target.stop.last_record).await?;
+        Ok(RestorePlan {
+            stop: Some(target.stop),
+            ..plan
+        })
+    }
+}
