@@ -7,7 +7,10 @@ use super::{Archive, wal::ready_queue};
 use agent_core::time::WallTime;
 use agent_core::view::{ArchiveReport, Recoverable};
 use agent_ports::wall_time::now;
-use repository::{BackupMetadata, Error, GapSearch, Inventory, readable_backups, unreliable, windows};
+use repository::{
+    BackupMetadata, Error, GapSearch, IncarnationKey, Inventory, Repository, last_commit_of,
+    readable_backups, unreliable, windows,
+};
 use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::{Duration, Instant};
@@ -137,10 +140,10 @@ async fn search_gaps(archive: &Archive, searches: &mut BTreeMap<String, GapSearc
                     .filter(|it| verdict(it).is_none())
                     .cloned()
                     .collect();
-                report.recoverable = report
-                    .recoverable
-                    .take()
-                    .or_else(|| latest_period(&reliable, &archived));
+                if report.recoverable.is_none() {
+                    report.recoverable =
+                        latest_period(&opened.plain, &incarnation, &reliable, &archived).await;
+                }
             }
             Err(error) => tracing::warn!(%error, "could not check the WAL archive for gaps"),
         }
@@ -149,7 +152,12 @@ async fn search_gaps(archive: &Archive, searches: &mut BTreeMap<String, GapSearc
 }
 
 /// Returns the newest period to which point-in-time recovery is possible.
-fn latest_period(backups: &[BackupMetadata], archived: &Inventory) -> Option<Recoverable> {
+async fn latest_period(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    backups: &[BackupMetadata],
+    archived: &Inventory,
+) -> Option<Recoverable> {
     let window = windows(backups, archived)
         .into_iter()
         .max_by_key(|window| (window.timeline, window.from_ms))?;
@@ -158,9 +166,12 @@ fn latest_period(backups: &[BackupMetadata], archived: &Inventory) -> Option<Rec
     let backups_in_window = backups.iter().filter(|entry| window.backups.contains(&entry.id));
     let mut end_times: Vec<WallTime> = backups_in_window.map(|entry| time(entry.ended_ms)).collect();
     end_times.drain(..end_times.len().saturating_sub(MAX_REPORTED_BACKUPS));
+    let last_commit_us = Box::pin(last_commit_of(repository, incarnation, archived, &window)).await;
     Some(Recoverable {
         from: time(window.from_ms),
-        to: window.to_ms.map(|to| time(to.max(window.from_ms))),
+        to: last_commit_us
+            .map(|it| time(it / 1_000))
+            .max(end_times.last().copied()),
         backups: end_times,
     })
 }

@@ -270,7 +270,9 @@ pub(super) fn loss_facts(safety: &Safety) -> Vec<(&'static str, String)> {
 pub(super) fn backup_facts(safety: &Safety) -> Vec<(&'static str, String)> {
     let mut facts = Vec::new();
     let period = safety.recoverable_from_unix_ms.map(|from| {
-        let to = safety.recoverable_to_unix_ms;
+        // Round inward, so that both times are possible targets.
+        let from = from.next_multiple_of(1_000);
+        let to = safety.recoverable_to_unix_ms.map(|to| to.max(from));
         let to = to.map_or_else(|| "the end of the archive".to_owned(), utc);
         format!("from {} to {to}", utc(from))
     });

@@ -46,6 +46,23 @@ impl Psql {
         }
     }
 
+    /// Returns this connection with `lc_monetary`, in which `money` values are written and parsed. Returns `None` if the
+    /// server lacks that locale, or accepts no startup options.
+    pub fn with_monetary_locale(&self, locale: &str) -> Option<Psql> {
+        let mut psql = self.clone();
+        let (_, given) = psql
+            .environment
+            .iter_mut()
+            .find(|(name, _)| *name == "PGOPTIONS")?;
+        given.push_str(&options(&[&format!("lc_monetary={locale}")]));
+        let shown = psql
+            .command()
+            .args(["--command", "SHOW lc_monetary"])
+            .output()
+            .ok()?;
+        (shown.stdout.trim_ascii_end() == locale.as_bytes()).then_some(psql)
+    }
+
     /// Returns a command for `program`, which is next to `psql`, on this connection.
     pub fn client(&self, program: &str) -> Command {
         let mut command = pg_tools::command(&self.program.with_file_name(program));

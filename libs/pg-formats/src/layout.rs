@@ -44,6 +44,32 @@ impl ControlLayout {
     }
 }
 
+/// The parameters that a recovery may need as high as the primary had them, in the order of `xl_parameter_change`.
+pub const LIMITS: [&str; 5] = [
+    "max_connections",
+    "max_worker_processes",
+    "max_wal_senders",
+    "max_prepared_transactions",
+    "max_locks_per_transaction",
+];
+
+/// Returns each of [`LIMITS`] with its value in the content of a control file. During recovery, that is the value which
+/// the primary had at the replayed position.
+#[must_use]
+pub fn recorded_limits(control: &[u8]) -> Option<Vec<(&'static str, u32)>> {
+    let word = |at: usize| Some(u32::from_ne_bytes(*control.get(at..)?.first_chunk()?));
+    let layout = ControlLayout::of(word(ControlLayout::VERSION)?)?;
+    let offsets = [
+        layout.max_connections,
+        layout.max_worker_processes,
+        layout.max_wal_senders,
+        layout.max_prepared_transactions,
+        layout.max_locks_per_transaction,
+    ];
+    let limits = LIMITS.into_iter().zip(offsets);
+    limits.map(|(name, at)| Some((name, word(at)?))).collect()
+}
+
 const SINCE_13: ControlLayout = ControlLayout {
     min_recovery: 136,
     min_recovery_timeline: 144,

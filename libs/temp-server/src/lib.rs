@@ -138,6 +138,40 @@ impl TempServer {
         }
     }
 
+    /// Like [`TempServer::start`], for a server in recovery. Replay ends the server if the primary had more prepared
+    /// transactions than it allows, so it is started again with the primary's limit.
+    ///
+    /// # Errors
+    /// Fails if the server cannot be started, or exits for another reason.
+    pub async fn recover(&mut self, postgres: impl Fn() -> Command) -> Result<(), TempServerError> {
+        const NAME: &str = "max_prepared_transactions";
+        let configured = file_settings(&self.data_dir)
+            .get(NAME)
+            .and_then(|it| it.parse().ok());
+        let needed = |server: &TempServer| {
+            let recorded = server
+                .recorded_limits()
+                .into_iter()
+                .flatten()
+                .find(|(name, _)| *name == NAME);
+            recorded.map(|(_, value)| value).max(configured)
+        };
+        loop {
+            let (mut command, limit) = (postgres(), needed(self));
+            command.args(limit.map(|value| format!("--{NAME}={value}")));
+            match self.start(command).await {
+                Err(TempServerError::Exited { .. }) if needed(self) > limit => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// Returns the limits that the primary had at the position that recovery has reached.
+    #[must_use]
+    pub fn recorded_limits(&self) -> Option<Vec<(&'static str, u32)>> {
+        pg_formats::layout::recorded_limits(&os_account::read(self.data_dir.join("global/pg_control")).ok()?)
+    }
+
     /// If the server has exited, returns an error with the last relevant lines of its log, redacted.
     pub fn exit_error(&mut self) -> Option<TempServerError> {
         let exit = self.postmaster.as_mut()?.try_wait().transpose()?;

@@ -95,6 +95,9 @@ pub struct PostgresSection {
     /// The location of `pg_wal`, if it is outside the data directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wal_dir: Option<PathBuf>,
+    /// A file with the server's environment variables.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub environment_file: Option<PathBuf>,
     /// Whether bootstrap adopts a server that is already running.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub adopt_running: bool,

@@ -84,7 +84,11 @@ pub(super) async fn recover_and_compare(
 ) -> Result<(TempServerClient, Findings, Duration), DrillError> {
     let Some(paused) = wait_for_pause(temp_server, archive.source.as_ref(), reference.lsn).await? else {
         let findings = start.failed(&CompareError::NotReplayed(reference.lsn));
-        return Ok((wait_for_recovery(temp_server).await?, findings, Duration::ZERO));
+        return Ok((
+            wait_for_recovery(temp_server, archive.source.as_ref()).await?,
+            findings,
+            Duration::ZERO,
+        ));
     };
     on_phase("comparing");
     let begun = Instant::now();
@@ -95,7 +99,7 @@ pub(super) async fn recover_and_compare(
         replica.compare(archive, reading).await;
     }
     paused.rows("SELECT pg_wal_replay_resume()").await?;
-    let server = wait_for_recovery(temp_server).await?;
+    let server = wait_for_recovery(temp_server, archive.source.as_ref()).await?;
     let findings = replica.check_restored_indexes().await;
     Ok((server, findings, begun.elapsed()))
 }

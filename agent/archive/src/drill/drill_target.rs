@@ -2,7 +2,10 @@
 
 use super::error::DrillError;
 use pg_formats::Lsn;
-use repository::{BackupMetadata, Inventory, RecoveryTarget, RestorePlan, complete_backups, plan};
+use repository::{
+    BackupMetadata, IncarnationKey, Inventory, PlanError, RecoveryTarget, Repository, RestorePlan,
+    RestoreRequest, complete_backups, plan, plan_restore,
+};
 use std::ops::RangeInclusive;
 
 /// Selects the backup and the recovery target of a drill.
@@ -67,6 +70,32 @@ pub(crate) fn choose(
     }
     let target = Lsn(random(first..=last).saturating_mul(segment_bytes));
     Ok((planned(RecoveryTarget::Lsn(target), Some(&chosen.id))?, target))
+}
+
+/// Resolves the LSN that [`choose`] has picked to a WAL record, as a restore would. Moves it before a `DROP DATABASE`
+/// that it would interrupt.
+pub(super) async fn resolve(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    entries: &[BackupMetadata],
+    archived: &Inventory,
+    chosen: RestorePlan,
+) -> Result<RestorePlan, PlanError> {
+    let RecoveryTarget::Lsn(mut lsn) = chosen.target else {
+        return Ok(chosen);
+    };
+    loop {
+        let request = RestoreRequest {
+            target: &RecoveryTarget::Lsn(lsn),
+            exclusive: false,
+            backup: Some(&chosen.backup),
+            timeline: Some(chosen.timeline),
+        };
+        match plan_restore(repository, incarnation, entries, archived, &request, |_| ()).await {
+            Err(PlanError::WithinDropDatabase { before }) if before < lsn => lsn = before,
+            planned => return planned,
+        }
+    }
 }
 
 #[cfg(test)]

@@ -59,6 +59,8 @@ pub(crate) enum DrillError {
     InvalidLsn(String),
     #[error("recovery ended at {reached}, before the required LSN {expected}")]
     EndedEarly { reached: Lsn, expected: Lsn },
+    #[error("recovery ended at {reached}, but its target is the WAL record at {target}")]
+    MissedTarget { reached: Lsn, target: Lsn },
     #[error(
         "the restored database has no record of epoch {epoch}, written before {lsn}; its latest epoch is {found}"
     )]
@@ -77,6 +79,7 @@ impl DrillError {
                 | Self::TempServer(TempServerError::Exited { .. })
                 | Self::Check { .. }
                 | Self::EndedEarly { .. }
+                | Self::MissedTarget { .. }
                 | Self::EpochMissing { .. }
         )
     }

@@ -22,7 +22,7 @@ use agent_core::cluster::{ClusterState, DrilledBackup, JobKind};
 use agent_core::time::WallTime;
 use agent_ports::Consensus;
 use agent_ports::wall_time::stamp;
-use drill_target::{DrillTarget, choose, rotate_after};
+use drill_target::{DrillTarget, choose, resolve, rotate_after};
 use error::DrillError;
 use pg_formats::Lsn;
 use proto::archive::Comparison;
@@ -310,6 +310,8 @@ async fn execute(
     let verdict =
         verdict.filter(|it| it.cause != entry.id || it.objection != Objection::Marked(Mark::FailedDrill));
     result.warnings.extend(verdict.map(|it| it.to_string()));
+    let plan = Box::pin(resolve(&repository, &incarnation, &all_backups, &archived, plan)).await?;
+    required_lsn = plan.stop.map_or(required_lsn, |stop| stop.last_record);
     result.set_plan(&plan, required_lsn);
     // Prepare the temporary directory, and check that the restored data will fit.
     let mut temp_server = TempServer::create(
@@ -372,7 +374,7 @@ async fn execute(
         result.set_plan(setup.plan, required_lsn);
         check_free_space(&setup, 0)?;
     }
-    let pauses = matches!(reference, Some(Ok(_)));
+    let (pauses, stop) = (matches!(reference, Some(Ok(_))), setup.plan.stop);
     temp_server.configure()?;
     setup.configure(&pgctl, None, settings(&setup.plan.target, pauses))?;
     on_phase("recovering");
@@ -390,7 +392,7 @@ async fn execute(
         other => {
             let findings = other.and_then(Result::err).map(|why| start.failed(&why));
             (
-                wait_for_recovery(&mut temp_server).await?,
+                wait_for_recovery(&mut temp_server, archive.source.as_ref()).await?,
                 findings,
                 Duration::ZERO,
             )
@@ -414,6 +416,12 @@ async fn execute(
         return Err(DrillError::EndedEarly {
             reached: lsn,
             expected: required_lsn,
+        });
+    }
+    if let Some(stop) = stop.filter(|stop| stop.compare(lsn).is_ne()) {
+        return Err(DrillError::MissedTarget {
+            reached: lsn,
+            target: stop.last_record,
         });
     }
     check_epoch(archive, &server, lsn, result).await?;

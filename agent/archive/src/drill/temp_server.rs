@@ -5,9 +5,9 @@
 
 use crate::ArchiveConfig;
 use agent_ports::BackupSource;
-use pg_formats::layout::ControlLayout;
 use pg_temp_server::{Purpose, TempServerError};
 use repository::{RecoveryTarget, Tablespace, TablespaceError, TablespaceMapping, TablespaceRemap};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use tokio::sync::OwnedMutexGuard;
 
@@ -18,8 +18,8 @@ pub(crate) struct TempServer {
     pub(crate) superuser: String,
     pub(crate) major: u32,
     server: pg_temp_server::TempServer,
-    /// The limits with which the server was last started.
-    limits: Vec<String>,
+    /// The highest limits with which the server was started. Each start replays the earlier changes again.
+    limits: BTreeMap<&'static str, u32>,
     /// Released only after everything is removed, because the next drill uses the same directory.
     lock: Option<OwnedMutexGuard<()>>,
 }
@@ -39,7 +39,7 @@ impl TempServer {
             server: pg_temp_server::TempServer::create(&temp_dir_path(config), report)?,
             superuser: superuser.to_owned(),
             major,
-            limits: Vec::new(),
+            limits: BTreeMap::new(),
             lock: Some(lock),
         };
         for dir in [temp_server.data(), temp_server.tablespaces()] {
@@ -85,31 +85,22 @@ impl TempServer {
 
     pub(crate) fn start(&mut self, source: &dyn BackupSource) -> Result<(), TempServerError> {
         let mut postgres = source.low_priority_command("postgres");
-        self.limits = self.recorded_limits().unwrap_or_default();
-        postgres.args(&self.limits);
+        self.limits.extend(self.raised_limits());
+        postgres.args(
+            self.limits
+                .iter()
+                .map(|(name, value)| format!("--{name}={value}")),
+        );
         self.server.spawn(postgres)
     }
 
-    /// Returns whether recovery has passed a change of the limits since the server was started. A hot standby exits if
-    /// they were raised, and continues from there when it is started again.
-    pub(super) fn limits_have_changed(&self) -> bool {
-        self.recorded_limits().is_some_and(|limits| limits != self.limits)
-    }
-
-    /// Returns, as arguments of `postgres`, the limits that the primary had at the position that recovery has reached.
-    fn recorded_limits(&self) -> Option<Vec<String>> {
-        let control = os_account::read(self.data().join("global/pg_control")).ok()?;
-        let word = |at: usize| Some(u32::from_ne_bytes(*control.get(at..)?.first_chunk()?));
-        let layout = ControlLayout::of(word(ControlLayout::VERSION)?)?;
-        let limits = [
-            ("max_connections", layout.max_connections),
-            ("max_worker_processes", layout.max_worker_processes),
-            ("max_wal_senders", layout.max_wal_senders),
-            ("max_prepared_transactions", layout.max_prepared_transactions),
-            ("max_locks_per_transaction", layout.max_locks_per_transaction),
-        ];
-        let argument = |(name, at)| Some(format!("--{name}={}", word(at)?));
-        limits.into_iter().map(argument).collect()
+    /// Returns the limits that were higher on the primary, at the position that recovery has reached. The server can exit
+    /// there, and continues when it is started again.
+    pub(super) fn raised_limits(&self) -> Vec<(&'static str, u32)> {
+        let recorded = self.server.recorded_limits().into_iter().flatten();
+        recorded
+            .filter(|(name, value)| self.limits.get(name) < Some(value))
+            .collect()
     }
 
     /// If the server has exited, returns an error with the end of its log.

@@ -65,12 +65,22 @@ fn format_rows(rows: &Rows) -> Vec<String> {
     lines.collect()
 }
 
+/// Starts the server again if it has exited because a limit was too low. Fails after any other exit.
+fn keep_running(temp_server: &mut TempServer, source: &dyn BackupSource) -> Result<(), DrillError> {
+    match temp_server.exit_error() {
+        Some(_) if !temp_server.raised_limits().is_empty() => Ok(temp_server.start(source)?),
+        Some(error) => Err(error.into()),
+        None => Ok(()),
+    }
+}
+
 /// Waits until the server has finished recovery, and connects to it.
-pub(crate) async fn wait_for_recovery(temp_server: &mut TempServer) -> Result<TempServerClient, DrillError> {
+pub(crate) async fn wait_for_recovery(
+    temp_server: &mut TempServer,
+    source: &dyn BackupSource,
+) -> Result<TempServerClient, DrillError> {
     loop {
-        if let Some(error) = temp_server.exit_error() {
-            return Err(error.into());
-        }
+        keep_running(temp_server, source)?;
         if let Ok(server) = TempServerClient::connect(temp_server, "postgres").await
             && server
                 .value("SELECT pg_is_in_recovery()")
@@ -116,11 +126,7 @@ pub(crate) async fn wait_for_pause(
          WHEN pg_last_wal_replay_lsn() > '{lsn}' THEN 'reached' ELSE 'early' END"
     );
     loop {
-        match temp_server.exit_error() {
-            Some(_) if temp_server.limits_have_changed() => temp_server.start(source)?,
-            Some(error) => return Err(error.into()),
-            None => {}
-        }
+        keep_running(temp_server, source)?;
         if let Ok(server) = TempServerClient::connect(temp_server, "postgres").await {
             match server.value(&state).await.as_deref() {
                 Ok("ended") => return Ok(None),

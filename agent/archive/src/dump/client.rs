@@ -26,16 +26,30 @@ pub(crate) fn client_command(archive: &Archive, program: &str) -> Command {
 /// Builds a `pg_dump` command that writes the database's own encoding, whatever `client_encoding` is set to.
 pub(crate) async fn pg_dump_command(archive: &Archive, database: &str) -> Result<Command, DumpError> {
     let dbname = format!("--dbname={}", conninfo(database));
-    let mut query = client_command(archive, "psql");
-    query.args(["-AtX", "-c", "SHOW server_encoding", &dbname]);
     let mut command = client_command(archive, "pg_dump");
     // The repository compresses the dump.
     command.args([&dbname, "--compress=0"]);
     // `pg_dump` reports a failure to connect.
-    if let Some((true, encoding)) = run_to_completion(query).await? {
-        command.arg(format!("--encoding={}", encoding.trim()));
+    if let Some(encoding) = show(archive, database, "server_encoding").await? {
+        command.arg(format!("--encoding={encoding}"));
     }
     Ok(command)
+}
+
+/// Returns the value that a parameter has for `pg_dump`, or `None` if the database accepts no connection.
+pub(crate) async fn show(archive: &Archive, database: &str, name: &str) -> Result<Option<String>, DumpError> {
+    let mut query = client_command(archive, "psql");
+    query.args([
+        "-AtX",
+        "-c",
+        &format!("SHOW {name}"),
+        &format!("--dbname={}", conninfo(database)),
+    ]);
+    let output = run_to_completion(query)
+        .await?
+        .filter(|(succeeded, _)| *succeeded);
+    // Any warnings follow the value.
+    Ok(output.and_then(|(_, text)| Some(text.lines().next()?.to_owned())))
 }
 
 /// Returns a connection string for a database, whatever characters its name contains.

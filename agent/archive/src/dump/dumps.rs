@@ -142,6 +142,10 @@ async fn dump_all(
             server_version: facts.server_version,
             begun_ms: now_ms(),
             keep_until_ms: options.keep_until_ms,
+            lc_monetary: match database.is_empty() {
+                true => None,
+                false => super::client::show(archive, &database, "lc_monetary").await?,
+            },
             ..Dump::new(
                 &format!("{}-{sanitized}-{}", options.id, finished_dumps.len()),
                 &incarnation,

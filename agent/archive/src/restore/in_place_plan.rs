@@ -14,10 +14,10 @@ use agent_core::cluster::{RestorePoint, RestoreTarget};
 use agent_ports::PlannedRestore;
 use pg_formats::{Lsn, SystemId, TimelineId};
 use repository::{
-    BackupMetadata, IncarnationKey, Inventory, RecoveryPlan, RecoveryTarget, Repository, RestoreEstimate,
-    RestorePlan, RestoreRequest, Tablespace, TablespaceMapping, TimelineNote, backups, chain, inventory,
-    latest_drill_speed, plan_restore, plan_with_unarchived_wal, required_space, restored_sizes, show_time,
-    show_time_exactly,
+    BackupMetadata, IncarnationKey, Inventory, PlanError, RecoveryPlan, RecoveryTarget, Repository,
+    RestoreEstimate, RestorePlan, RestoreRequest, Tablespace, TablespaceMapping, TimelineNote, backups,
+    chain, inventory, latest_drill_speed, plan_restore, plan_with_unarchived_wal, required_space,
+    restored_sizes, show_time, show_time_exactly,
 };
 use std::path::{Path, PathBuf};
 use units::Size;
@@ -213,20 +213,29 @@ async fn plan_from_repository(
         backup: target.backup.as_deref(),
         timeline: target.timeline,
     };
-    let planned = match plan_restore(repository, incarnation, &all_backups, &archived, &request, |_| ()).await
+    let from_archive = plan_restore(repository, incarnation, &all_backups, &archived, &request, |_| ()).await;
+    // The node's WAL can have the target, or a later restore point of the same name.
+    let is_name = matches!(recovery_target, RecoveryTarget::Name(_));
+    let from_node = match from_archive
+        .as_ref()
+        .map_or_else(PlanError::may_be_recent, |_| is_name)
     {
-        Err(error) if error.may_be_recent() => {
-            let planned = plan_with_unarchived_wal(
+        true => {
+            plan_with_unarchived_wal(
                 repository,
                 incarnation,
                 &all_backups,
                 &archived,
                 &request,
                 wal_dir,
-            );
-            planned.await.ok_or(error)?
+            )
+            .await
         }
-        planned => planned?,
+        false => None,
+    };
+    let planned = match (from_archive, from_node) {
+        (Ok(archived), Some(recent)) if archived.stop == recent.stop => archived,
+        (from_archive, from_node) => from_node.map_or(from_archive, Ok)?,
     };
     // Find the backup with its ancestors, and check its version (`server_version` is 180001 for 18.1).
     let chain = chain(&all_backups, &planned.backup);
@@ -270,15 +279,14 @@ async fn plan_from_repository(
         resolved_target.timeline = Some(timeline);
     }
     // The replicated state cannot hold microseconds, so convert such a target time to an LSN.
-    let next_commit = planned.stop.and_then(|stop| stop.next_record);
-    if let (RecoveryTarget::Time(us), 1.., Some(next_commit)) =
-        (&recovery_target, requested.microseconds, next_commit)
+    if let (RecoveryTarget::Time(us), 1.., Some(stop)) =
+        (&recovery_target, requested.microseconds, planned.stop)
     {
         // An exclusive target omits a commit at exactly that time, so it is one microsecond earlier.
         let last_included_us = us - i64::from(target.exclusive);
         resolved_target = RestoreTarget {
-            point: RestorePoint::Lsn(next_commit),
-            exclusive: true,
+            point: RestorePoint::Lsn(stop.next_record.unwrap_or(stop.last_record)),
+            exclusive: stop.next_record.is_some(),
             backup: Some(planned.backup.clone()),
             timeline: Some(planned.timeline),
         };
@@ -320,7 +328,7 @@ fn settings(planned: &RestorePlan, archived: &Inventory) -> Vec<(String, String)
 }
 
 /// Formats the plan for the operator: its backup, timeline and WAL range, then warnings and WAL gaps (`holes`). `reach`
-/// is how far the archived WAL extends, and `reach_ms` is the corresponding time.
+/// is how far the archived WAL extends.
 fn describe(planned: &RestorePlan, entry: &BackupMetadata, archived: &Inventory) -> Vec<String> {
     let mut lines = vec![
         format!(
@@ -338,10 +346,10 @@ fn describe(planned: &RestorePlan, entry: &BackupMetadata, archived: &Inventory)
             planned.reach
         ),
     ];
-    if let Some(ms) = planned.reach_ms {
+    if let Some(micros) = planned.last_commit_us {
         lines.push(format!(
             "          archived until {}; later WAL is read from the node's data directory",
-            show_time(ms)
+            show_time_exactly(micros)
         ));
     }
     lines.extend(

@@ -8,7 +8,9 @@
 
 use crate::Archive;
 use crate::restore::in_place_plan::{InPlacePlan, Requested, describe_target};
-use agent_core::cluster::{ClusterState, Command, RestoreCommand, RestorePoint, RestoreTarget};
+use agent_core::cluster::{
+    ClusterState, Command, ProcedureKey, ProcedureKind, RestoreCommand, RestorePoint, RestoreTarget,
+};
 use agent_core::ids::RequestId;
 use agent_ports::grpc_error::refuse;
 use agent_ports::wall_time::stamp;
@@ -97,7 +99,12 @@ fn status(consensus: &dyn Consensus) -> RestoreClusterReply {
     reply.target = describe_target(&running.target);
     reply.round = running.round;
     reply.since_unix_ms = running.since.0;
-    reply.trouble = running.last_error.clone().unwrap_or_default();
+    // The coordinator records what the node cannot report as a failed step, such as the error with which its server exits.
+    let record = state
+        .procedures
+        .find(&ProcedureKey::new(ProcedureKind::Restore, &running.id));
+    let recorded = record.and_then(|it| Some(it.error.as_ref()?.message.clone()));
+    reply.trouble = running.last_error.clone().or(recorded).unwrap_or_default();
     if let Some(reached) = &running.reached {
         reply.reached_lsn = reached.position.lsn.to_string();
         reply.timeline = reached.position.timeline.0;

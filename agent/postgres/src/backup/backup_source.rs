@@ -121,9 +121,12 @@ impl Backups<'_> {
             "SELECT min(name) FROM pg_ls_archive_statusdir() WHERE name <= pg_walfile_name('{end}') || '.ready' \
              COLLATE \"C\" AND name LIKE '%.ready'"
         );
-        let started = Instant::now();
+        // A backlog may take any time, as long as its oldest file keeps changing.
+        let (mut oldest, mut since) = (String::new(), Instant::now());
         while let Some(name) = session.text(action, &waiting, SQL_TIMEOUT).await? {
-            if started.elapsed() > TIMEOUT {
+            if name != oldest {
+                (oldest, since) = (name, Instant::now());
+            } else if since.elapsed() > TIMEOUT {
                 let file = name.trim_end_matches(".ready");
                 return Err(PgError::Deadline {
                     action,

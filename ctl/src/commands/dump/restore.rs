@@ -382,7 +382,14 @@ fn approved_destination(
     destination
         .preflight
         .pass(format, consent, &question, Unattended::Proceed)?;
-    Ok(psql)
+    let Some(locale) = &dump.lc_monetary else {
+        return Ok(psql);
+    };
+    Ok(psql.with_monetary_locale(locale).unwrap_or_else(|| {
+        let locale = output::escape_control(locale);
+        eprintln!("warning: cannot set lc_monetary to \"{locale}\" on the destination; check any money values after the load");
+        psql
+    }))
 }
 
 /// Returns patterns for the relations that [`requested_entries`] can select.

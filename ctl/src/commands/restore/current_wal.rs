@@ -5,17 +5,12 @@ use crate::commands::wal::status::fetch_archive_status;
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::output::bytes;
-use crate::request_error::RequestError;
 use crate::session::Session;
 use crate::wall_time::utc;
 use pg_formats::{Lsn, TimelineId};
 use proto::archive::ArchiveCurrentWalRequest;
 use proto::control::Cluster;
 use repository::{IncarnationKey, RecoveryTarget, RestorePlan, Segment};
-use std::time::Duration;
-
-/// Longer than the agent waits for the archiver.
-const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// What the running cluster has done for a restore.
 pub(super) enum CurrentWal {
@@ -34,6 +29,10 @@ pub(super) enum CurrentWal {
 }
 
 impl CurrentWal {
+    pub(super) fn is_archived(&self) -> bool {
+        matches!(self, CurrentWal::Requested { error: None, .. })
+    }
+
     /// Describes the commits that a recovery to the end of the archive may lack. `None` means that it has all those that
     /// preceded the command.
     pub(super) fn lacking_from(&self, plan: &RestorePlan, segment_bytes: u64) -> Option<String> {
@@ -138,9 +137,7 @@ async fn request_archiving(
     let request = agent
         .client
         .archive_current_wal(ArchiveCurrentWalRequest { commit });
-    let answered = tokio::time::timeout(TIMEOUT, request).await;
-    let answered = answered.map_err(|_| Failure::Unreachable {
-        tried: vec![RequestError::TimedOutAfter(TIMEOUT).at_member(primary)],
-    })?;
+    // The agent waits for as long as its archiver makes progress.
+    let answered = request.await;
     answered.map(drop).map_err(|status| agent.failed(&status))
 }

@@ -83,13 +83,14 @@ pub(super) async fn run(globals: &Globals, request: &DirectoryRequest) -> Result
     let question = format!("Replace the data in \"{}\", including its WAL?", into.display());
     preflight.pass(format, consent, &question, unattended)?;
 
+    let limits = planned.replay_limits().await?;
     let server = launch::with_free_port(&request.server);
     let restore = FileRestore {
         config: &repositories.config,
         planned: &planned,
         mappings: &mappings,
         account: account.as_ref(),
-        purpose: Purpose::Standalone(&server),
+        purpose: Purpose::Standalone(&server, &limits),
         delta: request.delta,
     };
     let (into, stats) = restore.run(into).await?;
@@ -111,6 +112,7 @@ pub(super) async fn run(globals: &Globals, request: &DirectoryRequest) -> Result
         });
     }
     eprintln!("after starting the server, connect with: {connect}");
+    eprintln!("until its recovery has ended, the server answers with earlier data");
     isolation.print();
     cluster_settings::print_unrestored(opened).await;
     output::line(format!(

@@ -70,7 +70,7 @@ pub async fn run(globals: &Globals, request: &InPlaceRequest) -> Result<(), Fail
             follow(globals, &session, &cluster).await
         }
         InPlaceAction::Abort => {
-            if request.consent.dry_run && matches!(status.phase.as_str(), "" | "committing") {
+            if request.consent.dry_run && status.phase.is_empty() {
                 return Err(Failure::refused(
                     "no-restore",
                     "no restore that can be aborted is in progress",

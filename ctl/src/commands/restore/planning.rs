@@ -14,6 +14,7 @@ use repository::{
     Segment, Tablespace, chain, inventory, inventory_from, last_record_in, latest_drill_speed,
     restored_sizes,
 };
+use std::collections::BTreeMap;
 
 /// A restore plan, with the backup and the archived WAL that it uses.
 pub(super) struct PreparedPlan {
@@ -31,11 +32,29 @@ pub(super) struct PreparedPlan {
     pub sizes: (u64, Vec<Tablespace>),
     /// The estimated cost of the restore.
     pub forecast: RestoreEstimate,
-    /// Without a target, the cluster's commits that the restore may lack.
+    /// What the restore may lack, if WAL that is not archived could change its result.
     pub lacks: Option<String>,
 }
 
 impl PreparedPlan {
+    /// Reads the WAL to replay, and returns the limits that it sets.
+    pub(super) async fn replay_limits(&self) -> Result<BTreeMap<&'static str, u32>, Failure> {
+        let limits = repository::replay_limits(
+            &self.opened.repository,
+            &self.opened.incarnation_key,
+            &self.wal_inventory,
+            (&self.plan, &self.entry),
+            |segment| show_status_line(&format!("checking WAL segment {segment}")),
+        )
+        .await;
+        show_status_line("");
+        limits.map_err(|error| Failure::Refused {
+            id: "no-plan".to_owned(),
+            message: error.to_string(),
+            hint: "Nothing was changed. Run `pgctl backup verify --repair`, or choose another repository or target.".to_owned(),
+        })
+    }
+
     /// Formats the plan for the user. `holes` are gaps in the WAL archive, and `reach` is the last segment before any gap.
     pub(super) fn describe(&self) -> Vec<String> {
         let (plan, entry) = (&self.plan, &self.entry);
@@ -51,8 +70,11 @@ impl PreparedPlan {
             format!("timeline  {}", plan.describe_timeline(&self.wal_inventory)),
             format!("WAL       {} segments, up to {}", plan.segments, plan.reach),
         ];
-        if let Some(ms) = plan.reach_ms {
-            lines.push(format!("          archived until {}", time(ms)));
+        if let Some(micros) = plan.last_commit_us {
+            lines.push(format!(
+                "          archived until {}",
+                repository::show_time_exactly(micros)
+            ));
         }
         if self.names_repository {
             lines.push(format!("from      repository {}", self.opened.config.name));
@@ -127,8 +149,14 @@ pub(super) async fn plan_restore(
         planned = plan_from_best(target, sources).await;
     }
     let mut planned = planned.map_err(|no_plan| no_plan.failure);
-    if let (Ok(planned), Some(current), RecoveryTarget::Latest) = (&mut planned, current, &target.point) {
-        planned.lacks = current.lacking_from(&planned.plan, planned.wal_inventory.segment_bytes);
+    if let (Ok(planned), Some(current)) = (&mut planned, current) {
+        let lacks = current.lacking_from(&planned.plan, planned.wal_inventory.segment_bytes);
+        planned.lacks = match target.point {
+            RecoveryTarget::Latest => lacks,
+            RecoveryTarget::Name(_) if target.backup.is_none() && !current.is_archived() => lacks
+                .map(|lacks| format!("a later restore point of this name, if there is one among {lacks}")),
+            _ => None,
+        };
     }
     if let Err(Failure::Refused { hint, .. }) = &mut planned
         && let Some(alternatives) = incarnation::alternatives(opened).await
@@ -180,6 +208,13 @@ async fn plan_from_archive(target: &Target, opened: &OpenedRepository) -> Result
             (None, RecoveryTarget::Time(micros)) => entry.ended_ms <= micros / 1_000,
             (None, RecoveryTarget::Lsn(lsn)) => entry.stop <= *lsn,
         });
+    // The commits of a new primary whose clock is behind overlap with those of its predecessor.
+    let is_first_of_timeline = |backup: &BackupMetadata| {
+        let earlier = backups.iter().rfind(|it| it.stop <= backup.start);
+        earlier.is_some_and(|it| it.timeline != backup.timeline)
+    };
+    let is_time = matches!(target.point, RecoveryTarget::Time(_));
+    let likely_backup = likely_backup.filter(|it| !(is_time && is_first_of_timeline(it)));
     if let Some(likely_backup) = likely_backup.filter(|it| repository::unreliable(&backups, &it.id).is_none())
         && let Ok(wal_inventory) =
             inventory_from(&opened.repository, &opened.incarnation_key, likely_backup).await
@@ -217,8 +252,7 @@ fn hint_for(error: &PlanError) -> &'static str {
     match error {
         PlanError::TargetNotFound => {
             "If the target is recent, repeat the command on a node of the running cluster. \
-             If it is old, its WAL may have expired: a pin keeps only the backup, for --to-immediate. \
-             For a prepared transaction, specify --backup to let the server search for it."
+             If it is old, its WAL may have expired: a pin keeps only the backup, for --to-immediate."
         }
         PlanError::WithinDropDatabase { .. } => "An earlier time also keeps the database.",
         _ => "Check `pgctl backup list` and `pgctl wal holes`.",

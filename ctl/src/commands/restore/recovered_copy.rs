@@ -245,7 +245,7 @@ impl RestoredCopy {
 
     /// Recovers the copy and shuts it down.
     pub async fn recover(mut self, options: &RecoveryOptions<'_>) -> Result<Disabled, Failure> {
-        let postgres = self
+        let arguments = self
             .prepare(options)
             .map_err(failed("start the restored server"))?;
         eprintln!(
@@ -253,7 +253,14 @@ impl RestoredCopy {
             self.server.log_path().display()
         );
         let login = Target::socket(&self.work_dir, PORT, options.superuser).with("dbname", "template1");
-        self.server.start(postgres).await.map_err(failure)?;
+        let program = options.bin_dir.join("postgres");
+        let postgres = || {
+            let account = self.account.as_ref();
+            let mut command = account.map_or_else(|| Command::new(&program), |it| it.command(&program));
+            command.args(&arguments);
+            command
+        };
+        self.server.recover(postgres).await.map_err(failure)?;
         let reached = query(&login, REACHED_SQL).await?.concat();
         let [timeline, last_commit, end] = reached.as_slice() else {
             return Err(Failure::local("the restored server did not report its timeline"));
@@ -355,8 +362,8 @@ impl RestoredCopy {
         })
     }
 
-    /// Returns the command that starts the server. This is its first start, so it has its own configuration.
-    fn prepare(&self, options: &RecoveryOptions<'_>) -> std::io::Result<Command> {
+    /// Returns the server's arguments. This is its first start, so it has its own configuration.
+    fn prepare(&self, options: &RecoveryOptions<'_>) -> std::io::Result<Vec<String>> {
         // PostgreSQL is promoted to the first timeline that has no history file.
         for timeline in self.plan.timeline.0 + 1..=options.highest_timeline.0 {
             let path = self.data_dir().join(format!("pg_wal/{timeline:08X}.history"));
@@ -380,20 +387,12 @@ impl RestoredCopy {
         let hba_file = self.work_dir.join("pg_hba.conf");
         os_account::write(&hba_file, "local all all trust\n")?;
 
-        let program = options.bin_dir.join("postgres");
-        let mut postgres = self
-            .account
-            .as_ref()
-            .map_or_else(|| Command::new(&program), |it| it.command(&program));
         // The last value of a parameter applies.
-        postgres.args(
-            pg_temp_server::isolation()
-                .iter()
-                .map(|(name, value)| format!("--{name}={value}")),
-        );
-        postgres.args(RECOVERY_SETTINGS.map(|setting| format!("--{setting}")));
-        postgres.arg(format!("--hba_file={}", hba_file.display()));
-        Ok(postgres)
+        let isolation = pg_temp_server::isolation().into_iter();
+        let mut arguments = Vec::from_iter(isolation.map(|(name, value)| format!("--{name}={value}")));
+        arguments.extend(RECOVERY_SETTINGS.map(|setting| format!("--{setting}")));
+        arguments.push(format!("--hba_file={}", hba_file.display()));
+        Ok(arguments)
     }
 }
 

@@ -8,6 +8,7 @@ use crate::failure::Failure;
 use crate::repositories::repository_failure;
 use pg_temp_server::TempServer;
 use repository::{RecoverySetup, RecoveryTarget};
+use std::collections::BTreeMap;
 use std::path::Path;
 
 /// The reason why the recovery settings could not be written.
@@ -24,8 +25,8 @@ pub(super) enum ConfigureError {
 /// What a restored directory is for.
 #[derive(Clone, Copy)]
 pub(super) enum Purpose<'a> {
-    /// The user starts its server.
-    Standalone(&'a ServerOptions),
+    /// The user starts its server, whose recovery needs these limits.
+    Standalone(&'a ServerOptions, &'a BTreeMap<&'static str, u32>),
     /// pgctl reads it and deletes it.
     Temporary { socket_dir: &'a Path },
     /// `pgctl init` recovers it, and its agent will provide the certificate.
@@ -44,9 +45,10 @@ pub(super) fn configure(
     let mut settings = vec![("cluster_name", "restored".to_owned())];
     let mut action = Action::Promote;
     match purpose {
-        Purpose::Standalone(server) => {
+        Purpose::Standalone(server, limits) => {
             action = server.action;
             settings.extend(standalone_settings(setup.data, server)?);
+            settings.extend(raise_limits(setup.data, limits)?);
         }
         Purpose::Temporary { socket_dir } => {
             let production = pg_temp_server::file_settings(setup.data);
@@ -98,6 +100,28 @@ fn standalone_settings(
         settings.push(("shared_preload_libraries", String::new()));
         settings.push(("session_preload_libraries", String::new()));
     }
+    Ok(settings)
+}
+
+/// Raises the limits in the agent's file, which a cluster replaces when it adopts the directory. Returns those that
+/// `ALTER SYSTEM` would override there.
+fn raise_limits(
+    data_dir: &Path,
+    limits: &BTreeMap<&'static str, u32>,
+) -> std::io::Result<Vec<(&'static str, String)>> {
+    let original = isolation::original_settings(data_dir);
+    let is_too_low =
+        |name: &str, needed: u32| original.get(name).and_then(|it| it.parse().ok()) < Some(needed);
+    let raised = limits.iter().filter(|(name, needed)| is_too_low(name, **needed));
+    let mut settings = Vec::from_iter(raised.map(|(name, needed)| (*name, needed.to_string())));
+    let lines = String::from_iter(
+        settings
+            .iter()
+            .map(|(name, value)| format!("{name} = '{value}'\n")),
+    );
+    isolation::append(&data_dir.join("pgctl.conf"), &lines)?;
+    let altered = pg_conf_files::setting_lines(&data_dir.join("postgresql.auto.conf"));
+    settings.retain(|(name, _)| altered.iter().any(|line| line.name == *name));
     Ok(settings)
 }
 

@@ -135,6 +135,12 @@ pub(super) async fn run(globals: &Globals, request: &ExtractRequest) -> Result<(
 
 /// Returns why replacing the destination's data needs explicit consent, even in a script.
 fn danger(target: &Target, destination: Kinship, lacks_commits: bool) -> Option<&'static str> {
+    if matches!(target.point, RecoveryTarget::Name(_))
+        && lacks_commits
+        && !matches!(destination, Kinship::OtherCluster)
+    {
+        return Some("A later restore point of this name may not be archived.");
+    }
     if target.point != RecoveryTarget::Latest || target.timeline.is_some() {
         return None;
     }
@@ -169,7 +175,10 @@ impl<'a> Source<'a> {
     }
 
     /// Extracts `tables`, or else the whole database. Returns the path of the written file, or an empty string.
-    fn extract(&self, tables: &[String], sink: Sink<'_>) -> Result<(String, Report), Failure> {
+    fn extract(mut self, tables: &[String], mut sink: Sink<'_>) -> Result<(String, Report), Failure> {
+        if let Sink::Database { psql, .. } = &mut sink {
+            self.share_monetary_locale(psql)?;
+        }
         let mut report = Report::default();
         if tables.is_empty() {
             output::warn_unlogged("the restore");
@@ -201,6 +210,27 @@ impl<'a> Source<'a> {
             }
         }
         Ok((String::new(), report))
+    }
+
+    /// Makes both sides use the same format for `money`: the source's if the destination has it.
+    fn share_monetary_locale(&mut self, target: &mut Psql) -> Result<(), Failure> {
+        let own = self.psql.lines("SHOW lc_monetary")?.concat();
+        let of_target = target.lines("SHOW lc_monetary")?.concat();
+        for locale in [own.as_str(), "C"] {
+            if let Some(both) = self
+                .psql
+                .with_monetary_locale(locale)
+                .zip(target.with_monetary_locale(locale))
+            {
+                (self.psql, *target) = both;
+                return Ok(());
+            }
+        }
+        // The destination is behind a pooler.
+        if let Some(psql) = self.psql.with_monetary_locale(&of_target) {
+            self.psql = psql;
+        }
+        Ok(())
     }
 
     /// Returns a `pg_dump` command for `relations`, or for the whole database if the list is empty.

@@ -238,8 +238,8 @@ fn report_leftover(error: &TempServerError) {
 async fn start(server: &mut TempServer, environment: &Environment) -> Result<(), Failure> {
     let program = environment.program("postgres");
     let account = environment.account.as_ref();
-    let postgres = account.map_or_else(|| Command::new(&program), |account| account.command(&program));
-    server.start(postgres).await.map_err(failure)
+    let postgres = || account.map_or_else(|| Command::new(&program), |account| account.command(&program));
+    server.recover(postgres).await.map_err(failure)
 }
 
 async fn replayed_end(server: &TempServer, environment: &Environment) -> Result<Lsn, Failure> {

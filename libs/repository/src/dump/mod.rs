@@ -50,6 +50,9 @@ pub struct Dump {
     /// dump is kept as its schedule specifies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_until_ms: Option<i64>,
+    /// The locale in which `money` values are written. Releases before 0.6.0 did not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lc_monetary: Option<String>,
     pub parts: Vec<Part>,
     pub bytes: u64,
     /// BLAKE3 of the whole content.
@@ -73,6 +76,7 @@ impl Dump {
             begun_ms: 0,
             ended_ms: 0,
             keep_until_ms: None,
+            lc_monetary: None,
             parts: Vec::new(),
             bytes: 0,
             hash: String::new(),

@@ -10,9 +10,10 @@
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::error::Error;
 use crate::restore::restore_plan::{PlanError, RecoveryTarget, RestoreRequest};
-use crate::restore::target_search::{ReadSegment, commit_time, locate, stops_at_record};
+use crate::restore::target_search::{ReadSegment, locate, stops_at_record};
 use crate::restore::timeline_choice::{Ambiguous, TimelineNote};
 use crate::wal::inventory::Inventory;
+use crate::wal::transaction_records::commit_time;
 use crate::wal::wal_name::Segment;
 use crate::wal::wal_scan::{CLOCK_SKEW_MS, find_record};
 use pg_formats::{Lsn, TimelineId};
@@ -282,7 +283,7 @@ impl BranchSearch<'_, '_> {
         }
         // The time is on an abandoned branch. If it is after that branch's last commit, the intent is unclear.
         Ok(match last_commit {
-            Some((last_commit, last_commit_us)) if last_commit_us <= time => TimeLocation::AfterLastCommit(
+            Some((last_commit, last_commit_us)) if last_commit_us < time => TimeLocation::AfterLastCommit(
                 timeline,
                 Ambiguous::AfterEnd {
                     timeline,

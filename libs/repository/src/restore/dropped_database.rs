@@ -7,7 +7,7 @@
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::restore::restore_plan::PlanError;
 use crate::restore::stop_search::History;
-use crate::restore::target_search::commit_time;
+use crate::wal::transaction_records::commit_time;
 use crate::wal::wal_records::{record_type, xid};
 use pg_formats::Lsn;
 

@@ -13,9 +13,11 @@ use crate::restore::restore_plan::{
 use crate::restore::stop_search::{Commit, History, Search, Side, TargetRecord};
 use crate::restore::target_search::{ReadSegment, locate};
 use crate::restore::timeline_choice::TimelineNote;
+use crate::retention::RestoreWindow;
 use crate::timestamp::{format_micros, show_briefly};
 use crate::wal::inventory::Inventory;
 use crate::wal::page_header::check_segment;
+use crate::wal::wal_check::check_records;
 use crate::wal::wal_name::{Segment, WalName};
 use futures::FutureExt;
 use pg_formats::{Lsn, TimelineId};
@@ -59,11 +61,17 @@ pub async fn plan_with_unarchived_wal(
     let read_local = |segment: Segment| async move {
         let path = wal_dir.join(segment.to_string());
         let reading = tokio::task::spawn_blocking(move || os_account::read_large(path).ok());
-        let content: Vec<u8> = reading.await.ok()??;
+        let mut content: Vec<u8> = reading.await.ok()??;
         // This rejects a recycled file, whose page header has another address.
-        check_segment(segment, system_id, &content)
-            .is_ok()
-            .then_some(content)
+        check_segment(segment, system_id, &content).ok()?;
+        // The current segment ends with the records of the file's previous use.
+        let start = segment.start(inventory.segment_bytes);
+        if let Err(end) = check_records(start, &content, None) {
+            content
+                .get_mut(usize::try_from(end.at.0.checked_sub(start.0)?).ok()?..)?
+                .fill(0);
+        }
+        Some(content)
     };
     let mut extended = inventory.clone();
     for number in last + 1..u64::MAX {
@@ -96,12 +104,26 @@ pub async fn plan_with_unarchived_wal(
         reach: inventory.segment_name(timeline, last),
         reach_at: (timeline, last),
         reach_ms: inventory.written_ms.get(&(timeline, last)).copied(),
+        last_commit_us: None,
         ..plan
     })
 }
 
+/// Returns the latest time of `window` that is a possible target, in Unix microseconds, if its last segments have one.
+pub async fn last_commit_of(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    inventory: &Inventory,
+    window: &RestoreWindow,
+) -> Option<i64> {
+    let read = |segment| read_archived(repository, incarnation, segment).boxed();
+    let reach = Segment::parse(&window.to)?.number(inventory.segment_bytes.max(1));
+    let history = History::new(&read, &|_| (), inventory, window.timeline);
+    Some(history.last_commit(window.from_lsn, reach).await?.1)
+}
+
 /// Returns `None` for a segment that is damaged or has been deleted, because the target may be in another one.
-async fn read_archived(
+pub(super) async fn read_archived(
     repository: &Repository,
     incarnation: &IncarnationKey,
     segment: Segment,
@@ -159,8 +181,6 @@ pub(crate) async fn plan_reading(
                         .plan_lsn(at, if is_xid { side } else { Side::After })
                         .await?
                 }
-                // The search misses prepared transactions, so the server may look for one after a named backup.
-                None if is_xid && request.backup.is_some() => planner.plan_unresolved(request.target)?,
                 None => {
                     return planner
                         .plan_unresolved(request.target)
@@ -169,8 +189,13 @@ pub(crate) async fn plan_reading(
             }
         }
     };
+    let history = History::new(read, progress, inventory, plan.timeline);
+    let last_commit = history
+        .last_commit(planner.backup_of(&plan)?.stop, plan.reach_at.1)
+        .await;
     Ok(RestorePlan {
         timeline_note,
+        last_commit_us: last_commit.map(|(_, time)| time),
         ..plan
     })
 }
@@ -212,13 +237,37 @@ impl Planner<'_, '_> {
     }
 
     async fn plan_time(&self, time: i64) -> Result<RestorePlan, PlanError> {
-        let until = time.saturating_sub(i64::from(self.request.exclusive));
         let likely = self
             .backups
             .iter()
             .rfind(|it| it.ended_ms <= time / 1_000 && it.can_reach(self.inventory, self.timeline));
         let guess = likely.map_or(Lsn(0), |it| it.start);
-        let Search { target, last_commit } = self.history.find_time(until, guess).await?;
+        let until = time.saturating_sub(i64::from(self.request.exclusive));
+        let search = self.history.find_time(until, guess).await?;
+        // Concurrent commits with earlier times can follow the one with the latest.
+        let last_commit = search.last_commit.map(|(at, _)| at).unwrap_or_default();
+        let refusal = match self.plan_found(time, search).await {
+            Err(refusal)
+                if refusal.may_be_recent() || matches!(refusal, PlanError::NoEarlierCommit { .. }) =>
+            {
+                refusal
+            }
+            planned => return planned,
+        };
+        // No later commit is reachable, but the exact time of a commit names it.
+        let exact = self
+            .history
+            .find_time(until.saturating_sub(1), guess)
+            .await?
+            .target;
+        match exact.filter(|it| it.time == Some(until)) {
+            Some(commit) => self.plan_lsn(commit.at.max(last_commit), Side::After).await,
+            None => Err(refusal),
+        }
+    }
+
+    async fn plan_found(&self, time: i64, search: Search) -> Result<RestorePlan, PlanError> {
+        let Search { target, last_commit } = search;
         let Some(target) = target else {
             self.plan_unresolved(&RecoveryTarget::Immediate)?;
             return Err(PlanError::TargetNotArchived {
@@ -233,15 +282,15 @@ impl Planner<'_, '_> {
         }
         // The WAL before the first later commit is missing. The time at which a backup ended shows that it precedes the
         // target only if it is from the clock that timed the commits.
-        self.plan_unresolved(self.request.target)?;
-        let plan = self.plan_to(target).await?;
+        let explain = |error| self.plan_unresolved(self.request.target).err().unwrap_or(error);
+        let plan = self.plan_to(target).await.map_err(explain)?;
         let backup = self.backup_of(&plan)?;
         if backup.from_standby || backup.ended_ms > time / 1_000 {
-            return Err(PlanError::NoEarlierCommit {
+            return Err(explain(PlanError::NoEarlierCommit {
                 target: show_briefly(time),
                 backup: plan.backup,
                 nearest: target.time.map(format_micros).unwrap_or_default(),
-            });
+            }));
         }
         Ok(plan)
     }

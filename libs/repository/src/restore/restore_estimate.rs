@@ -252,6 +252,7 @@ mod tests {
             reach: "00000001000000000000000A".to_owned(),
             reach_at: (timeline, 10),
             reach_ms: Some(minutes(10)),
+            last_commit_us: None,
             segments: 9,
             holes: Vec::new(),
         };

@@ -3,8 +3,8 @@
 //! segments and timeline histories.
 //!
 //! The planner chooses a backup, follows the timeline history from there, and finds the last segment that recovery can
-//! reach without a gap. It then checks that the target is not beyond that segment. Finally, unless the operator chose
-//! the timeline, it selects the one on which the target lies.
+//! reach without a gap. It then checks that the target is not beyond that segment. Finally, it selects the timeline
+//! on which the target lies.
 
 use crate::backup::backup_metadata::{BackupMetadata, chain, complete_backups};
 use crate::restore::timeline_choice::{Ambiguous, TimelineNote};
@@ -78,6 +78,9 @@ pub struct RestorePlan {
     pub reach_at: (TimelineId, u64),
     /// When the segment `reach` was archived, in Unix milliseconds.
     pub reach_ms: Option<i64>,
+    /// The time of the last commit up to `reach`, in Unix microseconds. Unlike `reach_ms`, it is a possible target.
+    #[serde(skip)]
+    pub last_commit_us: Option<i64>,
     /// The maximum number of segments to replay.
     pub segments: u64,
     /// The gaps in this timeline history after `reach`.
@@ -160,6 +163,8 @@ pub enum PlanError {
     },
     #[error("could not search archived WAL for the recovery target: {0}")]
     SearchFailed(String),
+    #[error("could not read the WAL that the recovery needs: {0}")]
+    UnreadableWal(String),
     #[error("could not determine the timeline of the recovery target: {0}; specify it with --timeline")]
     TimelineUnread(String),
     #[error(
@@ -281,14 +286,15 @@ fn plan_from(
         reach: inventory.segment_name(reach_at.0, reach_at.1),
         reach_at,
         reach_ms: inventory.written_ms.get(&reach_at).copied(),
+        last_commit_us: None,
         segments: reach_at.1 + 1 - inventory.segment_number(chosen.start),
         spans,
         holes,
     };
     check_target_reachable(&plan, inventory, location.and_then(|location| location.at))?;
-    Ok(match request.timeline {
-        Some(_) => plan,
-        None => narrow_to_target_timeline(plan, inventory, chosen, location),
+    Ok(match (request.timeline, location) {
+        (Some(_), None) => plan,
+        _ => narrow_to_target_timeline(plan, inventory, chosen, location),
     })
 }
 

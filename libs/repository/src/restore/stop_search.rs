@@ -5,16 +5,20 @@
 
 use crate::error::Error;
 use crate::restore::restore_plan::PlanError;
-use crate::restore::target_search::{ReadSegment, commit_time};
+use crate::restore::target_search::ReadSegment;
 use crate::wal::inventory::Inventory;
+use crate::wal::transaction_records::commit_time;
 use crate::wal::wal_name::Segment;
 use crate::wal::wal_records::previous_record;
-use crate::wal::wal_scan::find_record;
+use crate::wal::wal_scan::{CLOCK_SKEW_MS, find_record};
 use agent_core::cluster::StopPoint;
 use futures::FutureExt;
 use parking_lot::Mutex;
 use pg_formats::{Lsn, TimelineId};
 use std::ops::Range;
+
+/// The number of segments in which the last commit is sought.
+const LAST_COMMIT_SEGMENTS: usize = 4;
 
 /// The archived WAL in the history of one timeline.
 pub(crate) struct History<'a, 'r> {
@@ -24,7 +28,7 @@ pub(crate) struct History<'a, 'r> {
     /// The timeline and number of each segment, in replay order. There may be gaps.
     segments: Vec<(TimelineId, u64)>,
     /// The rest of the last segment belongs to another timeline.
-    end: Lsn,
+    pub end: Lsn,
     /// The segments that were found to be damaged or deleted.
     unreadable: Mutex<Vec<Segment>>,
 }
@@ -112,6 +116,14 @@ impl<'a, 'r> History<'a, 'r> {
         self.segments.partition_point(|(_, number)| *number < wanted)
     }
 
+    /// Returns the segments with these indexes.
+    pub(crate) fn segments(&self, indexes: Range<usize>) -> Vec<Segment> {
+        let segments = self.segments.iter().take(indexes.end).skip(indexes.start);
+        segments
+            .map(|(timeline, number)| Segment::numbered(*timeline, *number, self.segment_bytes()))
+            .collect()
+    }
+
     fn has_gap_between(&self, earlier: Lsn, later: Lsn) -> bool {
         let distance = self.inventory.segment_number(later) - self.inventory.segment_number(earlier);
         distance > 1 && distance > (self.index_of(later) - self.index_of(earlier)) as u64
@@ -124,10 +136,7 @@ impl<'a, 'r> History<'a, 'r> {
         indexes: Range<usize>,
         mut visit: impl FnMut(Lsn, &[u8]) -> Option<T>,
     ) -> Result<Option<T>, Error> {
-        let segments = self.segments.iter().take(indexes.end).skip(indexes.start);
-        let segments: Vec<Segment> = segments
-            .map(|(timeline, number)| Segment::numbered(*timeline, *number, self.segment_bytes()))
-            .collect();
+        let segments = self.segments(indexes);
         let read = |segment: Segment| {
             async move {
                 (self.progress)(&segment.to_string());
@@ -141,6 +150,28 @@ impl<'a, 'r> History<'a, 'r> {
         };
         let visit = |at: Lsn, record: &[u8]| (at < self.end).then(|| visit(at, record))?;
         find_record(&read, segments, self.segment_bytes(), visit).await
+    }
+
+    /// Returns the commit with the latest time in the last segment that has any, from `from` up to the segment `reach`.
+    pub(crate) async fn last_commit(&self, from: Lsn, reach: u64) -> Option<Commit> {
+        let end = self.segments.partition_point(|(_, number)| *number <= reach);
+        for index in (self.index_of(from)..end).rev().take(LAST_COMMIT_SEGMENTS) {
+            let mut latest = None;
+            let visit = |at: Lsn, record: &[u8]| {
+                latest = latest.max(commit_time(record).filter(|_| at >= from).map(|time| (time, at)));
+                None::<()>
+            };
+            self.scan(index..index + 1, visit).await.ok()?;
+            if let Some((time, at)) = latest {
+                return Some((at, time));
+            }
+        }
+        None
+    }
+
+    /// Returns the first segment that a scan has skipped.
+    pub(crate) fn first_unreadable(&self) -> Option<Segment> {
+        self.unreadable.lock().iter().min().copied()
     }
 
     /// Finds the first record at or after `lsn`.
@@ -159,9 +190,13 @@ impl<'a, 'r> History<'a, 'r> {
     async fn last_segment_before(&self, until: i64, guess: usize) -> Result<usize, PlanError> {
         // A new primary's clock may be behind its predecessor's, so the timelines are tried in order.
         let begins_timeline = |index: &usize| self.segments[*index].0 != self.segments[index - 1].0;
-        let switches = (guess + 1..self.segments.len()).filter(begins_timeline);
-        let mut guesses = vec![guess];
-        guesses.extend(switches.flat_map(|index| [index - 1, index]));
+        let is_recent = |index: &usize| {
+            let written_ms = self.inventory.written_ms.get(&self.segments[*index]);
+            *index > guess || written_ms.is_none_or(|ms| *ms > until / 1_000 - CLOCK_SKEW_MS)
+        };
+        let switches = (1..self.segments.len()).filter(begins_timeline).filter(is_recent);
+        let mut guesses = Vec::from_iter(switches.flat_map(|index| [index - 1, index]).chain([guess]));
+        guesses.sort_unstable();
         let (mut found, mut left) = (0, 0..self.segments.len());
         while !left.is_empty() {
             let guess = guesses.iter().copied().find(|it| left.contains(it));

@@ -3,9 +3,11 @@
 use crate::backup::backup_metadata::{BackupMetadata, complete_backups};
 use crate::error::Error;
 use crate::restore::restore_plan::{RecoveryTarget, RestoreRequest, TargetLocation, newest_descendant};
-use crate::wal::inventory::{Inventory, SegmentRange};
+use crate::restore::stop_search::History;
+use crate::wal::inventory::Inventory;
+use crate::wal::transaction_records::{commit_time, ended_transaction};
 use crate::wal::wal_name::Segment;
-use crate::wal::wal_records::{RecordReader, main_data, record_type, xid};
+use crate::wal::wal_records::{RecordReader, main_data, record_type};
 use crate::wal::wal_scan::find_record;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, StreamExt};
@@ -16,16 +18,6 @@ const MAX_READ_AHEAD_BYTES: u64 = 64 << 20;
 const MAX_READ_AHEAD_SEGMENTS: u64 = 4;
 /// The resource manager ID and record type of a restore point: PostgreSQL's `RM_XLOG_ID` and `XLOG_RESTORE_POINT`.
 const RESTORE_POINT: (u8, u8) = (0, 0x70);
-/// The resource manager of transactions. Its record types, which follow, share their byte with a flag that
-/// `XACT_OPMASK` removes.
-const RM_XACT_ID: u8 = 1;
-const XACT_OPMASK: u8 = 0x70;
-const COMMIT: u8 = 0;
-const ABORT: u8 = 0x20;
-const COMMIT_PREPARED: u8 = 0x30;
-const ABORT_PREPARED: u8 = 0x40;
-/// PostgreSQL's timestamp epoch, 2000-01-01, in Unix milliseconds.
-const POSTGRES_EPOCH_MS: i64 = 946_684_800_000;
 
 /// Reads the content of a segment. `None` means that the search should skip the segment.
 pub(crate) type ReadSegment<'a> =
@@ -80,18 +72,16 @@ pub(crate) async fn locate(
     let candidates: Vec<&BackupMetadata> = candidates
         .filter(|entry| entry.can_reach(inventory, followed_timeline))
         .collect();
-    let oldest = candidates.iter().min_by_key(|entry| entry.start);
-    let spans = oldest.and_then(|oldest| {
-        inventory.recovery_ranges(oldest.start_timeline(inventory), oldest.start, followed_timeline)
-    });
-    let Some(spans) = spans else {
+    let Some(oldest) = candidates.iter().map(|entry| entry.start).min() else {
         return Ok(None);
     };
+    let history = History::new(read, progress, inventory, followed_timeline);
     let search = TargetSearch {
         read,
         progress,
         inventory,
-        spans,
+        segments: history.segments(history.index_of(oldest)..usize::MAX),
+        end: history.end,
         target: request.target,
     };
     let at = match request.named_backup(backups) {
@@ -104,37 +94,23 @@ pub(crate) async fn locate(
     Ok(Some(TargetLocation { timeline, at }))
 }
 
-/// A backward search through the WAL of one timeline history. `spans` lists the segments of each timeline in it, oldest
-/// first.
+/// A backward search through the WAL of one timeline history.
 struct TargetSearch<'a, 'r> {
     read: &'a ReadSegment<'r>,
     progress: &'a (dyn Fn(&str) + Sync),
     inventory: &'a Inventory,
-    spans: Vec<SegmentRange>,
+    /// Oldest first.
+    segments: Vec<Segment>,
+    /// The rest of the last segment belongs to another timeline.
+    end: Lsn,
     target: &'a RecoveryTarget,
 }
 
 impl TargetSearch<'_, '_> {
     /// Returns the archived segments whose number is at most `number`, newest first.
     fn segments_backward_from(&self, number: u64) -> Vec<Segment> {
-        let segment_bytes = self.inventory.segment_bytes;
-        let spans = self.spans.iter().rev();
-        let of_span = |span: &SegmentRange| {
-            let archived = self.inventory.segments.get(&span.timeline);
-            // `max` keeps the range valid for a span that starts after `number`. The filter below drops its segment.
-            let (timeline, range) = (span.timeline, span.first..=span.last.min(number).max(span.first));
-            let archived = archived
-                .into_iter()
-                .flat_map(move |archived| archived.range(range.clone()).rev());
-            archived
-                .map(move |segment_number| (timeline, *segment_number))
-                .collect::<Vec<_>>()
-        };
-        let all = spans
-            .flat_map(of_span)
-            .filter(|(_, segment_number)| *segment_number <= number);
-        all.map(|(timeline, segment_number)| Segment::numbered(timeline, segment_number, segment_bytes))
-            .collect()
+        let is_wanted = |segment: &Segment| segment.number(self.inventory.segment_bytes.max(1)) <= number;
+        self.segments.iter().rev().copied().filter(is_wanted).collect()
     }
 
     /// Scans the WAL before `end` for the target, newest segment first. After each segment, calls `is_enough` with its
@@ -183,7 +159,7 @@ impl TargetSearch<'_, '_> {
     /// returns the first match after the newest backup that precedes a match.
     async fn find_xid_or_name(&self, backups: &[&BackupMetadata]) -> Result<Option<Lsn>, Error> {
         let mut found = None;
-        self.scan_backward(Lsn(u64::MAX), |number, first| {
+        self.scan_backward(self.end, |number, first| {
             found = first.or(found);
             // Keep scanning back to the start of the newest backup before the match, in case there is an earlier one.
             found.is_some_and(|at| {
@@ -207,7 +183,8 @@ impl TargetSearch<'_, '_> {
         segments.retain(|segment| segment.number(segment_bytes) >= first);
         segments.reverse();
         let stop = |at: Lsn, record: &[u8]| {
-            (at >= backup.start && stops_at_record(self.target, at, record)?).then_some(at)
+            ((backup.start..self.end).contains(&at) && stops_at_record(self.target, at, record)?)
+                .then_some(at)
         };
         let mut found = find_record(self.read, segments, segment_bytes, stop).await?;
         if found.is_none() {
@@ -221,29 +198,16 @@ impl TargetSearch<'_, '_> {
     }
 }
 
-/// The time of a commit or abort record, in Unix microseconds.
-pub(crate) fn commit_time(record: &[u8]) -> Option<i64> {
-    let (rmid, info) = record_type(record)?;
-    let ends = [COMMIT, ABORT, COMMIT_PREPARED, ABORT_PREPARED];
-    if rmid != RM_XACT_ID || !ends.contains(&(info & XACT_OPMASK)) {
-        return None;
-    }
-    // The record's main data begins with the time, in microseconds since PostgreSQL's epoch.
-    Some(i64::from_le_bytes(*main_data(record)?.0.first_chunk()?).saturating_add(POSTGRES_EPOCH_MS * 1_000))
-}
-
 /// Returns whether recovery stops at this record, or `None` if the record is irrelevant to the target.
 pub(crate) fn stops_at_record(target: &RecoveryTarget, at: Lsn, record: &[u8]) -> Option<bool> {
     let (rmid, info) = record_type(record)?;
-    let transaction_op = (rmid == RM_XACT_ID).then_some(info & XACT_OPMASK);
     match target {
         RecoveryTarget::Latest | RecoveryTarget::Immediate => None,
         RecoveryTarget::Lsn(lsn) => Some(at >= *lsn),
         RecoveryTarget::Time(us) => Some(commit_time(record)? > *us),
         RecoveryTarget::Xid(wanted) => {
-            transaction_op.filter(|it| [COMMIT, ABORT].contains(it))?;
             // The server also compares only the low 32 bits.
-            (u64::from(xid(record)?) == wanted & u64::from(u32::MAX)).then_some(true)
+            (u64::from(ended_transaction(record)?) == wanted & u64::from(u32::MAX)).then_some(true)
         }
         RecoveryTarget::Name(name) => {
             let (data, _) = main_data(record).filter(|_| (rmid, info) == RESTORE_POINT)?;

@@ -28,7 +28,7 @@ pub(crate) const ALIGNMENT: usize = 8;
 pub(crate) struct Record {
     /// The record's offset in the segment.
     pub offset: usize,
-    /// Up to `RECORD_MAX` bytes of the record, as far as they are in this segment.
+    /// Up to `RECORD_MAX` bytes of the record, or all if it ends a prepared transaction, as far as they are in this segment.
     pub bytes: Vec<u8>,
     /// Whether some of those bytes are in the next segment.
     pub is_truncated: bool,
@@ -136,8 +136,8 @@ impl<'a> RecordReader<'a> {
     }
 
     /// Advances over `length` bytes of one record, skipping page headers and stopping at the end of the segment.
-    /// Returns at most the first `RECORD_MAX` of them, and whether the record is intact rather than abandoned.
-    fn consume_record_bytes(&mut self, length: usize) -> (Vec<u8>, bool) {
+    /// Returns at most the first `limit` of them, and whether the record is intact rather than abandoned.
+    fn consume_record_bytes(&mut self, length: usize, limit: usize) -> (Vec<u8>, bool) {
         let mut taken = Vec::new();
         let mut remaining = length;
         while remaining > 0 && self.offset < self.bytes.len() {
@@ -149,10 +149,10 @@ impl<'a> RecordReader<'a> {
                 self.offset = page_start;
                 return (taken, false);
             }
-            // Advance to the end of the record or of this page, but keep only the bytes that fit within `RECORD_MAX`.
+            // Advance to the end of the record or of this page, but keep only the bytes that fit within `limit`.
             let page_end = (self.offset / self.page_bytes + 1) * self.page_bytes;
             let chunk_len = remaining.min(page_end.min(self.bytes.len()).saturating_sub(self.offset));
-            let keep_len = chunk_len.min(RECORD_MAX.saturating_sub(taken.len()));
+            let keep_len = chunk_len.min(limit.saturating_sub(taken.len()));
             taken.extend_from_slice(
                 self.bytes
                     .get(self.offset..self.offset + keep_len)
@@ -167,7 +167,7 @@ impl<'a> RecordReader<'a> {
         (taken, true)
     }
 
-    /// Advances past the continuation of the previous segment's last record, and returns its leading bytes. They are
+    /// Advances past the continuation of the previous segment's last record, and returns its bytes. They are
     /// empty if the segment does not begin with a continuation.
     pub(crate) fn leading_continuation(&mut self) -> Vec<u8> {
         if self.offset >= self.bytes.len() {
@@ -178,7 +178,7 @@ impl<'a> RecordReader<'a> {
             return Vec::new();
         }
         self.offset = LONG_HEADER_BYTES;
-        let (rest, _) = self.consume_record_bytes(length);
+        let (rest, _) = self.consume_record_bytes(length, length);
         rest
     }
 
@@ -199,9 +199,15 @@ impl<'a> RecordReader<'a> {
                 return None;
             }
             let at = self.offset;
-            let (bytes, is_intact) = self.consume_record_bytes(length);
+            let mut limit = length.min(RECORD_MAX);
+            let (mut bytes, is_intact) = self.consume_record_bytes(length, limit);
+            // The ID of a prepared transaction is near the end of its record.
+            if length > limit && super::transaction_records::ends_prepared(&bytes) {
+                (self.offset, limit) = (at, length);
+                bytes = self.consume_record_bytes(length, limit).0;
+            }
             if is_intact {
-                let is_truncated = bytes.len() < length.min(RECORD_MAX);
+                let is_truncated = bytes.len() < limit;
                 return Some(Record {
                     offset: at,
                     bytes,

@@ -134,9 +134,7 @@ impl Environment {
         timeout(limit, cluster.pgctl_ok(&restore))
             .await
             .context("pgctl restore timed out")??;
-        // Set the limit explicitly, as the manual requires if it was raised after the backup.
-        let locks = format!("max_locks_per_transaction={}", super::MAX_LOCKS);
-        self.restored.start(&[&locks]).await?;
+        self.restored.start(&[]).await?;
         let address = self.restored.address;
         wait_until(
             "the restored server has completed recovery",

@@ -216,6 +216,7 @@ impl ClusterBuilder {
                     advertise: address,
                     socket_dir,
                     wal_dir: None,
+                    environment_file: None,
                     adopt_running: false,
                     initdb_options: Vec::new(),
                     hba: vec!["host all all all trust".to_owned()],

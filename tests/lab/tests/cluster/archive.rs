@@ -305,14 +305,24 @@ async fn restores_dropped_table_from_repository_alone() -> Result<()> {
         );
         restore_host.stop()?;
     }
-    // If a required segment is damaged, the server must stop instead of treating it as the end of the WAL.
+    // A damaged segment is refused. If it is damaged after the restore, the server must not take it for the end of WAL.
     let path = newest_segment(&repository)?;
     let intact = fs::read(&path)?;
     let mut damaged = intact.clone();
     let middle = damaged.len() / 2;
     damaged[middle] ^= 1;
-    fs::write(&path, damaged)?;
+    fs::write(&path, &damaged)?;
+    let refusal = restore_host
+        .restore(&[])
+        .err()
+        .context("the damage was not noticed")?;
+    ensure!(
+        format!("{refusal:#}").contains("is damaged") && !fs::exists(&restore_host.into)?,
+        "{refusal:#}"
+    );
+    fs::write(&path, &intact)?;
     restore_host.restore(&[])?;
+    fs::write(&path, damaged)?;
     // The server may already have stopped when `pg_ctl` checks.
     let _ = restore_host.start_without_waiting();
     wait_until("the server has stopped", DEADLINE, || async {

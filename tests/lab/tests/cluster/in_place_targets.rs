@@ -2,7 +2,7 @@
 //!
 //! At a target, the restore is in the phase `inspecting`: the restored server is read-only, and `--step` moves it to
 //! another target. The fixture's table has 1000 rows in the backup, 2000 after the transaction `xid` and at the restore
-//! point, and 2500 later. In the status, `trouble` is the released name for the current error.
+//! point, and 2500 later.
 
 use crate::archive::{create_repository_dir, wait_until_archived};
 use crate::fixture::{RECOVERY_TIMEOUT, start_with_goods, wait_for_value};
@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reaches_every_target_kind_and_reports_missing_target() -> Result<()> {
+async fn reaches_every_target_kind_and_refuses_a_missing_target() -> Result<()> {
     let lab = Lab::new()?;
     let repository = create_repository_dir(&lab)?;
     let fixture = RestoreFixture::start(&lab, "targets", &repository).await?;
@@ -38,34 +38,53 @@ async fn reaches_every_target_kind_and_reports_missing_target() -> Result<()> {
             .await
             .with_context(|| format!("{target:?}"))?;
     }
-    let mistyped = ["restore", "--step", "--to-name", "never made"];
-    let refused = fixture.cluster.pgctl(&mistyped).await?;
-    let status = fixture.restore(&["--status"]).await?;
-    ensure!(
-        !refused.status.success() && status["phase"] == "inspecting",
-        "{refused:?} {status}"
-    );
-    // After a named backup, the server looks for a transaction that may have been prepared. It would wait forever.
-    let backup = status["backup"].as_str().context("a backup")?;
-    let mut step = fixture
-        .cluster
-        .pgctl_command()?
-        .args(["restore", "--step", "--to-xid", "4000000", "--backup", backup])
-        .spawn()?;
-    let reported = wait_until("the unreachable target is reported", RECOVERY_TIMEOUT, || async {
+    let backup = fixture.restore(&["--status"]).await?["backup"].clone();
+    let backup = backup.as_str().context("a backup")?;
+    for missing in [
+        &["--to-name", "never made"][..],
+        &["--to-xid", "4000000", "--backup", backup],
+    ] {
+        let refused = fixture
+            .cluster
+            .pgctl(&[&["restore", "--step"], missing].concat())
+            .await?;
         let status = fixture.restore(&["--status"]).await?;
-        let error = status["trouble"].as_str().unwrap_or_default();
         ensure!(
-            status["phase"] == "restoring" && error.contains("target was not reached"),
-            "{status}"
+            !refused.status.success() && status["phase"] == "inspecting",
+            "{refused:?} {status}"
         );
+    }
+    fixture.abort().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_status_has_the_error_of_a_server_that_does_not_start() -> Result<()> {
+    let lab = Lab::new()?;
+    let builder = Cluster::builder(&lab, "unloadable").data_nodes(1);
+    let mut cluster = builder.repository(&create_repository_dir(&lab)?).build()?;
+    let (_, primary) = start_with_goods(&mut cluster).await?;
+    sql::query(
+        primary,
+        "ALTER SYSTEM SET shared_preload_libraries = 'removed_since'",
+    )
+    .await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    sql::query(primary, "ALTER SYSTEM RESET shared_preload_libraries").await?;
+    sql::query(primary, "INSERT INTO goods VALUES (1001)").await?;
+    let begin = ["restore", "--in-place", "--yes", "--to-immediate"];
+    let mut restore = cluster.pgctl_command()?.args(begin).spawn()?;
+    let reported = wait_until("the server's error is shown", RECOVERY_TIMEOUT, || async {
+        let status = cluster.pgctl_ok(&["restore", "--status"]).await?;
+        ensure!(status.contains("removed_since"), "{status}");
         Ok(())
     })
     .await;
-    step.kill()?;
-    step.wait()?;
-    reported.with_context(|| fixture.logs())?;
-    fixture.abort().await
+    restore.kill()?;
+    restore.wait()?;
+    reported?;
+    cluster.pgctl_ok(&["restore", "--abort", "--yes"]).await?;
+    assert_eq!(sql::value(primary, "SELECT sum(id) FROM goods").await?, "501501");
+    Ok(())
 }
 
 /// Replay pauses where a limit was raised, although the cluster's setting is low again.

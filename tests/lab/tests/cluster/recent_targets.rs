@@ -154,3 +154,41 @@ async fn verification_waits_for_the_wal_of_a_new_backup() -> Result<()> {
     ensure!(verified.is_err(), "a damaged segment passed: {verified:?}");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_printed_end_of_a_lost_archive_is_a_target() -> Result<()> {
+    let lab = Lab::new()?;
+    let builder = Cluster::builder(&lab, "printed").data_nodes(1);
+    let mut cluster = builder.repository(&create_repository_dir(&lab)?).build()?;
+    let (name, primary) = start_with_goods(&mut cluster).await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    sql::query(primary, "SELECT pg_create_restore_point('nightly')").await?;
+    sql::query(primary, "INSERT INTO goods VALUES (1001)").await?;
+    wait_until_archived(&cluster, &name).await?;
+    let config = cluster.config_path(&name);
+    let by_name = [
+        "restore",
+        "--dry-run",
+        "--config",
+        &config,
+        "--to-name",
+        "nightly",
+    ];
+    ensure!(!cluster.pgctl_ok(&by_name).await?.contains("LACKS"));
+    cluster.node_mut(&name).power_off()?;
+
+    let host = crate::archive::RestoreHost::new(&lab, &cluster, "rescue").await?;
+    ensure!(host.pgctl(&by_name)?.contains("a later restore point"));
+    let preview = host.pgctl(&by_name[..4])?;
+    let until = preview
+        .lines()
+        .find_map(|line| line.trim().strip_prefix("archived until "));
+    host.restore(&["--to-time", until.context(preview.clone())?])?;
+    host.start().await?;
+    crate::fixture::wait_for_value(host.address, "SELECT pg_is_in_recovery()", "f").await?;
+    assert_eq!(
+        sql::value(host.address, "SELECT sum(id) FROM goods").await?,
+        "501501"
+    );
+    host.stop()
+}

@@ -152,3 +152,71 @@ async fn the_printed_properties_are_for_the_destination() -> Result<()> {
     assert_eq!(sql::value(server, settings).await?, "1");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn money_keeps_its_value_between_databases_with_different_locales() -> Result<()> {
+    let lab = Lab::new()?;
+    let (locales, environment) = (lab.dir().join("locales"), lab.dir().join("environment"));
+    std::fs::create_dir(&locales)?;
+    let mut localedef = std::process::Command::new("localedef");
+    localedef
+        .args(["-i", "de_DE", "-f", "UTF-8"])
+        .arg(locales.join("de_DE.UTF-8"));
+    ensure!(localedef.status()?.success());
+    std::fs::write(&environment, format!("LOCPATH={}\n", locales.display()))?;
+    let builder = Cluster::builder(&lab, "money").data_nodes(1);
+    let mut cluster = builder.repository(&create_repository_dir(&lab)?).build()?;
+    let postgres = cluster
+        .node_mut("n1")
+        .config
+        .postgres
+        .as_mut()
+        .context("a server")?;
+    postgres.environment_file = Some(environment);
+    let bin_dir = postgres.bin_dir.display().to_string();
+    let (name, server) = start_with_goods(&mut cluster).await?;
+    for (database, locale) in [("euro", "de_DE.UTF-8"), ("plain", "C")] {
+        sql::query(server, &format!("CREATE DATABASE {database}")).await?;
+        sql::query(
+            server,
+            &format!("ALTER DATABASE {database} SET lc_monetary = '{locale}'"),
+        )
+        .await?;
+        sql::query_in(
+            server,
+            database,
+            &format!("CREATE TABLE {database} AS SELECT 1234.56::money AS price"),
+        )
+        .await?;
+    }
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    let dump = json(&cluster, &["dump", "create", "--database", "euro"]).await?;
+    let from_dump = ["dump", "restore", dump[0]["id"].as_str().context("no dump")?];
+    let (config, scratch) = (cluster.config_path(&name), lab.dir().display().to_string());
+    for (command, table, destination) in [
+        (&from_dump[..], "euro", "plain"),
+        (&[&from_dump[..], &["--clean"]].concat(), "euro", "euro"),
+        (&["restore", "--table", "plain.public.plain"], "plain", "euro"),
+    ] {
+        let connection = format!("postgresql://postgres@{server}/{destination}");
+        let options = [
+            "--config",
+            &config,
+            "--scratch",
+            &scratch,
+            "--bin-dir",
+            &bin_dir,
+            "--connection",
+            &connection,
+        ];
+        cluster.pgctl_ok(&[command, &options].concat()).await?;
+        let price = sql::query_in(
+            server,
+            destination,
+            &format!("SELECT price::numeric FROM {table}"),
+        )
+        .await?;
+        assert_eq!(price, [[Some("1234.56".to_owned())]], "{command:?}");
+    }
+    Ok(())
+}

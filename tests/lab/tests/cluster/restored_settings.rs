@@ -58,3 +58,79 @@ async fn drills_and_table_restores_pass_raised_limits_and_short_timeouts() -> Re
     ensure!(drill["comparison"]["outcome"] == "equal", "{drill}");
     Ok(())
 }
+
+/// The first backup precedes all tuning, and the limits are low again at the end of the archive.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_copy_reaches_a_prepared_transaction_under_limits_that_were_raised_and_reverted() -> Result<()>
+{
+    const SUM: &str = "SELECT sum(id) FROM goods";
+    let lab = Lab::new()?;
+    let builder = Cluster::builder(&lab, "prepared").data_nodes(1);
+    let mut cluster = builder.repository(&create_repository_dir(&lab)?).build()?;
+    let (name, primary) = start_with_goods(&mut cluster).await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    let set_limits = async |connections: &str, prepared: &str| {
+        let settings = [
+            format!("postgres.max_connections={connections}"),
+            format!("postgres.max_prepared_transactions={prepared}"),
+        ];
+        cluster
+            .pgctl_ok(&["config", "set", &settings[0], &settings[1]])
+            .await?;
+        cluster.pgctl_ok(&["restart", "--yes"]).await?;
+        wait_for_value(primary, "SHOW max_prepared_transactions", prepared).await
+    };
+    let connections = sql::value(primary, "SHOW max_connections").await?;
+    set_limits("250", "5").await?;
+    // The new tables make the commit record long.
+    let tables = String::from_iter((0..20).map(|n| format!("CREATE TABLE t{n} (a text PRIMARY KEY);")));
+    sql::query(
+        primary,
+        &format!("BEGIN; {tables} INSERT INTO goods VALUES (1001); PREPARE TRANSACTION 'p'"),
+    )
+    .await?;
+    let xid = sql::value(primary, "SELECT transaction FROM pg_prepared_xacts").await?;
+    sql::query(primary, "COMMIT PREPARED 'p'").await?;
+    set_limits(&connections, "0").await?;
+    sql::query(primary, "INSERT INTO goods VALUES (1002)").await?;
+    sql::query(primary, "CREATE DATABASE rescue").await?;
+    wait_until_archived(&cluster, &name).await?;
+
+    let host = RestoreHost::new(&lab, &cluster, "rescue").await?;
+    for (options, sum) in [
+        (&[][..], "502503"),
+        (&["--to-xid", &xid], "501501"),
+        (&["--to-xid", &xid, "--exclusive"], "500500"),
+    ] {
+        host.restore(options)?;
+        host.start().await?;
+        wait_for_value(host.address, "SELECT pg_is_in_recovery()", "f").await?;
+        assert_eq!(sql::value(host.address, SUM).await?, sum, "{options:?}");
+        host.stop()?;
+    }
+    host.restore(&["--to-xid", &xid, "--action", "pause"])?;
+    host.start().await?;
+    wait_for_value(host.address, "SELECT pg_is_wal_replay_paused()", "t").await?;
+    assert_eq!(sql::value(host.address, SUM).await?, "501501");
+    host.stop()?;
+
+    let (config, scratch) = (cluster.config_path(&name), lab.dir().display().to_string());
+    let rescue = format!("postgresql://postgres@{primary}/rescue");
+    let source = [
+        "restore",
+        "--config",
+        &config,
+        "--scratch",
+        &scratch,
+        "--to-xid",
+        &xid,
+    ];
+    let table = ["--table", "postgres.public.goods", "--connection", &rescue];
+    cluster.pgctl_ok(&[&source[..], &table].concat()).await?;
+    assert_eq!(
+        sql::query_in(primary, "rescue", SUM).await?,
+        [[Some("501501".to_owned())]]
+    );
+    cluster.pgctl_ok(&["backup", "drill"]).await?;
+    Ok(())
+}

@@ -4,6 +4,7 @@ use super::*;
 use crate::backup::backup_metadata::tests::entry;
 use crate::restore::planner::plan_reading;
 use crate::restore::restore_plan::{PlanError, RestorePlan};
+use crate::wal::transaction_records::{POSTGRES_EPOCH_MS, RM_XACT_ID};
 use crate::wal::wal_records::tests::{SEGMENT, filler, record, wal};
 use pg_formats::{TimelineHistory, TimelineSwitch};
 use std::collections::BTreeMap;
@@ -15,13 +16,9 @@ fn pg_timestamp(ms: i64) -> [u8; 8] {
     ((ms - POSTGRES_EPOCH_MS) * 1000).to_le_bytes()
 }
 
-/// Builds a commit record with the flag that `XACT_OPMASK` removes. Bytes 4 to 8 of the header are the XID.
+/// Builds a commit record with the flag `XLOG_XACT_HAS_INFO`. Bytes 4 to 8 of the header are the XID.
 pub(crate) fn commit(xid: u32, ms: i64) -> Vec<u8> {
-    let mut record = record(
-        RM_XACT_ID,
-        COMMIT | 0x80,
-        &[&pg_timestamp(ms)[..], &[1; 40]].concat(),
-    );
+    let mut record = record(RM_XACT_ID, 0x80, &[&pg_timestamp(ms)[..], &[1; 40]].concat());
     record[4..8].copy_from_slice(&xid.to_le_bytes());
     record
 }
@@ -109,8 +106,8 @@ impl Fixture {
             let timeline = if number < 5 { TimelineId(1) } else { plan.timeline };
             let mut reader = RecordReader::new(&self.wal[&Segment::numbered(timeline, number, BYTES)]);
             while let Some(record) = reader.next_record() {
-                if number * BYTES + record.offset as u64 <= last.0 && commit_time(&record.bytes).is_some() {
-                    xids.extend(xid(&record.bytes));
+                if number * BYTES + record.offset as u64 <= last.0 {
+                    xids.extend(ended_transaction(&record.bytes));
                 }
             }
         }
@@ -209,13 +206,15 @@ async fn every_time_has_exactly_its_commits_whatever_the_other_clocks_show() {
 #[tokio::test]
 async fn a_time_after_the_last_commit_is_refused_with_a_possible_target() {
     let (fixture, last) = (fixture(), 8 * MINUTE + MINUTE / 2);
-    assert!(
-        fixture
-            .plan(RecoveryTarget::time_ms(last - 1), false)
-            .await
-            .is_ok()
-    );
-    for (ms, is_in_future) in [(last, false), (9_000_000_000_000, true)] {
+    let printed = fixture
+        .plan(RecoveryTarget::Latest, false)
+        .await
+        .unwrap()
+        .last_commit_us;
+    assert_eq!(printed, Some(last * 1_000));
+    let plan = fixture.plan(RecoveryTarget::time_ms(last), false).await;
+    assert_eq!(fixture.replayed(&plan.unwrap()).last(), Some(&208));
+    for (ms, is_in_future) in [(last + 1, false), (9_000_000_000_000, true)] {
         let error = fixture
             .plan(RecoveryTarget::time_ms(ms), false)
             .await
