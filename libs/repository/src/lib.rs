@@ -56,6 +56,7 @@ pub use backup::backup_metadata::{
     readable_backups,
 };
 pub use backup::blocks::{InterruptedBackup, Seed, find_interrupted};
+pub use backup::changed_templates::BackupWal;
 pub use backup::files::{CopiedFiles, CopyOptions, DamagedPage};
 pub use backup::finish_backup::finish_backup;
 pub use backup::manifest::WalRange;
@@ -86,7 +87,7 @@ pub use restore::planner::{last_commit_of, plan_restore, plan_with_unarchived_wa
 pub use restore::recovery::{ForkSegment, RecoveryPlan};
 pub use restore::recovery_reader::{RecoveryFile, RecoveryReader};
 pub use restore::recovery_setup::RecoverySetup;
-pub use restore::replay_limits::replay_limits;
+pub use restore::replay_needs::{ReplayNeeds, replay_needs};
 pub use restore::restore_estimate::{DrillSpeed, EstimatedTimes, RestoreEstimate, latest_drill_speed};
 pub use restore::restore_plan::{PlanError, RecoveryTarget, RestorePlan, RestoreRequest, plan};
 pub use restore::tablespace_records::established_tablespaces;

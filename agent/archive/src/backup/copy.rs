@@ -10,14 +10,16 @@ use agent_core::cluster::{JobKind, ProcedureKind, WorkUnit};
 use agent_ports::SourceFacts;
 use agent_ports::wall_time::now_ms;
 use repository::{
-    BackupMetadata, CopyOptions, IncarnationKey, Progress, ProgressMeter, Repository, WalRange,
+    BackupMetadata, BackupWal, CopyOptions, IncarnationKey, Progress, ProgressMeter, Repository, WalRange,
 };
 use std::convert::Infallible;
 use std::num::NonZeroU64;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 /// How often progress is reported.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+/// A database that is older than this when a backup begins is not created by the backup's WAL.
+const LONGEST_CREATION: Duration = Duration::from_secs(3_600);
 
 impl BackupJob {
     /// Stores a backup of the server, without waiting for its WAL. Dropping the future cancels it.
@@ -30,7 +32,13 @@ impl BackupJob {
     ) -> Result<BackupMetadata, BackupError> {
         let (config, source) = (&self.archive.config, self.archive.source.as_ref());
         let runtime = BackupRuntime::start(config.workers)?;
-        let major = server_facts.server_version / 10_000;
+        let SourceFacts {
+            system_id,
+            segment_bytes,
+            server_version,
+            ..
+        } = server_facts;
+        let major = server_version / 10_000;
         let locate_databases = || {
             let data_dir = config.data_dir.clone();
             tokio::task::spawn_blocking(move || DatabaseLocations::read(&data_dir, major))
@@ -45,6 +53,8 @@ impl BackupJob {
 
         // A move forces a checkpoint before it removes anything, so one that has ended by now is not replayed.
         let locations = locate_databases().await??;
+        #[expect(clippy::disallowed_methods, reason = "it is compared with file times")]
+        let creations_since = SystemTime::now() - LONGEST_CREATION;
         let session = source.start_backup().await?;
         let started = session.started();
         let (check, mut required) = (started.page_check, source.required_files().await?);
@@ -63,11 +73,31 @@ impl BackupJob {
             error = session.failure() => return Err(error.into()),
             never = self.keep_reporting(&meter, begun) => match never {},
         };
-        if let Some(oid) = locations.moved_before(&locate_databases().await??) {
+        let later_locations = locate_databases().await??;
+        if let Some(oid) = locations.moved_before(&later_locations) {
             return Err(BackupError::DatabaseMoved { oid });
         }
         let stopped = session.stop().await?;
         drop(session);
+        let wal = Vec::from_iter(stopped.wal.iter().map(|(timeline, range)| WalRange {
+            timeline: *timeline,
+            start: range.start,
+            stop: range.end,
+        }));
+        if let Some(repository) = repositories.first()
+            && later_locations.has_one_newer_than(creations_since)
+        {
+            let backup_wal = BackupWal {
+                ranges: &wal,
+                directory: &config.data_dir.join("pg_wal"),
+                system_id,
+                segment_bytes,
+                server_version,
+            };
+            if let Some(oid) = Box::pin(backup_wal.changed_template(repository, incarnation)).await? {
+                return Err(BackupError::TemplateChanged { oid });
+            }
+        }
         self.report_copy(meter.read(), begun);
         if !copied.skipped.is_empty() {
             let skipped = copied.skipped.join(", ");
@@ -98,15 +128,8 @@ impl BackupJob {
             // Finish the backup only if the job is still assigned to this node.
             (scheduled.check_claim)().await.map_err(BackupError::ClaimLost)?;
         }
-        let finishing = runtime.run(async move {
-            let wal = stopped.wal.into_iter().map(|(timeline, range)| WalRange {
-                timeline,
-                start: range.start,
-                stop: range.end,
-            });
-            let wal: Vec<WalRange> = wal.collect();
-            writer.finish_copy(copied, &stopped.label, &wal, now_ms()).await
-        });
+        let finishing =
+            runtime.run(async move { writer.finish_copy(copied, &stopped.label, &wal, now_ms()).await });
         let entry = finishing.await??;
         if let Some(first) = entry.damage.first() {
             let text = format!(

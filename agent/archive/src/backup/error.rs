@@ -32,6 +32,11 @@ pub(crate) enum BackupError {
     )]
     DatabaseMoved { oid: u32 },
     #[error(
+        "the database with OID {oid} was changed or vacuumed during the backup after CREATE DATABASE had copied its \
+         files, so the copy could not be restored; repeat the backup"
+    )]
+    TemplateChanged { oid: u32 },
+    #[error(
         "cannot take a backup on this standby: its replay is stuck at {replayed}, {behind} of WAL behind the primary; \
          choose another node, or see \"pgctl status\""
     )]

@@ -64,8 +64,15 @@ impl DatabaseLocations {
         Ok(locations)
     }
 
+    /// Returns whether a user has created one of the databases after `since`.
+    pub(super) fn has_one_newer_than(&self, since: SystemTime) -> bool {
+        const FIRST_USER_OID: u32 = 16_384;
+        let mut locations = self.0.range(FIRST_USER_OID..).flat_map(|(_, it)| it);
+        locations.any(|(_, written)| *written > since)
+    }
+
     /// Returns a database that still exists in `later`, but with other locations. One that was created or dropped in
-    /// between is replayed correctly.
+    /// between does not count.
     pub(super) fn moved_before(&self, later: &DatabaseLocations) -> Option<u32> {
         let has_moved = |oid, before: &BTreeSet<_>| later.0.get(oid).is_some_and(|now| before != now);
         let moved = self.0.iter().find(|(oid, before)| has_moved(*oid, before));

@@ -16,10 +16,10 @@ use agent_ports::{
     TablespaceDirFactory,
 };
 use futures::future::{BoxFuture, FutureExt};
-use pg_formats::{SystemId, WalEnd};
+use pg_formats::{Lsn, SystemId, TimelineId, WalEnd};
 use repository::{
-    BackupMetadata, Destination, Error, IncarnationKey, Repository, RestoreStats, Seed, TablespaceMapping,
-    backups, chain, established_tablespaces, inventory_for, restore, unreliable,
+    BackupMetadata, Destination, Error, IncarnationKey, RecoveryTarget, Repository, RestoreStats, Seed,
+    TablespaceMapping, backups, chain, established_tablespaces, inventory_for, plan, restore, unreliable,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,8 +30,8 @@ const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 impl Archive {
-    /// Returns the backup to use for a new standby, from the first repository that has one. If none has, the error of
-    /// any repository that failed is returned.
+    /// Returns the backup to use for a new standby, from the repository with the latest history. If none has one, the
+    /// error of any repository that failed is returned.
     async fn newest_complete(
         &self,
         system_id: SystemId,
@@ -39,14 +39,17 @@ impl Archive {
     ) -> Result<Option<BackupMetadata>, Error> {
         let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
         let (usable, mut last_error) = self.repository_set.usable(&incarnation).await;
+        let mut found = Vec::new();
         for opened in usable {
             match newest_complete_in(&opened.plain, &incarnation, major).await {
-                Ok(Some(entry)) => return Ok(Some(entry)),
-                Ok(None) => {}
+                Ok(newest) => found.extend(newest),
                 Err(error) => last_error = Some(error),
             }
         }
-        last_error.map_or(Ok(None), Err)
+        match found.into_iter().max_by_key(|(recency, _)| *recency) {
+            Some((_, entry)) => Ok(Some(entry)),
+            None => last_error.map_or(Ok(None), Err),
+        }
     }
 
     /// Asks each repository in turn which tablespaces are older than the WAL of backup `id`.
@@ -208,12 +211,13 @@ fn can_seed_standby(entry: &BackupMetadata, entries: &[BackupMetadata], major: u
         && unreliable(entries, &entry.id).is_none()
 }
 
-/// Returns the newest eligible backup that has all its WAL, preferring the cluster's current timeline history.
+/// Returns the newest eligible backup that the planner accepts, preferring the cluster's current timeline history, with
+/// its rank among those of other repositories.
 async fn newest_complete_in(
     repository: &Repository,
     incarnation: &IncarnationKey,
     major: u32,
-) -> Result<Option<BackupMetadata>, Error> {
+) -> Result<Option<((Option<TimelineId>, Lsn), BackupMetadata)>, Error> {
     let entries = backups(repository, incarnation).await?;
     let is_eligible = |entry: &&BackupMetadata| can_seed_standby(entry, &entries, major);
     let mut candidates: Vec<&BackupMetadata> = entries.iter().rev().filter(is_eligible).collect();
@@ -231,8 +235,14 @@ async fn newest_complete_in(
         if !entry.missing_wal(&archived).is_empty() {
             archived.add_segments_of(repository, incarnation, entry).await?;
         }
-        if entry.missing_wal(&archived).is_empty() {
-            return Ok(Some(entry.clone()));
+        if let Ok(planned) = plan(
+            &entries,
+            &archived,
+            &RecoveryTarget::Immediate,
+            Some(&entry.id),
+            None,
+        ) {
+            return Ok(Some((planned.recency(&archived), entry.clone())));
         }
     }
     Ok(None)

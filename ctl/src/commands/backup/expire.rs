@@ -331,11 +331,18 @@ fn print(result: &RepositoryExpiry) -> Result<(), Failure> {
 }
 
 pub(super) fn format_window(window: &RestoreWindow) -> String {
-    // Show the window's end as a time if that is known, and otherwise as the name of its last WAL segment.
-    let to = window.to_ms.map_or_else(|| window.to.clone(), time);
+    // Round inward, so that both times are possible targets.
+    let from_ms = (window.from_ms + 999) / 1_000 * 1_000;
+    let to_ms = window.last_commit_us.map(|it| it / 1_000_000 * 1_000);
+    let period = match to_ms.filter(|to_ms| *to_ms >= from_ms) {
+        Some(to_ms) => format!("{} to {}", time(from_ms), time(to_ms)),
+        None => format!(
+            "from the end of a backup at {} to segment {}",
+            window.from_lsn, window.to
+        ),
+    };
     format!(
-        "{} to {to}, on timeline {} ({} backups)",
-        time(window.from_ms),
+        "{period}, on timeline {} ({} backups)",
         window.timeline,
         window.backups.len()
     )

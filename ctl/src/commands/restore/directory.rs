@@ -83,14 +83,21 @@ pub(super) async fn run(globals: &Globals, request: &DirectoryRequest) -> Result
     let question = format!("Replace the data in \"{}\", including its WAL?", into.display());
     preflight.pass(format, consent, &question, unattended)?;
 
-    let limits = planned.replay_limits().await?;
+    let needs = planned.replay_needs().await?;
+    needs
+        .check_tablespaces(&mappings)
+        .map_err(|error| Failure::Refused {
+            id: "no-place".to_owned(),
+            message: error.to_string(),
+            hint: "Nothing was changed.".to_owned(),
+        })?;
     let server = launch::with_free_port(&request.server);
     let restore = FileRestore {
         config: &repositories.config,
         planned: &planned,
         mappings: &mappings,
         account: account.as_ref(),
-        purpose: Purpose::Standalone(&server, &limits),
+        purpose: Purpose::Standalone(&server, &needs.limits),
         delta: request.delta,
     };
     let (into, stats) = restore.run(into).await?;

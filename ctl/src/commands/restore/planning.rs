@@ -14,7 +14,6 @@ use repository::{
     Segment, Tablespace, chain, inventory, inventory_from, last_record_in, latest_drill_speed,
     restored_sizes,
 };
-use std::collections::BTreeMap;
 
 /// A restore plan, with the backup and the archived WAL that it uses.
 pub(super) struct PreparedPlan {
@@ -37,9 +36,9 @@ pub(super) struct PreparedPlan {
 }
 
 impl PreparedPlan {
-    /// Reads the WAL to replay, and returns the limits that it sets.
-    pub(super) async fn replay_limits(&self) -> Result<BTreeMap<&'static str, u32>, Failure> {
-        let limits = repository::replay_limits(
+    /// Reads the WAL to replay.
+    pub(super) async fn replay_needs(&self) -> Result<repository::ReplayNeeds, Failure> {
+        let needs = repository::replay_needs(
             &self.opened.repository,
             &self.opened.incarnation_key,
             &self.wal_inventory,
@@ -48,7 +47,7 @@ impl PreparedPlan {
         )
         .await;
         show_status_line("");
-        limits.map_err(|error| Failure::Refused {
+        needs.map_err(|error| Failure::Refused {
             id: "no-plan".to_owned(),
             message: error.to_string(),
             hint: "Nothing was changed. Run `pgctl backup verify --repair`, or choose another repository or target.".to_owned(),

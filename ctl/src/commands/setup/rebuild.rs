@@ -147,7 +147,7 @@ pub(super) async fn run(
             Some(file) => earlier_result(args, &file).map(|rebuilt| (file, rebuilt))?,
             None => {
                 let _removed_if_empty = NewDirectories::above(&args.options.config);
-                rebuild(format, args, location).await?
+                Box::pin(rebuild(format, args, location)).await?
             }
         };
     // Only the repetition of a command gets here in a dry run.

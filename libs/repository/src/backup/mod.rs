@@ -10,6 +10,7 @@
 
 pub(super) mod backup_metadata;
 pub(super) mod blocks;
+pub(super) mod changed_templates;
 pub(super) mod control_file;
 pub(super) mod drill_results;
 pub(super) mod files;

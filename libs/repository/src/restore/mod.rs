@@ -14,7 +14,7 @@ pub(super) mod planner;
 pub(super) mod recovery;
 pub(super) mod recovery_reader;
 pub(super) mod recovery_setup;
-pub(super) mod replay_limits;
+pub(super) mod replay_needs;
 pub(super) mod restore_estimate;
 pub(super) mod restore_plan;
 pub(super) mod staging;

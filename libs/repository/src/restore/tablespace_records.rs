@@ -106,7 +106,7 @@ pub(crate) fn is_tablespace_creation(record: &[u8]) -> bool {
 }
 
 /// Returns the tablespace that a complete record creates, if any.
-fn parse_creation(record: &[u8]) -> Option<CreatedTablespace> {
+pub(super) fn parse_creation(record: &[u8]) -> Option<CreatedTablespace> {
     if !is_tablespace_creation(record) {
         return None;
     }

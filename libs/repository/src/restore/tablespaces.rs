@@ -244,18 +244,28 @@ pub(crate) fn check_replayed_creation(
     is_temporary: bool,
 ) -> Result<(), TablespaceError> {
     let link = data.join(PG_TBLSPC).join(oid.to_string());
+    check_creation(fs::read_link(link).ok(), oid, location, is_temporary)
+}
+
+/// Like `check_replayed_creation`, for a data directory that has the tablespace at `restored`, if at all.
+pub(super) fn check_creation(
+    restored: Option<PathBuf>,
+    oid: u32,
+    location: &Path,
+    is_temporary: bool,
+) -> Result<(), TablespaceError> {
     let location = location.to_owned();
-    match fs::read_link(link) {
+    match restored {
         // The creation was already replayed, or the tablespace was restored to that location.
-        Ok(to) if to == location => return Ok(()),
-        Ok(restored) => {
+        Some(to) if to == location => return Ok(()),
+        Some(restored) => {
             return Err(TablespaceError::ReplayRemapped {
                 oid,
                 location,
                 restored,
             });
         }
-        Err(_) => {}
+        None => {}
     }
     if is_temporary {
         return Err(TablespaceError::ReplayOutsideTemporary { oid, location });

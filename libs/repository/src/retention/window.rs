@@ -21,6 +21,9 @@ pub struct RestoreWindow {
     pub to: String,
     /// When the last segment was archived, in Unix milliseconds. Commits until shortly before then are restorable.
     pub to_ms: Option<i64>,
+    /// The time of the last commit in Unix microseconds, if the WAL was read and has one. No later time is a target.
+    #[serde(skip)]
+    pub last_commit_us: Option<i64>,
     /// The IDs of the backups in the window.
     pub backups: Vec<String>,
     /// The number of the last segment.
@@ -58,6 +61,7 @@ pub fn windows(backups: &[BackupMetadata], inventory: &Inventory) -> Vec<Restore
                     from_lsn: backup.stop,
                     to: inventory.segment_name(reach.0, reach.1),
                     to_ms: inventory.written_ms.get(&reach).copied(),
+                    last_commit_us: None,
                     backups: vec![backup.id.clone()],
                     reach: reach.1,
                 }),

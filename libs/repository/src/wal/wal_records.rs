@@ -80,6 +80,22 @@ pub(crate) fn main_data(record: &[u8]) -> Option<(&[u8], usize)> {
     }
 }
 
+/// Returns the OID of the database to which the record's first block belongs, if it references one.
+pub(crate) fn changed_database(record: &[u8], server_version: u32) -> Option<u32> {
+    const MAX_BLOCK_ID: u8 = 32;
+    const HAS_IMAGE: u8 = 0x10;
+    const IMAGE_HAS_HOLE: u8 = 1;
+    let image_is_compressed = if server_version >= 150_000 { 0x1c } else { 0x02 };
+    let ([id, flags, ..], mut rest) = record.get(RECORD_HEADER_BYTES..)?.split_first_chunk::<4>()?;
+    if flags & HAS_IMAGE != 0 {
+        let ([.., info], after) = rest.split_first_chunk::<5>()?;
+        let has_hole_length = info & IMAGE_HAS_HOLE != 0 && info & image_is_compressed != 0;
+        rest = after.get(if has_hole_length { 2 } else { 0 }..)?;
+    }
+    // The tablespace precedes the database.
+    (*id <= MAX_BLOCK_ID).then_some(u32::from_le_bytes(*rest.get(4..)?.first_chunk()?))
+}
+
 /// Reads the records of a segment in order.
 pub(crate) struct RecordReader<'a> {
     bytes: &'a [u8],

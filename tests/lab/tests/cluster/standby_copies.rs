@@ -127,6 +127,35 @@ async fn a_restored_standby_starts_although_the_primary_has_changed() -> Result<
     fixture.finish().await.map(drop)
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_is_restored_from_the_repository_that_can_be_listed() -> Result<()> {
+    let lab = Lab::new()?;
+    let (near, far, key) = (
+        create_repository_dir(&lab)?,
+        lab.dir().join("far"),
+        lab.dir().join("key"),
+    );
+    fs::create_dir(&far)?;
+    fs::write(&key, "0f".repeat(32))?;
+    let mut fixture = Fixture::start(&lab, "listed", |cluster| {
+        cluster.repository(&near).encrypted_repository("far", &far, &key)
+    })
+    .await?;
+    fixture.cluster.pgctl_ok(&["backup", "create"]).await?;
+    for incarnation in crate::archive::incarnations(&near)? {
+        let backups = incarnation.join("backups");
+        fs::remove_dir_all(&backups)?;
+        std::os::unix::fs::symlink(&backups, &backups)?;
+    }
+    let standby_name = fixture.standbys[0].clone();
+    lose_data(&mut fixture, &standby_name)?;
+    fixture.cluster.node_mut(&standby_name).start().await?;
+    fixture.cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    let log = fs::read_to_string(fixture.cluster.node(&standby_name).log_path())?;
+    ensure!(log.contains("restored backup"), "{log}");
+    fixture.finish().await.map(drop)
+}
+
 /// Returns a cluster and the name of a standby that cannot finish starting. It lacks a WAL segment that it needs to
 /// become consistent, and its agent has started it without a server to stream from.
 async fn with_inconsistent_standby(lab: &Lab) -> Result<(Fixture, String)> {

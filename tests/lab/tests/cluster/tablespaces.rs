@@ -257,8 +257,18 @@ async fn a_tablespace_is_backed_up_drilled_and_restored_elsewhere() -> Result<()
     // A restore of the backup that predates the tablespace replays `CREATE TABLESPACE` at the original path. It must
     // not overwrite another server's files there, for which `PG_1_1` stands in.
     let foreign_dir = fixture.tablespace_dir.join("PG_1_1");
+    let restore_oldest =
+        || restore_host.restore(&["--backup", oldest_backup["id"].as_str().unwrap_or_default()]);
     lab.servers_run_as().make_dir(&foreign_dir)?;
-    restore_host.restore(&["--backup", oldest_backup["id"].as_str().unwrap_or_default()])?;
+    let refusal = restore_oldest().expect_err("the location is in use").to_string();
+    ensure!(
+        refusal.contains("PG_1_1") && !restore_host.into.exists(),
+        "{refusal}"
+    );
+    // The other server can also appear between the restore and the recovery.
+    fs::remove_dir(&foreign_dir)?;
+    restore_oldest()?;
+    lab.servers_run_as().make_dir(&foreign_dir)?;
     let _ = restore_host.start_without_waiting();
     wait_until("the recovery has stopped", DEADLINE, || async {
         let output = restore_host.log_tail();

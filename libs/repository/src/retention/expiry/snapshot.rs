@@ -6,6 +6,7 @@ use crate::backup::backup_metadata::{BackupMetadata, backups};
 use crate::error::Error;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
+use crate::restore::planner::last_commit_of;
 use crate::retention::pins::{DrillProof, Pin, drill_proofs, pins};
 use crate::retention::{RestoreWindow, RetentionDecision, RetentionInput, RetentionPolicy, decide, windows};
 use crate::wal::inventory::{Inventory, inventory};
@@ -137,7 +138,11 @@ impl RetentionSnapshot {
         decision: &RetentionDecision,
     ) -> Result<(Vec<RestoreWindow>, Vec<RestoreWindow>), Error> {
         let mut inventory = inventory(repository, incarnation).await?;
-        let before = windows(&self.backups, &inventory);
+        let mut before = windows(&self.backups, &inventory);
+        for window in &mut before {
+            window.last_commit_us =
+                Box::pin(last_commit_of(repository, incarnation, &inventory, window)).await;
+        }
         for range in &decision.wal {
             for number in range.span.first..=range.span.last {
                 inventory.remove_segment(range.span.timeline, number);
@@ -149,7 +154,14 @@ impl RetentionSnapshot {
             .iter()
             .filter(|entry| !expired_ids.contains(entry.id.as_str()));
         let kept: Vec<BackupMetadata> = kept.cloned().collect();
-        Ok((before, windows(&kept, &inventory)))
+        let mut after = windows(&kept, &inventory);
+        for window in &mut after {
+            window.last_commit_us = match before.iter().find(|it| it.to == window.to) {
+                Some(same_end) => same_end.last_commit_us,
+                None => Box::pin(last_commit_of(repository, incarnation, &inventory, window)).await,
+            };
+        }
+        Ok((before, after))
     }
 
     /// Returns the abandoned backups, with the stored size of their leftovers. These are the unfinished backups that
