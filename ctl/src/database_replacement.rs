@@ -7,9 +7,6 @@ use crate::table_restore::Psql;
 use serde::Deserialize;
 use std::collections::BTreeSet;
 
-/// The options with which `pg_restore` replaces objects within a database that cannot be exchanged.
-pub const IN_PLACE: [&str; 3] = ["--clean", "--if-exists", "--single-transaction"];
-
 /// The remedies for the usual reasons why `pg_restore` fails.
 pub const LOAD_HINT: &str = "If a role is missing, create it or load a dump of global objects. If an object such as a \
     materialized view cannot be loaded, select the tables with --table, or write a file with --file.";
@@ -71,16 +68,6 @@ pub fn properties(condition: &str, database: &str) -> String {
            CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END) \
          FROM pg_database d, aclexplode(datacl) WHERE {condition} AND grantee <> datdba"
     )
-}
-
-/// Adds the remedy to the failure of a load with [`IN_PLACE`].
-pub fn in_place_failure(failure: Failure) -> Failure {
-    Failure::Refused {
-        id: "local".to_owned(),
-        message: failure.message().to_string(),
-        hint: "The database was not changed. If an object cannot be dropped, load into a new database without --clean."
-            .to_owned(),
-    }
 }
 
 /// An empty database that is to replace another. It is dropped unless [`Replacement::finish`] succeeds.

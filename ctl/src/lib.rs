@@ -19,6 +19,7 @@ mod keyboard;
 mod load_destination;
 mod local_node;
 mod new_file;
+mod object_replacement;
 mod output;
 mod ownership;
 mod pg_tools;

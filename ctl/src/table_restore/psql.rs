@@ -90,7 +90,7 @@ impl Psql {
     }
 
     /// Starts a session that stops at the first error.
-    pub(super) fn start(&self, output: Stdio) -> Result<(Child, ChildStdin), Failure> {
+    pub fn start(&self, output: Stdio) -> Result<(Child, ChildStdin), Failure> {
         let failed = |error: std::io::Error| could_not_run("psql", &error);
         let mut child = self
             .command()

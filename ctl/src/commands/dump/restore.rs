@@ -6,13 +6,14 @@
 //! A dump whose `database` is empty holds the global objects, such as roles, as plain SQL for `psql`.
 
 use super::globals;
-use crate::database_replacement::{IN_PLACE, LOAD_HINT, Replacement, in_place_failure};
+use crate::database_replacement::{LOAD_HINT, Replacement};
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::inapplicable::Inapplicable;
 use crate::load_destination::{Load, Objects, Pattern};
 use crate::local_node::require_volume;
 use crate::new_file::NewFile;
+use crate::object_replacement::ObjectReplacement;
 use crate::output::{self, Format};
 use crate::pg_tools;
 use crate::preflight::{Consent, Preflight, Unattended};
@@ -132,13 +133,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         }
         (None, Some(dbname)) => {
             let target = approved_destination(format, args, &which, (&opened, &dump), dbname)?;
-            let load = async |target: &Psql, options: &[&str], jobs| {
-                let mut command = target.client("pg_restore");
-                command.arg("--exit-on-error").args(options);
-                // With `-o json`, standard output must stay valid JSON.
-                if format == Format::Json {
-                    command.stdout(std::io::stderr());
-                }
+            let run = async |mut command: Command, target: &Psql, jobs| {
+                command.arg("--exit-on-error");
                 if jobs > 1 || dump.format == DumpFormat::Directory || is_partial {
                     command.arg(format!("--jobs={jobs}"));
                     return load_from_work_dir(command, &opened.repository, &dump, target, args).await;
@@ -147,20 +143,28 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
                     .await
                     .map(|()| Report::default())
             };
-            let report = if !args.clean && args.table.is_empty() {
-                load(&target, &[], args.jobs)
-                    .await
-                    .map_err(partial_load_failure)?
+            let load = async |target: &Psql, options: &[&str]| {
+                let mut command = target.client("pg_restore");
+                command.args(options);
+                // With `-o json`, standard output must stay valid JSON.
+                if format == Format::Json {
+                    command.stdout(std::io::stderr());
+                }
+                run(command, target, args.jobs).await
+            };
+            let report = if !args.table.is_empty() {
+                load(&target, &[]).await?
             } else if !args.clean {
-                load(&target, &[], args.jobs).await?
-            } else if is_partial {
+                load(&target, &[]).await.map_err(partial_load_failure)?
+            } else if is_partial && args.jobs > 1 {
                 // Parallel jobs cannot share a transaction.
-                load(&target, &IN_PLACE[..if args.jobs > 1 { 2 } else { 3 }], args.jobs).await?
-            } else if let Some(replacement) = Replacement::begin(&target)? {
-                let report = load(&replacement.new, &[], args.jobs).await?;
+                load(&target, &["--clean", "--if-exists"]).await?
+            } else if !is_partial && let Some(replacement) = Replacement::begin(&target)? {
+                let report = load(&replacement.new, &[]).await?;
                 replacement.finish().map(|()| report)?
             } else {
-                load(&target, &IN_PLACE, 1).await.map_err(in_place_failure)?
+                let (objects, command) = ObjectReplacement::begin(&target)?;
+                objects.finish(run(command, &target, 1).await)?
             };
             report_loaded(format, &dump, report)
         }

@@ -9,11 +9,12 @@
 
 use super::request::{ExtractOutput, ExtractRequest, Target};
 use super::temp_server::{Environment, PlannedServer, RestoredServer};
-use crate::database_replacement::{self, IN_PLACE, LOAD_HINT, Replacement, in_place_failure};
+use crate::database_replacement::{self, LOAD_HINT, Replacement};
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::load_destination::{Kinship, Load, Objects, Pattern};
 use crate::new_file::NewFile;
+use crate::object_replacement::ObjectReplacement;
 use crate::output::{self, Format};
 use crate::preflight::{Preflight, Unattended};
 use crate::table_restore::{self, Archive, Entry, Psql, Report, Rows, Selection, succeeded};
@@ -311,14 +312,17 @@ impl<'a> Source<'a> {
 
     /// Loads the whole database into `target`, completely or not at all. With `clean`, it replaces that database.
     fn load_database(&self, target: &Psql, clean: bool) -> Result<(), Failure> {
-        let load = |target, options| load(self.custom_format_dump_command(&[]), target, options);
+        let load = |pg_restore| load(self.custom_format_dump_command(&[]), pg_restore);
         if !clean {
-            return load(target, &["--single-transaction"]);
+            let mut pg_restore = target.client("pg_restore");
+            pg_restore.arg("--single-transaction");
+            return load(pg_restore);
         }
         let Some(replacement) = Replacement::begin(target)? else {
-            return load(target, &IN_PLACE).map_err(in_place_failure);
+            let (objects, pg_restore) = ObjectReplacement::begin(target)?;
+            return objects.finish(load(pg_restore));
         };
-        load(&replacement.new, &[])?;
+        load(replacement.new.client("pg_restore"))?;
         replacement.finish()
     }
 
@@ -470,7 +474,7 @@ fn split_database_name(table: &str) -> Option<(String, &str)> {
 }
 
 /// Pipes the output of `dump` into `pg_restore`, which loads it into `target`.
-fn load(mut dump: Command, target: &Psql, options: &[&str]) -> Result<(), Failure> {
+fn load(mut dump: Command, mut load: Command) -> Result<(), Failure> {
     let failed = |program: &'static str| {
         move |error: std::io::Error| Failure::local(format!("could not run {program}: {error}"))
     };
@@ -479,12 +483,7 @@ fn load(mut dump: Command, target: &Psql, options: &[&str]) -> Result<(), Failur
         .stdout
         .take()
         .ok_or_else(|| Failure::local("could not open a pipe from pg_dump"))?;
-    let mut load = target.client("pg_restore");
-    let loaded = load
-        .arg("--exit-on-error")
-        .args(options)
-        .stdin(dump_output)
-        .status();
+    let loaded = load.arg("--exit-on-error").stdin(dump_output).status();
     // The command still holds the pipe open, which would block pg_dump after a failure of pg_restore.
     drop(load);
     let dumped = dump_process.wait();

@@ -220,3 +220,44 @@ async fn money_keeps_its_value_between_databases_with_different_locales() -> Res
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partitioned_keys_are_replaced_within_a_database_that_cannot_be_exchanged() -> Result<()> {
+    let lab = Lab::new()?;
+    let builder = Cluster::builder(&lab, "within").data_nodes(1);
+    let mut cluster = builder.repository(&create_repository_dir(&lab)?).build()?;
+    let (name, server) = start_with_goods(&mut cluster).await?;
+    sql::query(server, "CREATE ROLE app; CREATE ROLE clerk").await?;
+    sql::query(server, "CREATE DATABASE shop IS_TEMPLATE true").await?;
+    sql::query_in(server, "shop", SHOP).await?;
+    // The key of this partition is dropped before its parent's.
+    let items = "CREATE TABLE z_orders PARTITION OF orders FOR VALUES FROM (100) TO (200); \
+        CREATE TABLE items (id int, day int, FOREIGN KEY (id, day) REFERENCES orders); INSERT INTO items VALUES (1, 1)";
+    sql::query_in(server, "shop", items).await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    let dump = json(&cluster, &["dump", "create", "--database", "shop"]).await?;
+    let good = state(server).await?;
+
+    let postgres = cluster.node(&name).config.postgres.clone().context("a server")?;
+    let options = format!(
+        "--clean --yes --connection postgresql://postgres@{server}/shop --config {} --bin-dir {} --scratch {}",
+        cluster.config_path(&name),
+        postgres.bin_dir.display(),
+        lab.dir().display()
+    );
+    let from_dump = format!("dump restore {}", dump[0]["id"].as_str().context("no dump")?);
+    let from_backup = "restore --database shop --to-immediate";
+    for source in [from_backup, &from_dump, &format!("{from_dump} --schema public")] {
+        let command = format!("{source} {options}");
+        let command = Vec::from_iter(command.split(' '));
+        let later = "UPDATE orders SET total = 0; CREATE TABLE notes (id int, day int, FOREIGN KEY (id, day) REFERENCES orders)";
+        sql::query_in(server, "shop", later).await?;
+        let bad = state(server).await?;
+        ensure!(run_pgctl(&cluster, &command).await?.code == 1);
+        assert_eq!(state(server).await?, bad, "{source}");
+        sql::query_in(server, "shop", "DROP TABLE notes").await?;
+        cluster.pgctl_ok(&command).await?;
+        assert_eq!(state(server).await?, good, "{source}");
+    }
+    Ok(())
+}

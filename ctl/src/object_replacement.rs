@@ -1,0 +1,106 @@
+//! Replaces objects within a database in one transaction, for `--clean`.
+//!
+//! `pg_restore --clean` drops each key and index before its table, which the server refuses for those that a partition
+//! inherits. So its script runs through `psql`, with those failures ignored. The script ends with `COMMIT`, so nothing
+//! changes if it is cut short.
+
+use crate::failure::Failure;
+use crate::pg_tools;
+use crate::table_restore::{Psql, succeeded};
+use std::io::{self, BufRead, BufReader, Write};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::thread::JoinHandle;
+
+/// The exit code of `psql` after an error in a statement, as opposed to a lost connection.
+const SCRIPT_ERROR: i32 = 3;
+
+/// A `psql` that runs what one `pg_restore` writes.
+pub struct ObjectReplacement {
+    psql: Child,
+    relay: JoinHandle<io::Result<()>>,
+}
+
+impl ObjectReplacement {
+    /// Also returns the `pg_restore` command, which the caller must run and drop before [`ObjectReplacement::finish`].
+    pub fn begin(target: &Psql) -> Result<(ObjectReplacement, Command), Failure> {
+        let (script, output) =
+            io::pipe().map_err(|error| Failure::local(format!("could not create a pipe: {error}")))?;
+        let mut command = pg_tools::command(&target.program.with_file_name("pg_restore"));
+        command
+            .args(["--clean", "--if-exists", "--single-transaction", "--file=-"])
+            .stdout(output);
+        let (psql, input) = target.start(Stdio::null())?;
+        let relay = std::thread::spawn(move || relay(BufReader::new(script), input));
+        Ok((ObjectReplacement { psql, relay }, command))
+    }
+
+    /// Waits for the transaction. `restored` is the result of `pg_restore`, which also fails if `psql` does.
+    pub fn finish<T>(mut self, restored: Result<T, Failure>) -> Result<T, Failure> {
+        let is_relayed = matches!(self.relay.join(), Ok(Ok(())));
+        let status = self.psql.wait();
+        let hint = match status.as_ref().ok().and_then(ExitStatus::code) {
+            Some(SCRIPT_ERROR) => {
+                "The database was not changed. If an object cannot be dropped, load into a new database without --clean."
+            }
+            _ => "Check whether the database has the restored data, or repeat the command.",
+        };
+        succeeded("psql", status).map_err(|failure| Failure::Refused {
+            id: "local".to_owned(),
+            message: match &restored {
+                Ok(_) => failure.message().to_string(),
+                Err(other) => format!("{}; {}", failure.message(), other.message()),
+            },
+            hint: hint.to_owned(),
+        })?;
+        let restored = restored?;
+        match is_relayed {
+            true => Ok(restored),
+            false => Err(Failure::local("could not pass the script of pg_restore to psql")),
+        }
+    }
+}
+
+/// Copies the script, whose `DROP` statements precede the comment on its first object.
+fn relay(mut script: impl BufRead, mut psql: impl Write) -> io::Result<()> {
+    let (mut line, mut is_in_name) = (Vec::new(), false);
+    while script.read_until(b'\n', &mut line)? > 0 {
+        let is_start = !is_in_name;
+        if is_start && (line.starts_with(b"-- Name: ") || line.starts_with(b"-- Data for Name: ")) {
+            psql.write_all(&line)?;
+            break;
+        }
+        is_in_name ^= line.iter().fold(false, |is_odd, byte| is_odd ^ (*byte == b'"'));
+        if is_start && !is_in_name && drops_key_or_index(&String::from_utf8_lossy(&line)) {
+            // Whatever really depends on the object also prevents the later DROP TABLE.
+            let handler = "EXCEPTION WHEN invalid_table_definition OR dependent_objects_still_exist THEN END $pgctl$;\n";
+            line = [b"DO $pgctl$ BEGIN ", &line[..], handler.as_bytes()].concat();
+        }
+        psql.write_all(&line)?;
+        line.clear();
+    }
+    io::copy(&mut script, &mut psql).map(drop)
+}
+
+fn drops_key_or_index(line: &str) -> bool {
+    let drops_key = line.starts_with("ALTER TABLE ") && line.contains(" DROP CONSTRAINT IF EXISTS ");
+    (drops_key || line.starts_with("DROP INDEX IF EXISTS ")) && !line.contains("$pgctl$")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_leading_statements_are_changed() {
+        let drop = "DROP INDEX IF EXISTS public.i;\n";
+        let rest = format!("DROP TABLE IF EXISTS public.\"a\n{drop}\";\n-- Name: t; Type: TABLE\n{drop}");
+        let mut relayed = Vec::new();
+        relay(format!("{drop}{rest}").as_bytes(), &mut relayed).expect("a vector accepts writes");
+        let relayed = String::from_utf8_lossy(&relayed);
+        assert!(
+            relayed.starts_with(&format!("DO $pgctl$ BEGIN {drop}")),
+            "{relayed}"
+        );
+        assert!(relayed.ends_with(&format!("$pgctl$;\n{rest}")), "{relayed}");
+    }
+}
