@@ -204,6 +204,11 @@ async fn each_kind_of_damage_is_named_and_the_intact_backup_stays_in_use() -> Re
         .data_dir()?
         .join(sql::value(primary, pg_class).await?);
     fs::write(&path, vec![0; fs::read(&path)?.len()])?;
+    // An earlier connection of the agent leaves this cache, with which the server would not read those pages.
+    let cache = path.with_file_name("pg_internal.init");
+    if cache.exists() {
+        fs::remove_file(cache)?;
+    }
     let backup = run_pgctl(&cluster, &["backup", "create"]).await?;
     ensure!(
         backup.code == 0 && backup.stderr.contains("pg_class has empty pages"),
