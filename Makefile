@@ -15,7 +15,7 @@ BUILT ?= target/release
 SOURCE_COMMIT ?= $(shell git ls-files --error-unmatch Cargo.toml >/dev/null 2>&1 && git rev-parse --short=9 HEAD)
 
 # These targets wait until no other runner uses the machine, and keep it until make exits. `qualify` does so itself.
-ifneq ($(filter demo lint test test-% brutal simulate kills jepsen% soak bench-%,$(MAKECMDGOALS)),)
+ifneq ($(filter demo lint test test-% brutal oracle simulate kills jepsen% soak bench-%,$(MAKECMDGOALS)),)
 export MACHINE_LOCK := $(shell scripts/machine lock $$PPID make $(MAKECMDGOALS))
 $(if $(MACHINE_LOCK),,$(error could not lock the machine))
 endif
@@ -71,6 +71,12 @@ brutal: deps ## Kill processes during archiving, backup, expiration and restore;
 	  PGCTL_TEST_PG_BINDIRS=$$servers PGCTL_TEST_ROUNDS=$(or $(ROUNDS),50) PGCTL_TEST_FAILOVERS=$(or $(FAILOVERS),20) \
 	    PGCTL_TEST_SEED=$(or $(SEED),1) cargo test --locked --package lab --test cluster -- --test-threads=1 --nocapture \
 	    archive_kills::archive_stays_intact archive_kills::restore_is_complete
+
+.PHONY: oracle
+oracle: deps ## Preview every restore of a generated history, and run each pair of options; SEED=1
+	@servers=$$(scripts/test-servers) && cargo build --locked --package agent --package ctl --package wal-helper --bins && \
+	  PGCTL_TEST_PG_BINDIRS=$$servers PGCTL_TEST_SEED=$(or $(SEED),1) \
+	    cargo test --locked --package lab --test cluster -- --ignored --nocapture restore_oracle::long_run
 
 .PHONY: simulate
 simulate: ## Run the fault simulator with more seeds than `make test-full`; SEEDS=100000 FIRST=0

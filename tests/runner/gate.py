@@ -58,6 +58,8 @@ def steps(product):
         command = f"make jepsen TIME=600 NODES={nodes} MODE={mode} SEED={first_seed + number} JEPSEN_ARGS='{arguments}'"
         yield Step("faults", f"faults-{number + 1}", command, r"(?m)^HELD$")
 
+    yield Step("restores", "oracle", f"make oracle SEED={first_seed}", r"oracle of seed \d+: [1-9]\d* requests, 0 faults")
+
     for commit, filterset in RELEASES.items():
         yield Step("upgrades", f"from-{commit}", f"{run_tests} '{filterset}'", ALL_PASSED)
     yield Step("upgrades", "released-data", f"{run_tests} released", ALL_PASSED)

@@ -57,7 +57,7 @@ AREAS = {
         without_logins"""),
     "backup": "package(repository) | package(wal-helper) | package(agent-archive) | binary(/^archive_/) | "
     + cluster("""archive backup_deletion backup_files block_reuse archive_kills bucket comparison damage damaged_backups
-        damaged_sources lockout replaced_databases
+        damaged_sources lockout replaced_databases copied_templates restore_oracle
         dropped_database dumps scheduled_jobs encryption exit_codes in_place.* incremental recent_targets restored_.* standby_copies
         tablespaces timelines total_loss two_repositories repository_maintenance wal_fetch"""),
     "stores": "package(repository) & (binary(stores) | test(/^store_faults::/))",

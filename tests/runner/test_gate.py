@@ -68,7 +68,7 @@ class Gate(unittest.TestCase):
 
     def test_each_candidate_has_other_seeds(self):
         commands = [{it.command for it in gate.steps(digest) if "SEED" in it.command} for digest in ("a", "b0000000")]
-        self.assertEqual((len(commands[0]), commands[0] & commands[1]), (22, set()))
+        self.assertEqual((len(commands[0]), commands[0] & commands[1]), (23, set()))
 
     def test_only_code_changes_the_digests(self):
         with tempfile.TemporaryDirectory() as directory:

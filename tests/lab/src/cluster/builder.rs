@@ -106,6 +106,13 @@ impl ClusterBuilder {
         self
     }
 
+    /// Leaves a parameter out of `node.toml`, where it would override the cluster's setting.
+    #[must_use]
+    pub fn without_parameter(mut self, name: &str) -> Self {
+        self.parameters.remove(name);
+        self
+    }
+
     /// Configures a repository for WAL and backups in an existing directory.
     pub fn repository(mut self, path: &Path) -> Self {
         let mut entry = toml::Table::new();

@@ -39,7 +39,7 @@ pub fn incarnations(repository: &Path) -> Result<Vec<PathBuf>> {
 pub(crate) struct RestoreHost {
     lab: Lab,
     host: Host,
-    config: PathBuf,
+    pub(crate) config: PathBuf,
     pub(crate) bin_dir: PathBuf,
     /// The data directory to restore into.
     pub(crate) into: PathBuf,

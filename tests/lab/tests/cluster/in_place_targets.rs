@@ -63,14 +63,13 @@ async fn the_status_has_the_error_of_a_server_that_does_not_start() -> Result<()
     let builder = Cluster::builder(&lab, "unloadable").data_nodes(1);
     let mut cluster = builder.repository(&create_repository_dir(&lab)?).build()?;
     let (_, primary) = start_with_goods(&mut cluster).await?;
-    sql::query(
-        primary,
-        "ALTER SYSTEM SET shared_preload_libraries = 'removed_since'",
-    )
-    .await?;
     cluster.pgctl_ok(&["backup", "create"]).await?;
-    sql::query(primary, "ALTER SYSTEM RESET shared_preload_libraries").await?;
     sql::query(primary, "INSERT INTO goods VALUES (1001)").await?;
+    // The restored server gets the node's configuration, which the running one has not read again.
+    let settings = cluster.node("n1").data_dir()?.join("postgresql.conf");
+    let included = lab.dir().join("removed_since.conf");
+    let original = std::fs::read_to_string(&settings)?;
+    std::fs::write(&settings, format!("include '{}'\n{original}", included.display()))?;
     let begin = ["restore", "--in-place", "--yes", "--to-immediate"];
     let mut restore = cluster.pgctl_command()?.args(begin).spawn()?;
     let reported = wait_until("the server's error is shown", RECOVERY_TIMEOUT, || async {
@@ -82,6 +81,7 @@ async fn the_status_has_the_error_of_a_server_that_does_not_start() -> Result<()
     restore.kill()?;
     restore.wait()?;
     reported?;
+    std::fs::write(included, "")?;
     cluster.pgctl_ok(&["restore", "--abort", "--yes"]).await?;
     assert_eq!(sql::value(primary, "SELECT sum(id) FROM goods").await?, "501501");
     Ok(())
@@ -91,7 +91,9 @@ async fn the_status_has_the_error_of_a_server_that_does_not_start() -> Result<()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pause_for_a_reverted_limit_is_not_the_target() -> Result<()> {
     let lab = Lab::new()?;
-    let builder = Cluster::builder(&lab, "reverted").data_nodes(1);
+    let builder = Cluster::builder(&lab, "reverted")
+        .data_nodes(1)
+        .without_parameter("max_connections");
     let mut cluster = builder.repository(&create_repository_dir(&lab)?).build()?;
     let (_, primary) = start_with_goods(&mut cluster).await?;
     cluster.pgctl_ok(&["backup", "create"]).await?;

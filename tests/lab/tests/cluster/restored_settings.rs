@@ -65,7 +65,9 @@ async fn every_copy_reaches_a_prepared_transaction_under_limits_that_were_raised
 {
     const SUM: &str = "SELECT sum(id) FROM goods";
     let lab = Lab::new()?;
-    let builder = Cluster::builder(&lab, "prepared").data_nodes(1);
+    let builder = Cluster::builder(&lab, "prepared")
+        .data_nodes(1)
+        .without_parameter("max_connections");
     let mut cluster = builder.repository(&create_repository_dir(&lab)?).build()?;
     let (name, primary) = start_with_goods(&mut cluster).await?;
     cluster.pgctl_ok(&["backup", "create"]).await?;
