@@ -241,15 +241,13 @@ impl Preparer<'_> {
         }
     }
 
-    /// Returns the detail of the first switchover check that does not pass, if any.
+    /// Returns the detail and remedy of the first switchover check that does not pass, if any.
     fn blocked_check(&self) -> Option<String> {
         let (state, reports) = (self.node.consensus.state(), self.node.reports.view());
         // A check is `open` if it has passed. `found` is its detail message.
         let checks = switchover_checks(&state, &reports, self.node.clock.now(), &self.switchover);
-        checks
-            .into_iter()
-            .find(|check| !check.open)
-            .map(|check| check.found)
+        let check = checks.into_iter().find(|check| !check.open)?;
+        Some(format!("{} ({})", check.found, check.next.trim_end_matches('.')))
     }
 
     /// Returns the reason why the target could not take over at `flush_lsn` immediately, if any.
