@@ -24,7 +24,7 @@ impl From<&EpochRecord> for Promotion {
             timeline: record.timeline.0,
             at: record.granted_at,
             clean_switchover: record.cause == Cause::Switchover
-                && record.why.contains(EpochRecord::CLEAN_SHUTDOWN_MARKER),
+                && EpochRecord::continues_clean_shutdown(&record.why, record.position.map(|it| it.lsn)),
             lossy: record.may_have_lost_bytes.is_some()
                 || matches!(record.cause, Cause::Restore | Cause::Recovery),
         }
@@ -37,7 +37,10 @@ impl From<&wire::EpochRecord> for Promotion {
             timeline: record.timeline,
             at: WallTime(record.granted_at_unix_ms),
             clean_switchover: record.cause == "switchover"
-                && record.why.contains(EpochRecord::CLEAN_SHUTDOWN_MARKER),
+                && EpochRecord::continues_clean_shutdown(
+                    &record.why,
+                    record.lsn.as_ref().and_then(|it| it.parse().ok()),
+                ),
             lossy: record.may_have_lost_bytes.is_some()
                 || matches!(record.cause.as_str(), "restore" | "recovery"),
         }

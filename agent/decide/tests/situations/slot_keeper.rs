@@ -260,6 +260,26 @@ fn a_clean_shutdown_exposes_a_slot_if_the_target_has_missed_its_end() {
 }
 
 #[test]
+fn an_older_grant_has_the_clean_end_in_its_reason() {
+    let plan = |end_mib: u64| {
+        let mut state = cluster();
+        let end = at(2, end_mib << 20);
+        state.history.push_back(EpochRecord {
+            holder: N2,
+            cause: Cause::Switchover,
+            why: format!("n1 was shut down cleanly at {end}"),
+            position: Some(at(2, 10 << 20)),
+            opened_at: None,
+            ..state.history[0].clone()
+        });
+        let local = [("cdc".to_owned(), LocalSlot::default())];
+        let plan = state.plan_slots(&local.into(), None, None, 16 << 20);
+        (plan.exposed.contains("cdc"), plan.gap_bytes >> 20)
+    };
+    assert_eq!([plan(10), plan(11)], [(false, 8), (true, 9)]);
+}
+
+#[test]
 fn a_standby_beyond_the_last_grant_is_a_successor() {
     let mut state = cluster();
     state.epoch = state.epoch.next();

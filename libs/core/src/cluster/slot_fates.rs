@@ -166,7 +166,8 @@ impl ClusterState {
     fn end_before(&self, grant: &EpochRecord, previous: Option<&PgObservation>) -> Option<Lsn> {
         let observed = previous.and_then(PgObservation::position).map(|it| it.lsn);
         let is_only_grant = self.grants_since_writes().count() == 1;
-        grant.previous_end.or(observed.filter(|_| is_only_grant))
+        let recorded = grant.previous_end.or(EpochRecord::clean_end(&grant.why));
+        recorded.or(observed.filter(|_| is_only_grant))
     }
 
     /// Returns a gap that covers the WAL which was discarded since the last writes, or `None` if no such gap is known.
@@ -187,7 +188,7 @@ impl ClusterState {
         let first_end = self.end_before(first, previous).or(own_end.map(|it| it.lsn))?;
         let (mut gap, mut reached) = (MIN_GAP_BYTES, first_end.0);
         for grant in Vec::from_iter(self.grants_since_writes()).into_iter().rev() {
-            reached = reached.max(grant.previous_end.map_or(0, |it| it.0));
+            reached = reached.max(self.end_before(grant, None).map_or(0, |it| it.0));
             let known_end = |fork: u64| Some(fork.checked_add(loss(grant))?.max(reached));
             let Some(fork) = grant.position.map(|it| it.lsn.0) else {
                 reached = known_end(reached)?;
@@ -215,10 +216,10 @@ impl ClusterState {
             let keeps_all_wal = match grant.cause {
                 Cause::Creation | Cause::Adoption | Cause::Renewal | Cause::PledgeRepair => true,
                 Cause::Failover | Cause::ManualFailover => previous.holder == grant.holder,
-                // A target that was disconnected during the shutdown lacks the last WAL.
                 Cause::Switchover => {
-                    grant.why.contains(EpochRecord::CLEAN_SHUTDOWN_MARKER)
-                        && self.end_before(grant, observed) <= grant.position.map(|it| it.lsn)
+                    let position = grant.position.map(|it| it.lsn);
+                    EpochRecord::continues_clean_shutdown(&grant.why, position)
+                        && self.end_before(grant, observed) <= position
                 }
                 Cause::Restore | Cause::Recovery => return true,
             };

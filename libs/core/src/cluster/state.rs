@@ -279,6 +279,20 @@ impl EpochRecord {
     pub const CLEAN_SHUTDOWN_MARKER: &str = "was shut down cleanly";
     /// The same for a previous primary that a majority of the voters found unable to serve.
     pub const UNABLE_TO_SERVE_MARKER: &str = "other nodes could not commit on it";
+
+    /// Returns the end of WAL at which `why` says that the previous primary shut down.
+    #[must_use]
+    pub fn clean_end(why: &str) -> Option<Lsn> {
+        let (_, rest) = why.split_once(Self::CLEAN_SHUTDOWN_MARKER)?;
+        rest.strip_prefix(" at ")?.split(' ').next()?.parse().ok()
+    }
+
+    /// Returns whether `why` shows a clean shutdown, and a node granted at `position` has all its WAL. A target that was
+    /// disconnected meanwhile lacks the end. No end is named if the same node starts again.
+    #[must_use]
+    pub fn continues_clean_shutdown(why: &str, position: Option<Lsn>) -> bool {
+        why.contains(Self::CLEAN_SHUTDOWN_MARKER) && Self::clean_end(why) <= position
+    }
 }
 
 /// A pause of automatic promotions and restarts.
