@@ -32,6 +32,7 @@ use super::primary::{connect, fetch_new_cluster};
 use super::replication::continuity::lost_commits_since;
 use super::service::set_new_cluster_admission;
 use agent_core::cluster::{ClusterState, Upgrade, UpgradePhase};
+use agent_ports::ProposeError;
 use agent_postgres::Session;
 use cutover_database::PreparedCutover;
 use futures::future::OptionFuture;
@@ -326,7 +327,7 @@ impl UpgradeExecutor<'_> {
             Err(_) => Err(UpgradeError::PauseTooLong(CUTOVER_TIMEOUT)),
         };
         let why = match outcome {
-            Ok(()) => match self.advance_from_turn(attempt, success_phase).await {
+            Ok(()) => match self.record_switch(paused_at, attempt, success_phase).await {
                 Ok(()) => {
                     tracing::info!(after = %HumanDuration(paused_at.elapsed()), side = success_phase.name(), "recorded which cluster serves clients");
                     return self.wait_for_phase(success_phase).await.map(drop);
@@ -346,6 +347,30 @@ impl UpgradeExecutor<'_> {
         self.set_status(&format!("clients were not switched: {why}"), false, None)
             .await;
         Ok(())
+    }
+
+    /// Proposes `phase` until the outcome is known or the pause is over, so that a new Raft leader reverts no switch.
+    /// The state accepts only one entry for `attempt`.
+    async fn record_switch(
+        &self,
+        paused_at: Instant,
+        attempt: u64,
+        phase: UpgradePhase,
+    ) -> Result<(), ProposeError> {
+        let mut may_be_committed = false;
+        loop {
+            match self.advance_from_turn(attempt, phase).await {
+                Err(ProposeError::Unknown { .. }) if paused_at.elapsed() < CUTOVER_TIMEOUT => {
+                    may_be_committed = true
+                }
+                Err(ProposeError::Rejected(_))
+                    if may_be_committed && self.wait_for_phase(phase).await.is_ok() =>
+                {
+                    return Ok(());
+                }
+                result => return result,
+            }
+        }
     }
 
     /// Logs the completed switch, and records in the upgrade's status how long clients were paused.
