@@ -19,6 +19,8 @@ from results import Record, Result, fingerprint, is_timeout, parse_status_line
 
 ROOT = Path(__file__).resolve().parents[2]
 SLOWEST_LISTED = 20
+ERROR_LINES_REPEATED = 6
+BACKTRACE_LINE = re.compile(r"\s+(\d+: (\S*::|<|\w+$)|at \S+$|[Ss]tack backtrace:)")
 PROGRAMS = ["--workspace", "--locked", "--bin=pgctl", "--bin=pgctl-agent", "--bin=pgctl-wal"]
 # From this many cluster tests on, optimized programs save more time than their build takes.
 OPTIMIZED_FROM = 150
@@ -105,6 +107,7 @@ class Run:
         self.failure_log = record.path.with_suffix(".failures")
         self.pressure = machine.PressureLog()
         self.timeouts = set()
+        self.outputs = {}
         self.succeeded = True
         self.interrupted = False
         self.child = None
@@ -155,6 +158,7 @@ class Run:
             ["setpriv", "--pdeathsig=TERM", *command], env=environment, stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", process_group=0,
         )  # fmt: skip
+        output_lines = []
         try:
             for line in self.child.stdout:
                 if (result := parse_status_line(line)) and result[:2] in names:
@@ -162,6 +166,11 @@ class Run:
                     names.remove(result[:2])
                     has_failure |= result.outcome == "failed"
                     self.add(result)
+                    output_lines = self.outputs[result[:2]] = []
+                elif line.startswith("───"):
+                    output_lines = []
+                elif line.strip() and not result and not BACKTRACE_LINE.match(line):
+                    output_lines.append(line.rstrip())
                 print(line, end="", flush=True)
         except BaseException:
             self.interrupt(signal.SIGTERM, None)
@@ -203,6 +212,9 @@ def report(run, selected):
     for test, outcome in zip(selected, outcomes):
         if run.record.has_failed(test):
             say(f"{'Failed' if outcome == 'failed' else 'Passed only on a retry'}: {test.binary_id} {test.test}")
+            # A long log is often cut in the middle, and the cause of an error comes last.
+            for line in run.outputs.get((test.binary_id, test.test), [])[-ERROR_LINES_REPEATED:]:
+                say(line[:400])
     if run.interrupted:
         say("The run was interrupted.")
     failed, not_run = outcomes.count("failed"), outcomes.count("not run")
