@@ -249,6 +249,10 @@ pub trait BackupSource: Send + Sync + 'static {
     }
     /// Runs a checkpoint and starts a base backup, during which the data directory may be copied.
     fn start_backup(&self) -> BoxFuture<'_, Result<Box<dyn BackupSession>, PortError>>;
+    /// Returns the databases whose creation is known to have committed.
+    fn database_oids(&self) -> BoxFuture<'_, Result<Vec<u32>, PortError>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
     fn required_files(&self) -> BoxFuture<'_, Result<RequiredFiles, PortError>> {
         Box::pin(async { Ok(RequiredFiles::default()) })
     }

@@ -231,6 +231,15 @@ impl BackupSource for UnmanagedServer {
         })
     }
 
+    fn database_oids(&self) -> BoxFuture<'_, Result<Vec<u32>, PortError>> {
+        Box::pin(async move {
+            let oids = self.query("SELECT oid FROM pg_database").await?;
+            oids.lines()
+                .map(|oid| oid.parse().map_err(PortError::retry))
+                .collect()
+        })
+    }
+
     fn switch_wal(&self) -> BoxFuture<'_, Result<Lsn, PortError>> {
         Box::pin(async move {
             let lsn = self.query("SELECT pg_switch_wal()").await?;

@@ -14,12 +14,10 @@ use repository::{
 };
 use std::convert::Infallible;
 use std::num::NonZeroU64;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 /// How often progress is reported.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
-/// A database that is older than this when a backup begins is not created by the backup's WAL.
-const LONGEST_CREATION: Duration = Duration::from_secs(3_600);
 
 impl BackupJob {
     /// Stores a backup of the server, without waiting for its WAL. Dropping the future cancels it.
@@ -53,8 +51,8 @@ impl BackupJob {
 
         // A move forces a checkpoint before it removes anything, so one that has ended by now is not replayed.
         let locations = locate_databases().await??;
-        #[expect(clippy::disallowed_methods, reason = "it is compared with file times")]
-        let creations_since = SystemTime::now() - LONGEST_CREATION;
+        // So does the copy of a template, before it commits.
+        let established = source.database_oids().await?;
         let session = source.start_backup().await?;
         let started = session.started();
         let (check, mut required) = (started.page_check, source.required_files().await?);
@@ -85,7 +83,7 @@ impl BackupJob {
             stop: range.end,
         }));
         if let Some(repository) = repositories.first()
-            && later_locations.has_one_newer_than(creations_since)
+            && later_locations.has_one_besides(&established)
         {
             let backup_wal = BackupWal {
                 ranges: &wal,

@@ -64,11 +64,8 @@ impl DatabaseLocations {
         Ok(locations)
     }
 
-    /// Returns whether a user has created one of the databases after `since`.
-    pub(super) fn has_one_newer_than(&self, since: SystemTime) -> bool {
-        const FIRST_USER_OID: u32 = 16_384;
-        let mut locations = self.0.range(FIRST_USER_OID..).flat_map(|(_, it)| it);
-        locations.any(|(_, written)| *written > since)
+    pub(super) fn has_one_besides(&self, oids: &[u32]) -> bool {
+        self.0.keys().any(|oid| !oids.contains(oid))
     }
 
     /// Returns a database that still exists in `later`, but with other locations. One that was created or dropped in

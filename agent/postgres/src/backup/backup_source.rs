@@ -192,6 +192,10 @@ impl BackupSource for Instance {
         })
     }
 
+    fn database_oids(&self) -> BoxFuture<'_, Result<Vec<u32>, PortError>> {
+        Box::pin(async move { self.backups().database_oids().await.map_err(PortError::retry) })
+    }
+
     fn required_files(&self) -> BoxFuture<'_, Result<RequiredFiles, PortError>> {
         Box::pin(async move { self.backups().required_files().await.map_err(PortError::retry) })
     }

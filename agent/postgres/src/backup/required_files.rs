@@ -51,6 +51,15 @@ fn databases() -> String {
 }
 
 impl Backups<'_> {
+    pub(super) async fn database_oids(self) -> Result<Vec<u32>, PgError> {
+        let session = self.instance.sessions().session(&[], TIMEOUT).await?;
+        let rows = session
+            .rows("list the databases", "SELECT oid FROM pg_database", TIMEOUT)
+            .await?;
+        let oids = rows.into_iter().flatten().flatten();
+        Ok(oids.filter_map(|oid| oid.parse().ok()).collect())
+    }
+
     pub(super) async fn required_files(self) -> Result<RequiredFiles, PgError> {
         let sessions = self.instance.sessions();
         let session = sessions.session(&[], TIMEOUT).await?;
