@@ -109,7 +109,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     if args.clean && args.table.is_empty() && !dump.database.is_empty() {
         eprintln!("warning: if the dump was taken on a standby, any unlogged tables will be empty");
         if args.jobs > 1 && is_partial {
-            eprintln!("warning: with --jobs, a failure leaves the schema partly restored");
+            eprintln!("warning: --jobs has no effect, because the schema is replaced in one transaction");
         }
     }
     // Write to a file, load through a temporary directory, or stream into the database.
@@ -143,9 +143,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
                     .await
                     .map(|()| Report::default())
             };
-            let load = async |target: &Psql, options: &[&str]| {
+            let load = async |target: &Psql| {
                 let mut command = target.client("pg_restore");
-                command.args(options);
                 // With `-o json`, standard output must stay valid JSON.
                 if format == Format::Json {
                     command.stdout(std::io::stderr());
@@ -153,14 +152,11 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
                 run(command, target, args.jobs).await
             };
             let report = if !args.table.is_empty() {
-                load(&target, &[]).await?
+                load(&target).await?
             } else if !args.clean {
-                load(&target, &[]).await.map_err(partial_load_failure)?
-            } else if is_partial && args.jobs > 1 {
-                // Parallel jobs cannot share a transaction.
-                load(&target, &["--clean", "--if-exists"]).await?
+                load(&target).await.map_err(partial_load_failure)?
             } else if !is_partial && let Some(replacement) = Replacement::begin(&target)? {
-                let report = load(&replacement.new, &[]).await?;
+                let report = load(&replacement.new).await?;
                 replacement.finish().map(|()| report)?
             } else {
                 let (objects, command) = ObjectReplacement::begin(&target)?;

@@ -247,7 +247,8 @@ async fn partitioned_keys_are_replaced_within_a_database_that_cannot_be_exchange
     );
     let from_dump = format!("dump restore {}", dump[0]["id"].as_str().context("no dump")?);
     let from_backup = "restore --database shop --to-immediate";
-    for source in [from_backup, &from_dump, &format!("{from_dump} --schema public")] {
+    let schema = format!("{from_dump} --schema public");
+    for source in [from_backup, &from_dump, &schema, &format!("{schema} --jobs 2")] {
         let command = format!("{source} {options}");
         let command = Vec::from_iter(command.split(' '));
         let later = "UPDATE orders SET total = 0; CREATE TABLE notes (id int, day int, FOREIGN KEY (id, day) REFERENCES orders)";
