@@ -92,7 +92,7 @@ PREREQUISITES = [
         + cluster("agent_upgrade::exposed_slots agent_upgrade::logical_slots environments::temp_servers")
         + " | "
         + cluster("logical_slot_consumers logical_slot_copies")
-        + " | test(=promotion::restarting_standby_copies_missing_slots)",
+        + " | test(=promotion::restarting_standby_copies_missing_slots) | test(/^in_place_targets::postgresql_13/)",
         "scripts/test-servers 13 14 15 16 17 18 19",
     ),
     ("PGCTL_TEST_PG_EXTENSION_BINDIRS", cluster("restored_copies upgrade_jobs upgrade_losses"), "scripts/extension-servers"),

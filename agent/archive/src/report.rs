@@ -8,7 +8,7 @@ use agent_core::time::WallTime;
 use agent_core::view::{ArchiveReport, Recoverable};
 use agent_ports::wall_time::now;
 use repository::{
-    BackupMetadata, Error, GapSearch, IncarnationKey, Inventory, Repository, last_commit_of,
+    BackupMetadata, Error, GapSearch, IncarnationKey, Inventory, Repository, read_window_times,
     readable_backups, unreliable, windows,
 };
 use std::collections::BTreeMap;
@@ -158,7 +158,7 @@ async fn latest_period(
     backups: &[BackupMetadata],
     archived: &Inventory,
 ) -> Option<Recoverable> {
-    let window = windows(backups, archived)
+    let mut window = windows(backups, archived)
         .into_iter()
         .max_by_key(|window| (window.timeline, window.from_ms))?;
     let time = |ms: i64| WallTime(ms.unsigned_abs());
@@ -166,10 +166,11 @@ async fn latest_period(
     let backups_in_window = backups.iter().filter(|entry| window.backups.contains(&entry.id));
     let mut end_times: Vec<WallTime> = backups_in_window.map(|entry| time(entry.ended_ms)).collect();
     end_times.drain(..end_times.len().saturating_sub(MAX_REPORTED_BACKUPS));
-    let last_commit_us = Box::pin(last_commit_of(repository, incarnation, archived, &window)).await;
+    Box::pin(read_window_times(repository, incarnation, archived, &mut window)).await;
     Some(Recoverable {
         from: time(window.from_ms),
-        to: last_commit_us
+        to: window
+            .last_commit_us
             .map(|it| time(it / 1_000))
             .max(end_times.last().copied()),
         backups: end_times,

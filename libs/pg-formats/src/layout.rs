@@ -53,6 +53,15 @@ pub const LIMITS: [&str; 5] = [
     "max_locks_per_transaction",
 ];
 
+/// Returns the parameter that limits the replication origins whose progress a server tracks, also during recovery.
+#[must_use]
+pub fn origin_limit(major: u32) -> &'static str {
+    match major {
+        18.. => "max_active_replication_origins",
+        _ => "max_replication_slots",
+    }
+}
+
 /// Returns each of [`LIMITS`] with its value in the content of a control file. During recovery, that is the value which
 /// the primary had at the replayed position.
 #[must_use]

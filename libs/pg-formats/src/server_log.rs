@@ -1,8 +1,9 @@
 //! Extracts the reason for a server's exit from its log.
 
-/// Messages about connections rejected during startup or shutdown, and the postmaster's follow-up messages after a
-/// process has failed.
-const NOISE_PATTERNS: [&str; 7] = [
+/// Messages about connections rejected during startup or shutdown, those of the archiver, and the postmaster's follow-up
+/// messages after a process has failed.
+const NOISE_PATTERNS: [&str; 8] = [
+    "archive command",
     "FATAL:  the database system is ",
     "Consistent recovery state has not been yet reached",
     "Hot standby mode is disabled",
@@ -31,6 +32,7 @@ mod tests {
             FATAL:  could not restore file \"x\" from archive: command failed\n\
             FATAL:  the database system is not yet accepting connections\n\
             DETAIL:  Consistent recovery state has not been yet reached.\n\
+            FATAL:  archive command was terminated by signal 3: Quit\n\
             LOG:  startup process (PID 110) exited with exit code 1\n\
             LOG:  terminating any other active server processes\n\
             LOG:  shutting down due to startup process failure\n\

@@ -13,7 +13,7 @@ mod tests;
 
 pub use error::TempServerError;
 pub use pg_conf_files::file_settings;
-pub use recipe::{Purpose, isolation};
+pub use recipe::{MOST_ORIGINS, Purpose, isolation, origin_limit_of};
 pub use stop::{is_running, stop_and_remove};
 
 use pg_formats::relevant_lines;

@@ -51,6 +51,19 @@ pub fn isolation() -> Vec<(&'static str, String)> {
     of_copy.map(|it| (it.name, it.value)).chain(own).collect()
 }
 
+/// The IDs of replication origins have 16 bits. The primary may have raised their limit after the backup.
+pub const MOST_ORIGINS: &str = "65535";
+
+/// Returns the parameter that limits the replication origins of the server in `data_dir`.
+///
+/// # Errors
+/// Fails if the server's version cannot be read.
+pub fn origin_limit_of(data_dir: &std::path::Path) -> std::io::Result<&'static str> {
+    let major = os_account::read_to_string(data_dir.join("PG_VERSION"))?;
+    let major = major.trim().parse().map_err(std::io::Error::other)?;
+    Ok(pg_formats::layout::origin_limit(major))
+}
+
 /// A restore adds settings to this file, and to `postgresql.auto.conf`.
 const RESTORE_FILE: &str = "pgctl.conf";
 
@@ -103,11 +116,14 @@ impl TempServer {
         // The value is a list, so a comma or a space in the path needs quotes.
         let sockets = pg_quote::identifier(&self.dir.to_string_lossy());
         let port = PORT.to_string();
-        let own = [
-            &[("port", port.as_str()), ("unix_socket_directories", &sockets)],
-            own,
-        ]
-        .concat();
+        let mut fixed = vec![("port", port.as_str()), ("unix_socket_directories", &sockets)];
+        let is_restored = ["backup_label", "backup_label.old"]
+            .iter()
+            .any(|it| self.data_dir.join(it).exists());
+        if is_restored && let Ok(name) = origin_limit_of(&self.data_dir) {
+            fixed.push((name, MOST_ORIGINS));
+        }
+        let own = [&fixed, own].concat();
         for (name, text) in [
             (
                 "postgresql.conf",

@@ -50,6 +50,17 @@ pub(crate) enum RestoreError {
     DamagedWal(#[from] repository::WalDamage),
 }
 
+impl RestoreError {
+    /// Returns what an operator can try if there is no plan.
+    pub(crate) fn hint(&self) -> &'static str {
+        match self {
+            RestoreError::InRepository { source, .. } => source.hint(),
+            RestoreError::Plan(error) => error.hint(),
+            _ => "Check \"pgctl backup list\" and \"pgctl wal holes\".",
+        }
+    }
+}
+
 impl From<RestoreError> for PortError {
     fn from(error: RestoreError) -> PortError {
         let class = match &error {

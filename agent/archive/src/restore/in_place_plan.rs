@@ -10,14 +10,14 @@
 
 use crate::Archive;
 use crate::restore::error::{RestoreError, SpaceError};
-use agent_core::cluster::{RestorePoint, RestoreTarget};
+use agent_core::cluster::{RestorePoint, RestoreTarget, StopPoint};
 use agent_ports::PlannedRestore;
 use pg_formats::{Lsn, SystemId, TimelineId};
 use repository::{
     BackupMetadata, IncarnationKey, Inventory, PlanError, RecoveryPlan, RecoveryTarget, Repository,
     RestoreEstimate, RestorePlan, RestoreRequest, Tablespace, TablespaceMapping, TimelineNote, backups,
-    chain, inventory, latest_drill_speed, plan_restore, plan_with_unarchived_wal, required_space,
-    restored_sizes, show_time, show_time_exactly,
+    chain, check_pause, inventory, latest_drill_speed, plan_restore, plan_with_unarchived_wal,
+    required_space, restored_sizes, show_time, show_time_exactly,
 };
 use std::path::{Path, PathBuf};
 use units::Size;
@@ -194,6 +194,63 @@ fn with_headroom(bytes: u64) -> u64 {
     bytes.saturating_add(bytes / 5)
 }
 
+/// The backups and WAL of one repository, and the node's own WAL.
+struct Candidates<'a> {
+    repository: &'a Repository,
+    incarnation: &'a IncarnationKey,
+    backups: &'a [BackupMetadata],
+    archived: &'a Inventory,
+    wal_dir: &'a Path,
+}
+
+impl Candidates<'_> {
+    /// Chooses the backup and the timeline for `point`, with the other options of `target`.
+    async fn choose(&self, point: &RecoveryTarget, target: &RestoreTarget) -> Result<RestorePlan, PlanError> {
+        let Candidates {
+            repository,
+            incarnation,
+            backups,
+            archived,
+            wal_dir,
+        } = *self;
+        let request = RestoreRequest {
+            target: point,
+            exclusive: target.exclusive,
+            backup: target.backup.as_deref(),
+            timeline: target.timeline,
+        };
+        let from_archive = plan_restore(repository, incarnation, backups, archived, &request, |_| ()).await;
+        // The node's WAL can have the target, or a later restore point of the same name.
+        let is_name = matches!(point, RecoveryTarget::Name(_));
+        let from_node = match from_archive
+            .as_ref()
+            .map_or_else(PlanError::may_be_recent, |_| is_name)
+        {
+            true => {
+                plan_with_unarchived_wal(repository, incarnation, backups, archived, &request, wal_dir).await
+            }
+            false => None,
+        };
+        match (from_archive, from_node) {
+            (Ok(archived), Some(recent)) if archived.stop == recent.stop => Ok(RestorePlan {
+                later_use: recent.later_use,
+                ..archived
+            }),
+            (from_archive, from_node) => from_node.map_or(from_archive, Ok),
+        }
+    }
+}
+
+/// Returns a target that can mean nothing but `stop`.
+fn position_of(planned: &RestorePlan, stop: StopPoint) -> RestoreTarget {
+    RestoreTarget {
+        point: RestorePoint::Lsn(stop.next_record.unwrap_or(stop.last_record)),
+        exclusive: stop.next_record.is_some(),
+        backup: Some(planned.backup.clone()),
+        timeline: Some(planned.timeline),
+    }
+}
+
 /// Plans the restore from one repository. If `major` is set, the backup must be of that PostgreSQL major version.
 async fn plan_from_repository(
     repository: &Repository,
@@ -206,37 +263,14 @@ async fn plan_from_repository(
     let all_backups = backups(repository, incarnation).await?;
     let archived = inventory(repository, incarnation).await?;
     let recovery_target = requested.point();
-    // Choose the backup and the timeline. This may search the archived WAL for the target.
-    let request = RestoreRequest {
-        target: &recovery_target,
-        exclusive: target.exclusive,
-        backup: target.backup.as_deref(),
-        timeline: target.timeline,
+    let candidates = Candidates {
+        repository,
+        incarnation,
+        backups: &all_backups,
+        archived: &archived,
+        wal_dir,
     };
-    let from_archive = plan_restore(repository, incarnation, &all_backups, &archived, &request, |_| ()).await;
-    // The node's WAL can have the target, or a later restore point of the same name.
-    let is_name = matches!(recovery_target, RecoveryTarget::Name(_));
-    let from_node = match from_archive
-        .as_ref()
-        .map_or_else(PlanError::may_be_recent, |_| is_name)
-    {
-        true => {
-            plan_with_unarchived_wal(
-                repository,
-                incarnation,
-                &all_backups,
-                &archived,
-                &request,
-                wal_dir,
-            )
-            .await
-        }
-        false => None,
-    };
-    let planned = match (from_archive, from_node) {
-        (Ok(archived), Some(recent)) if archived.stop == recent.stop => archived,
-        (from_archive, from_node) => from_node.map_or(from_archive, Ok)?,
-    };
+    let planned = Box::pin(candidates.choose(&recovery_target, target)).await?;
     // Find the backup with its ancestors, and check its version (`server_version` is 180001 for 18.1).
     let chain = chain(&all_backups, &planned.backup);
     let chain = chain.ok_or_else(|| RestoreError::BackupDeleted {
@@ -251,6 +285,7 @@ async fn plan_from_repository(
             expected: major,
         });
     }
+    check_pause(repository, incarnation, &archived, (&planned, backup_metadata)).await?;
     let recovery_plan = RecoveryPlan::from_plan(&planned, repository, incarnation, &archived);
     // Describe the plan, with a duration that is estimated from the last drill (a test restore). An unreadable drill
     // result must not prevent the restore.
@@ -278,18 +313,20 @@ async fn plan_from_repository(
     if let Some(TimelineNote::Abandoned { timeline }) = planned.timeline_note {
         resolved_target.timeline = Some(timeline);
     }
+    // With its backup named, a restore point that was used twice can mean the other use.
+    if let Some(stop) = planned.stop.filter(|_| resolved_target.backup != target.backup) {
+        let again = Box::pin(candidates.choose(&recovery_target, &resolved_target)).await;
+        if again.ok().and_then(|it| it.stop).map(|it| it.last_record) != Some(stop.last_record) {
+            resolved_target = position_of(&planned, stop);
+        }
+    }
     // The replicated state cannot hold microseconds, so convert such a target time to an LSN.
     if let (RecoveryTarget::Time(us), 1.., Some(stop)) =
         (&recovery_target, requested.microseconds, planned.stop)
     {
         // An exclusive target omits a commit at exactly that time, so it is one microsecond earlier.
         let last_included_us = us - i64::from(target.exclusive);
-        resolved_target = RestoreTarget {
-            point: RestorePoint::Lsn(stop.next_record.unwrap_or(stop.last_record)),
-            exclusive: stop.next_record.is_some(),
-            backup: Some(planned.backup.clone()),
-            timeline: Some(planned.timeline),
-        };
+        resolved_target = position_of(&planned, stop);
         lines.push(format!(
             "stops     {}, the first commit after {}",
             describe_target(&resolved_target),
@@ -352,12 +389,7 @@ fn describe(planned: &RestorePlan, entry: &BackupMetadata, archived: &Inventory)
             show_time_exactly(micros)
         ));
     }
-    lines.extend(
-        planned
-            .timeline_note
-            .iter()
-            .map(|note| format!("WARNING   {note}")),
-    );
+    lines.extend(planned.warnings().map(|warning| format!("WARNING   {warning}")));
     lines.extend(planned.holes.iter().map(|gap| {
         format!(
             "MISSING   {} to {}: recovery cannot continue past this gap",

@@ -236,13 +236,7 @@ async fn preflight(
     let plan = archive
         .plan_in_place(system_id, None, target, archive.recovering.aside_wal())
         .await
-        .map_err(|error| {
-            precondition_error(
-                "no-plan",
-                error.to_string(),
-                "Check \"pgctl backup list\" and \"pgctl wal holes\".",
-            )
-        })?;
+        .map_err(|error| precondition_error("no-plan", error.to_string(), error.hint()))?;
     if let Some(message) = super::tablespace_check::obstacle(&archive.config.data_dir, &plan.mappings) {
         let hint = "Set another location in \"postgres.tablespace_map\" on every node.";
         return Err(precondition_error("no-plan", message, hint));

@@ -205,7 +205,7 @@ fn grant_or_wait(
         let reason = match (restored, view.state.fenced.keys().find(|node| **node != ended.holder)) {
             (Some(restored), _) => check::DATA_IS_ON_THE_RESTORED_LINE.blocked(
                 "the pledged nodes still have the data from before the restore",
-                format!("Start node \"{}\", which has the restored data.", view.name(restored.node)),
+                format!("Start node \"{}\", which has the restored data. If its data is unusable, repeat the restore.", view.name(restored.node)),
             ),
             (None, Some(node)) => {
                 let hint = format!("Start a standby, or run \"pgctl unfence {}\".", view.name(*node));

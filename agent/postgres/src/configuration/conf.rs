@@ -280,7 +280,13 @@ impl ConfigFiles<'_> {
 
     /// Returns all settings whose values the agent decides, including those for TLS and logical slots.
     pub(crate) fn owned_settings(self, conf: &ServerConf) -> Vec<ManagedSetting> {
-        let control = self.instance.data_directory().control_data().ok().flatten();
+        let mut control = self.instance.data_directory().control_data().ok().flatten();
+        if let Some(control) = control.as_mut().filter(|_| conf.recovery.is_some()) {
+            super::limits::keep_raised_limits(
+                control,
+                &settings_in(&self.config.data_dir.join(INCLUDE_FILE)),
+            );
+        }
         let credentials = self.instance.credentials();
         let user_settings = self.settings(conf);
         let mut owned = managed_settings(

@@ -78,6 +78,23 @@ pub(crate) fn lowered_limits<'a>(
         .map(|(limit, recorded)| (limit.name, recorded))
 }
 
+/// Raises the recorded limits to those of the previous start. Each change in the WAL overwrites all of them, and a
+/// recovery that starts again replays earlier changes too.
+pub(crate) fn keep_raised_limits(control: &mut ControlData, previous: &BTreeMap<String, String>) {
+    let limits = &mut control.limits;
+    for (name, recorded) in [
+        ("max_connections", &mut limits.max_connections),
+        ("max_worker_processes", &mut limits.max_worker_processes),
+        ("max_prepared_transactions", &mut limits.max_prepared_transactions),
+        ("max_locks_per_transaction", &mut limits.max_locks_per_transaction),
+        ("max_wal_senders", &mut limits.max_wal_senders),
+    ] {
+        if let Some(value) = previous.get(name).and_then(|it| it.parse::<u32>().ok()) {
+            *recorded = value.max(*recorded);
+        }
+    }
+}
+
 impl ConfigFiles<'_> {
     /// Records the wanted limits in the control file, by running the server in single-user mode.
     pub(crate) async fn record_limits(

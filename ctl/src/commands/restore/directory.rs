@@ -7,7 +7,7 @@ use super::launch::{self, shell_word};
 use super::planning::{PreparedPlan, plan_restore};
 use super::recovery_config::Purpose;
 use super::request::{DirectoryRequest, ServerOptions};
-use super::{cluster_settings, incarnation, isolation, tablespaces};
+use super::{Action, cluster_settings, incarnation, isolation, tablespaces};
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format, bytes};
@@ -60,6 +60,17 @@ pub(super) async fn run(globals: &Globals, request: &DirectoryRequest) -> Result
         crate::local_node::require_volume(&repositories.config, dir)?;
     }
     tablespaces::check(into, request.delta, &request.tablespace_map, &planned, &mappings)?;
+    if request.server.action == Action::Pause {
+        planned.check_pause().await?;
+    }
+    let needs = planned.replay_needs().await?;
+    needs
+        .check_tablespaces(&mappings)
+        .map_err(|error| Failure::Refused {
+            id: "no-place".to_owned(),
+            message: error.to_string(),
+            hint: "Nothing was changed.".to_owned(),
+        })?;
     let replaces_data = request.delta && into.join("global/pg_control").exists();
     let preflight = describe(opened, into, &mappings, replaces_data);
     if request.consent.dry_run {
@@ -83,21 +94,13 @@ pub(super) async fn run(globals: &Globals, request: &DirectoryRequest) -> Result
     let question = format!("Replace the data in \"{}\", including its WAL?", into.display());
     preflight.pass(format, consent, &question, unattended)?;
 
-    let needs = planned.replay_needs().await?;
-    needs
-        .check_tablespaces(&mappings)
-        .map_err(|error| Failure::Refused {
-            id: "no-place".to_owned(),
-            message: error.to_string(),
-            hint: "Nothing was changed.".to_owned(),
-        })?;
     let server = launch::with_free_port(&request.server);
     let restore = FileRestore {
         config: &repositories.config,
         planned: &planned,
         mappings: &mappings,
         account: account.as_ref(),
-        purpose: Purpose::Standalone(&server, &needs.limits),
+        purpose: Purpose::Standalone(&server, &needs),
         delta: request.delta,
     };
     let (into, stats) = restore.run(into).await?;

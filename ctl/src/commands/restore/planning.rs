@@ -54,6 +54,21 @@ impl PreparedPlan {
         })
     }
 
+    pub(super) async fn check_pause(&self) -> Result<(), Failure> {
+        let (repository, incarnation) = (&self.opened.repository, &self.opened.incarnation_key);
+        let checked = repository::check_pause(
+            repository,
+            incarnation,
+            &self.wal_inventory,
+            (&self.plan, &self.entry),
+        );
+        checked.await.map_err(|error| Failure::Refused {
+            id: "no-plan".to_owned(),
+            message: error.to_string(),
+            hint: "Nothing was changed.".to_owned(),
+        })
+    }
+
     /// Formats the plan for the user. `holes` are gaps in the WAL archive, and `reach` is the last segment before any gap.
     pub(super) fn describe(&self) -> Vec<String> {
         let (plan, entry) = (&self.plan, &self.entry);
@@ -79,7 +94,7 @@ impl PreparedPlan {
             lines.push(format!("from      repository {}", self.opened.config.name));
         }
         lines.extend(self.lacks.iter().map(|lacks| format!("LACKS     {lacks}")));
-        lines.extend(plan.timeline_note.iter().map(|note| format!("WARNING   {note}")));
+        lines.extend(plan.warnings().map(|warning| format!("WARNING   {warning}")));
         lines.extend(plan.holes.iter().map(|gap| {
             format!(
                 "MISSING   {} to {} ({} segments): recovery cannot cross this gap",
@@ -247,17 +262,6 @@ async fn gap_hint(opened: &OpenedRepository, wal_inventory: &Inventory, error: &
     ))
 }
 
-fn hint_for(error: &PlanError) -> &'static str {
-    match error {
-        PlanError::TargetNotFound => {
-            "If the target is recent, repeat the command on a node of the running cluster. \
-             If it is old, its WAL may have expired: a pin keeps only the backup, for --to-immediate."
-        }
-        PlanError::WithinDropDatabase { .. } => "An earlier time also keeps the database.",
-        _ => "Check `pgctl backup list` and `pgctl wal holes`.",
-    }
-}
-
 /// Plans the restore from `backups` and the WAL in `wal_inventory`, and estimates its size and duration.
 async fn plan_from_inventory(
     target: &Target,
@@ -292,7 +296,7 @@ async fn plan_from_inventory(
                 failure: Failure::Refused {
                     id: "no-plan".to_owned(),
                     message: why.to_string(),
-                    hint: hint.unwrap_or_else(|| hint_for(&why).to_owned()),
+                    hint: hint.unwrap_or_else(|| why.hint().to_owned()),
                 },
                 may_be_recent: why.may_be_recent(),
                 is_ambiguous: why.is_ambiguous(),

@@ -391,6 +391,8 @@ impl RestoredCopy {
         let isolation = pg_temp_server::isolation().into_iter();
         let mut arguments = Vec::from_iter(isolation.map(|(name, value)| format!("--{name}={value}")));
         arguments.extend(RECOVERY_SETTINGS.map(|setting| format!("--{setting}")));
+        let origin_limit = pg_temp_server::origin_limit_of(self.data_dir())?;
+        arguments.push(format!("--{origin_limit}={}", pg_temp_server::MOST_ORIGINS));
         arguments.push(format!("--hba_file={}", hba_file.display()));
         Ok(arguments)
     }

@@ -7,7 +7,7 @@ use super::{Action, isolation, launch};
 use crate::failure::Failure;
 use crate::repositories::repository_failure;
 use pg_temp_server::TempServer;
-use repository::{RecoverySetup, RecoveryTarget};
+use repository::{RecoverySetup, RecoveryTarget, ReplayNeeds};
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -25,8 +25,8 @@ pub(super) enum ConfigureError {
 /// What a restored directory is for.
 #[derive(Clone, Copy)]
 pub(super) enum Purpose<'a> {
-    /// The user starts its server, whose recovery needs these limits.
-    Standalone(&'a ServerOptions, &'a BTreeMap<&'static str, u32>),
+    /// The user starts its server, whose recovery has these needs.
+    Standalone(&'a ServerOptions, &'a ReplayNeeds),
     /// pgctl reads it and deletes it.
     Temporary { socket_dir: &'a Path },
     /// `pgctl init` recovers it, and its agent will provide the certificate.
@@ -45,10 +45,10 @@ pub(super) fn configure(
     let mut settings = vec![("cluster_name", "restored".to_owned())];
     let mut action = Action::Promote;
     match purpose {
-        Purpose::Standalone(server, limits) => {
+        Purpose::Standalone(server, needs) => {
             action = server.action;
             settings.extend(standalone_settings(setup.data, server)?);
-            settings.extend(raise_limits(setup.data, limits)?);
+            settings.extend(raise_limits(setup.data, &required_limits(setup.data, needs)?)?);
         }
         Purpose::Temporary { socket_dir } => {
             let production = pg_temp_server::file_settings(setup.data);
@@ -101,6 +101,20 @@ fn standalone_settings(
         settings.push(("session_preload_libraries", String::new()));
     }
     Ok(settings)
+}
+
+/// Returns the limits that the WAL sets, and one that suffices for its replication origins and those of the backup.
+fn required_limits(data_dir: &Path, needs: &ReplayNeeds) -> std::io::Result<BTreeMap<&'static str, u32>> {
+    const DEFAULT_ORIGINS: usize = 10;
+    const ORIGIN_STATE_BYTES: usize = 16;
+    let mut limits = needs.limits.clone();
+    let stored = os_account::read(data_dir.join("pg_logical/replorigin_checkpoint")).unwrap_or_default();
+    let origins = stored.len() / ORIGIN_STATE_BYTES + needs.origins.len();
+    if origins > DEFAULT_ORIGINS {
+        let origins = u32::try_from(origins).map_err(std::io::Error::other)?;
+        limits.insert(pg_temp_server::origin_limit_of(data_dir)?, origins);
+    }
+    Ok(limits)
 }
 
 /// Raises the limits in the agent's file, which a cluster replaces when it adopts the directory. Returns those that

@@ -148,7 +148,7 @@ pub(crate) async fn check_timeline(
                     .map_err(unreadable)?;
                 // `found.at` is the position of the restore point, if the current history has one of that name. If it
                 // has none, the name can only mean the abandoned timeline.
-                if found.is_none_or(|found| found.at.is_none()) {
+                if found.is_none_or(|(found, _)| found.at.is_none()) {
                     return Ok(Some(TimelineNote::Abandoned { timeline }));
                 }
             }

@@ -10,6 +10,7 @@ mod abandoned_tests;
 pub(super) mod delta_restore;
 pub(super) mod direct_io;
 pub(super) mod dropped_database;
+pub(super) mod pause_check;
 pub(super) mod planner;
 pub(super) mod recovery;
 pub(super) mod recovery_reader;

@@ -109,17 +109,23 @@ pub async fn plan_with_unarchived_wal(
     })
 }
 
-/// Returns the latest time of `window` that is a possible target, in Unix microseconds, if its last segments have one.
-pub async fn last_commit_of(
+/// Narrows `window` to the times that are possible targets, according to the commits near its ends. The clocks of the backup's
+/// node and of the store can differ from the primary's.
+pub async fn read_window_times(
     repository: &Repository,
     incarnation: &IncarnationKey,
     inventory: &Inventory,
-    window: &RestoreWindow,
-) -> Option<i64> {
+    window: &mut RestoreWindow,
+) {
     let read = |segment| read_archived(repository, incarnation, segment).boxed();
-    let reach = Segment::parse(&window.to)?.number(inventory.segment_bytes.max(1));
     let history = History::new(&read, &|_| (), inventory, window.timeline);
-    Some(history.last_commit(window.from_lsn, reach).await?.1)
+    if let Some((_, micros)) = history.last_commit_in(Lsn(0)..window.from_lsn).await {
+        window.from_ms = window.from_ms.max(micros / 1_000 + 1);
+    }
+    if let Some(last) = Segment::parse(&window.to) {
+        let commit = history.last_commit(window.from_lsn, last.number(history.segment_bytes()));
+        window.last_commit_us = commit.await.map(|(_, micros)| micros);
+    }
 }
 
 /// Returns `None` for a segment that is damaged or has been deleted, because the target may be in another one.
@@ -175,12 +181,13 @@ pub(crate) async fn plan_reading(
             let is_xid = matches!(request.target, RecoveryTarget::Xid(_));
             let found = locate(read, backups, inventory, &request, progress).await;
             let found = found.map_err(|error| PlanError::SearchFailed(error.to_string()))?;
-            match found.and_then(|it| it.at) {
-                Some(at) => {
-                    planner
+            match found.and_then(|(first, last)| Some((first.at?, last))) {
+                Some((at, later_use)) => RestorePlan {
+                    later_use,
+                    ..planner
                         .plan_lsn(at, if is_xid { side } else { Side::After })
                         .await?
-                }
+                },
                 None => {
                     return planner
                         .plan_unresolved(request.target)

@@ -6,24 +6,28 @@ use crate::error::TablespaceError;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::restore::planner::read_archived;
-use crate::restore::restore_plan::{PlanError, RecoveryTarget, RestorePlan};
+use crate::restore::restore_plan::{PlanError, RestorePlan};
 use crate::restore::stop_search::History;
 use crate::restore::tablespace_records::{CreatedTablespace, parse_creation};
 use crate::restore::tablespaces::{TablespaceMapping, check_creation};
 use crate::wal::inventory::Inventory;
-use crate::wal::wal_records::{main_data, record_type};
+use crate::wal::wal_records::{main_data, origin, record_type};
 use futures::FutureExt;
 use pg_formats::Lsn;
 use pg_formats::layout::LIMITS;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// `RM_XLOG_ID` and `XLOG_PARAMETER_CHANGE`.
 const PARAMETER_CHANGE: (u8, u8) = (0, 0x60);
+/// `RM_REPLORIGIN_ID` and `XLOG_REPLORIGIN_SET`, whose data has the origin's ID after an LSN.
+const ORIGIN_SET: (u8, u8) = (19, 0);
 
 #[derive(Debug, Default)]
 pub struct ReplayNeeds {
     /// The highest value that the WAL sets for each limit.
     pub limits: BTreeMap<&'static str, u32>,
+    /// The replication origins whose progress the WAL sets. No record has the limit for those.
+    pub origins: BTreeSet<u16>,
     tablespaces: Vec<CreatedTablespace>,
 }
 
@@ -45,6 +49,13 @@ impl ReplayNeeds {
     }
 }
 
+fn advanced_origin(record: &[u8]) -> Option<u16> {
+    match record_type(record)? {
+        ORIGIN_SET => Some(u16::from_le_bytes(*main_data(record)?.0.get(8..)?.first_chunk()?)),
+        _ => origin(record),
+    }
+}
+
 /// Reads the WAL that `plan` replays. Calls `progress` with the name of each segment.
 ///
 /// # Errors
@@ -58,17 +69,14 @@ pub async fn replay_needs(
 ) -> Result<ReplayNeeds, PlanError> {
     let read = |segment| read_archived(repository, incarnation, segment).boxed();
     let history = History::new(&read, &progress, inventory, plan.timeline);
-    let last = match (plan.stop, &plan.target) {
-        (Some(stop), _) => stop.last_record,
-        (None, RecoveryTarget::Immediate) => Lsn(backup.stop.0.saturating_sub(1)),
-        (None, _) => Lsn(u64::MAX),
-    };
+    let last = plan.last_replayed(backup);
     let mut needs = ReplayNeeds::default();
     let visit = |at: Lsn, record: &[u8]| {
         // The server is refused the whole segment that creates a tablespace.
         needs
             .tablespaces
             .extend(parse_creation(record).filter(|_| at >= plan.start));
+        needs.origins.extend(advanced_origin(record));
         let is_change = (plan.start..=last).contains(&at) && record_type(record) == Some(PARAMETER_CHANGE);
         let (data, _) = main_data(record).filter(|_| is_change)?;
         for (name, value) in LIMITS.into_iter().zip(data.chunks_exact(4)) {

@@ -253,6 +253,7 @@ mod tests {
             reach_at: (timeline, 10),
             reach_ms: Some(minutes(10)),
             last_commit_us: None,
+            later_use: None,
             segments: 9,
             holes: Vec::new(),
         };

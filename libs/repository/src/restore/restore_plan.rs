@@ -81,6 +81,9 @@ pub struct RestorePlan {
     /// The time of the last commit up to `reach`, in Unix microseconds. Unlike `reach_ms`, it is a possible target.
     #[serde(skip)]
     pub last_commit_us: Option<i64>,
+    /// The last restore point with the target's name, if recovery stops at an earlier one.
+    #[serde(skip)]
+    pub later_use: Option<Lsn>,
     /// The maximum number of segments to replay.
     pub segments: u64,
     /// The gaps in this timeline history after `reach`.
@@ -172,11 +175,30 @@ pub enum PlanError {
          stop just before the statement, use --to-lsn {before} as the target, without --exclusive."
     )]
     WithinDropDatabase { before: Lsn },
+    #[error(
+        "PostgreSQL cannot pause at this target, because a transaction with more than 64 subtransactions is open from \
+         the start of backup \"{0}\" until then. Name an earlier backup with --backup, or choose a later target."
+    )]
+    CannotPause(String),
     #[error(transparent)]
     Ambiguous(#[from] Ambiguous),
 }
 
 impl PlanError {
+    /// Returns what an operator can try next.
+    #[must_use]
+    pub fn hint(&self) -> &'static str {
+        match self {
+            PlanError::TargetNotFound => {
+                "If the target is recent, repeat the command on a node of the running cluster. \
+                 If it is old, its WAL may have expired: a pin keeps only the backup, for --to-immediate. \
+                 A subtransaction or an open transaction is no target."
+            }
+            PlanError::WithinDropDatabase { .. } => "An earlier time also keeps the database.",
+            _ => "Check `pgctl backup list` and `pgctl wal holes`.",
+        }
+    }
+
     /// Returns whether the target occurs in several histories.
     #[must_use]
     pub fn is_ambiguous(&self) -> bool {
@@ -287,6 +309,7 @@ fn plan_from(
         reach_at,
         reach_ms: inventory.written_ms.get(&reach_at).copied(),
         last_commit_us: None,
+        later_use: None,
         segments: reach_at.1 + 1 - inventory.segment_number(chosen.start),
         spans,
         holes,
@@ -502,6 +525,26 @@ fn narrow_to_target_timeline(
 }
 
 impl RestorePlan {
+    /// Describes the ways in which the target may not be the one that the operator means.
+    pub fn warnings(&self) -> impl Iterator<Item = String> {
+        let later_use = self.later_use.map(|at| {
+            format!("the name was used again later; to stop at its last use, use --to-lsn {at} as the target")
+        });
+        self.timeline_note
+            .iter()
+            .map(ToString::to_string)
+            .chain(later_use)
+    }
+
+    /// Returns a position from which on no later record is replayed. `backup` is the plan's.
+    pub(crate) fn last_replayed(&self, backup: &BackupMetadata) -> Lsn {
+        match (self.stop, &self.target) {
+            (Some(stop), _) => stop.last_record,
+            (None, RecoveryTarget::Immediate) => Lsn(backup.stop.0.saturating_sub(1)),
+            (None, _) => Lsn(u64::MAX),
+        }
+    }
+
     /// Ranks the plans that several repositories have for one request. The one that knows the latest history is the
     /// greatest.
     #[must_use]

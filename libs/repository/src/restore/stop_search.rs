@@ -154,11 +154,21 @@ impl<'a, 'r> History<'a, 'r> {
 
     /// Returns the commit with the latest time in the last segment that has any, from `from` up to the segment `reach`.
     pub(crate) async fn last_commit(&self, from: Lsn, reach: u64) -> Option<Commit> {
-        let end = self.segments.partition_point(|(_, number)| *number <= reach);
-        for index in (self.index_of(from)..end).rev().take(LAST_COMMIT_SEGMENTS) {
+        self.last_commit_in(from..Lsn((reach + 1) * self.segment_bytes()))
+            .await
+    }
+
+    pub(crate) async fn last_commit_in(&self, range: Range<Lsn>) -> Option<Commit> {
+        let end = range.end.0.div_ceil(self.segment_bytes());
+        let end = self.segments.partition_point(|(_, number)| *number < end);
+        for index in (self.index_of(range.start)..end).rev().take(LAST_COMMIT_SEGMENTS) {
             let mut latest = None;
             let visit = |at: Lsn, record: &[u8]| {
-                latest = latest.max(commit_time(record).filter(|_| at >= from).map(|time| (time, at)));
+                latest = latest.max(
+                    commit_time(record)
+                        .filter(|_| range.contains(&at))
+                        .map(|time| (time, at)),
+                );
                 None::<()>
             };
             self.scan(index..index + 1, visit).await.ok()?;

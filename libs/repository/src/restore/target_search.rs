@@ -56,14 +56,15 @@ impl Inventory {
     }
 }
 
-/// Searches for a transaction or a restore point. Returns `None` if no backup leads to the followed timeline.
+/// Searches for a transaction or a restore point. Returns `None` if no backup leads to the followed timeline. The
+/// second value is the last match, if that is a later one.
 pub(crate) async fn locate(
     read: &ReadSegment<'_>,
     backups: &[BackupMetadata],
     inventory: &Inventory,
     request: &RestoreRequest<'_>,
     progress: &(dyn Fn(&str) + Sync),
-) -> Result<Option<TargetLocation>, Error> {
+) -> Result<Option<(TargetLocation, Option<Lsn>)>, Error> {
     let Some(followed_timeline) = request.followed_timeline(backups, inventory) else {
         return Ok(None);
     };
@@ -84,14 +85,17 @@ pub(crate) async fn locate(
         end: history.end,
         target: request.target,
     };
-    let at = match request.named_backup(backups) {
-        Some(backup) => search.find_for_backup(backup).await?,
+    let (at, last) = match request.named_backup(backups) {
+        Some(backup) => (search.find_for_backup(backup).await?, None),
         None => search.find_xid_or_name(&candidates).await?,
     };
     let timeline = at.map_or(followed_timeline, |at| {
         inventory.timeline_of(at, followed_timeline)
     });
-    Ok(Some(TargetLocation { timeline, at }))
+    Ok(Some((
+        TargetLocation { timeline, at },
+        last.filter(|last| Some(*last) > at),
+    )))
 }
 
 /// A backward search through the WAL of one timeline history.
@@ -114,11 +118,11 @@ impl TargetSearch<'_, '_> {
     }
 
     /// Scans the WAL before `end` for the target, newest segment first. After each segment, calls `is_enough` with its
-    /// number and its first match, and stops if that returns true.
+    /// number and its matches, and stops if that returns true.
     async fn scan_backward(
         &self,
         end: Lsn,
-        mut is_enough: impl FnMut(u64, Option<Lsn>) -> bool,
+        mut is_enough: impl FnMut(u64, &[Lsn]) -> bool,
     ) -> Result<(), Error> {
         let segment_bytes = self.inventory.segment_bytes.max(1);
         let concurrency =
@@ -136,7 +140,7 @@ impl TargetSearch<'_, '_> {
             let content = content?.unwrap_or_default();
             let mut reader = RecordReader::new(&content);
             let continuation = std::mem::replace(&mut later_continuation, reader.leading_continuation());
-            let mut first = None;
+            let mut matches = Vec::new();
             while let Some(mut record) = reader.next_record() {
                 let at = Lsn(segment.start(segment_bytes).0 + record.offset as u64);
                 if at >= end {
@@ -145,10 +149,11 @@ impl TargetSearch<'_, '_> {
                 if record.is_truncated {
                     record.bytes.extend(&continuation);
                 }
-                first =
-                    first.or((stops_at_record(self.target, at, &record.bytes) == Some(true)).then_some(at));
+                if stops_at_record(self.target, at, &record.bytes) == Some(true) {
+                    matches.push(at);
+                }
             }
-            if is_enough(segment.number(segment_bytes), first) {
+            if is_enough(segment.number(segment_bytes), &matches) {
                 break;
             }
         }
@@ -156,11 +161,15 @@ impl TargetSearch<'_, '_> {
     }
 
     /// Finds the target transaction or restore point. The server stops at the first match after its backup, so this
-    /// returns the first match after the newest backup that precedes a match.
-    async fn find_xid_or_name(&self, backups: &[&BackupMetadata]) -> Result<Option<Lsn>, Error> {
-        let mut found = None;
-        self.scan_backward(self.end, |number, first| {
-            found = first.or(found);
+    /// returns the first match after the newest backup that precedes a match, and the last match.
+    async fn find_xid_or_name(
+        &self,
+        backups: &[&BackupMetadata],
+    ) -> Result<(Option<Lsn>, Option<Lsn>), Error> {
+        let (mut found, mut last) = (None, None);
+        self.scan_backward(self.end, |number, matches| {
+            found = matches.first().copied().or(found);
+            last = last.or(matches.last().copied());
             // Keep scanning back to the start of the newest backup before the match, in case there is an earlier one.
             found.is_some_and(|at| {
                 let before = backups.iter().filter(|entry| entry.stop <= at);
@@ -169,7 +178,7 @@ impl TargetSearch<'_, '_> {
             })
         })
         .await?;
-        Ok(found)
+        Ok((found, last))
     }
 
     /// Finds the transaction or restore point at which a recovery of `backup` would stop, or else one that precedes the
@@ -188,8 +197,8 @@ impl TargetSearch<'_, '_> {
         };
         let mut found = find_record(self.read, segments, segment_bytes, stop).await?;
         if found.is_none() {
-            self.scan_backward(backup.start, |_, first| {
-                found = first;
+            self.scan_backward(backup.start, |_, matches| {
+                found = matches.first().copied();
                 found.is_some()
             })
             .await?;

@@ -14,7 +14,7 @@ use serde::Serialize;
 pub struct RestoreWindow {
     /// The timeline on which the window ends.
     pub timeline: TimelineId,
-    /// The end of the window's first backup, in Unix milliseconds.
+    /// The end of the window's first backup in Unix milliseconds, or its last commit if the WAL was read and that is later.
     pub from_ms: i64,
     pub from_lsn: Lsn,
     /// The name of the last segment.

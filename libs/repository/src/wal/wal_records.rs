@@ -52,6 +52,14 @@ pub(crate) fn previous_record(record: &[u8]) -> Option<pg_formats::Lsn> {
     Some(pg_formats::Lsn(u64::from_le_bytes(*field)))
 }
 
+/// Returns the replication origin of a record that references no data blocks, such as a commit.
+pub(crate) fn origin(record: &[u8]) -> Option<u16> {
+    match record.get(RECORD_HEADER_BYTES..)? {
+        [253, low, high, ..] => Some(u16::from_le_bytes([*low, *high])),
+        _ => None,
+    }
+}
+
 /// Returns the part of the record's main data (its payload) that is in `record`, and the full length of that data.
 /// Returns `None` for a record that references data blocks.
 pub(crate) fn main_data(record: &[u8]) -> Option<(&[u8], usize)> {

@@ -2,7 +2,7 @@
 
 use crate::archive::{create_repository_dir, wait_until_archived};
 use crate::cli_helpers::run_pgctl;
-use crate::fixture::start_in_sync;
+use crate::fixture::{start_in_sync, wait_for_value};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql};
 
@@ -51,6 +51,52 @@ async fn a_target_within_the_drop_is_rejected_and_the_suggested_one_has_all_rows
     }
     cluster
         .pgctl_ok(&["restore", "--in-place", "--yes", "--to-lsn", &suggested])
+        .await?;
+    let rows = sql::query_in(primary, "shop", "SELECT sum(a) FROM t").await?;
+    ensure!(rows == [[Some("5050".to_owned())]], "{rows:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_drop_that_waits_for_its_checkpoint_is_found_many_segments_later() -> Result<()> {
+    let lab = Lab::new()?;
+    let builder = Cluster::builder(&lab, "slowdrop").data_nodes(1);
+    let mut cluster = builder.repository(&create_repository_dir(&lab)?).build()?;
+    let (name, primary) = start_in_sync(&mut cluster).await?;
+    sql::query(primary, "CREATE DATABASE shop").await?;
+    sql::query_in(
+        primary,
+        "shop",
+        "CREATE TABLE t AS SELECT generate_series(1, 100) a",
+    )
+    .await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    let checkpointer = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'";
+    let checkpointer = sql::value(primary, checkpointer).await?;
+    let signal = async |name: &str| {
+        let statement = format!("COPY (SELECT WHERE false) TO PROGRAM 'kill -{name} {checkpointer}'");
+        sql::query(primary, &statement).await
+    };
+    signal("STOP").await?;
+    let write = async {
+        let is_waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'CheckpointStart'";
+        wait_for_value(primary, is_waiting, "1").await?;
+        for _ in 0..4 {
+            sql::query(primary, "SELECT pg_current_xact_id(), pg_switch_wal()").await?;
+        }
+        sql::query(primary, "SELECT pg_create_restore_point('within')").await?;
+        signal("CONT").await
+    };
+    tokio::try_join!(sql::query(primary, "DROP DATABASE shop"), write)?;
+    wait_until_archived(&cluster, &name).await?;
+
+    let restore = ["restore", "--in-place", "--yes"];
+    let refused = run_pgctl(&cluster, &[&restore[..], &["--to-name", "within"]].concat()).await?;
+    ensure!(refused.code == 1, "{refused:?}");
+    let mut words = refused.stderr.split(' ').skip_while(|it| *it != "--to-lsn");
+    let suggested = words.nth(1).context(refused.stderr.clone())?;
+    cluster
+        .pgctl_ok(&[&restore[..], &["--to-lsn", suggested]].concat())
         .await?;
     let rows = sql::query_in(primary, "shop", "SELECT sum(a) FROM t").await?;
     ensure!(rows == [[Some("5050".to_owned())]], "{rows:?}");

@@ -90,8 +90,19 @@ async fn the_status_has_the_error_of_a_server_that_does_not_start() -> Result<()
 /// Replay pauses where a limit was raised, although the cluster's setting is low again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pause_for_a_reverted_limit_is_not_the_target() -> Result<()> {
+    restore_across_reverted_limits(&lab::binaries::newest_postgres()?).await
+}
+
+/// This version exits instead of pausing, and then replays both changes again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn postgresql_13_passes_two_reverted_limits() -> Result<()> {
+    restore_across_reverted_limits(&lab::binaries::postgres_version(13)?).await
+}
+
+async fn restore_across_reverted_limits(bin_dir: &std::path::Path) -> Result<()> {
     let lab = Lab::new()?;
     let builder = Cluster::builder(&lab, "reverted")
+        .postgres(bin_dir)
         .data_nodes(1)
         .without_parameter("max_connections");
     let mut cluster = builder.repository(&create_repository_dir(&lab)?).build()?;
@@ -155,6 +166,100 @@ async fn a_target_that_could_not_be_archived_is_reached_and_a_mistyped_one_stops
         "the target was archived: {archived:?}"
     );
     cluster.pgctl_ok(&[&in_place[..], &["good"]].concat()).await?;
+    assert_eq!(sql::value(primary, "SELECT sum(id) FROM goods").await?, "501501");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reused_restore_point_keeps_its_meaning_with_an_older_backup() -> Result<()> {
+    let lab = Lab::new()?;
+    let repository = create_repository_dir(&lab)?;
+    let builder = Cluster::builder(&lab, "reused").data_nodes(1);
+    let mut cluster = builder.repository(&repository).build()?;
+    let (name, primary) = start_with_goods(&mut cluster).await?;
+    let mut newest = String::new();
+    for row in [1001, 1002] {
+        let backup = crate::cli_helpers::json(&cluster, &["backup", "create"]).await?;
+        newest = backup["id"].as_str().unwrap_or_default().to_owned();
+        sql::query(primary, &format!("INSERT INTO goods VALUES ({row})")).await?;
+        sql::query(primary, "SELECT pg_create_restore_point('deploy')").await?;
+    }
+    sql::query(primary, "DELETE FROM goods").await?;
+    wait_until_archived(&cluster, &name).await?;
+    let backups = crate::archive::incarnations(&repository)?[0].join("backups");
+    std::fs::write(backups.join(&newest).join("parts/000000"), "damaged")?;
+    let verify = [
+        "backup",
+        "verify",
+        &newest,
+        "--config",
+        &cluster.config_path(&name),
+    ];
+    ensure!(!cluster.pgctl(&verify).await?.status.success());
+
+    let restore = ["restore", "--in-place", "--yes", "--to-name", "deploy"];
+    cluster.pgctl_ok(&restore).await?;
+    assert_eq!(sql::value(primary, "SELECT sum(id) FROM goods").await?, "502503");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_target_at_which_the_server_would_promote_itself_is_refused() -> Result<()> {
+    let lab = Lab::new()?;
+    let builder = Cluster::builder(&lab, "overflow")
+        .data_nodes(1)
+        .parameter("max_prepared_transactions", "1");
+    let mut cluster = builder.repository(&create_repository_dir(&lab)?).build()?;
+    let (_, primary) = start_with_goods(&mut cluster).await?;
+    let earlier = crate::cli_helpers::json(&cluster, &["backup", "create"]).await?;
+    let inserts =
+        String::from_iter((2000..2070).map(|id| format!("SAVEPOINT s; INSERT INTO goods VALUES ({id});")));
+    sql::query(primary, &format!("BEGIN; {inserts} PREPARE TRANSACTION 'open'")).await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    sql::query(primary, "INSERT INTO goods VALUES (1001)").await?;
+    sql::query(primary, "SELECT pg_create_restore_point('good')").await?;
+    sql::query(primary, "COMMIT PREPARED 'open'").await?;
+
+    let restore = ["restore", "--in-place", "--yes", "--to-name", "good"];
+    let refused = crate::cli_helpers::run_pgctl(&cluster, &restore).await?;
+    ensure!(
+        refused.code == 1 && refused.stderr.contains("cannot pause"),
+        "{refused:?}"
+    );
+    assert_eq!(sql::value(primary, "SELECT pg_is_in_recovery()").await?, "f");
+    let backup = ["--backup", earlier["id"].as_str().unwrap_or_default()];
+    cluster.pgctl_ok(&[&restore[..], &backup].concat()).await?;
+    assert_eq!(sql::value(primary, "SELECT sum(id) FROM goods").await?, "501501");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_delayed_standby_restores_without_its_delay() -> Result<()> {
+    let lab = Lab::new()?;
+    let builder = Cluster::builder(&lab, "delayed").data_nodes(3);
+    let mut cluster = builder.repository(&create_repository_dir(&lab)?).build()?;
+    let (name, primary) = start_with_goods(&mut cluster).await?;
+    cluster.pgctl_ok(&["backup", "create", "--node", &name]).await?;
+    let delayed = if name == "n3" { "n2" } else { "n3" };
+    cluster.pgctl_ok(&["member", "tag", delayed, "delay=1h"]).await?;
+    sql::query(primary, "INSERT INTO goods VALUES (1001)").await?;
+    sql::query(primary, "SELECT pg_create_restore_point('good')").await?;
+    sql::query(primary, "DELETE FROM goods").await?;
+    let restore = [
+        "restore",
+        "--in-place",
+        "--yes",
+        "--node",
+        delayed,
+        "--to-name",
+        "good",
+    ];
+    tokio::time::timeout(RECOVERY_TIMEOUT, cluster.pgctl_ok(&restore)).await??;
+    let restored = cluster.node(delayed).pg_address()?;
+    assert_eq!(sql::value(restored, "SELECT sum(id) FROM goods").await?, "501501");
+    cluster.pgctl_ok(&["restore", "--commit", "--yes"]).await?;
+    let primary = cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
+    let primary = cluster.node(&primary).pg_address()?;
     assert_eq!(sql::value(primary, "SELECT sum(id) FROM goods").await?, "501501");
     Ok(())
 }

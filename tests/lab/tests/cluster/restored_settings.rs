@@ -136,3 +136,43 @@ async fn every_copy_reaches_a_prepared_transaction_under_limits_that_were_raised
     cluster.pgctl_ok(&["backup", "drill"]).await?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_copy_replays_more_replication_origins_than_its_backup_allowed() -> Result<()> {
+    let lab = Lab::new()?;
+    let builder = Cluster::builder(&lab, "origins").data_nodes(1);
+    let mut cluster = builder.repository(&create_repository_dir(&lab)?).build()?;
+    let (name, primary) = start_with_goods(&mut cluster).await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    let limit = "SELECT min(name) FROM pg_settings WHERE name IN ('max_active_replication_origins', 'max_replication_slots')";
+    let limit = sql::value(primary, limit).await?;
+    cluster
+        .pgctl_ok(&["config", "set", &format!("postgres.{limit}=40")])
+        .await?;
+    cluster.pgctl_ok(&["restart", "--yes"]).await?;
+    wait_for_value(primary, &format!("SHOW {limit}"), "40").await?;
+    let origins = "SELECT pg_replication_origin_create('o' || n), pg_replication_origin_advance('o' || n, '0/10') \
+        FROM generate_series(1, 30) n; INSERT INTO goods VALUES (1001)";
+    sql::query(primary, origins).await?;
+    sql::query(primary, "CREATE DATABASE rescue").await?;
+    wait_until_archived(&cluster, &name).await?;
+
+    let host = RestoreHost::new(&lab, &cluster, "rescue").await?;
+    host.restore(&[])?;
+    host.start().await?;
+    wait_for_value(host.address, "SELECT pg_is_in_recovery()", "f").await?;
+    assert_eq!(
+        sql::value(host.address, "SELECT sum(id) FROM goods").await?,
+        "501501"
+    );
+    host.stop()?;
+    let load = format!(
+        "restore --config {} --scratch {} --table postgres.public.goods --connection postgresql://postgres@{primary}/rescue",
+        cluster.config_path(&name),
+        lab.dir().display()
+    );
+    cluster.pgctl_ok(&Vec::from_iter(load.split(' '))).await?;
+    let rows = sql::query_in(primary, "rescue", "SELECT sum(id) FROM goods").await?;
+    assert_eq!(rows, [[Some("501501".to_owned())]]);
+    cluster.pgctl_ok(&["backup", "drill"]).await.map(drop)
+}

@@ -90,7 +90,7 @@ pub(super) fn data_is_on_restored_timeline(state: &ClusterState, change: &EpochC
                 state.name_of(*node)
             ),
             format!(
-                "Start node \"{}\", which has the restored data.",
+                "Start node \"{}\", which has the restored data. If its data is unusable, repeat the restore.",
                 state.name_of(restored.node)
             ),
         ),

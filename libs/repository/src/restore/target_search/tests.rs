@@ -131,7 +131,7 @@ impl Fixture {
             async move { Ok(content) }.boxed()
         };
         let found = locate(&read, &self.backups, &self.inventory, &request, &|_| ()).await;
-        let found = found.expect("the search should succeed")?;
+        let (found, _) = found.expect("the search should succeed")?;
         Some((found.timeline.0, found.at.map(|at| at.0 / BYTES)))
     }
 }
@@ -172,6 +172,11 @@ async fn duplicate_restore_point_resolves_to_first_after_backup() {
         Some((1, Some(3))),
         "the first restore point after the backup must be found"
     );
+    let plan = fixture
+        .plan(RecoveryTarget::Name("nightly".to_owned()), false)
+        .await;
+    let later_use = plan.map(|it| it.later_use.map(|at| at.0 / BYTES));
+    assert_eq!(later_use, Ok(Some(7)));
 }
 
 #[tokio::test]

@@ -69,10 +69,15 @@ impl<'a> Runner<'a> {
             Some((period, rest.split_once(' ')?.0))
         });
         for (period, timeline) in windows {
-            let ends = period.split(" to ").filter(|it| it.ends_with("UTC"));
-            targets
-                .extend(ends.map(|time| vec![format!("--to-time={time}"), format!("--timeline={timeline}")]));
+            let ends = period.split(" to ").filter_map(|end| {
+                match end.strip_prefix("from the end of a backup at ") {
+                    Some(lsn) => Some(format!("--to-lsn={lsn}")),
+                    None => end.ends_with("UTC").then(|| format!("--to-time={end}")),
+                }
+            });
+            targets.extend(ends.map(|target| vec![target, format!("--timeline={timeline}")]));
         }
+        ensure!(targets.len() > 1, "no window: {}", self.history.expiration);
         for target in targets {
             self.host
                 .pgctl(&words(&preview, &target))
