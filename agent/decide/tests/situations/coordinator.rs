@@ -449,6 +449,12 @@ fn drops_failover_request_blocked_by_promotion_gate() {
         &actions[..],
         [ClusterAction::Propose(Command::DropFailoverRequest { .. })]
     ));
+    // A new Raft leader's round does not prolong the wait.
+    view.memory.round.as_mut().expect("a round").started = MonoTime(NOW.0 - 2_000);
+    view.wall = WallTime(1_000);
+    assert_rule(&view, "wait-for-the-gate");
+    view.wall = WallTime(30_000);
+    assert_rule(&view, "failover-order-dropped");
 }
 
 #[test]

@@ -11,7 +11,7 @@ use agent_core::cluster::{Command, ManualFailoverRequest};
 use agent_core::ids::NodeId;
 use std::time::Duration;
 
-/// How long a round waits for the position of a target whose request has already expired.
+/// How long a round waits for the pledges if its request has already expired.
 const PLEDGE_TIME: Duration = Duration::from_millis(1_500);
 
 fn age(view: &CoordinatorView<'_>, request: &ManualFailoverRequest) -> Duration {
@@ -74,10 +74,14 @@ pub(super) fn step(
         .first_attempt_end()
         .filter(|_| request.accept_data_loss);
     let mut deadline = since.plus(limit).max(attempt_end.unwrap_or(since));
-    // A new Raft leader begins a new round, which must not prolong the wait for a target that has no position.
-    if round.position_of(request.to).is_none() {
+    // A new Raft leader begins a new round, which must not prolong the wait unless the target is catching up.
+    let stalled_since = match round.position_of(request.to) {
+        None => Some(round.started),
+        Some(_) => view.memory.catch_up.requested().is_none().then_some(since),
+    };
+    if let Some(stalled_since) = stalled_since {
         let request_expires = view.now.plus(limit.saturating_sub(age(view, request)));
-        deadline = deadline.min(request_expires.max(round.started.plus(PLEDGE_TIME)));
+        deadline = deadline.min(request_expires.max(stalled_since.plus(PLEDGE_TIME)));
     }
     Step::Wait(wait.until(deadline, failure))
 }
