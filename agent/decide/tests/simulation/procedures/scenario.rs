@@ -358,7 +358,10 @@ impl World {
             data.is_some_and(|data| restores.position_counts(id(node), self.wal.position(data.position)))
         };
         // No node knows how much a primary has written if it fails before it reports its promotion.
-        let end_unknown = state.promotion.is_none();
+        // The log has the promotion a moment before any report does.
+        let opened_at = state.history.back().and_then(|it| it.opened_at);
+        let end_unknown =
+            state.promotion.is_none() || opened_at.is_some_and(|at| outage.since < (at.0 + 10) * MS);
         !(0..self.nodes.len()).any(survives_with_usable_data)
             || (state.settings.sync_mode == SyncMode::Async && end_unknown)
             || !self.can_fail_over_from(outage.node, &[outage.node])
