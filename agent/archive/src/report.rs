@@ -8,8 +8,8 @@ use agent_core::time::WallTime;
 use agent_core::view::{ArchiveReport, Recoverable};
 use agent_ports::wall_time::now;
 use repository::{
-    BackupMetadata, Error, GapSearch, IncarnationKey, Inventory, Repository, read_window_times,
-    readable_backups, unreliable, windows,
+    BackupMetadata, Error, GapSearch, IncarnationKey, Inventory, Repository, WindowTimes, readable_backups,
+    unreliable, windows,
 };
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -100,14 +100,17 @@ async fn report_gaps(archive: Weak<Archive>) {
 
 /// Returns the part of the report that describes the reachable repositories. The recoverable period is that of the first
 /// one that has any.
-async fn search_gaps(archive: &Archive, searches: &mut BTreeMap<String, GapSearch>) -> Option<ArchiveReport> {
+async fn search_gaps(
+    archive: &Archive,
+    searches: &mut BTreeMap<String, (GapSearch, WindowTimes)>,
+) -> Option<ArchiveReport> {
     let incarnation = archive.incarnation_key().ok()?;
     let segment_bytes = archive.source.segment_bytes()?;
     // This stays `None` unless at least one repository can be listed.
     let mut found: Option<ArchiveReport> = None;
     // The first element of the pair lists the repositories that could be opened.
     for opened in archive.repository_set.usable(&incarnation).await.0 {
-        let search = searches
+        let (search, times) = searches
             .entry(format!("{}/{incarnation}", opened.plain.id()))
             .or_default();
         let listed = async {
@@ -142,7 +145,7 @@ async fn search_gaps(archive: &Archive, searches: &mut BTreeMap<String, GapSearc
                     .collect();
                 if report.recoverable.is_none() {
                     report.recoverable =
-                        latest_period(&opened.plain, &incarnation, &reliable, &archived).await;
+                        latest_period(&opened.plain, &incarnation, &reliable, &archived, times).await;
                 }
             }
             Err(error) => tracing::warn!(%error, "could not check the WAL archive for gaps"),
@@ -157,6 +160,7 @@ async fn latest_period(
     incarnation: &IncarnationKey,
     backups: &[BackupMetadata],
     archived: &Inventory,
+    times: &mut WindowTimes,
 ) -> Option<Recoverable> {
     let mut window = windows(backups, archived)
         .into_iter()
@@ -166,7 +170,7 @@ async fn latest_period(
     let backups_in_window = backups.iter().filter(|entry| window.backups.contains(&entry.id));
     let mut end_times: Vec<WallTime> = backups_in_window.map(|entry| time(entry.ended_ms)).collect();
     end_times.drain(..end_times.len().saturating_sub(MAX_REPORTED_BACKUPS));
-    Box::pin(read_window_times(repository, incarnation, archived, &mut window)).await;
+    Box::pin(times.read(repository, incarnation, archived, &mut window)).await;
     Some(Recoverable {
         from: time(window.from_ms),
         to: window

@@ -84,7 +84,7 @@ pub use owner::{Owner, claim, foreign_owner, owner, take_over};
 pub use repository::Repository;
 pub use restore::delta_restore::is_interrupted;
 pub use restore::pause_check::check_pause;
-pub use restore::planner::{plan_restore, plan_with_unarchived_wal, read_window_times};
+pub use restore::planner::{WindowTimes, plan_restore, plan_with_unarchived_wal};
 pub use restore::recovery::{ForkSegment, RecoveryPlan};
 pub use restore::recovery_reader::{RecoveryFile, RecoveryReader};
 pub use restore::recovery_setup::RecoverySetup;

@@ -180,10 +180,10 @@ impl Conf {
                 .is_some_and(|site| site.phase == SitePhase::Following),
             // A node that is being promoted or restored must not delay its replay.
             apply_delay_ms: match state.holder {
-                Some(holder) if holder == node => 0,
                 // Zero would keep the operator's own delay.
-                _ if state.recovers_from(node) => 1,
                 _ if state.restores.running.as_ref().is_some_and(|it| it.node == node) => 1,
+                Some(holder) if holder == node => 0,
+                _ if state.recovers_from(node) => 1,
                 _ => state.delay_ms(node),
             },
             settings: state.settings.postgres.clone(),

@@ -60,6 +60,13 @@ pub(super) async fn run(globals: &Globals, request: &DirectoryRequest) -> Result
         crate::local_node::require_volume(&repositories.config, dir)?;
     }
     tablespaces::check(into, request.delta, &request.tablespace_map, &planned, &mappings)?;
+    if !request.consent.dry_run {
+        let lines = planned
+            .describe()
+            .into_iter()
+            .chain(tablespaces::describe(&mappings));
+        lines.for_each(|line| eprintln!("{line}"));
+    }
     if request.server.action == Action::Pause {
         planned.check_pause().await?;
     }
@@ -77,11 +84,6 @@ pub(super) async fn run(globals: &Globals, request: &DirectoryRequest) -> Result
         preflight.print();
         return Ok(());
     }
-    let lines = planned
-        .describe()
-        .into_iter()
-        .chain(tablespaces::describe(&mappings));
-    lines.for_each(|line| eprintln!("{line}"));
     // The node's own directory can hold the only copy of the commits that were not archived.
     let unattended = match planned.lacks.is_some() && is_node_directory(&postgres, into) {
         true => Unattended::Refuse,

@@ -9,7 +9,7 @@ use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::wal::page_header::check_segment;
 use crate::wal::wal_name::{Segment, WalName};
-use crate::wal::wal_records::{changed_database, main_data, record_type, xid};
+use crate::wal::wal_records::{changed_relation, main_data, record_type, xid};
 use crate::wal::wal_scan::find_record;
 use futures::FutureExt;
 use pg_formats::SystemId;
@@ -99,7 +99,7 @@ fn visit(templates: &mut BTreeMap<u32, u32>, record: &[u8], server_version: u32)
             }
         }),
         HINT_IMAGE => None,
-        _ => changed_database(record, server_version),
+        _ => changed_relation(record, server_version).map(|it| it.database),
     };
     changed.filter(|oid| templates.values().any(|template| template == oid))
 }

@@ -9,7 +9,7 @@ use crate::restore::restore_plan::PlanError;
 use crate::restore::stop_search::History;
 use crate::wal::snapshot_records::Snapshot;
 use crate::wal::transaction_records::ended_transaction;
-use crate::wal::wal_records::{changed_database, record_type, xid};
+use crate::wal::wal_records::{Relation, changed_relation, record_type, xid};
 use pg_formats::Lsn;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +17,10 @@ use std::collections::{BTreeMap, BTreeSet};
 const HEAP_DELETE: (u8, u8) = (10, 0x10);
 const HEAP_INPLACE: (u8, u8) = (10, 0x70);
 const RM_DBASE_ID: u8 = 4;
+/// `RM_XLOG_ID` and `XLOG_CHECKPOINT_ONLINE`.
+const CHECKPOINT: (u8, u8) = (0, 0x10);
+/// A drop waits for the running checkpoint and for its own. It then only removes the files.
+const CHECKPOINTS_WITHIN_DROP: u32 = 3;
 
 /// Checks that a recovery of `backup` up to `last_record` does not replay the beginning of a `DROP DATABASE` without its
 /// commit. Unreadable WAL is left to the recovery to report. The error names the latest LSN that keeps the database.
@@ -27,9 +31,14 @@ pub(crate) async fn check_unfinished_drop(
 ) -> Result<(), PlanError> {
     let oldest = history.index_of(backup.start);
     let mut first = history.index_of(last_record);
-    let mut open = OpenTransactions::default();
-    while first > oldest && !open.began_in_range() {
-        let visit = |at: Lsn, record: &[u8]| (at > last_record).then_some(()).or_else(|| open.visit(record));
+    let mut suspects = Suspects::default();
+    while first > oldest && suspects.may_have_begun_earlier() {
+        let visit = |at: Lsn, record: &[u8]| {
+            if at <= last_record {
+                suspects.visit(record, backup.server_version);
+            }
+            (at >= last_record).then_some(())
+        };
         drop(history.scan(first..first + 1, visit).await);
         // A drop can also begin in the preceding segment, just before it gets its transaction ID.
         first -= 1;
@@ -40,24 +49,36 @@ pub(crate) async fn check_unfinished_drop(
     found.ok().flatten().unwrap_or(Ok(()))
 }
 
-/// Tells how far back the transactions that are open at the target can have begun. Records may be visited in any order.
+/// Finds the transactions that may be dropping a database at the target, and began before the visited records. Those may
+/// come in any order.
 #[derive(Default)]
-struct OpenTransactions {
-    snapshots: Vec<Vec<u32>>,
-    ended: BTreeSet<u32>,
+struct Suspects {
+    /// The transactions that are in every snapshot, once there is one.
+    open: Option<BTreeSet<u32>>,
+    /// The transactions that have ended, or changed something other than a shared catalog.
+    innocent: BTreeSet<u32>,
+    checkpoints: u32,
 }
 
-impl OpenTransactions {
-    fn visit(&mut self, record: &[u8]) -> Option<()> {
-        self.ended.extend(ended_transaction(record));
-        self.snapshots
-            .extend(Snapshot::parse(record).and_then(|it| it.running));
-        None
+impl Suspects {
+    fn visit(&mut self, record: &[u8], server_version: u32) {
+        self.checkpoints += u32::from(record_type(record) == Some(CHECKPOINT));
+        let is_local = changed_relation(record, server_version).is_some_and(|it| it.database != 0);
+        let is_heap_change = record_type(record).is_some_and(|(rmid, _)| rmid == HEAP_DELETE.0);
+        let writer = xid(record).filter(|_| is_local && is_heap_change);
+        self.innocent.extend(ended_transaction(record).or(writer));
+        if let Some(running) = Snapshot::parse(record).and_then(|it| it.running) {
+            let open = self.open.get_or_insert_with(|| running.iter().copied().collect());
+            open.retain(|xid| running.contains(xid));
+        }
     }
 
-    fn began_in_range(&self) -> bool {
-        let has_ended = |running: &Vec<u32>| running.iter().all(|xid| self.ended.contains(xid));
-        self.snapshots.iter().any(has_ended)
+    fn may_have_begun_earlier(&mut self) -> bool {
+        if let Some(open) = &mut self.open {
+            open.retain(|xid| !self.innocent.contains(xid));
+            self.innocent.clear();
+        }
+        self.checkpoints <= CHECKPOINTS_WITHIN_DROP && self.open.as_ref().is_none_or(|it| !it.is_empty())
     }
 }
 
@@ -70,7 +91,9 @@ struct DropSearch {
     previous: Option<Lsn>,
     /// The record before the last in-place update of a shared catalog, if recovery replays that. Vacuum writes them too.
     before_update: Option<Lsn>,
-    /// The open transactions that have deleted from a shared catalog after such an update, each with `before_update`.
+    /// The catalog of that update, which is `pg_database`.
+    updated: Option<Relation>,
+    /// The open transactions that have deleted from that catalog, each with `before_update`.
     deleting: BTreeMap<u32, Lsn>,
     /// The open transactions that have removed a database's files, each with the record before its first effect.
     dropping: BTreeMap<u32, Lsn>,
@@ -84,6 +107,7 @@ impl DropSearch {
             deletion_due: Lsn(last_record.0.saturating_add(segment_bytes)),
             previous: None,
             before_update: None,
+            updated: None,
             deleting: BTreeMap::new(),
             dropping: BTreeMap::new(),
         }
@@ -94,7 +118,7 @@ impl DropSearch {
         let (kind, xid) = (record_type(record)?, xid(record)?);
         let has_stopped = at > self.last_record;
         let before = self.previous.replace(at).filter(|_| !has_stopped);
-        let is_shared = || changed_database(record, self.server_version) == Some(0);
+        let catalog = changed_relation(record, self.server_version).filter(|it| it.database == 0);
         // `XLOG_DBASE_DROP`. ALTER DATABASE SET TABLESPACE writes it after its commit, without a transaction ID.
         let removal = (
             RM_DBASE_ID,
@@ -104,14 +128,16 @@ impl DropSearch {
                 0x10
             },
         );
-        if kind == HEAP_INPLACE && is_shared() {
-            self.before_update = before;
-        } else if kind == HEAP_DELETE && is_shared() {
-            self.deleting.remove(&xid);
+        if kind == HEAP_INPLACE && catalog.is_some() {
+            (self.before_update, self.updated) = (before, catalog);
+        } else if kind == HEAP_DELETE && catalog == self.updated {
             self.deleting.extend(self.before_update.map(|it| (xid, it)));
         } else if kind == removal && xid != 0 {
             let first_effect = self.deleting.remove(&xid).or(before);
             self.dropping.extend(first_effect.map(|it| (xid, it)));
+        } else if let Some(running) = Snapshot::parse(record).and_then(|it| it.running) {
+            // A crash ends a transaction without a record.
+            self.deleting.retain(|xid, _| running.contains(xid));
         } else if let Some(ended) = ended_transaction(record) {
             self.deleting.remove(&ended);
             if !has_stopped {
@@ -140,20 +166,25 @@ mod tests {
         record
     }
 
-    /// Searches records at the LSNs 1, 2, 3 and so on: `.` is unrelated, `i` updates in place, `x` deletes, `d` drops, `m`
+    fn change((rmid, info): (u8, u8), database: u32, file_number: u32) -> Vec<u8> {
+        let block = [0, 1664, database, file_number].map(u32::to_le_bytes);
+        [&record(rmid, info, &[])[..24], block.as_flattened()].concat()
+    }
+
+    /// Searches records at the LSNs 1, 2, 3 and so on: `.` is unrelated, `i` updates in place, `x` deletes there and `o` elsewhere, `d` drops, `m`
     /// removes the files of a moved database, `C` is the drop's commit, and `c` another one.
     fn search(records: &str, last_record: u64) -> Option<u64> {
         let mut search = DropSearch::new(Lsn(last_record), 160_000, 2);
-        let shared = |(rmid, info)| [&record(rmid, info, &[])[..24], &[0; 16]].concat();
         let found = records.chars().zip(1_i64..).find_map(|(kind, at)| {
             let bytes = match kind {
-                'i' => shared(HEAP_INPLACE),
-                'x' => shared(HEAP_DELETE),
+                'i' => change(HEAP_INPLACE, 0, 1262),
+                'x' => change(HEAP_DELETE, 0, 1262),
+                'o' => change(HEAP_DELETE, 0, 1214),
                 'd' | 'm' => record(RM_DBASE_ID, 0x20, &[]),
                 'c' | 'C' => record(1, 0, &at.to_le_bytes()),
                 _ => record(10, 0, &[]),
             };
-            let xid = u8::from(matches!(kind, 'x' | 'd' | 'C'));
+            let xid = u8::from(matches!(kind, 'x' | 'o' | 'd' | 'C'));
             search.visit(Lsn(at.unsigned_abs()), &of_transaction(bytes, xid))
         });
         match found? {
@@ -172,16 +203,25 @@ mod tests {
         assert_eq!(search("c.xdC", 4), Some(3), "older servers do not invalidate");
         assert_eq!(search("ccixdC", 1), None, "recovery stops before the drop");
         assert_eq!(search("c.ixdCc", 6), None, "the drop has committed");
-        assert_eq!(search("cicxixdC", 4), None, "vacuum wrote the first update");
+        assert_eq!(search("cicoixdC", 4), None, "vacuum wrote the first update");
         assert_eq!(search("c.mc", 3), None);
     }
 
     #[test]
-    fn the_search_goes_back_until_a_snapshot_has_no_open_transaction() {
-        let mut open = OpenTransactions::default();
-        open.visit(&snapshot_record(7, false, 9));
-        assert!(!open.began_in_range());
-        open.visit(&of_transaction(record(1, 0, &[0; 8]), 7));
-        assert!(open.began_in_range());
+    fn the_search_goes_back_only_for_a_transaction_that_may_be_a_drop() {
+        let goes_back = |records: &[Vec<u8>]| {
+            let mut suspects = Suspects::default();
+            for record in records.iter().chain([&snapshot_record(7, false, 9)]) {
+                suspects.visit(record, 160_000);
+            }
+            suspects.may_have_begun_earlier()
+        };
+        let checkpoints = |count| vec![record(CHECKPOINT.0, CHECKPOINT.1, &[]); count];
+        assert!(goes_back(&[of_transaction(change(HEAP_DELETE, 0, 1214), 7)]));
+        assert!(goes_back(&checkpoints(3)));
+        assert!(!goes_back(&checkpoints(4)));
+        assert!(!goes_back(&[of_transaction(change(HEAP_DELETE, 5, 20_000), 7)]));
+        assert!(!goes_back(&[of_transaction(record(1, 0, &[0; 8]), 7)]));
+        assert!(!goes_back(&[snapshot_record(6, false, 7)]));
     }
 }

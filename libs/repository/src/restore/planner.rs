@@ -109,22 +109,35 @@ pub async fn plan_with_unarchived_wal(
     })
 }
 
-/// Narrows `window` to the times that are possible targets, according to the commits near its ends. The clocks of the backup's
-/// node and of the store can differ from the primary's.
-pub async fn read_window_times(
-    repository: &Repository,
-    incarnation: &IncarnationKey,
-    inventory: &Inventory,
-    window: &mut RestoreWindow,
-) {
-    let read = |segment| read_archived(repository, incarnation, segment).boxed();
-    let history = History::new(&read, &|_| (), inventory, window.timeline);
-    if let Some((_, micros)) = history.last_commit_in(Lsn(0)..window.from_lsn).await {
-        window.from_ms = window.from_ms.max(micros / 1_000 + 1);
-    }
-    if let Some(last) = Segment::parse(&window.to) {
-        let commit = history.last_commit(window.from_lsn, last.number(history.segment_bytes()));
-        window.last_commit_us = commit.await.map(|(_, micros)| micros);
+/// Narrows windows to the times that are possible targets, according to the commits near their ends. The clocks of the
+/// backup's node and of the store can differ from the primary's.
+#[derive(Debug, Default)]
+pub struct WindowTimes {
+    /// The end of the last window's first backup, and the time of the last commit before that.
+    start: Option<(Lsn, Option<i64>)>,
+}
+
+impl WindowTimes {
+    pub async fn read(
+        &mut self,
+        repository: &Repository,
+        incarnation: &IncarnationKey,
+        inventory: &Inventory,
+        window: &mut RestoreWindow,
+    ) {
+        let read = |segment| read_archived(repository, incarnation, segment).boxed();
+        let history = History::new(&read, &|_| (), inventory, window.timeline);
+        if self.start.is_none_or(|(at, _)| at != window.from_lsn) {
+            let commit = history.last_commit_in(Lsn(0)..window.from_lsn).await;
+            self.start = Some((window.from_lsn, commit.map(|(_, micros)| micros)));
+        }
+        if let Some((_, Some(micros))) = self.start {
+            window.from_ms = window.from_ms.max(micros / 1_000 + 1);
+        }
+        if let Some(last) = Segment::parse(&window.to) {
+            let commit = history.last_commit(window.from_lsn, last.number(history.segment_bytes()));
+            window.last_commit_us = commit.await.map(|(_, micros)| micros);
+        }
     }
 }
 

@@ -88,8 +88,16 @@ pub(crate) fn main_data(record: &[u8]) -> Option<(&[u8], usize)> {
     }
 }
 
-/// Returns the OID of the database to which the record's first block belongs, if it references one.
-pub(crate) fn changed_database(record: &[u8], server_version: u32) -> Option<u32> {
+/// The relation to which a block belongs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Relation {
+    /// 0 for a shared catalog.
+    pub database: u32,
+    pub file_number: u32,
+}
+
+/// Returns the relation of the record's first block, if it references one.
+pub(crate) fn changed_relation(record: &[u8], server_version: u32) -> Option<Relation> {
     const MAX_BLOCK_ID: u8 = 32;
     const HAS_IMAGE: u8 = 0x10;
     const IMAGE_HAS_HOLE: u8 = 1;
@@ -100,8 +108,11 @@ pub(crate) fn changed_database(record: &[u8], server_version: u32) -> Option<u32
         let has_hole_length = info & IMAGE_HAS_HOLE != 0 && info & image_is_compressed != 0;
         rest = after.get(if has_hole_length { 2 } else { 0 }..)?;
     }
-    // The tablespace precedes the database.
-    (*id <= MAX_BLOCK_ID).then_some(u32::from_le_bytes(*rest.get(4..)?.first_chunk()?))
+    let [_tablespace, database, file_number] = rest.as_chunks().0.first_chunk()?.map(u32::from_le_bytes);
+    (*id <= MAX_BLOCK_ID).then_some(Relation {
+        database,
+        file_number,
+    })
 }
 
 /// Reads the records of a segment in order.

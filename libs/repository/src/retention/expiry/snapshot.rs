@@ -6,7 +6,7 @@ use crate::backup::backup_metadata::{BackupMetadata, backups};
 use crate::error::Error;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::restore::planner::read_window_times;
+use crate::restore::planner::WindowTimes;
 use crate::retention::pins::{DrillProof, Pin, drill_proofs, pins};
 use crate::retention::{RestoreWindow, RetentionDecision, RetentionInput, RetentionPolicy, decide, windows};
 use crate::wal::inventory::{Inventory, inventory};
@@ -140,7 +140,7 @@ impl RetentionSnapshot {
         let mut inventory = inventory(repository, incarnation).await?;
         let mut before = windows(&self.backups, &inventory);
         for window in &mut before {
-            Box::pin(read_window_times(repository, incarnation, &inventory, window)).await;
+            Box::pin(WindowTimes::default().read(repository, incarnation, &inventory, window)).await;
         }
         for range in &decision.wal {
             for number in range.span.first..=range.span.last {
@@ -155,7 +155,7 @@ impl RetentionSnapshot {
         let kept: Vec<BackupMetadata> = kept.cloned().collect();
         let mut after = windows(&kept, &inventory);
         for window in &mut after {
-            Box::pin(read_window_times(repository, incarnation, &inventory, window)).await;
+            Box::pin(WindowTimes::default().read(repository, incarnation, &inventory, window)).await;
         }
         Ok((before, after))
     }
