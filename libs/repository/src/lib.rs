@@ -84,13 +84,14 @@ pub use owner::{Owner, claim, foreign_owner, owner, take_over};
 pub use repository::Repository;
 pub use restore::delta_restore::is_interrupted;
 pub use restore::pause_check::check_pause;
+pub use restore::plan_error::PlanError;
 pub use restore::planner::{WindowTimes, plan_restore, plan_with_unarchived_wal};
 pub use restore::recovery::{ForkSegment, RecoveryPlan};
 pub use restore::recovery_reader::{RecoveryFile, RecoveryReader};
 pub use restore::recovery_setup::RecoverySetup;
 pub use restore::replay_needs::{ReplayNeeds, replay_needs};
 pub use restore::restore_estimate::{DrillSpeed, EstimatedTimes, RestoreEstimate, latest_drill_speed};
-pub use restore::restore_plan::{PlanError, RecoveryTarget, RestorePlan, RestoreRequest, plan};
+pub use restore::restore_plan::{RecoveryTarget, RestorePlan, RestoreRequest, plan};
 pub use restore::tablespace_records::established_tablespaces;
 pub use restore::tablespaces::{
     FileSystemSpace, TablespaceMapping, TablespaceRemap, check as check_places, map_tablespaces,

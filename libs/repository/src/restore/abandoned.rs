@@ -9,7 +9,8 @@
 
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::error::Error;
-use crate::restore::restore_plan::{PlanError, RecoveryTarget, RestoreRequest};
+use crate::restore::plan_error::PlanError;
+use crate::restore::restore_plan::{RecoveryTarget, RestoreRequest};
 use crate::restore::target_search::{ReadSegment, locate, stops_at_record};
 use crate::restore::timeline_choice::{Ambiguous, TimelineNote};
 use crate::wal::inventory::Inventory;

@@ -3,8 +3,9 @@
 //! WAL is abandoned if it is no longer in the history of the cluster's current timeline.
 
 use crate::backup::backup_metadata::tests::entry;
+use crate::restore::plan_error::PlanError;
 use crate::restore::planner::plan_reading;
-use crate::restore::restore_plan::{PlanError, RecoveryTarget, RestorePlan, RestoreRequest};
+use crate::restore::restore_plan::{RecoveryTarget, RestorePlan, RestoreRequest};
 use crate::restore::target_search::tests::{commit, restore_point};
 use crate::restore::timeline_choice::{Ambiguous, TimelineNote};
 use crate::wal::inventory::Inventory;

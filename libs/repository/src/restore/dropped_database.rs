@@ -5,7 +5,7 @@
 //! used.
 
 use crate::backup::backup_metadata::BackupMetadata;
-use crate::restore::restore_plan::PlanError;
+use crate::restore::plan_error::PlanError;
 use crate::restore::stop_search::History;
 use crate::wal::snapshot_records::Snapshot;
 use crate::wal::transaction_records::ended_transaction;

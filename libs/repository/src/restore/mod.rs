@@ -11,6 +11,7 @@ pub(super) mod delta_restore;
 pub(super) mod direct_io;
 pub(super) mod dropped_database;
 pub(super) mod pause_check;
+pub(super) mod plan_error;
 pub(super) mod planner;
 pub(super) mod recovery;
 pub(super) mod recovery_reader;

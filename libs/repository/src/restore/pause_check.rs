@@ -4,8 +4,9 @@
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
+use crate::restore::plan_error::PlanError;
 use crate::restore::planner::read_archived;
-use crate::restore::restore_plan::{PlanError, RestorePlan};
+use crate::restore::restore_plan::RestorePlan;
 use crate::restore::stop_search::History;
 use crate::wal::inventory::Inventory;
 use crate::wal::snapshot_records::Snapshot;

@@ -7,8 +7,9 @@ use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::restore::abandoned::check_timeline;
 use crate::restore::dropped_database::check_unfinished_drop;
+use crate::restore::plan_error::PlanError;
 use crate::restore::restore_plan::{
-    PlanError, RecoveryTarget, RestorePlan, RestoreRequest, TargetLocation, plan_with_location,
+    RecoveryTarget, RestorePlan, RestoreRequest, TargetLocation, plan_with_location,
 };
 use crate::restore::stop_search::{Commit, History, Search, Side, TargetRecord};
 use crate::restore::target_search::{ReadSegment, locate};

@@ -4,7 +4,7 @@
 //! commits, so a bisection finds the segment at which reading begins. No other clock affects the result.
 
 use crate::error::Error;
-use crate::restore::restore_plan::PlanError;
+use crate::restore::plan_error::PlanError;
 use crate::restore::target_search::ReadSegment;
 use crate::wal::inventory::Inventory;
 use crate::wal::transaction_records::commit_time;

@@ -2,8 +2,9 @@
 
 use super::*;
 use crate::backup::backup_metadata::tests::entry;
+use crate::restore::plan_error::PlanError;
 use crate::restore::planner::plan_reading;
-use crate::restore::restore_plan::{PlanError, RestorePlan};
+use crate::restore::restore_plan::RestorePlan;
 use crate::wal::transaction_records::{POSTGRES_EPOCH_MS, RM_XACT_ID};
 use crate::wal::wal_records::tests::{SEGMENT, filler, record, wal};
 use pg_formats::{TimelineHistory, TimelineSwitch};
