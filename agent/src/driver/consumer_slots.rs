@@ -1,7 +1,8 @@
 //! Protects the consumers of logical slots from failovers, and reports those that a failover may have affected.
 
 use super::actions::background::spawn_background;
-use super::actions::proposals::{PROPOSAL_TIMEOUT, record_event_and_wait};
+use super::actions::proposals::{PROPOSAL_TIMEOUT, propose_until_committed, record_event_and_wait};
+use super::error::TaskError;
 use super::node::{ManagedServer, Node, server_of};
 use super::node_loop::MAX_REPORT_AGE;
 use super::state::BackgroundTask;
@@ -10,17 +11,17 @@ use agent_core::ids::NodeId;
 use agent_core::view::{ClusterView, PgObservation, Server, SlotObstacle, Upstream, is_table_sync_slot};
 use agent_decide::node::NodeView;
 use agent_postgres::{Cascading, PgError};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// On the primary, records its slots, and does what the standbys need for their copies.
 pub(super) fn protect(node: &Arc<Node>, server: &ManagedServer, view: &NodeView<'_>, reports: &ClusterView) {
     let (state, pg) = (&*view.state, &view.pg);
-    let is_listed = pg.slot_names.is_some() && pg.control.is_some() && pg.disk_age_ms.is_none();
-    if !node.gate_open(state.epoch) || !matches!(pg.server, Server::Primary(_)) || !is_listed {
+    let Some(present) = slots_of_primary(pg).filter(|_| node.gate_open(state.epoch)) else {
         return;
-    }
-    let record = state.record_slots_command(pg.consumer_slots.keys().cloned().collect());
+    };
+    let record = state.record_slots_command(present);
     let may_change = state.pause.is_none() && state.data_members().nth(1).is_some();
     let lacking = pg
         .consumer_slots
@@ -57,6 +58,29 @@ pub(super) fn protect(node: &Arc<Node>, server: &ManagedServer, view: &NodeView<
         }
         Ok(enabled?)
     });
+}
+
+/// On a new primary, removes the slots that it lacks from the record.
+pub(super) async fn record_losses(
+    node: &Arc<Node>,
+    server: &ManagedServer,
+    state: &ClusterState,
+) -> Result<(), TaskError> {
+    if state.logical_slots.is_empty() {
+        return Ok(());
+    }
+    let present = slots_of_primary(&server.instance.observer().observe().await);
+    if let Some(command) = present.and_then(|present| state.record_lost_slots_command(present)) {
+        propose_until_committed(node, command).await?;
+    }
+    Ok(())
+}
+
+/// Returns the consumers' logical slots, if `pg` is a primary whose slots have just been listed.
+fn slots_of_primary(pg: &PgObservation) -> Option<BTreeSet<String>> {
+    let is_listed = pg.slot_names.is_some() && pg.control.is_some() && pg.disk_age_ms.is_none();
+    (matches!(pg.server, Server::Primary(_)) && is_listed)
+        .then(|| pg.consumer_slots.keys().cloned().collect())
 }
 
 /// On a standby, updates its copies of the slots of the primary `holder`.

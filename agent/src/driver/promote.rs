@@ -286,6 +286,7 @@ pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), TaskE
         lsn,
         at: opening_time(&node, &state),
     };
+    consumer_slots::record_losses(&node, server, &state).await?;
     propose_until_committed(&node, open).await?;
     if !needs_roles && let Err(error) = server.instance.roles().ensure_roles().await {
         // The periodic check of the roles tries again.

@@ -43,6 +43,11 @@ impl World {
         if self.agent(node).opening != Some(epoch) {
             return;
         }
+        let present = self.local_slots(node).into_keys().collect();
+        if let Some(command) = self.state(node).record_lost_slots_command(present) {
+            self.propose(node, command);
+            return self.schedule_first_commit_ack(node, epoch, point);
+        }
         let position = self.wal.position(point);
         let command = Command::OpenClientGate {
             epoch,

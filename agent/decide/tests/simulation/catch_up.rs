@@ -171,6 +171,22 @@ impl World {
         self.agent_after(node, delay + 1, Timer::CatchUpEnded(request));
     }
 
+    /// Returns whether the source of a catch-up has missed more finished rotations than the cluster keeps passwords.
+    pub fn catch_up_lacks_password(&self) -> bool {
+        let state = self.raft.newest();
+        let is_forgotten = |source: usize| {
+            let mut known = state
+                .former_passwords
+                .iter()
+                .chain([&state.secrets.replication_password]);
+            state.former_passwords.len() == 3 && !known.any(|it| self.accepts_password(source, it))
+        };
+        let requests = self.nodes.iter().filter_map(|node| node.agent.as_ref()?.catch_up);
+        requests
+            .filter(|(epoch, catch_up, _)| catch_up.is_current(&state, *epoch))
+            .any(|(_, catch_up, _)| is_forgotten(index(catch_up.source)))
+    }
+
     /// Returns whether a node outside `excluded` can get every acknowledged commit from the nodes outside `lost`.
     pub fn can_recover_by_catching_up(&self, excluded: &[usize], lost: &[usize]) -> bool {
         let state = self.raft.newest();

@@ -120,7 +120,7 @@ impl World {
         if before == progress.acknowledged || self.raft.newest().promotion.is_none() {
             progress.stalled = self.now;
         }
-        match progress.stalled < self.now || self.is_promised() {
+        match progress.stalled < self.now || (self.is_promised() && !self.catch_up_lacks_password()) {
             true => progress.promised = self.now,
             false => progress.excused = self.now,
         }

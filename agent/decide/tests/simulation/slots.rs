@@ -59,7 +59,7 @@ impl World {
             .is_some_and(|(slot, data)| slot.copies.contains(&data))
     }
 
-    fn local_slots(&self, node: usize) -> BTreeMap<String, bool> {
+    pub fn local_slots(&self, node: usize) -> BTreeMap<String, bool> {
         let slot = self.slot.iter().filter(|_| self.has_slot(node));
         slot.map(|slot| (NAME.to_owned(), slot.failover)).collect()
     }

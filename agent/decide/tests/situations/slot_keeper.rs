@@ -309,3 +309,29 @@ fn a_standby_whose_rewind_was_interrupted_is_not_awaited_for_its_slot() {
     view.reports.reports.get_mut(&N3).expect("it reports").1 = reported.into();
     assert_eq!(next(&view), Next::Grant(N1));
 }
+
+#[test]
+fn an_old_listing_does_not_bring_back_a_slot() {
+    let mut state = cluster();
+    assert_eq!(state.record_lost_slots_command(names(&["cdc", "new"])), None);
+    let loss = state.record_lost_slots_command(names(&[]));
+    state
+        .apply(&loss.expect("a slot is lost"))
+        .expect("it is accepted");
+    let mut previous = standby(at(2, 100), false);
+    previous.slot_names = Some(vec!["cdc".to_owned()]);
+    let local = [("cdc".to_owned(), LocalSlot::default())];
+    let plan = state.plan_slots(&local.into(), None, Some(&previous), 16 << 20);
+    assert_eq!(plan.dropped, names(&["cdc"]));
+}
+
+#[test]
+fn an_observation_from_before_the_promotion_is_not_of_the_last_primary() {
+    let state = cluster();
+    let served_last = |timeline| {
+        let mut pg = standby(at(timeline, 100), false);
+        (pg.control, pg.data) = (None, state.sync[0].data.get(&N1).copied());
+        state.served_last(&pg)
+    };
+    assert_eq!((served_last(1), served_last(2)), (false, true));
+}

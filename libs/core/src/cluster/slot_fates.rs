@@ -85,16 +85,20 @@ impl ClusterState {
     ) -> SlotPlan {
         let expected = self.expected_slots(previous);
         let listing = previous.and_then(|pg| pg.slot_names.as_ref());
+        let is_unrecorded = |name: &String| {
+            self.level >= SLOT_RECORD_LEVEL
+                && !is_internal_slot(name)
+                && !self.logical_slots.contains_key(name)
+        };
         let was_dropped = |name: &String, slot: &LocalSlot| match (listing, self.last_writable_grant()) {
             (_, None) => false,
             // The consumers have continued on another cluster meanwhile.
             (_, Some(grant)) if grant.epoch <= self.granted_before => {
                 expected.contains(name) && self.granted_at.is_some_and(|at| at.timeline > grant.timeline)
             }
-            (Some(names), _) => !names.contains(name) && !slot.is_newer_than_listing,
-            (None, _) => {
-                self.level >= SLOT_RECORD_LEVEL && !is_internal_slot(name) && !expected.contains(name)
-            }
+            // Either the listing or the record can be the newer one.
+            (Some(names), _) => (!names.contains(name) || is_unrecorded(name)) && !slot.is_newer_than_listing,
+            (None, _) => is_unrecorded(name),
         };
         let mut plan = SlotPlan {
             gap_start: self.granted_at.map(|it| it.lsn),
@@ -227,14 +231,16 @@ impl ClusterState {
         })
     }
 
-    /// Returns whether `pg` is an observation of the data directory that served clients last. Only that one shows which
-    /// slots they have dropped.
+    /// Returns whether `pg` is an observation of the data directory that served clients last, from after its promotion.
+    /// Only that one shows which slots they have dropped, and how far they have written.
     #[must_use]
     pub fn served_last(&self, pg: &PgObservation) -> bool {
+        let in_control_file = pg.control.map(|it| it.newest_timeline());
+        let timeline = in_control_file.max(pg.position().map(|it| it.timeline));
         self.last_writable_grant().is_some_and(|grant| {
             let rule = self.sync.iter().find(|rule| rule.epoch == grant.epoch);
-            rule.and_then(|rule| rule.data.get(&grant.holder))
-                .is_some_and(|data| pg.data == Some(*data))
+            let data = rule.and_then(|rule| rule.data.get(&grant.holder));
+            data.is_some_and(|data| pg.data == Some(*data)) && timeline >= Some(grant.timeline)
         })
     }
 

@@ -28,6 +28,14 @@ impl ClusterState {
         })
     }
 
+    /// Returns the command that a new primary with the slots `present` must commit before `OpenClientGate`, if it lacks a
+    /// recorded one. The next promotion takes the record for that of the last primary that accepted writes.
+    #[must_use]
+    pub fn record_lost_slots_command(&self, present: BTreeSet<String>) -> Option<Command> {
+        let lacks_slot = self.logical_slots.keys().any(|name| !present.contains(name));
+        self.record_slots_command(present).filter(|_| lacks_slot)
+    }
+
     /// Applies `Command::RecordSlots`.
     pub(super) fn record_slots(
         &mut self,
