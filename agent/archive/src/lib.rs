@@ -120,6 +120,7 @@ pub struct Archive {
     drill_lock: Arc<tokio::sync::Mutex<()>>,
     /// Serves WAL to the server during an in-place restore.
     recovering: Arc<RecoveryWalSource>,
+    replay_check: restore::replay_check::ReplayCheck,
     /// Publishes the archive's status, which becomes part of this node's report to the cluster.
     reports: watch::Sender<ArchiveReport>,
     runtime: ArchiveRuntime,
@@ -220,6 +221,7 @@ impl Archive {
             backups: backup::backups::BackupTracker::default(),
             parallel_dump_lock: tokio::sync::Mutex::default(),
             drill_lock,
+            replay_check: restore::replay_check::ReplayCheck::default(),
             recovering,
             reports: watch::channel(ArchiveReport::default()).0,
             runtime: ArchiveRuntime(Some(runtime)),

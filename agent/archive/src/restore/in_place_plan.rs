@@ -10,6 +10,7 @@
 
 use crate::Archive;
 use crate::restore::error::{RestoreError, SpaceError};
+use crate::restore::replay_check::Replay;
 use agent_core::cluster::{RestorePoint, RestoreTarget, StopPoint};
 use agent_ports::PlannedRestore;
 use pg_formats::{Lsn, SystemId, TimelineId};
@@ -34,6 +35,7 @@ impl Archive {
         major: Option<u32>,
         target: &Requested,
         aside_wal: Option<PathBuf>,
+        stage: Stage,
     ) -> Result<InPlacePlan, RestoreError> {
         let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
         let wal_dir = aside_wal.filter(|dir| dir.exists());
@@ -68,9 +70,22 @@ impl Archive {
                 }
             }
         }
-        // Among equals, this is the first.
-        let Some(mut found) = plans.into_iter().rev().max_by_key(|it| it.recency) else {
-            return Err(errors.pop().unwrap_or(RestoreError::NoRepository));
+        plans.sort_by_key(|it| std::cmp::Reverse(it.recency));
+        let mut plans = plans.into_iter();
+        let mut found = loop {
+            let Some(found) = plans.next() else {
+                return Err(errors.pop().unwrap_or(RestoreError::NoRepository));
+            };
+            if stage == Stage::Stopped {
+                break found;
+            }
+            match Box::pin(self.replay_check.run(&found.replay)).await {
+                Ok(()) => break found,
+                Err(error) => errors.push(RestoreError::InRepository {
+                    repository: found.replay.repository.name().to_owned(),
+                    source: Box::new(error.into()),
+                }),
+            }
         };
         let unused = errors
             .iter()
@@ -129,6 +144,13 @@ impl Archive {
     }
 }
 
+/// Whether a restore has stopped the cluster yet. Before that, it checks all that could make it fail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stage {
+    Serving,
+    Stopped,
+}
+
 /// A recovery target as the operator gave it. The replicated state holds times in milliseconds only, so the
 /// microseconds are kept separately.
 pub(crate) struct Requested {
@@ -167,6 +189,7 @@ struct RepositoryPlan {
     target: RestoreTarget,
     tablespaces: Vec<Tablespace>,
     recency: (Option<TimelineId>, Lsn),
+    replay: Replay,
 }
 
 impl InPlacePlan {
@@ -334,7 +357,7 @@ async fn plan_from_repository(
         ));
     }
     let recency = planned.recency(&archived);
-    let planned = PlannedRestore {
+    let for_agent = PlannedRestore {
         backup: backup_metadata.id.clone(),
         bytes,
         recovery_plan: serde_json::to_string(&recovery_plan).map_err(RestoreError::EncodePlan)?,
@@ -343,7 +366,14 @@ async fn plan_from_repository(
         description: lines,
     };
     Ok(RepositoryPlan {
-        planned,
+        planned: for_agent,
+        replay: Replay {
+            repository: repository.clone(),
+            incarnation: incarnation.clone(),
+            backup: (*backup_metadata).clone(),
+            plan: planned,
+            archived,
+        },
         target: resolved_target,
         tablespaces,
         recency,

@@ -7,7 +7,7 @@
 //! plan, so that an impossible restore is refused before anything is stopped.
 
 use crate::Archive;
-use crate::restore::in_place_plan::{InPlacePlan, Requested, describe_target};
+use crate::restore::in_place_plan::{InPlacePlan, Requested, Stage, describe_target};
 use agent_core::cluster::{
     ClusterState, Command, ProcedureKey, ProcedureKind, RestoreCommand, RestorePoint, RestoreTarget,
 };
@@ -140,8 +140,7 @@ pub(crate) async fn handle_request(
         "status" => return Ok(status(consensus.as_ref())),
         "preview" | "begin" => {
             let target = parse_target(request.target)?;
-            // `true` also checks the free disk space, which a later `step` does not.
-            let plan = preflight(archive, &state, &target, true).await?;
+            let plan = preflight(archive, &state, &target, Stage::Serving).await?;
             if request.act == "preview" {
                 let name = state.name_of(consensus.node_id());
                 return Ok(RestoreClusterReply {
@@ -158,7 +157,7 @@ pub(crate) async fn handle_request(
         }
         "step" => {
             let target = parse_target(request.target)?;
-            let plan = preflight(archive, &state, &target, false).await?;
+            let plan = preflight(archive, &state, &target, Stage::Stopped).await?;
             lines = plan.lines();
             RestoreCommand::Step { target: plan.target }
         }
@@ -216,7 +215,7 @@ async fn preflight(
     archive: Option<&Arc<Archive>>,
     state: &ClusterState,
     target: &Requested,
-    check_space: bool,
+    stage: Stage,
 ) -> Result<InPlacePlan, Status> {
     let precondition_error = |id, why: String, hint| refuse(Code::FailedPrecondition, id, why, hint);
     let archive = archive.ok_or_else(|| {
@@ -234,14 +233,14 @@ async fn preflight(
         )
     })?;
     let plan = archive
-        .plan_in_place(system_id, None, target, archive.recovering.aside_wal())
+        .plan_in_place(system_id, None, target, archive.recovering.aside_wal(), stage)
         .await
         .map_err(|error| precondition_error("no-plan", error.to_string(), error.hint()))?;
     if let Some(message) = super::tablespace_check::obstacle(&archive.config.data_dir, &plan.mappings) {
         let hint = "Set another location in \"postgres.tablespace_map\" on every node.";
         return Err(precondition_error("no-plan", message, hint));
     }
-    if check_space {
+    if stage == Stage::Serving {
         archive.check_free_space(&plan).map_err(|error| {
             precondition_error(
                 "no-room",

@@ -326,7 +326,13 @@ impl Restores for Archive {
         let aside_wal = aside.map(|dir| dir.join("pg_wal"));
         async move {
             Ok(self
-                .plan_in_place(system_id, Some(major), &target, aside_wal)
+                .plan_in_place(
+                    system_id,
+                    Some(major),
+                    &target,
+                    aside_wal,
+                    super::in_place_plan::Stage::Stopped,
+                )
                 .await?
                 .planned)
         }

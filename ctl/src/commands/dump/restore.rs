@@ -51,7 +51,7 @@ pub struct Args {
     /// Directory containing pg_restore and psql, of the dumped server's version or later [default: search PATH]
     #[arg(long, value_name = "DIR", requires = "dbname")]
     bin_dir: Option<PathBuf>,
-    /// Number of parallel jobs; with more than one, the dump is first written to --scratch. Has no effect with --table
+    /// Number of parallel jobs; several need the dump in --scratch. Has no effect with --table, or --schema with --clean
     #[arg(long, value_name = "COUNT", requires = "dbname", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     jobs: u32,
     /// Temporary directory for directory-format dumps, --table, --schema and --jobs; requires free space for the entire

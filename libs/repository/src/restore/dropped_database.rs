@@ -23,12 +23,13 @@ const CHECKPOINT: (u8, u8) = (0, 0x10);
 const CHECKPOINTS_WITHIN_DROP: u32 = 3;
 
 /// Checks that a recovery of `backup` up to `last_record` does not replay the beginning of a `DROP DATABASE` without its
-/// commit. Unreadable WAL is left to the recovery to report. The error names the latest LSN that keeps the database.
+/// commit. A damaged segment is left to the recovery to report. The error names the latest LSN that keeps the database.
 pub(crate) async fn check_unfinished_drop(
     history: &History<'_, '_>,
     backup: &BackupMetadata,
     last_record: Lsn,
 ) -> Result<(), PlanError> {
+    let unreadable = |error: crate::Error| PlanError::UnreadableWal(error.to_string());
     let oldest = history.index_of(backup.start);
     let mut first = history.index_of(last_record);
     let mut suspects = Suspects::default();
@@ -39,14 +40,14 @@ pub(crate) async fn check_unfinished_drop(
             }
             (at >= last_record).then_some(())
         };
-        drop(history.scan(first..first + 1, visit).await);
+        history.scan(first..first + 1, visit).await.map_err(unreadable)?;
         // A drop can also begin in the preceding segment, just before it gets its transaction ID.
         first -= 1;
     }
     let mut search = DropSearch::new(last_record, backup.server_version, history.segment_bytes());
     let visit = |at: Lsn, record: &[u8]| (at >= backup.start).then(|| search.visit(at, record))?;
     let found = history.scan(first..usize::MAX, visit).await;
-    found.ok().flatten().unwrap_or(Ok(()))
+    found.map_err(unreadable)?.unwrap_or(Ok(()))
 }
 
 /// Finds the transactions that may be dropping a database at the target, and began before the visited records. Those may

@@ -130,7 +130,9 @@ impl WindowTimes {
         let history = History::new(&read, &|_| (), inventory, window.timeline);
         if self.start.is_none_or(|(at, _)| at != window.from_lsn) {
             let commit = history.last_commit_in(Lsn(0)..window.from_lsn).await;
-            self.start = Some((window.from_lsn, commit.map(|(_, micros)| micros)));
+            self.start = commit
+                .ok()
+                .map(|commit| (window.from_lsn, commit.map(|(_, micros)| micros)));
         }
         if let Some((_, Some(micros))) = self.start {
             window.from_ms = window.from_ms.max(micros / 1_000 + 1);

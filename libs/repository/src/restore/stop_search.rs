@@ -154,11 +154,11 @@ impl<'a, 'r> History<'a, 'r> {
 
     /// Returns the commit with the latest time in the last segment that has any, from `from` up to the segment `reach`.
     pub(crate) async fn last_commit(&self, from: Lsn, reach: u64) -> Option<Commit> {
-        self.last_commit_in(from..Lsn((reach + 1) * self.segment_bytes()))
-            .await
+        let range = from..Lsn((reach + 1) * self.segment_bytes());
+        self.last_commit_in(range).await.ok()?
     }
 
-    pub(crate) async fn last_commit_in(&self, range: Range<Lsn>) -> Option<Commit> {
+    pub(crate) async fn last_commit_in(&self, range: Range<Lsn>) -> Result<Option<Commit>, Error> {
         let end = range.end.0.div_ceil(self.segment_bytes());
         let end = self.segments.partition_point(|(_, number)| *number < end);
         for index in (self.index_of(range.start)..end).rev().take(LAST_COMMIT_SEGMENTS) {
@@ -171,12 +171,12 @@ impl<'a, 'r> History<'a, 'r> {
                 );
                 None::<()>
             };
-            self.scan(index..index + 1, visit).await.ok()?;
+            self.scan(index..index + 1, visit).await?;
             if let Some((time, at)) = latest {
-                return Some((at, time));
+                return Ok(Some((at, time)));
             }
         }
-        None
+        Ok(None)
     }
 
     /// Returns the first segment that a scan has skipped.

@@ -263,3 +263,34 @@ async fn a_delayed_standby_restores_without_its_delay() -> Result<()> {
     assert_eq!(sql::value(primary, "SELECT sum(id) FROM goods").await?, "501501");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_segment_before_the_target_stops_nothing() -> Result<()> {
+    let lab = Lab::new()?;
+    let repository = create_repository_dir(&lab)?;
+    let builder = Cluster::builder(&lab, "damaged").data_nodes(1);
+    let mut cluster = builder.repository(&repository).build()?;
+    let (name, primary) = start_with_goods(&mut cluster).await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    let mut segments = Vec::new();
+    for row in 1001..1009 {
+        sql::query(primary, &format!("INSERT INTO goods VALUES ({row}); CHECKPOINT")).await?;
+        wait_until_archived(&cluster, &name).await?;
+        segments.push(crate::archive::newest_segment(&repository)?);
+    }
+    let target = sql::value(primary, "SELECT pg_create_restore_point('end')").await?;
+    sql::query(primary, "DELETE FROM goods").await?;
+    wait_until_archived(&cluster, &name).await?;
+    let intact = std::fs::read(&segments[1])?;
+    std::fs::write(&segments[1], "damaged")?;
+
+    let restore = ["restore", "--in-place", "--yes", "--to-lsn", &target];
+    let refused = cluster.pgctl(&restore).await?;
+    let message = String::from_utf8_lossy(&refused.stderr);
+    ensure!(message.contains("is damaged or missing"), "{refused:?}");
+    assert_eq!(sql::value(primary, "SELECT pg_is_in_recovery()").await?, "f");
+    std::fs::write(&segments[1], intact)?;
+    cluster.pgctl_ok(&restore).await?;
+    assert_eq!(sql::value(primary, "SELECT count(*) FROM goods").await?, "1008");
+    Ok(())
+}
