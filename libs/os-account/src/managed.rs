@@ -95,7 +95,10 @@ impl Handle {
             for entry in fs::read_dir(self.path())? {
                 let entry = entry?;
                 if entry.file_name() != LOST_AND_FOUND {
-                    Handle::open(&entry.path())?.transfer_tree()?;
+                    match Handle::open(&entry.path()) {
+                        Err(error) if error.kind() == ErrorKind::NotFound => {}
+                        handle => handle?.transfer_tree()?,
+                    }
                 }
             }
         }

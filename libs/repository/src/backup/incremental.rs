@@ -6,7 +6,7 @@
 
 use crate::backup::backup_metadata::BackupMetadata;
 use crate::backup::manifest::{Manifest, checksum_digits, serialize_manifest};
-use crate::error::{ArchiveError, FileError, IncrementalError};
+use crate::error::{ArchiveError, FileError, IncrementalError, ignore_not_found};
 use crate::restore::tablespaces::LOST_AND_FOUND;
 use pg_formats::Lsn;
 use std::collections::BTreeSet;
@@ -221,7 +221,8 @@ pub(crate) fn remove_all_but(dir: &Path, listed: &BTreeSet<PathBuf>) -> Result<(
                 os_account::remove_dir(&path).map_err(failed)?;
             }
         } else if !listed.contains(&path) {
-            os_account::remove_file(&path).map_err(failed)?;
+            // A server that has just stopped can leave a process behind that removes its socket.
+            ignore_not_found(os_account::remove_file(&path)).map_err(FileError::at(&path))?;
         }
     }
     Ok(())
@@ -275,6 +276,20 @@ fn size_and_checksum(path: &Path) -> std::io::Result<(u64, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_file_that_vanishes_meanwhile_counts_as_removed() {
+        let dir = tempfile::tempdir().expect("create a directory");
+        let paths = Vec::from_iter((0..2000).map(|number| dir.path().join(number.to_string())));
+        for path in &paths {
+            fs::write(path, "").expect("create a file");
+        }
+        std::thread::scope(|scope| {
+            scope.spawn(|| paths.iter().for_each(|path| drop(fs::remove_file(path))));
+            remove_all_but(dir.path(), &BTreeSet::new()).expect("remove the files");
+        });
+        assert_eq!(fs::read_dir(dir.path()).expect("list the files").count(), 0);
+    }
 
     /// Encodes an `INCREMENTAL.` file from pairs of a page number and the byte that fills the page. `length` is the
     /// truncation length in pages.
