@@ -15,6 +15,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+const LISTING_ATTEMPTS: usize = 5;
+
 /// On the primary, records its slots, and does what the standbys need for their copies.
 pub(super) fn protect(node: &Arc<Node>, server: &ManagedServer, view: &NodeView<'_>, reports: &ClusterView) {
     let (state, pg) = (&*view.state, &view.pg);
@@ -69,9 +71,14 @@ pub(super) async fn record_losses(
     if state.logical_slots.is_empty() {
         return Ok(());
     }
-    let present = slots_of_primary(&server.instance.observer().observe().await);
-    if let Some(command) = present.and_then(|present| state.record_lost_slots_command(present)) {
-        propose_until_committed(node, command).await?;
+    // A slow disk must not hold up the promotion for long. `protect` then records the slots later.
+    for _ in 0..LISTING_ATTEMPTS {
+        if let Some(present) = slots_of_primary(&server.instance.observer().observe().await) {
+            if let Some(command) = state.record_lost_slots_command(present) {
+                propose_until_committed(node, command).await?;
+            }
+            break;
+        }
     }
     Ok(())
 }
