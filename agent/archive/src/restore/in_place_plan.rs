@@ -71,6 +71,13 @@ impl Archive {
             }
         }
         plans.sort_by_key(|it| std::cmp::Reverse(it.recency));
+        // A repository that is behind can replace one with damaged WAL only if it stops at the same record.
+        let stop_of = |plan: &RepositoryPlan| (plan.replay.plan.timeline, plan.replay.plan.stop);
+        let best = plans.first().map(stop_of);
+        plans.retain(|plan| Some(stop_of(plan)) == best);
+        if stage == Stage::Stopped {
+            plans.sort_by_key(|plan| self.replay_check.has_failed(&plan.replay));
+        }
         let mut plans = plans.into_iter();
         let mut found = loop {
             let Some(found) = plans.next() else {

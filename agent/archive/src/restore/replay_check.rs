@@ -5,6 +5,7 @@ use pg_formats::TimelineId;
 use repository::{
     BackupMetadata, IncarnationKey, Inventory, PlanError, Repository, RestorePlan, replay_needs,
 };
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// How long the check of a preview also serves the restore that follows it.
@@ -27,32 +28,45 @@ struct ReplayKey {
     stop: Option<agent_core::cluster::StopPoint>,
 }
 
-/// Remembers the last successful check until the next one.
 #[derive(Default)]
-pub(crate) struct ReplayCheck(Mutex<Option<(ReplayKey, Instant)>>);
+pub(crate) struct ReplayCheck {
+    /// The last successful check, until the next one.
+    passed: Mutex<Option<(ReplayKey, Instant)>>,
+    /// The repositories whose last check has failed.
+    failed: Mutex<BTreeSet<String>>,
+}
 
 impl ReplayCheck {
     pub(super) async fn run(&self, replay: &Replay) -> Result<(), PlanError> {
+        let name = replay.repository.name();
         let key = ReplayKey {
-            repository: replay.repository.name().to_owned(),
+            repository: name.to_owned(),
             backup: replay.backup.id.clone(),
             timeline: replay.plan.timeline,
             stop: replay.plan.stop,
         };
-        let last = self.0.lock().take();
-        if last.is_some_and(|(checked, at)| checked == key && at.elapsed() < VALIDITY) {
+        let passed = self.passed.lock().take_if(|(checked, _)| *checked == key);
+        if passed.is_some_and(|(_, at)| at.elapsed() < VALIDITY) {
             return Ok(());
         }
         let plan = (&replay.plan, &replay.backup);
-        replay_needs(
+        let read = replay_needs(
             &replay.repository,
             &replay.incarnation,
             &replay.archived,
             plan,
             |_| (),
-        )
-        .await?;
-        *self.0.lock() = Some((key, Instant::now()));
+        );
+        if let Err(error) = read.await {
+            self.failed.lock().insert(name.to_owned());
+            return Err(error);
+        }
+        self.failed.lock().remove(name);
+        *self.passed.lock() = Some((key, Instant::now()));
         Ok(())
+    }
+
+    pub(super) fn has_failed(&self, replay: &Replay) -> bool {
+        self.failed.lock().contains(replay.repository.name())
     }
 }

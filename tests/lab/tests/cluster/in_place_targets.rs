@@ -265,11 +265,16 @@ async fn a_delayed_standby_restores_without_its_delay() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_segment_before_the_target_stops_nothing() -> Result<()> {
+async fn a_damaged_segment_stops_nothing_unless_another_repository_has_it() -> Result<()> {
     let lab = Lab::new()?;
     let repository = create_repository_dir(&lab)?;
-    let builder = Cluster::builder(&lab, "damaged").data_nodes(1);
-    let mut cluster = builder.repository(&repository).build()?;
+    let (far, key) = (lab.dir().join("far"), lab.dir().join("repository.key"));
+    std::fs::create_dir(&far)?;
+    std::fs::write(&key, "5a".repeat(32))?;
+    let builder = Cluster::builder(&lab, "damaged")
+        .data_nodes(1)
+        .repository(&repository);
+    let mut cluster = builder.encrypted_repository("far", &far, &key).build()?;
     let (name, primary) = start_with_goods(&mut cluster).await?;
     cluster.pgctl_ok(&["backup", "create"]).await?;
     let mut segments = Vec::new();
@@ -281,15 +286,17 @@ async fn a_damaged_segment_before_the_target_stops_nothing() -> Result<()> {
     let target = sql::value(primary, "SELECT pg_create_restore_point('end')").await?;
     sql::query(primary, "DELETE FROM goods").await?;
     wait_until_archived(&cluster, &name).await?;
-    let intact = std::fs::read(&segments[1])?;
+    let copy = far.join(segments[1].strip_prefix(&repository)?);
+    let intact = std::fs::read(&copy)?;
     std::fs::write(&segments[1], "damaged")?;
+    std::fs::write(&copy, "damaged")?;
 
     let restore = ["restore", "--in-place", "--yes", "--to-lsn", &target];
     let refused = cluster.pgctl(&restore).await?;
     let message = String::from_utf8_lossy(&refused.stderr);
     ensure!(message.contains("is damaged or missing"), "{refused:?}");
     assert_eq!(sql::value(primary, "SELECT pg_is_in_recovery()").await?, "f");
-    std::fs::write(&segments[1], intact)?;
+    std::fs::write(&copy, intact)?;
     cluster.pgctl_ok(&restore).await?;
     assert_eq!(sql::value(primary, "SELECT count(*) FROM goods").await?, "1008");
     Ok(())
