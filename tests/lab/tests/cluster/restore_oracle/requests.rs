@@ -145,7 +145,13 @@ impl Choice<'_> {
         let is_abandoned = self.commit.is_some_and(|it| it.branch == Branch::Abandoned);
         let may_have_expired =
             repository == Some(0) && (is_abandoned || !usable.iter().any(|it| it.starts_window));
-        let is_too_early = usable.is_empty() && self.backup.is_none_or(|it| it.is_from_primary);
+        // A time stands for the moment before the next commit, and a backup may have ended by then.
+        let is_before_next_commit =
+            |it: &Backup| matches!(self.kind, Kind::Time) && !self.is_exclusive && it.rows == rows;
+        let is_too_early = usable.is_empty()
+            && self
+                .backup
+                .is_none_or(|it| it.is_from_primary && !is_before_next_commit(it));
         if self.timeline == Timeline::Unknown || rows.is_empty() || is_too_early {
             Verdict::Impossible
         } else if usable.is_empty() || is_ambiguous || may_have_expired {
