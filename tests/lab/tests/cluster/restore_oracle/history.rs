@@ -232,6 +232,9 @@ impl History {
         (self.branch, self.rows) = (Branch::Current, rows);
         wait_until("the restored cluster has a backup", RECOVERY_TIMEOUT, || async {
             ensure!(self.listed().await?.len() > backups);
+            // Its node takes no other backup until that job has ended.
+            let schedule = json(&self.cluster, &["backup", "schedule", "show"]).await?;
+            ensure!(schedule["work"][0]["running"].is_null(), "{schedule}");
             Ok(())
         })
         .await
