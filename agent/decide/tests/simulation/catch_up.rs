@@ -183,7 +183,7 @@ impl World {
         };
         let requests = self.nodes.iter().filter_map(|node| node.agent.as_ref()?.catch_up);
         requests
-            .filter(|(epoch, catch_up, _)| catch_up.is_current(&state, *epoch))
+            .filter(|(epoch, catch_up, _)| catch_up.is_current(state, *epoch))
             .any(|(_, catch_up, _)| is_forgotten(index(catch_up.source)))
     }
 

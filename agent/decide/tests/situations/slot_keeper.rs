@@ -8,7 +8,7 @@ use agent_core::cluster::{
     CHANGE_LEVEL, Candidates, Cause, ClusterState, Command, EpochRecord, FEATURE_LEVEL, LocalSlot,
     LocalSlotKind, SlotPlan, Switchover, SwitchoverPhase, SyncMode,
 };
-use agent_core::ids::{Epoch, NodeId, RequestId};
+use agent_core::ids::{DataId, Epoch, NodeId, RequestId};
 use agent_core::time::{MonoTime, WallTime};
 use agent_core::view::FenceReceipt;
 use agent_decide::cluster::{ClusterAction, CoordinatorView, decide};
@@ -327,10 +327,11 @@ fn an_old_listing_does_not_bring_back_a_slot() {
 
 #[test]
 fn an_observation_from_before_the_promotion_is_not_of_the_last_primary() {
-    let state = cluster();
+    let mut state = cluster();
+    state.sync[0].data.insert(N1, DataId(1));
     let served_last = |timeline| {
         let mut pg = standby(at(timeline, 100), false);
-        (pg.control, pg.data) = (None, state.sync[0].data.get(&N1).copied());
+        (pg.control, pg.data) = (None, Some(DataId(1)));
         state.served_last(&pg)
     };
     assert_eq!((served_last(1), served_last(2)), (false, true));
