@@ -151,7 +151,7 @@ impl Archive {
     }
 }
 
-/// Whether a restore has stopped the cluster yet. Before that, it checks all that could make it fail.
+/// Whether a restore has stopped the cluster yet. Before that, it also checks its WAL and the free space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stage {
     Serving,
