@@ -140,6 +140,10 @@ bench-archive: ## Compare WAL archiving with pgBackRest; ROUNDS=5; writes bench/
 	@cargo build --release --locked --package bench-backup && \
 	  target/release/bench-backup --rounds $(or $(ROUNDS),5) $(BENCH_ARGS)
 
+.PHONY: bench-age
+bench-age: ## Measure the operations on repositories of one and ten years; writes bench/results/age.json
+	@cargo build --release --locked --package bench-age && target/release/bench-age $(BENCH_ARGS)
+
 .PHONY: bench-ddl
 bench-ddl: ## Measure client stalls during schema changes, and compare linters; writes bench/results/ddl.json
 	@scripts/install-deps bench

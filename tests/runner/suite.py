@@ -59,7 +59,7 @@ AREAS = {
     + cluster("""archive backup_deletion backup_files block_reuse archive_kills bucket comparison damage damaged_backups
         damaged_sources lockout replaced_databases copied_templates restore_oracle
         dropped_database dumps scheduled_jobs encryption exit_codes in_place.* incremental recent_targets restored_.* standby_copies
-        tablespaces timelines total_loss two_repositories repository_maintenance wal_fetch"""),
+        tablespaces timelines total_loss two_repositories repository_maintenance repository_status wal_fetch"""),
     "stores": "package(repository) & (binary(stores) | test(/^store_faults::/))",
     "schema": "package(ddl) | test(/^(rollouts|expansions|ddl_differential|ddl_migrate)::/)",
     "upgrade": "package(agent-upgrade) | " + cluster("major_upgrade pg_upgrade.* runbook upgrade_.*"),
@@ -102,7 +102,11 @@ PREREQUISITES = [
         "binary(libpq)",
         'scripts/conda-env libpq=18 "$tools/conda/libpq" && echo "$tools/conda/libpq/lib/libpq.so.5"',
     ),
-    ("PGCTL_TEST_MOTO", "binary(stores) | " + cluster("bucket"), 'scripts/moto-venv "$tools/moto"'),
+    (
+        "PGCTL_TEST_SEAWEEDFS",
+        "binary(stores) | " + cluster("bucket"),
+        'scripts/conda-env seaweedfs "$tools/conda/seaweedfs" && echo "$tools/conda/seaweedfs/bin/weed"',
+    ),
     ("PGCTL_TEST_AZURITE", "binary(stores) & test(azure)", '! command -v npm >&2 || scripts/azurite "$tools/azurite"'),
     (
         "PGCTL_TEST_PATRONI",

@@ -293,7 +293,7 @@ pub(crate) fn required_role(path: &str) -> (Role, String) {
             | "UnfenceNode" | "TestFence" | "RestartServers" | "ReloadServer" | "CopyAnew" | "CheckReinit"
             | "GetEffectiveSetting",
         )
-        | ("pgctl.archive.v1.Archive", "CreateBackup" | "Drill" | "CompareStandby" | "CreateDump" | "ArchiveCurrentWal")
+        | ("pgctl.archive.v1.Archive", "CreateBackup" | "Drill" | "CompareStandby" | "CreateDump" | "ArchiveCurrentWal" | "RecordMaintenance")
         // The service requires an administrator for the kinds that only an administrator can start.
         | ("pgctl.procedure.v1.Procedures", "Pause" | "Resume" | "Cancel")
         | ("pgctl.rollout.v1.Rollout", "Schema" | "Versions")

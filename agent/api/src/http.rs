@@ -256,5 +256,13 @@ impl Responder {
              # TYPE pgctl_http_refusals_total counter\n\
              pgctl_http_refusals_total {refused}\n"
         );
+        if let Some(bytes) = agent_ports::hardening::heap_bytes() {
+            let _ = write!(
+                page,
+                "# HELP pgctl_agent_heap_bytes Memory that the agent has allocated and not freed.\n\
+                 # TYPE pgctl_agent_heap_bytes gauge\n\
+                 pgctl_agent_heap_bytes {bytes}\n"
+            );
+        }
     }
 }

@@ -39,7 +39,7 @@ pub(crate) async fn handle_request(
 ) -> Result<wire::BackupList, Status> {
     let shutting_down = || Status::unavailable("the agent is shutting down");
     let (mut sender, receiver) = oneshot::channel();
-    let runtime = archive.runtime.handle().ok_or_else(shutting_down)?;
+    let runtime = archive.jobs.handle().ok_or_else(shutting_down)?;
     let archive = Arc::clone(archive);
     runtime.spawn(async move {
         let listed = tokio::select! {

@@ -1,7 +1,7 @@
 //! Extracts the parts of the replicated state that the archive needs.
 
 use crate::differences::Differences;
-use agent_core::cluster::{ClusterState, KnownRepository};
+use agent_core::cluster::{ClusterState, JobKind, KnownRepository};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::timeline_mark::TimelineMarks;
 use pg_formats::{Lsn, SystemId, TimelineId};
@@ -50,6 +50,9 @@ pub struct ArchiveView {
     pub packs_backups: bool,
     /// The number of the newest event that changes which backups can be used, or 0.
     pub last_backup_event: u64,
+    /// When the last expiration or verification ended.
+    pub last_maintenance: Option<agent_core::time::WallTime>,
+    pub is_standby_cluster: bool,
     /// The reserved timelines, oldest first, each with the LSN recorded in its grant (the Raft entry that chose the
     /// primary). A timeline begins at or after that LSN.
     pub grants: Vec<(TimelineId, Lsn)>,
@@ -80,8 +83,23 @@ impl ArchiveView {
             last_backup_event: state
                 .events
                 .iter()
-                .rfind(|event| ["backup-complete", "data-differs"].contains(&event.kind.as_str()))
+                .rfind(|event| {
+                    [
+                        "backup-complete",
+                        "data-differs",
+                        "drill-complete",
+                        "drill-failed",
+                    ]
+                    .contains(&event.kind.as_str())
+                })
                 .map_or(0, |event| event.number),
+            last_maintenance: state
+                .jobs
+                .records
+                .iter()
+                .rfind(|it| matches!(it.kind, JobKind::Expire | JobKind::Verify))
+                .map(|it| it.ended),
+            is_standby_cluster: state.is_standby_cluster(),
             cluster_id: state.cluster_id.clone(),
             former_cluster_ids: state.former_cluster_ids.clone(),
             repositories: state.repositories.clone(),

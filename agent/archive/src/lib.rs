@@ -123,7 +123,10 @@ pub struct Archive {
     replay_check: restore::replay_check::ReplayCheck,
     /// Publishes the archive's status, which becomes part of this node's report to the cluster.
     reports: watch::Sender<ArchiveReport>,
+    searches: report::Searches,
     runtime: ArchiveRuntime,
+    /// Runs the searches and the scheduled jobs, whose computation grows with the repository. WAL never waits for them.
+    jobs: ArchiveRuntime,
 }
 
 /// A separate runtime, so that compression and slow stores cannot starve the rest of the agent.
@@ -155,12 +158,18 @@ impl Archive {
         view: impl Fn() -> ArchiveView + Send + Sync + 'static,
     ) -> std::io::Result<Arc<Archive>> {
         let directories = config.repositories.iter().filter(|it| it.path.is_some()).count();
-        let runtime = Builder::new_multi_thread()
-            .worker_threads(1)
-            .max_blocking_threads(BLOCKING_THREADS + THREADS_PER_DIRECTORY * directories)
-            .thread_name("archive")
-            .enable_all()
-            .build()?;
+        let build_runtime = |name| {
+            Builder::new_multi_thread()
+                .worker_threads(1)
+                .max_blocking_threads(BLOCKING_THREADS + THREADS_PER_DIRECTORY * directories)
+                .thread_name(name)
+                .enable_all()
+                .build()
+        };
+        let (runtime, jobs) = (
+            build_runtime("archive")?,
+            ArchiveRuntime(Some(build_runtime("archive-jobs")?)),
+        );
         let view: Arc<dyn Fn() -> ArchiveView + Send + Sync> = Arc::new(view);
         let drill_lock = Arc::new(tokio::sync::Mutex::new(()));
         let (drill_dir, startup_lock) = (
@@ -224,7 +233,9 @@ impl Archive {
             replay_check: restore::replay_check::ReplayCheck::default(),
             recovering,
             reports: watch::channel(ArchiveReport::default()).0,
+            searches: report::Searches::default(),
             runtime: ArchiveRuntime(Some(runtime)),
+            jobs,
         }))
     }
 
@@ -258,8 +269,9 @@ impl Archive {
         meters: &agent_runner::Meters,
         records: Arc<dyn RecordSource>,
     ) -> watch::Receiver<ArchiveReport> {
-        if let Some(runtime) = self.runtime.handle() {
-            runtime.spawn(report::run(Arc::downgrade(self)));
+        if let Some((runtime, job_runtime)) = self.runtime.handle().zip(self.jobs.handle()) {
+            runtime.spawn(report::report_backlog(Arc::downgrade(self)));
+            job_runtime.spawn(report::report_gaps(Arc::downgrade(self)));
             runtime.spawn(cluster_record::run(
                 Arc::downgrade(self),
                 Arc::clone(consensus),
@@ -285,7 +297,7 @@ impl Archive {
                     meters: meters.clone(),
                     last: Default::default(),
                 };
-                runtime.spawn(jobs.run());
+                job_runtime.spawn(jobs.run());
             }
         }
         self.reports.subscribe()

@@ -4,15 +4,20 @@
 
 use super::Archive;
 use super::error::OpenError;
+use agent_core::cluster::JobKind;
+use agent_ports::Consensus;
 use agent_ports::wall_time::now_ms;
+use proto::archive::RecordMaintenanceRequest;
 use repository::{
     Error, ExpiryReport, IncarnationKey, Repository, Sample, VerifyReport, expire, predecessors, repair,
     verify,
 };
 use std::sync::Arc;
+use std::time::Duration;
 use units::Size;
 
-const DAY_MS: i64 = 86_400_000;
+/// How long a client waits for the listing after its maintenance.
+const LISTING_WAIT: Duration = Duration::from_secs(5);
 
 /// The outcome of a scheduled verification, with its summary.
 pub(super) enum VerifyOutcome {
@@ -32,6 +37,29 @@ pub(super) enum MaintenanceError {
         messages: Vec<String>,
         source: Box<Error>,
     },
+}
+
+/// Takes note of what a client has done in the repositories. Ignores those of another cluster.
+pub(super) async fn record_manual(
+    archive: &Archive,
+    consensus: &Arc<dyn Consensus>,
+    request: &RecordMaintenanceRequest,
+) {
+    if !archive
+        .incarnation_key()
+        .is_ok_and(|own| own.to_string() == request.incarnation)
+    {
+        return;
+    }
+    let rows = archive.repository_set.rows();
+    let covers_all = rows.iter().all(|(_, id, _)| request.repository_ids.contains(id));
+    for kind in [JobKind::Expire, JobKind::Verify] {
+        if covers_all && kind.name() == request.succeeded {
+            super::scheduled_jobs::supersede_failure(consensus, kind).await;
+        }
+    }
+    // A longer listing continues.
+    let _ = tokio::time::timeout(LISTING_WAIT, archive.searches.repeat()).await;
 }
 
 /// Applies every repository's retention policy, and returns a summary.
@@ -104,21 +132,16 @@ fn summarize(report: &ExpiryReport) -> String {
     text
 }
 
-/// Verifies today's sample of every repository, `percent` of its objects. Repairs a damaged object if another
+/// Verifies the next sample of every repository, `percent` of its objects. Repairs a damaged object if another
 /// repository has an intact copy.
 pub(super) async fn verify_sample(
     archive: Arc<Archive>,
     percent: u32,
 ) -> Result<VerifyOutcome, MaintenanceError> {
     let (incarnation, repositories, mut last_error) = usable_repositories(&archive).await?;
-    // The number of the current day selects the sample. At 100 percent, all objects are verified.
-    let sample = (percent < 100).then(|| Sample {
-        fraction: f64::from(percent) / 100.0,
-        round: u64::try_from(now_ms() / DAY_MS).unwrap_or(0),
-    });
     let (mut messages, mut has_damage) = (Vec::new(), false);
     for repository in &repositories {
-        let verified = match verify_and_repair(repository, &incarnation, &repositories, sample).await {
+        let verified = match verify_and_repair(repository, &incarnation, &repositories, percent).await {
             Ok(verified) => verified,
             Err(error) => {
                 last_error = Some(error);
@@ -129,10 +152,14 @@ pub(super) async fn verify_sample(
         let unrepaired: Vec<&str> = verified
             .findings
             .iter()
-            .filter(|finding| finding.mended_from.is_none())
+            .filter(|finding| finding.mended_from.is_none() && !verified.awaited.contains(&finding.key))
             .map(|finding| finding.key.as_str())
             .collect();
-        let repaired = verified.findings.len() - unrepaired.len();
+        let repaired = verified
+            .findings
+            .iter()
+            .filter(|it| it.mended_from.is_some())
+            .count();
         let mut text = format!("{}: {} objects read", repository.name(), verified.objects);
         if repaired > 0 {
             text += &format!(", {repaired} repaired");
@@ -142,6 +169,12 @@ pub(super) async fn verify_sample(
             text += &format!(
                 ", {} failed verification (first: {first}); see \"pgctl backup verify\"",
                 unrepaired.len()
+            );
+        }
+        if !verified.awaited.is_empty() {
+            text += &format!(
+                ", {} segments of a backup are not archived yet",
+                verified.awaited.len()
             );
         }
         if let Some(newest) = verified.warnings.last() {
@@ -172,8 +205,11 @@ async fn verify_and_repair(
     repository: &Repository,
     incarnation: &IncarnationKey,
     all: &[Repository],
-    sample: Option<Sample>,
+    percent: u32,
 ) -> Result<VerifyReport, Error> {
+    let round = repository::next_round(repository, incarnation).await?;
+    let fraction = f64::from(percent) / 100.0;
+    let sample = (percent < 100).then_some(Sample { fraction, round });
     let mut verified = verify(repository, incarnation, sample, None, |_, _| {}).await?;
     for finding in &verified.findings {
         tracing::error!(
@@ -190,6 +226,9 @@ async fn verify_and_repair(
     if let Err(error) = repository::record_damage(repository, incarnation, &verified).await {
         tracing::warn!(%error, "could not record which backups are damaged");
     }
+    if sample.is_some() {
+        repository::finish_round(repository, incarnation, round).await?;
+    }
     Ok(verified)
 }
 
@@ -198,7 +237,7 @@ async fn usable_repositories(
     archive: &Archive,
 ) -> Result<(IncarnationKey, Vec<Repository>, Option<Error>), OpenError> {
     let incarnation = archive.incarnation_key()?;
-    let (usable, last_error) = archive.repository_set.usable(&incarnation).await;
+    let (usable, last_error) = archive.repository_set.usable_for_job(&incarnation).await;
     let repositories = usable.into_iter().map(|opened| opened.plain).collect();
     Ok((incarnation, repositories, last_error))
 }

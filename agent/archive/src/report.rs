@@ -6,7 +6,7 @@
 use super::{Archive, wal::ready_queue};
 use agent_core::time::WallTime;
 use agent_core::view::{ArchiveReport, Recoverable};
-use agent_ports::wall_time::now;
+use agent_ports::wall_time::{now, now_ms};
 use repository::{
     BackupMetadata, Error, GapSearch, IncarnationKey, Inventory, Repository, WindowTimes, readable_backups,
     unreliable, windows,
@@ -14,6 +14,7 @@ use repository::{
 use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::{Duration, Instant};
+use tokio::sync::watch;
 
 /// The minimum interval between two reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -22,20 +23,32 @@ const GAP_SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of backup end times in a report. The newest are kept.
 const MAX_REPORTED_BACKUPS: usize = 32;
 
-/// Updates the report until the archive is dropped. A slow listing is repeated less often, so that listing takes a
-/// bounded share of the time.
-pub(super) async fn run(archive: Weak<Archive>) {
-    tokio::join!(report_backlog(archive.clone()), report_gaps(archive));
+/// Counts the requests for a complete search, and those that are done.
+#[derive(Default)]
+pub(super) struct Searches {
+    requested: watch::Sender<u64>,
+    done: watch::Sender<u64>,
+}
+
+impl Searches {
+    /// Has the primary list the repositories again, and waits for that.
+    pub(super) async fn repeat(&self) {
+        self.requested.send_modify(|count| *count += 1);
+        let requested = *self.requested.borrow();
+        // The sender is in `self`.
+        let _ = self.done.subscribe().wait_for(|done| *done >= requested).await;
+    }
 }
 
 /// Reports the WAL files that are waiting to be archived, and the archiving counters.
-async fn report_backlog(archive: Weak<Archive>) {
+pub(super) async fn report_backlog(archive: Weak<Archive>) {
     while let Some(archive) = archive.upgrade() {
         let (data_dir, begun) = (archive.config.data_dir.clone(), Instant::now());
         if let Ok(waiting) = tokio::task::spawn_blocking(move || ready_queue::ready_files(&data_dir)).await {
             let oldest = ready_queue::oldest(&waiting, now());
             let counters = archive.pusher.counters();
             archive.reports.send_modify(|report| {
+                report.counted_at = Some(agent_ports::wall_time::stamp());
                 report.ready = waiting.len() as u64;
                 report.oldest_ready_ms =
                     oldest.map(|(_, age)| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
@@ -56,11 +69,11 @@ async fn report_backlog(archive: Weak<Archive>) {
 }
 
 /// Reports gaps in the WAL archive and the recoverable period. Only the primary's node searches for them.
-async fn report_gaps(archive: Weak<Archive>) {
+pub(super) async fn report_gaps(archive: Weak<Archive>) {
     let mut next_search_at = None;
     // The state of the search in each repository, which is kept between searches.
     let mut searches = BTreeMap::new();
-    let mut seen_backup_event = 0;
+    let (mut seen_backup_event, mut seen_maintenance) = (0, (0, None));
     while let Some(archive) = archive.upgrade() {
         // Search again as soon as a backup has completed. The lease holder (`is_holder`) is the primary.
         let view = (archive.view)();
@@ -68,33 +81,45 @@ async fn report_gaps(archive: Weak<Archive>) {
         if std::mem::replace(&mut seen_backup_event, view.last_backup_event) != seen_backup_event {
             next_search_at = None;
         }
+        // Expiration and verification also change or find what the cache of complete directories would hide.
+        let mut requests = archive.searches.requested.subscribe();
+        let requested = *requests.borrow_and_update();
+        if std::mem::replace(&mut seen_maintenance, (requested, view.last_maintenance)) != seen_maintenance {
+            searches.clear();
+            next_search_at = None;
+        }
         if !view.is_holder {
             next_search_at = None;
-            archive
-                .reports
-                .send_if_modified(|report| report.missing_segments.take().is_some());
+            archive.reports.send_if_modified(|report| {
+                report.missing_segments.take().is_some() | std::mem::take(&mut report.search_failed)
+            });
         } else if next_search_at.is_none_or(|next_search_at| Instant::now() >= next_search_at) {
             let begun = Instant::now();
             view.differences.mark_backups(&archive).await;
             let found = search_gaps(&archive, &mut searches).await;
-            // Spend at most about 0.5% of the time on searches that succeed.
+            // Spend about 2% of the time on searches that succeed. The first one also fills the caches.
             let interval = match found {
-                Some(_) => GAP_SEARCH_INTERVAL.max(200 * begun.elapsed()),
+                Some(_) => (50 * begun.elapsed()).clamp(GAP_SEARCH_INTERVAL, 10 * GAP_SEARCH_INTERVAL),
                 None => (10 * begun.elapsed()).clamp(3 * REPORT_INTERVAL, 20 * REPORT_INTERVAL),
             };
             next_search_at = Some(Instant::now() + interval);
             archive.reports.send_modify(|report| {
                 report.missing_segments = found.as_ref().and_then(|found| found.missing_segments);
+                report.search_failed = found.is_none();
                 if let Some(found) = found {
+                    report.had_gaps = found.missing_segments > Some(0);
+                    report.unreadable_backups = found.unreadable_backups;
                     report.recoverable = found.recoverable;
                     report.listed_at = Some(agent_ports::wall_time::stamp());
                     report.damaged_nodes = found.damaged_nodes;
                     report.unreliable_backup = found.unreliable_backup;
+                    report.damaged_objects = found.damaged_objects;
                 }
             });
         }
+        archive.searches.done.send_replace(requested);
         drop(archive);
-        tokio::time::sleep(REPORT_INTERVAL).await;
+        let _ = tokio::time::timeout(REPORT_INTERVAL, requests.changed()).await;
     }
 }
 
@@ -114,17 +139,27 @@ async fn search_gaps(
             .entry(format!("{}/{incarnation}", opened.plain.id()))
             .or_default();
         let listed = async {
-            let (backups, _) = readable_backups(&opened.plain, &incarnation).await?;
             Ok::<_, Error>((
-                backups,
+                readable_backups(&opened.plain, &incarnation).await?,
+                repository::damaged_objects(&opened.plain, &incarnation).await?,
                 search
                     .inventory(&opened.plain, &incarnation, segment_bytes)
                     .await?,
             ))
         };
         match listed.await {
-            Ok((backups, archived)) => {
+            Ok(((backups, unreadable), damaged, archived)) => {
                 let report = found.get_or_insert_default();
+                if let Some(last) = unreadable.last() {
+                    report.unreadable_backups =
+                        Some(format!("{} backups cannot be read: {last}", unreadable.len()));
+                }
+                if let Some(first) = damaged.first() {
+                    let (name, count) = (opened.plain.name(), damaged.len());
+                    report.damaged_objects = Some(format!(
+                        "repository \"{name}\" has {count} damaged objects (first: {first})"
+                    ));
+                }
                 // A later backup of a node replaces what an earlier one has found there.
                 let damage = backups.iter().map(|it| (&it.node, it.damage.first()));
                 let damage = damage.collect::<BTreeMap<_, _>>().into_iter();
@@ -136,7 +171,8 @@ async fn search_gaps(
                     report.unreliable_backup =
                         Some(format!("repository \"{}\": {verdict}", opened.plain.name()));
                 }
-                let gaps = archived.reportable_gaps(&backups);
+                let mut gaps = archived.reportable_gaps(&backups);
+                gaps.retain(|gap| !archived.may_be_in_flight(gap, now_ms(), opened.plain.upload_time()));
                 *report.missing_segments.get_or_insert(0) += gaps.iter().map(|gap| gap.segments).sum::<u64>();
                 let reliable: Vec<_> = backups
                     .iter()

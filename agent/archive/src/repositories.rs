@@ -108,6 +108,18 @@ impl RepositorySet {
         self.usable_without(incarnation, &BTreeSet::new()).await
     }
 
+    /// Like `usable`, for a job, which outlasts throttling.
+    pub(super) async fn usable_for_job(
+        &self,
+        incarnation: &IncarnationKey,
+    ) -> (Vec<OpenRepository>, Option<Error>) {
+        let (mut usable, last_error) = self.usable(incarnation).await;
+        for opened in &mut usable {
+            opened.plain = opened.plain.with_default_retries();
+        }
+        (usable, last_error)
+    }
+
     /// Like `usable`, but skips the repositories named in `excluded`.
     pub(super) async fn usable_without(
         &self,
@@ -137,7 +149,9 @@ impl RepositorySet {
             .iter()
             .map(|slot| slot.open(incarnation, &self.context, OPEN_ALL_TIMEOUT));
         let opened = join_all(opening).await.into_iter();
-        opened.map(|opened| Ok(opened?.plain)).collect()
+        opened
+            .map(|opened| Ok(opened?.plain.with_default_retries()))
+            .collect()
     }
 
     /// Whether the current encryption key of a repository is missing on this node.
@@ -342,7 +356,10 @@ async fn try_open(
     let view = (context.view)();
     // `remove` changes only a copy of the list.
     let recorded_id = context.ids.all()?.remove(name);
-    let plain = open_expected(config, &view, recorded_id.as_deref()).await?;
+    // Archiving, fetching and the status must not wait for one repository. Jobs ask for longer retries.
+    let plain = open_expected(config, &view, recorded_id.as_deref())
+        .await?
+        .with_brief_retries();
     if recorded_id.as_deref() != Some(plain.id()) {
         // This is the first use of the repository, or it replaces a lost one.
         context.ids.add(name, plain.id())?;

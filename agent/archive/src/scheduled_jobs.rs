@@ -364,3 +364,17 @@ pub(super) async fn record_manual_job(
         tracing::warn!(%error, "could not report the manual job's result to the cluster");
     }
 }
+
+/// Records a successful manual run if the last run of that kind has failed, which ends the problem.
+pub(super) async fn supersede_failure(consensus: &Arc<dyn Consensus>, kind: JobKind) {
+    let state = consensus.state();
+    let mut records = state.jobs.records.iter();
+    let last = records.rfind(|it| it.kind == kind && it.outcome != JobOutcome::Skipped);
+    if last.is_some_and(|it| it.outcome != JobOutcome::Done) {
+        let (id, text) = (
+            format!("{}-manual", kind.name()),
+            "a manual run has succeeded".to_owned(),
+        );
+        record_manual_job(consensus, kind, &id, text.into(), stamp().0).await;
+    }
+}

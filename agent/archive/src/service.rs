@@ -305,6 +305,14 @@ impl ArchiveRpc for ArchiveService {
         list.map(Response::new)
     }
 
+    async fn record_maintenance(
+        &self,
+        request: Request<proto::archive::RecordMaintenanceRequest>,
+    ) -> Result<Response<proto::archive::RecordMaintenanceReply>, Status> {
+        crate::maintenance::record_manual(self.archive()?, &self.consensus, request.get_ref()).await;
+        Ok(Response::new(proto::archive::RecordMaintenanceReply {}))
+    }
+
     type DrillStream = ReceiverStream<Result<DrillProgress, Status>>;
 
     /// Runs a restore drill and streams its phases. The drill is canceled if the client leaves. `random` selects an
@@ -328,7 +336,7 @@ impl ArchiveRpc for ArchiveService {
         let consensus = Arc::clone(&self.consensus);
         let begun = Instant::now();
         let elapsed = move || u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let handle = archive.runtime.handle().cloned();
+        let handle = archive.jobs.handle().cloned();
         let handle = handle.ok_or_else(|| Status::unavailable("the agent is shutting down"))?;
         handle.spawn(async move {
             let phase = |name: &str| {
@@ -387,7 +395,7 @@ impl ArchiveRpc for ArchiveService {
             ));
         }
         let (sender, receiver) = mpsc::channel(1);
-        let handle = archive.runtime.handle().cloned();
+        let handle = archive.jobs.handle().cloned();
         let handle = handle.ok_or_else(|| Status::unavailable("the agent is shutting down"))?;
         handle.spawn(async move {
             tokio::select! {
@@ -408,7 +416,7 @@ impl ArchiveRpc for ArchiveService {
         let request = request.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let archive = Arc::clone(self.archive()?);
         let (sender, receiver) = mpsc::channel(8);
-        let handle = archive.runtime.handle().cloned();
+        let handle = archive.jobs.handle().cloned();
         let handle = handle.ok_or_else(|| Status::unavailable("the agent is shutting down"))?;
         handle.spawn(compare::remote::serve(archive, request, sender));
         Ok(Response::new(ReceiverStream::new(receiver)))
@@ -438,13 +446,13 @@ impl ArchiveRpc for ArchiveService {
             keep_until_ms: keep_until_unix_ms,
             jobs: jobs.min(16),
         };
-        let (sender, receiver) = mpsc::channel(4);
-        let handle = archive.runtime.handle().cloned();
+        let ((sender, receiver), consensus) = (mpsc::channel(4), Arc::clone(&self.consensus));
+        let handle = archive.jobs.handle().cloned();
         let handle = handle.ok_or_else(|| Status::unavailable("the agent is shutting down"))?;
         handle.spawn(async move {
             let client = sender.clone();
             tokio::select! {
-                () = dumps::run(&archive, options, sender) => {}
+                () = dumps::run(&archive, &consensus, options, sender) => {}
                 () = client.closed() => {}
             }
         });

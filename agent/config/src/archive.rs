@@ -39,6 +39,15 @@ pub(super) fn repositories(reader: &mut Reader) -> Vec<RepositoryConfig> {
                 let text = format!("repository name \"{}\" is listed twice", repository.name);
                 reader.add_problem(REPOSITORIES, text);
             }
+            Ok(repository)
+                if let Some(other) = valid_entries.iter().find(|it| it.has_location_of(&repository)) =>
+            {
+                let text = format!(
+                    "repositories \"{}\" and \"{}\" have the same location",
+                    other.name, repository.name
+                );
+                reader.add_problem(REPOSITORIES, text);
+            }
             Ok(repository) => valid_entries.push(repository),
             Err(error) => reader.add_problem(REPOSITORIES, format!("entry {}: {error}", index + 1)),
         }

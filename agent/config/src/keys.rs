@@ -397,10 +397,13 @@ pub(super) const KEYS: &[(&str, Scope, &str, &str, &str)] = &[
     (
         "archive.repositories",
         Scope::Shared(SharedBy::DataNodes),
-        "a list of { name, one of path, s3, gcs and azure, compression, compression_level, at most one of key_file, key_variable, \
+        "a list of { name, one of path, s3 = { bucket, prefix, region, endpoint, access_key_id, secret_access_key }, \
+         gcs = { bucket, prefix, service_account_file, endpoint, anonymous } and azure = { account, container, prefix, \
+         access_key_file, endpoint }, compression, compression_level, at most one of key_file, key_variable and \
          key_command, accept_unencrypted, and retention = { last, within, daily, weekly, monthly, yearly, grace, aside, evidence } }",
         "[]",
-        "Repositories for archived WAL and base backups; see [Backups](backup.md). Every file is \
+        "Repositories for archived WAL and base backups; see [Backups](backup.md) and \
+         [Object storage](backup.md#object-storage). Every file is \
          written to each repository. Use the same list on every node. If the list is empty, pgctl does \
          not manage archiving. Takes effect at the next server start.",
     ),

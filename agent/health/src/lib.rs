@@ -8,6 +8,7 @@
 //! `docs/monitoring.md` lists them and notes where pgctl is stricter.
 #![forbid(unsafe_code)]
 
+mod archive_metrics;
 mod assessment;
 mod assessment_metrics;
 mod body;

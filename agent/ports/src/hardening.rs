@@ -22,13 +22,33 @@ pub fn release_large_allocations() {
     /// One sixteenth of a WAL segment. Smaller blocks are not worth the system calls.
     #[cfg(target_env = "gnu")]
     const MMAP_THRESHOLD: libc::c_int = 1 << 20;
-    // SAFETY: the call only sets an allocator parameter, which is safe whatever other threads do.
+    // Each arena keeps its peak size, because Linux does not release locked pages, and each new thread may get another.
     #[cfg(target_env = "gnu")]
-    if unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD) } == 0 {
+    const ARENAS: libc::c_int = 2;
+    // SAFETY: the calls only set allocator parameters, which is safe whatever other threads do.
+    #[cfg(target_env = "gnu")]
+    if unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD) & libc::mallopt(libc::M_ARENA_MAX, ARENAS)
+    } == 0
+    {
         tracing::info!(
             "could not configure the memory allocator; the agent may use more memory than necessary"
         );
     }
+}
+
+/// Returns the size of the live allocations, if the allocator tells it.
+#[allow(unsafe_code)]
+#[must_use]
+pub fn heap_bytes() -> Option<u64> {
+    #[cfg(target_env = "gnu")]
+    {
+        // SAFETY: the call takes nothing, and returns a plain struct. `mallinfo2` would need glibc 2.33.
+        let info = unsafe { libc::mallinfo() };
+        Some(u64::try_from(info.uordblks).ok()? + u64::try_from(info.hblkhd).ok()?)
+    }
+    #[cfg(not(target_env = "gnu"))]
+    None
 }
 
 /// Gives this thread real-time priority, so that it preempts ordinary threads. Intended for threads that do little work

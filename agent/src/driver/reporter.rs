@@ -93,7 +93,10 @@ pub fn report(node: &Node) -> NodeReport {
         observation_age_ms: observed_at.map(|at| node.clock.now().0.saturating_sub(at.0)),
         watchdog: node.watchdog.as_ref().map(|watchdog| watchdog.report()),
         fencing: node.server.as_ref().map(|_| fencing_report(node)),
-        archive: node.archive.get().map(|archive| archive.borrow().clone()),
+        archive: node
+            .archive
+            .get()
+            .map(|archive| archive.borrow().sent_at(agent_ports::wall_time::stamp())),
         level: FEATURE_LEVEL,
         open_port: Some(node.connector.trust.accepts_unauthenticated()),
         silences_ms: node.lease.longest_silences_ms(&incarnations(node)),

@@ -5,6 +5,7 @@ mod delete;
 mod drill;
 mod expire;
 mod list;
+mod notice;
 mod pin;
 mod remote_list;
 pub mod schedule;
@@ -54,8 +55,8 @@ enum Verb {
     /// Apply each repository's retention policy (no agent required)
     ///
     /// Expired objects are marked first, then deleted by a run after the grace period (24h by default). The newest
-    /// complete backup, the newest backup that passed a restore drill, pinned backups and the WAL of retained backups
-    /// are never deleted. Set expire_schedule to run this automatically. Concurrent runs are safe.
+    /// complete backup, the newest backup that passed a restore drill, pinned backups and the WAL that makes each of
+    /// them consistent are never deleted. A pin keeps no later WAL. Set expire_schedule to run this automatically. Concurrent runs are safe.
     #[command(after_help = "\
 Examples:
   pgctl backup expire --dry-run

@@ -13,9 +13,11 @@
 //! `ClusterView` holds the newest report of each node. Agents of different versions exchange these types, so the
 //! serialized names, such as `trouble` and `vitals` in `serde(rename)`, are part of the protocol and cannot change.
 
+mod archive;
 mod fencing;
 mod slots;
 
+pub use archive::{ArchiveReport, Recoverable};
 pub use fencing::{FenceLayer, FenceLayerState, FencingReport, WatchdogReport, WatchdogState};
 pub use slots::{
     MissingSlots, SLOT_PREFIX, SlotObstacle, UPGRADE_SLOT_PREFIX, describe_missing_slots, is_internal_slot,
@@ -375,66 +377,6 @@ pub struct RestartReport {
     /// Set if the server has not come back: the error of its start, or of the agent's login.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
-}
-
-/// A node's archiving status. It affects backups and the choice among safe failover candidates.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ArchiveReport {
-    /// The number of files waiting to be archived.
-    pub ready: u64,
-    /// How long the oldest of those files has waited, in milliseconds.
-    pub oldest_ready_ms: Option<u64>,
-    /// The numbers of files archived, rejected or failed, and quarantined since the agent started.
-    pub archived: u64,
-    pub failed: u64,
-    pub quarantined: u64,
-    /// The error of the last attempt to archive a file, unless that attempt succeeded.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub archiving_error: Option<String>,
-    /// The number of segments discarded since the agent started because the queue was too long.
-    #[serde(rename = "given_up", default)]
-    pub discarded: u64,
-    /// Damaged WAL segments, and backups with damaged pages, since the agent started.
-    #[serde(default)]
-    pub damaged: u64,
-    /// The number of segments missing from a repository at the last check. Only the primary's node checks.
-    pub missing_segments: Option<u64>,
-    /// The IDs of the scheduled jobs that this node is running.
-    #[serde(rename = "duties")]
-    pub jobs: Vec<String>,
-    /// The period that the backups can restore, as of the check that set `missing_segments`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub recoverable: Option<Recoverable>,
-    /// The time of that check. It remains after the node has stopped being the primary.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub listed_at: Option<crate::time::WallTime>,
-    /// As of that check: the damage that each node's newest backup has found in its data, by node name.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub damaged_nodes: BTreeMap<String, String>,
-    /// As of that check: what speaks against the newest backup.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub unreliable_backup: Option<String>,
-    /// The node does not have the current encryption key of a repository, so it cannot write to it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub lacks_key: bool,
-    /// The error of each repository that the node cannot open, or that is not the cluster's.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub repository_errors: Vec<String>,
-    /// The cluster secret has changed, and a repository key has not, so the cluster record has no secrets.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub withholds_secrets: bool,
-    /// Why the primary's agent could not store the current cluster record.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub record_error: Option<String>,
-}
-
-/// The latest period to which a backup can be recovered.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Recoverable {
-    pub from: crate::time::WallTime,
-    pub to: Option<crate::time::WallTime>,
-    /// The end times of the latest backups in the period, oldest first.
-    pub backups: Vec<crate::time::WallTime>,
 }
 
 /// A voter's lease state.

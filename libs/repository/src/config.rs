@@ -66,6 +66,18 @@ fn level() -> i32 {
 }
 
 impl RepositoryConfig {
+    /// Returns whether both name the same directory, or the same prefix of a bucket.
+    #[must_use]
+    pub fn has_location_of(&self, other: &RepositoryConfig) -> bool {
+        let location = |it: &RepositoryConfig| {
+            let s3 = it.s3.iter().map(|it| (format!("{it:?}"), it.endpoint.clone()));
+            let gcs = it.gcs.iter().map(|it| (format!("{it:?}"), it.endpoint.clone()));
+            let azure = it.azure.iter().map(|it| (format!("{it:?}"), it.endpoint.clone()));
+            (it.path.clone(), Vec::from_iter(s3.chain(gcs).chain(azure)))
+        };
+        location(self) == location(other)
+    }
+
     /// Returns the configuration of a directory repository with default settings.
     #[must_use]
     pub fn directory(name: &str, path: impl Into<PathBuf>) -> RepositoryConfig {

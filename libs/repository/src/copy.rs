@@ -174,11 +174,7 @@ impl CopyStep<'_> {
         match self {
             CopyStep::Objects(objects) => objects.iter().map(|listed| listed.key.clone()).collect(),
             CopyStep::Backup(entry) => {
-                let mut keys: Vec<String> = entry
-                    .objects(incarnation)
-                    .into_iter()
-                    .map(|(key, _)| key)
-                    .collect();
+                let mut keys: Vec<String> = entry.object_keys(incarnation);
                 // `objects` omits the manifest of a backup without a block index (`blocks`).
                 keys.extend(entry.blocks.is_none().then(|| incarnation.manifest(&entry.id)));
                 keys
@@ -417,7 +413,8 @@ impl<P: FnMut(u64, u64)> Copier<'_, P> {
             return Ok(());
         }
         let encrypting_writer = route.to.with_new_data_key(incarnation, id).await?;
-        let mut content = backup.objects(incarnation);
+        let backup = &backup.with_parts(route.from).await?;
+        let mut content = backup.objects(incarnation, &backup.load_parts(route.from).await?);
         // Older pgctl versions stored the manifest only inside the archive.
         if backup.blocks.is_none() && self.sizes.contains_key(incarnation.manifest(id).as_str()) {
             content.push((incarnation.manifest(id), backup.manifest_hash.clone()));

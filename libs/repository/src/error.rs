@@ -127,6 +127,15 @@ impl Error {
         )
     }
 
+    /// Returns whether the object is in a storage class that needs a retrieval request, in S3 or Azure.
+    pub(crate) fn is_in_cold_storage(&self) -> bool {
+        let Error::Store { source, .. } = self else {
+            return false;
+        };
+        let text = source.to_string();
+        text.contains("InvalidObjectState") || text.contains("BlobArchived")
+    }
+
     /// Returns whether the same attempt can succeed later without an operator's action. If in doubt, returns `true`.
     /// [`Error::is_outage`] is narrower: it covers only an unavailable store.
     #[must_use]

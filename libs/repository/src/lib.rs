@@ -35,6 +35,7 @@ mod config;
 mod copy;
 #[cfg(test)]
 mod crash_tests;
+mod damage;
 mod dump;
 mod error;
 mod format;
@@ -60,13 +61,16 @@ pub use backup::changed_templates::BackupWal;
 pub use backup::files::{CopiedFiles, CopyOptions, DamagedPage};
 pub use backup::finish_backup::finish_backup;
 pub use backup::manifest::WalRange;
+pub use backup::part_list::PartList;
 pub use backup::progress::{Progress, ProgressMeter};
 pub use backup::summary::{BackupList, BackupSummary, list_backups};
+pub use backup::uploads::BACKUP_RETRY_TIME;
 pub use backup::verdict::{Mark, Objection, Unreliable, set_mark, unreliable};
 pub use backup::{BackupIdentity, BackupWriter, BlockReuse};
 pub use cluster_record::{LatestRecord, has_record, latest_record, store_record};
 pub use config::{RepositoryConfig, StoreLocation};
 pub use copy::{CopyReport, SkippedObject, copy};
+pub use damage::damaged_objects;
 pub use dump::directory_dump::{extract_directory_dump, write_directory_dump};
 pub use dump::{Dump, DumpWriter, Format as DumpFormat, dumps, expire_dumps, read_dump};
 pub use error::{
@@ -119,14 +123,14 @@ pub use timestamp::{
     parse_micros as parse_time_exactly,
 };
 pub use verify::damage_marks::record_damage;
-pub use verify::{
-    DefectKind, Finding, Sample, VerifyReport, encrypt_in_place, repair, repair_segment, verify,
-};
+pub use verify::sample::{Sample, finish_round, next_round};
+pub use verify::{DefectKind, Finding, VerifyReport, encrypt_in_place, repair, repair_segment, verify};
 pub use wal::discarded_wal::{DiscardedWal, discarded_wal_records, record_discarded_wal, still_missing};
 pub use wal::inventory::{Inventory, SegmentRange, WalGap, inventory};
 pub use wal::listing::{GapSearch, inventory_for, inventory_for_all, inventory_from};
 pub use wal::page_header::{SegmentHeader, check_segment, has_pages_of};
 pub use wal::read_ahead::{Fetch, FetchOutcome, ReadAhead, read_ahead_depth};
+pub use wal::segment_set::SegmentSet;
 pub use wal::wal_check::{WalDamage, WalFault};
 pub use wal::wal_name::{Segment, WalName};
 pub use wal::wal_scan::last_record_in;

@@ -13,6 +13,7 @@
 //! Invariant: `Error::Missing` is returned only if the store still has this repository's marker, the object that holds
 //! its ID.
 
+mod cache;
 mod marker;
 #[cfg(test)]
 mod test_support;
@@ -68,6 +69,7 @@ pub struct Repository {
     replaces: Arc<[String]>,
     /// The cache of decrypted data keys, by name.
     data_keys: Arc<Mutex<BTreeMap<String, Secret>>>,
+    pub(crate) cache: Arc<cache::MetadataCache>,
     /// The incarnation (cluster name and system identifier) that this writer has claimed, and the number of its owner
     /// record.
     pub(crate) claimed: Option<(IncarnationKey, u64)>,
@@ -117,7 +119,8 @@ impl Repository {
         config: &RepositoryConfig,
         known_id: Option<&str>,
     ) -> Result<Repository, Error> {
-        let store = Store::connect(config).await?;
+        let patient = Store::connect(config).await?;
+        let store = patient.with_retry_time(crate::store::retry::BRIEF_RETRY_TIME);
         let wrong_repository = |why: String| Error::WrongRepository {
             repository: config.name.clone(),
             why,
@@ -148,7 +151,7 @@ impl Repository {
             )));
         }
         check_conditional_writes(&store).await?;
-        let repository = Repository::from_marker(config, store, marker).await?;
+        let repository = Repository::from_marker(config, patient, marker).await?;
         // The ballast is reserved disk space that can be freed when the volume is full.
         repository.refill_ballast().await;
         Ok(repository)
@@ -184,6 +187,7 @@ impl Repository {
             id: marker.id.into(),
             replaces: marker.in_place_of.into(),
             data_keys: Arc::default(),
+            cache: Arc::default(),
             claimed: None,
             rejected: Arc::default(),
         })
@@ -387,8 +391,8 @@ impl Repository {
         Ok(header)
     }
 
-    /// Reads and verifies an object. Returns [`Error::Missing`] only if the store still holds this repository.
-    pub(crate) async fn read(&self, key: &str) -> Result<(Header, Vec<u8>), Error> {
+    /// Like [`Repository::read`], but does not record damage.
+    pub(crate) async fn read_once(&self, key: &str) -> Result<(Header, Vec<u8>), Error> {
         let Some(object) = self.store.get(key).await? else {
             return Err(self.missing_error(key).await);
         };
@@ -489,6 +493,7 @@ impl Repository {
     /// Deletes an object. Succeeds if it does not exist.
     pub(crate) async fn delete(&self, key: &str) -> Result<(), Error> {
         self.check_owner().await?;
+        self.cache.backups.remove(key);
         self.store.delete(key).await
     }
 

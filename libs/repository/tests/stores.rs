@@ -1,11 +1,11 @@
 //! Checks the same contract on every kind of cloud store, against a server that speaks its protocol:
 //!
-//! * S3: moto from `scripts/moto-venv`, named by `PGCTL_TEST_MOTO`, or any empty bucket, given as
+//! * S3: SeaweedFS, named by `PGCTL_TEST_SEAWEEDFS`, or any empty bucket, given as
 //!   `PGCTL_TEST_S3=http://HOST:PORT/BUCKET`.
 //! * Azure: Azurite from `scripts/azurite`, named by `PGCTL_TEST_AZURITE`.
 //! * Google: `tests/scripted-store`, because no packaged emulator supports the XML API.
 //!
-//! `make test-full AREA=stores` installs moto and Azurite, and runs these tests.
+//! `make test-full AREA=stores` installs SeaweedFS and Azurite, and runs these tests.
 
 #![cfg(feature = "cloud")]
 
@@ -18,8 +18,9 @@ use scripted_store::ScriptedStore;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+use test_support::S3Server;
 
-/// How long an emulator may take to start. Python and Node start slowly on a busy machine.
+/// How long an emulator may take to start. Node starts slowly on a busy machine.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An emulator process, which is killed on drop.
@@ -91,8 +92,8 @@ fn s3(endpoint: &str, bucket: &str) -> RepositoryConfig {
         prefix: format!("run-{}", std::process::id()),
         region: Some("us-east-1".to_owned()),
         endpoint: Some(endpoint.to_owned()),
-        access_key_id: Some("test".to_owned()),
-        secret_access_key: Some("test".into()),
+        access_key_id: Some(S3Server::ACCESS_KEY.to_owned()),
+        secret_access_key: Some(S3Server::SECRET_KEY.into()),
     });
     config
 }
@@ -118,18 +119,19 @@ async fn s3_satisfies_store_contract() {
             .expect("PGCTL_TEST_S3 is http://HOST:PORT/BUCKET");
         return check_store_contract(s3(endpoint, bucket), s3(endpoint, "no-such-bucket")).await;
     }
-    let listen = |port: u16, _: &str| {
-        ["-H", "127.0.0.1", "-p", &port.to_string()]
-            .map(str::to_owned)
-            .to_vec()
-    };
-    let Some(moto) = Emulator::start("PGCTL_TEST_MOTO", listen) else {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let listeners = [(); 8].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("find a free port"));
+    let ports = listeners.map(|it| it.local_addr().expect("read the port number").port());
+    let Some(server) =
+        S3Server::start(Ipv4Addr::LOCALHOST.into(), ports, dir.path(), &[]).expect("start the server")
+    else {
         return;
     };
-    let create_bucket_script =
-        "import sys, urllib.request as u; u.urlopen(u.Request(sys.argv[1], method='PUT'))";
-    python(create_bucket_script, &[&format!("{}/pgctl", moto.url())]);
-    check_store_contract(s3(&moto.url(), "pgctl"), s3(&moto.url(), "no-such-bucket")).await;
+    check_store_contract(
+        s3(server.endpoint(), "pgctl"),
+        s3(server.endpoint(), "no-such-bucket"),
+    )
+    .await;
 }
 
 /// Azurite's well-known development account and key.
@@ -186,6 +188,17 @@ async fn azure_satisfies_store_contract() {
         config
     };
     check_store_contract(config("pgctl"), config("no-such-container")).await;
+
+    // A running process takes over a rotated key. The first use has the old one.
+    let wrong_key = AZURITE.1.replace("Eby8", "AAAA");
+    std::fs::write(&key_file, &wrong_key).expect("write the key file");
+    let opening = Repository::open(&config("pgctl")).await;
+    assert!(opening.is_err(), "the server must reject the old key");
+    let current = config("pgctl");
+    let mut opening = std::pin::pin!(Repository::open(&current));
+    assert!(futures::poll!(&mut opening).is_pending());
+    std::fs::write(&key_file, AZURITE.1).expect("write the key file");
+    opening.await.expect("open the repository with the new key");
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 //! The handler classifies the request, asks the test's script for a `Behavior`, and then serves the request correctly
 //! or with that fault. `Inner` is the store's shared state: the script, and the objects, keyed as `bucket/key`.
 
+use crate::series::{HEAD_BYTES, Series};
 use crate::{Behavior, Inner, Operation};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
@@ -44,6 +45,10 @@ pub(crate) async fn handle_request(
     match behavior {
         // S3 answers a bulk delete with status 200, and lists the denials in the body.
         Behavior::Refuse(403) if is_bulk_delete => return Ok(deny_many(&String::from_utf8_lossy(&body))),
+        Behavior::ColdStorage if head.method == Method::GET => {
+            let text = "<Error><Code>InvalidObjectState</Code></Error>";
+            return Ok(Response::builder().status(403).or_500(text.into()));
+        }
         Behavior::Refuse(status) => return Ok(error(status)),
         Behavior::Delay(time) => tokio::time::sleep(time).await,
         Behavior::Hang => std::future::pending::<()>().await,
@@ -69,13 +74,26 @@ pub(crate) async fn handle_request(
         }
         Operation::Delete if is_bulk_delete => delete_many(inner, &bucket, &String::from_utf8_lossy(&body)),
         Operation::Delete => {
-            let existed = inner.objects().remove(&key).is_some();
+            let existed = delete(inner, &key);
             Response::builder()
                 .status(if existed { 204 } else { 404 })
                 .or_500(Bytes::new())
         }
-        Operation::List => list(inner, &bucket, &key, parameter(query, "delimiter").is_some()),
+        Operation::List => {
+            let after = parameter(query, "continuation-token").or_else(|| parameter(query, "start-after"));
+            list(
+                inner,
+                &bucket,
+                &key,
+                parameter(query, "delimiter").is_some(),
+                after,
+            )
+        }
     };
+    let sent_bytes = hyper::body::Body::size_hint(response.body()).lower();
+    inner
+        .sent_bytes
+        .fetch_add(sent_bytes, std::sync::atomic::Ordering::Relaxed);
     // With a lost response, the operation has taken effect, but the client sees an error.
     Ok(if behavior == Behavior::LoseResponse {
         error(500)
@@ -111,18 +129,36 @@ fn get(
     is_head_request: bool,
     behavior: Behavior,
 ) -> HttpResponse {
-    let Some(object) = inner.objects().get(key).cloned() else {
+    let bounds = range.and_then(|range| range.strip_prefix("bytes=")?.split_once('-'));
+    let needs_only_head = is_head_request
+        || bounds.is_some_and(|(_, last)| last.parse().is_ok_and(|last: usize| last < HEAD_BYTES));
+    let generated = Series::find(&mut inner.series(), key)
+        .filter(|(_, series, number)| series.has(*number))
+        .map(|(_, series, _)| {
+            (
+                if needs_only_head {
+                    series.head.clone()
+                } else {
+                    series.content()
+                },
+                series.size,
+            )
+        });
+    let stored = || {
+        inner
+            .objects()
+            .get(key)
+            .map(|object| (object.clone(), object.len()))
+    };
+    let Some((mut object, size)) = generated.or_else(stored) else {
         return error(404);
     };
-    let mut object = object;
     if behavior == Behavior::Corrupt && !object.is_empty() {
         let mut changed = object.to_vec();
         let middle = changed.len() / 2;
         changed[middle] ^= 1;
         object = changed.into();
     }
-    let size = object.len();
-    let bounds = range.and_then(|range| range.strip_prefix("bytes=")?.split_once('-'));
     let Some((first, last)) = bounds else {
         let length = with_object_headers(Response::builder()).header("content-length", size);
         return length.or_500(if is_head_request { Bytes::new() } else { object });
@@ -137,6 +173,20 @@ fn get(
         .status(StatusCode::PARTIAL_CONTENT)
         .header("content-range", format!("bytes {first}-{last}/{size}"))
         .or_500(object.slice(first..=last))
+}
+
+/// Returns whether the object may have existed.
+fn delete(inner: &Inner, key: &str) -> bool {
+    let (mut objects, mut all_series) = (inner.objects(), inner.series());
+    let Some((prefix, series, number)) = Series::find(&mut all_series, key) else {
+        return objects.remove(key).is_some();
+    };
+    if series.delete(number) {
+        let prefix = prefix.clone();
+        objects.remove(&prefix);
+        all_series.remove(&prefix);
+    }
+    true
 }
 
 /// Handles S3's bulk delete, whose XML `body` lists the keys.
@@ -162,27 +212,49 @@ fn deny_many(body: &str) -> HttpResponse {
 }
 
 /// Lists the objects below `prefix`, which includes the bucket. If `delimited` is set, keys with a further slash are
-/// grouped into common prefixes, like directories.
-fn list(inner: &Inner, bucket: &str, prefix: &str, delimited: bool) -> HttpResponse {
-    let mut document = String::from("<ListBucketResult><IsTruncated>false</IsTruncated>");
+/// grouped into common prefixes, like directories. Otherwise the response has one page of the keys that follow `after`.
+fn list(inner: &Inner, bucket: &str, prefix: &str, delimited: bool, after: Option<String>) -> HttpResponse {
+    const PAGE_SIZE: usize = 1000;
+    let mut document = String::from("<ListBucketResult>");
     let mut common_prefixes = BTreeSet::new();
     let bucket_prefix_len = bucket.len() + 1;
-    for (key, object) in inner.objects().range(prefix.to_owned()..) {
+    let (objects, mut all_series) = (inner.objects(), inner.series());
+    let after = after.map(|after| format!("{bucket}/{after}"));
+    // A page can end within a series.
+    let (first, first_number) = match after
+        .as_ref()
+        .and_then(|after| Series::find(&mut all_series, after))
+    {
+        Some((prefix, _, number)) => (prefix.clone(), number + 1),
+        None => (after.map(|after| after + "\0").unwrap_or_default(), 0),
+    };
+    let mut count = 0;
+    'page: for (key, object) in objects.range(first.clone().max(prefix.to_owned())..) {
         let Some(rest) = key.strip_prefix(prefix) else {
             break;
         };
-        match rest.find('/').filter(|_| delimited) {
-            Some(at) => {
-                common_prefixes.insert(key[bucket_prefix_len..prefix.len() + at + 1].to_owned());
-            }
-            None => {
-                let _ = write!(
-                    document,
-                    "<Contents><Key>{}</Key><LastModified>{}</LastModified><Size>{}</Size><ETag>\"x\"</ETag></Contents>",
-                    &key[bucket_prefix_len..],
-                    MODIFIED.1,
-                    object.len()
-                );
+        if let Some(at) = rest.find('/').filter(|_| delimited) {
+            common_prefixes.insert(&key[bucket_prefix_len..=prefix.len() + at]);
+            continue;
+        }
+        let series = all_series.get(key);
+        let generated = series
+            .into_iter()
+            .flat_map(|it| it.keys(key, if *key == first { first_number } else { 0 }));
+        for key in generated.chain(series.is_none().then(|| key.clone())) {
+            let (key, size) = (
+                &key[bucket_prefix_len..],
+                series.map_or(object.len(), |it| it.size),
+            );
+            let _ = write!(
+                document,
+                "<Contents><Key>{key}</Key><LastModified>{}</LastModified><Size>{size}</Size><ETag>\"x\"</ETag></Contents>",
+                MODIFIED.1
+            );
+            count += 1;
+            if !delimited && count == PAGE_SIZE {
+                let _ = write!(document, "<NextContinuationToken>{key}</NextContinuationToken>");
+                break 'page;
             }
         }
     }

@@ -8,6 +8,9 @@
 #![forbid(unsafe_code)]
 
 mod handler;
+mod series;
+
+pub use series::Series;
 
 use bytes::Bytes;
 use handler::handle_request;
@@ -62,13 +65,18 @@ pub enum Behavior {
     KeepHalf,
     /// Flips one bit in the response to a get.
     Corrupt,
+    /// Serves only a HEAD request, as for an object in S3 Glacier.
+    ColdStorage,
 }
 
 type Script = dyn Fn(&Call) -> Behavior + Send + Sync;
 
 pub(crate) struct Inner {
     objects: Mutex<BTreeMap<String, Bytes>>,
+    /// By their common prefix, under which `objects` has an empty placeholder.
+    series: Mutex<BTreeMap<String, Series>>,
     script: Mutex<Arc<Script>>,
+    sent_bytes: AtomicU64,
     calls: AtomicU64,
 }
 
@@ -86,6 +94,8 @@ impl ScriptedStore {
         let address = listener.local_addr()?;
         let inner = Arc::new(Inner {
             objects: Mutex::default(),
+            series: Mutex::default(),
+            sent_bytes: AtomicU64::new(0),
             script: Mutex::new(Arc::new(|_: &Call| Behavior::Serve)),
             calls: AtomicU64::new(0),
         });
@@ -124,6 +134,18 @@ impl ScriptedStore {
         change(&mut self.inner.objects());
     }
 
+    /// Adds objects whose keys consist of `prefix` and a number.
+    pub fn generate(&self, prefix: String, series: Series) {
+        self.inner.objects().insert(prefix.clone(), Bytes::new());
+        self.inner.series().insert(prefix, series);
+    }
+
+    /// Returns the size of the responses' bodies.
+    #[must_use]
+    pub fn sent_bytes(&self) -> u64 {
+        self.inner.sent_bytes.load(Ordering::Relaxed)
+    }
+
     /// Returns the number of requests received.
     #[must_use]
     pub fn calls(&self) -> u64 {
@@ -140,6 +162,10 @@ impl Drop for ScriptedStore {
 impl Inner {
     pub(crate) fn objects(&self) -> MutexGuard<'_, BTreeMap<String, Bytes>> {
         self.objects.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn series(&self) -> MutexGuard<'_, BTreeMap<String, Series>> {
+        self.series.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn behavior_for(&self, operation: Operation, key: &str) -> Behavior {

@@ -1,14 +1,16 @@
-//! Code shared by all tests: rules for skips and retries, polling, and seeded random numbers.
+//! Code shared by all tests: rules for skips and retries, polling, seeded random numbers, and an S3 server.
 //!
 //! The feature `tokio` adds polling for async tests.
 
 mod poll;
 mod rng;
+mod s3_server;
 
 pub use poll::wait_until;
 #[cfg(feature = "tokio")]
 pub use poll::{eventually, wait_until_async};
 pub use rng::Rng;
+pub use s3_server::S3Server;
 
 use std::fmt::Display;
 use std::io::Write;

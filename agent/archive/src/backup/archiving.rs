@@ -26,6 +26,8 @@ pub(crate) enum ArchivingError {
     Off { node: String },
     #[error("the primary has no repository")]
     NoRepositoryOnPrimary,
+    #[error("this is a standby cluster")]
+    StandbyCluster,
     #[error("WAL archiving is failing on node \"{node}\": {error}")]
     Failing { node: String, error: String },
     #[error("could not check WAL archiving on node \"{node}\": {source}")]
@@ -39,6 +41,7 @@ impl ArchivingError {
                 "Run \"pgctl restart --pending\" to enable archive_mode. If no restart is pending, remove the archive \
                  settings made with ALTER SYSTEM."
             }
+            ArchivingError::StandbyCluster => "Back up the source cluster instead.",
             ArchivingError::NoRepositoryOnPrimary => ADD_REPOSITORY,
             ArchivingError::Failing { .. } => "Check \"pgctl wal status\".",
             ArchivingError::Unknown { .. } => "Check the node with \"pgctl list\".",
@@ -52,6 +55,9 @@ pub(crate) const ADD_REPOSITORY: &str = "Add [[archive.repositories]] to node.to
 
 /// Fails unless this node's server archives WAL, and the primary is not known not to.
 pub(crate) async fn require_enabled(archive: &Archive) -> Result<(), ArchivingError> {
+    if (archive.view)().is_standby_cluster {
+        return Err(ArchivingError::StandbyCluster);
+    }
     let node = archive.config.node.clone();
     match archive.source.is_archiving().await {
         Ok(true) => primary_status(archive).await.map(drop),

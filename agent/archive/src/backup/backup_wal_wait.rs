@@ -65,8 +65,8 @@ pub(crate) async fn check_wal(
         let stored = wal
             .segments
             .values()
-            .flatten()
-            .filter(|number| Some(**number) <= last)
+            .flat_map(repository::SegmentSet::iter)
+            .filter(|number| Some(*number) <= last)
             .count();
         status = BackupWalStatus::Missing {
             repository,

@@ -36,9 +36,6 @@ const MIN_POLL_DELAY: Duration = Duration::from_millis(200);
 const POLL_INTERVAL_STEP: Duration = Duration::from_secs(1);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long a backup waits for an unavailable object store.
-pub(super) const OUTAGE_TIMEOUT: Duration = Duration::from_secs(900);
-
 /// Tracks the running or most recent backup of this node.
 #[derive(Default)]
 pub(crate) struct BackupTracker {
@@ -156,7 +153,7 @@ pub(crate) fn begin(
         ..BackupProgress::default()
     });
     let (archive, id) = (Arc::clone(archive), id.to_owned());
-    let Some(runtime) = archive.runtime.handle().cloned() else {
+    let Some(runtime) = archive.jobs.handle().cloned() else {
         return receiver;
     };
     runtime.spawn(async move {
@@ -280,24 +277,20 @@ impl BackupJob {
         Ok(None)
     }
 
-    /// Checks whether the WAL of the backup `entry` is archived. Retries while a repository is unavailable, up to
-    /// `OUTAGE_TIMEOUT`.
+    /// Checks whether the WAL of the backup `entry` is archived.
     async fn check_wal(
         &self,
         repositories: &[Repository],
         incarnation: &IncarnationKey,
         entry: &BackupMetadata,
     ) -> Result<BackupWalStatus, BackupError> {
-        let begun = Instant::now();
-        loop {
-            let view = (self.archive.view)();
-            match backup_wal_wait::check_wal(repositories, incarnation, entry, &view, stamp()).await {
-                Err(error) if error.is_outage() && begun.elapsed() < OUTAGE_TIMEOUT => {
-                    tokio::time::sleep(MAX_POLL_INTERVAL).await
-                }
-                result => return Ok(result?),
-            }
-        }
+        let patient = Vec::from_iter(
+            repositories
+                .iter()
+                .map(|it| it.with_retry_time(repository::BACKUP_RETRY_TIME)),
+        );
+        let view = (self.archive.view)();
+        Ok(backup_wal_wait::check_wal(&patient, incarnation, entry, &view, stamp()).await?)
     }
 
     /// Records and reports why this backup is full although an incremental one was expected.

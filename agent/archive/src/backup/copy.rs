@@ -2,7 +2,7 @@
 //! progress. The copy runs on a `BackupRuntime`; the archive's own thread only supervises it.
 
 use crate::backup::backup_runtime::BackupRuntime;
-use crate::backup::backups::{BackupJob, OUTAGE_TIMEOUT};
+use crate::backup::backups::BackupJob;
 use crate::backup::error::BackupError;
 use crate::backup::moved_databases::DatabaseLocations;
 use crate::backup::source_damage;
@@ -46,7 +46,6 @@ impl BackupJob {
         let mut writer = self
             .open_writer(&runtime, repositories, incarnation, server_facts)
             .await?;
-        writer.tolerate_outages(OUTAGE_TIMEOUT);
         let meter = writer.meter();
 
         // A move forces a checkpoint before it removes anything, so one that has ended by now is not replayed.

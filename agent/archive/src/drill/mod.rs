@@ -285,7 +285,7 @@ async fn execute(
     // Choose the first usable repository, in the order of `candidates`.
     let (system_id, _) = archive.source.identity().ok_or(DrillError::NoDataDirectory)?;
     let incarnation = IncarnationKey::new(&archive.config.cluster, system_id);
-    let (usable, last_error) = archive.repository_set.usable(&incarnation).await;
+    let (usable, last_error) = archive.repository_set.usable_for_job(&incarnation).await;
     // `plain` is the repository handle for everything except writing WAL.
     let mut usable = usable.into_iter().map(|opened| opened.plain).collect::<Vec<_>>();
     usable.retain(|repository| candidates.iter().any(|name| name == repository.name()));

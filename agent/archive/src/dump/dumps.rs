@@ -41,14 +41,30 @@ pub(crate) struct DumpOptions {
     pub jobs: u32,
 }
 
+impl DumpOptions {
+    /// Returns whether this dumps the comma-separated `databases`. An empty list stands for all.
+    fn covers(&self, databases: &str) -> bool {
+        match self.databases.is_empty() {
+            true => self.all || !self.globals,
+            false => databases
+                .split(',')
+                .all(|name| self.databases.iter().any(|it| it == name)),
+        }
+    }
+}
+
 /// Takes the dumps, and streams the progress and the result to a client.
 pub(crate) async fn run(
     archive: &Arc<Archive>,
+    consensus: &Arc<dyn agent_ports::Consensus>,
     options: DumpOptions,
     sender: mpsc::Sender<Result<DumpProgress, Status>>,
 ) {
     let mut finished_dumps = Vec::new();
     let outcome = dump_all(archive, &options, &sender, &mut finished_dumps).await;
+    if outcome.is_ok() && options.covers(&consensus.state().settings.dump_databases) {
+        crate::scheduled_jobs::supersede_failure(consensus, agent_core::cluster::JobKind::Dump).await;
+    }
     let last = DumpProgress {
         database: String::new(),
         bytes: 0,

@@ -40,7 +40,7 @@ impl Archive {
         let incarnation = IncarnationKey::new(&self.config.cluster, system_id);
         let wal_dir = aside_wal.filter(|dir| dir.exists());
         let wal_dir = wal_dir.unwrap_or_else(|| self.config.data_dir.join("pg_wal"));
-        let (usable, last_error) = self.repository_set.usable(&incarnation).await;
+        let (usable, last_error) = self.repository_set.usable_for_job(&incarnation).await;
         let (mut plans, mut errors) = (
             Vec::new(),
             Vec::from_iter(last_error.map(RestoreError::Repository)),

@@ -175,8 +175,10 @@ fn archive_end(inventory: &Inventory) -> Option<Position> {
             Some(history) => history.end_of(timeline)?,
             None => Lsn(u64::MAX),
         };
-        let last = numbers.range(..inventory.segment_number(fork)).next_back()?;
-        Some(segment_end(inventory, timeline, *last))
+        let last = numbers
+            .range(0..=inventory.segment_number(fork).checked_sub(1)?)
+            .next_back()?;
+        Some(segment_end(inventory, timeline, last))
     })
 }
 
@@ -207,7 +209,7 @@ mod tests {
         let new = (TimelineId(5), on_new_timeline.iter().copied().collect());
         Inventory {
             segment_bytes: SEGMENT,
-            segments: [(TimelineId(1), [1, 2, 3, 4].into()), new].into(),
+            segments: [(TimelineId(1), [1, 2, 3, 4].into_iter().collect()), new].into(),
             histories: [(TimelineId(5), history)].into(),
             ..Inventory::default()
         }

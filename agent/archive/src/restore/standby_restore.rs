@@ -18,16 +18,15 @@ use agent_ports::{
 use futures::future::{BoxFuture, FutureExt};
 use pg_formats::{Lsn, SystemId, TimelineId, WalEnd};
 use repository::{
-    BackupMetadata, Destination, Error, IncarnationKey, RecoveryTarget, Repository, RestoreStats, Seed,
-    TablespaceMapping, backups, chain, established_tablespaces, inventory_for, plan, restore, unreliable,
+    BackupMetadata, Destination, Error, IncarnationKey, RecoveryTarget, Repository, Seed, TablespaceMapping,
+    backups, chain, established_tablespaces, inventory_for, plan, restore, unreliable,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-/// How long a restore that has made progress waits for an unavailable store.
+/// How long a restore waits for an unavailable store.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
-const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 impl Archive {
     /// Returns the backup to use for a new standby, from the repository with the latest history. If none has one, the
@@ -110,7 +109,13 @@ impl Archive {
                 delta: false,
                 seed: seed.clone(),
             };
-            match restore_with_retries(&opened.plain, &entry, destination, progress).await {
+            let mut restored_bytes = 0;
+            let report = |bytes| {
+                restored_bytes += bytes;
+                progress(restored_bytes, entry.source_bytes());
+            };
+            let repository = opened.plain.with_retry_time(OUTAGE_TIMEOUT);
+            match restore(&repository, &entry, destination, report, |_| Ok(())).await {
                 Ok(stats) => {
                     tracing::info!(
                         backup = id,
@@ -133,43 +138,6 @@ impl Archive {
             }
         }
         Err(last_error)
-    }
-}
-
-/// Restores a backup, and resumes after a store outage if some progress has been made.
-async fn restore_with_retries(
-    repository: &Repository,
-    entry: &BackupMetadata,
-    destination: Destination<'_>,
-    progress: &RestoreProgress,
-) -> Result<RestoreStats, Error> {
-    // An attempt makes progress only if it restores more bytes than every earlier attempt.
-    let (mut most_bytes, mut last_progress) = (0, None);
-    loop {
-        let mut restored_bytes = 0;
-        let result = restore(
-            repository,
-            entry,
-            destination.clone(),
-            |bytes| {
-                restored_bytes += bytes;
-                progress(restored_bytes, entry.source_bytes());
-            },
-            |_| Ok(()),
-        )
-        .await;
-        if restored_bytes > most_bytes {
-            (most_bytes, last_progress) = (restored_bytes, Some(Instant::now()));
-        }
-        match result {
-            Err(error)
-                if error.is_outage() && last_progress.is_some_and(|at| at.elapsed() < OUTAGE_TIMEOUT) =>
-            {
-                tracing::warn!(%error, "could not read the backup; retrying");
-                tokio::time::sleep(RETRY_AFTER).await;
-            }
-            result => return result,
-        }
     }
 }
 

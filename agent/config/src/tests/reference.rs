@@ -86,3 +86,35 @@ fn default_and_doc(name: &str) -> (String, &'static str) {
     let setting = setting.expect("every other key should be a cluster setting");
     (setting.value(&Settings::default()), setting.doc)
 }
+
+#[test]
+fn every_key_of_a_repository_is_in_the_reference_and_in_the_manual() {
+    let reference = keys::all()
+        .into_iter()
+        .find(|key| key.name == "archive.repositories");
+    let allowed = reference.expect("the key should exist").allowed;
+    let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/backup.md"));
+    let manual = manual.expect("read the manual");
+    for table in ["", "s3.", "gcs.", "azure.", "retention."] {
+        // The error lists the keys of the table.
+        let parsed = toml::from_str::<repository::RepositoryConfig>(&format!("{table}unknown = 1"));
+        let error = parsed.expect_err("an unknown key should be refused").to_string();
+        let (_, expected) = error
+            .split_once("expected")
+            .expect("the error should list the keys");
+        let start = allowed
+            .find(&table.replace('.', " = {"))
+            .expect("the table should be described");
+        let described = allowed[start..].split(|it| it == '}' && !table.is_empty()).next();
+        for key in expected.split('`').skip(1).step_by(2) {
+            assert!(
+                described.is_some_and(|it| it.contains(key)),
+                "config.md lacks {table}{key}"
+            );
+            assert!(
+                table.is_empty() || manual.contains(key),
+                "backup.md lacks {table}{key}"
+            );
+        }
+    }
+}

@@ -330,7 +330,8 @@ fn choose_node<'a>(
             .filter(|_| standbys_have_failed && settings.backup_from != BackupSourceRule::StandbyOnly);
         return Ok(fallback.unwrap_or(report));
     }
-    // No standby is eligible. Use the primary if `backup_from` allows it, but never for a restore drill.
+    // No standby is eligible. Use the primary if `backup_from` allows it, but for a restore drill only if
+    // the cluster has no standby.
     let standby_count = view
         .state
         .data_members()
@@ -341,7 +342,8 @@ fn choose_node<'a>(
         BackupSourceRule::PreferStandby => standby_count == 0 || late_ms >= PRIMARY_AFTER_MS,
         BackupSourceRule::Any => true,
     };
-    let primary = usable_primary.filter(|_| primary_allowed && kind != JobKind::Drill);
+    let primary =
+        usable_primary.filter(|_| primary_allowed && (kind != JobKind::Drill || standby_count == 0));
     primary.ok_or(if rejections.is_empty() {
         NoJobNode::NoStandby
     } else {

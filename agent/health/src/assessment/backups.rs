@@ -8,6 +8,8 @@ use agent_core::time::WallTime;
 use agent_core::view::{ArchiveReport, Recoverable};
 
 const DAY_MS: u64 = 86_400_000;
+/// How long a former primary's listing stands in for that of the new one. A primary lists at least every ten minutes.
+const INHERITED_LISTING_S: u64 = 900;
 
 /// What the backups can restore. Only the primary's agent lists them.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,6 +47,17 @@ fn listed<'a>(evidence: &Evidence<'a>) -> Option<&'a ArchiveReport> {
     archive.filter(|archive| archive.missing_segments.is_some())
 }
 
+/// Returns the newest listing of any node, if it is recent and the primary has not finished or failed one of its own.
+fn inherited<'a>(evidence: &Evidence<'a>) -> Option<&'a ArchiveReport> {
+    let own = evidence.holder_report()?.archive.as_ref()?;
+    let listings = evidence.reports.values().filter_map(|(report_age, report)| {
+        let archive = report.archive.as_ref()?;
+        Some((report_age.as_secs() + archive.listing_age_s?, archive))
+    });
+    let (age_s, newest) = listings.min_by_key(|(age_s, _)| *age_s)?;
+    (own.missing_segments.is_none() && !own.search_failed && age_s < INHERITED_LISTING_S).then_some(newest)
+}
+
 pub(super) fn known(evidence: &Evidence<'_>) -> Backups {
     if let Some(archive) = listed(evidence) {
         return archive
@@ -68,10 +81,12 @@ pub(super) fn problems(evidence: &Evidence<'_>) -> Vec<Problem> {
     let primary = evidence.holder_report().filter(|_| !state.is_standby_cluster());
     if let Some(archive) = primary.and_then(|report| report.archive.as_ref()) {
         // The last listing's problems remain while the next one fails.
-        if archive.missing_segments.is_some() || archive.listed_at.is_some() {
-            problems = of_repositories(evidence, archive);
+        let inherited = inherited(evidence);
+        let listing = inherited.unwrap_or(archive);
+        if listing.missing_segments.is_some() || listing.listed_at.is_some() {
+            problems = of_repositories(evidence, listing);
         }
-        if archive.missing_segments.is_none() && archive.repository_errors.is_empty() {
+        if inherited.is_none() && archive.missing_segments.is_none() && archive.repository_errors.is_empty() {
             problems.push(Problem::new(problem::BACKUPS_UNKNOWN).with_severity(Severity::Unknown));
         }
         problems.extend(
@@ -93,19 +108,34 @@ pub(super) fn problems(evidence: &Evidence<'_>) -> Vec<Problem> {
         let is_repeated = kind == JobKind::Backup || !kind.schedule(&state.settings).is_empty();
         let failed = last
             .filter(|it| it.outcome == JobOutcome::Alarm || (it.outcome != JobOutcome::Done && is_repeated));
-        problems.extend(failed.map(|it| Problem::new(entry).with_cause(&it.text)));
+        let known_damage = known_damage(evidence).filter(|_| kind == JobKind::Verify);
+        let cause = failed.map(|it| &it.text).or(known_damage);
+        problems.extend(cause.map(|cause| Problem::new(entry).with_cause(cause)));
     }
     problems.extend(differing_data(evidence));
     problems
 }
 
+fn known_damage<'a>(evidence: &Evidence<'a>) -> Option<&'a String> {
+    let own = evidence.holder_report()?.archive.as_ref();
+    inherited(evidence).or(own)?.damaged_objects.as_ref()
+}
+
 fn of_repositories(evidence: &Evidence<'_>, archive: &ArchiveReport) -> Vec<Problem> {
     let found = [
-        (archive.missing_segments > Some(0), problem::ARCHIVE_GAPS),
-        (archive.recoverable.is_none(), problem::NO_BACKUP),
+        (
+            archive.missing_segments > Some(0) || archive.had_gaps,
+            problem::ARCHIVE_GAPS,
+        ),
         (is_overdue(evidence, archive) == Some(true), problem::BACKUP_OLD),
     ];
     let mut problems = Vec::from_iter(found.iter().filter(|it| it.0).map(|it| Problem::new(it.1)));
+    if archive.recoverable.is_none() {
+        problems.push(match &archive.unreadable_backups {
+            Some(cause) => Problem::new(problem::NO_BACKUP).with_cause(cause),
+            None => Problem::new(problem::NO_BACKUP),
+        });
+    }
     if let Some(cause) = &archive.unreliable_backup {
         // Without a node, the backup would come from the same standby again.
         let state = evidence.state;

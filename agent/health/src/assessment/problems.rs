@@ -270,7 +270,12 @@ impl NodeProblems<'_> {
             ),
             None => (ARCHIVER_DELAY, "WAL has waited for over 5 minutes"),
         };
-        if archive.oldest_ready_ms.map(Duration::from_millis) > Some(limit) {
+        if archive.backlog_unknown {
+            self.add(
+                problem::ARCHIVING_LATE,
+                "the agent has not counted the waiting files for over a minute",
+            );
+        } else if archive.oldest_ready_ms.map(Duration::from_millis) > Some(limit) {
             self.add(
                 problem::ARCHIVING_LATE,
                 &format!("{cause}; files waiting: {}", archive.ready),

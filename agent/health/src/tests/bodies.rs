@@ -158,6 +158,7 @@ fn labels_are_escaped() {
 fn alerts_and_dashboard_use_only_exported_metrics() {
     let exported = concat!(
         include_str!("../metrics.rs"),
+        include_str!("../archive_metrics.rs"),
         include_str!("../assessment_metrics.rs")
     );
     let shipped = [

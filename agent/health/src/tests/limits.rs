@@ -80,6 +80,43 @@ fn a_backup_is_old_once_no_schedule_explains_its_age() {
 }
 
 #[test]
+fn a_new_primary_relies_on_a_recent_listing_until_it_has_tried_its_own() {
+    for (age_s, has_failed, is_unknown) in [(5, false, false), (5, true, true), (1000, false, true)] {
+        let promote = |scene: &mut Scene| {
+            list_backups(scene, 1);
+            let own = ArchiveReport {
+                search_failed: has_failed,
+                ..ArchiveReport::default()
+            };
+            scene.report(N2).archive = scene.report(N1).archive.replace(own).map(|listed| ArchiveReport {
+                missing_segments: None,
+                had_gaps: true,
+                listing_age_s: Some(age_s),
+                ..listed
+            });
+        };
+        assert_eq!(
+            has("backups-unknown", promote),
+            is_unknown,
+            "{age_s} {has_failed}"
+        );
+        assert_eq!(has("archive-gaps", promote), !is_unknown, "{age_s} {has_failed}");
+    }
+}
+
+#[test]
+fn an_overdue_count_of_the_waiting_wal_is_a_problem() {
+    for (age_ms, expected) in [(1_000, false), (61_000, true)] {
+        let counted = ArchiveReport {
+            counted_at: Some(WallTime(0)),
+            ..ArchiveReport::default()
+        };
+        let send = |scene: &mut Scene| scene.report(N2).archive = Some(counted.sent_at(WallTime(age_ms)));
+        assert_eq!(has("archiving-late", send), expected);
+    }
+}
+
+#[test]
 fn backups_are_none_only_on_evidence() {
     let known = |change: fn(&mut Scene)| {
         let mut scene = Scene::after(|it| list_backups(it, 1));

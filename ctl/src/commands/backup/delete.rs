@@ -70,6 +70,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         Preflight::of_archives(&repositories).print();
     } else {
         Box::pin(execute(globals, args, &repositories, &deletions)).await?;
+        super::notice::send(globals, super::notice::of(&repositories, None)).await;
     }
     if globals.output == Format::Json {
         return output::json(&deletions);

@@ -98,6 +98,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         true => which.open_each().await?,
         false => which.open_each_to_change().await?,
     };
+    let notice = super::notice::of(&repositories, Some(agent_core::cluster::JobKind::Expire));
     let mut aborted = Vec::new();
     for opened in repositories.iter().filter(|_| args.which.incarnation.is_none()) {
         match opened.aborted_upgrades().await {
@@ -172,6 +173,9 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             preview: is_dry_run,
             expiry,
         });
+    }
+    if !is_dry_run {
+        super::notice::send(globals, notice).await;
     }
     match format {
         Format::Json => output::json(&results),

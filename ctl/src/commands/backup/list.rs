@@ -42,7 +42,7 @@ async fn summaries(globals: &Globals, which: &Repositories) -> Result<Vec<Backup
 fn note(backup: &BackupSummary) -> String {
     let mut notes = Vec::new();
     if backup.damaged_pages {
-        notes.push("damaged pages".to_owned());
+        notes.push("damaged pages or missing files".to_owned());
     }
     if backup.warning.is_some() {
         notes.push("may restore wrong rows".to_owned());

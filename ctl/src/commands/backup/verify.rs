@@ -111,6 +111,12 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
             verified,
         });
     }
+    if !args.consent.dry_run {
+        let mut findings = results.iter().flat_map(|target| &target.verified.findings);
+        let has_passed = args.id.is_none() && findings.all(|it| it.mended_from.is_some());
+        let succeeded = has_passed.then_some(agent_core::cluster::JobKind::Verify);
+        super::notice::send(globals, super::notice::of(&opened, succeeded)).await;
+    }
     match format {
         Format::Json => output::json(&results)?,
         Format::Table => results.iter().try_for_each(print)?,

@@ -29,8 +29,8 @@ fn archived(wal_inventory: &Inventory, backups: &[BackupMetadata]) -> ArchiveSum
     let timelines = wal_inventory.segments.iter().filter_map(|(timeline, numbers)| {
         Some(Timeline {
             timeline: timeline.0,
-            first: wal_inventory.segment_name(*timeline, *numbers.first()?),
-            last: wal_inventory.segment_name(*timeline, *numbers.last()?),
+            first: wal_inventory.segment_name(*timeline, numbers.first()?),
+            last: wal_inventory.segment_name(*timeline, numbers.last()?),
             segments: numbers.len(),
         })
     });

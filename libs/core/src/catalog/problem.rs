@@ -50,9 +50,9 @@ entries! {
     DRILL_FAILED = "drill-failed", [Command, Manual], "the last scheduled restore drill failed",
         "Fix the cause, and run \"pgctl backup drill\".";
     DUMP_FAILED = "dump-failed", [Manual], "the last scheduled dump failed",
-        "Fix the cause. This is reported until a scheduled dump succeeds.";
+        "Fix the cause. This is reported until a scheduled or manual dump of those databases succeeds.";
     EXPIRATION_FAILED = "expiration-failed", [Manual], "the last scheduled expiration failed",
-        "Fix the cause. This is reported until a scheduled expiration succeeds.";
+        "Fix the cause. This is reported until a scheduled or manual expiration succeeds.";
     FENCED = "fenced", [Command], "is fenced", "Run \"pgctl unfence {node}\".";
     GUARD_MISSING = "guard-missing", [Manual], "has no guard process",
         "The agent starts the guard automatically. If this persists, check its log.";
@@ -165,9 +165,9 @@ entries! {
         "Fix this error on the subscribing cluster's primary, whose Unix socket accepts the superuser with \
          PGOPTIONS=-clocal_preload_libraries= in the environment. If the upgrade is paused, then run \"pgctl upgrade \
          resume\".";
-    VERIFICATION_FAILED = "verification-failed", [Command, Manual], "the last scheduled backup verification failed",
-        "Fix the cause; \"pgctl backup verify --repair\" uses any intact copy. This is reported until a scheduled \
-         verification succeeds.";
+    VERIFICATION_FAILED = "verification-failed", [Command, Manual], "backup verification has failed",
+        "Fix the cause; \"pgctl backup verify --repair\" uses any intact copy. This is reported until a \
+         verification succeeds, and while a damaged object is neither repaired nor expired.";
     WATCHDOG_MISSING = "watchdog-missing", [Manual], "lacks its required watchdog",
         "Provide the device, or change \"fencing.watchdog\" in node.toml.";
 }

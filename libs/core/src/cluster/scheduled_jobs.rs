@@ -447,7 +447,18 @@ impl ClusterState {
         );
         self.jobs.records.push_back(record);
         while self.jobs.records.len() > MAX_RECORDS {
-            self.jobs.records.pop_front();
+            // Frequent jobs must not displace the last outcome of a rare one.
+            let records = &self.jobs.records;
+            let is_superseded = |index: &usize| {
+                let mut later = records
+                    .range(index + 1..)
+                    .filter(|it| it.outcome != JobOutcome::Skipped);
+                self.level < super::CHANGE_LEVEL
+                    || records[*index].outcome == JobOutcome::Skipped
+                    || later.any(|it| it.kind == records[*index].kind)
+            };
+            let oldest = (0..records.len()).find(is_superseded).unwrap_or(0);
+            self.jobs.records.remove(oldest);
         }
     }
 

@@ -403,7 +403,7 @@ pub const SETTING_KEYS: &[SettingKey] = &[
     SettingKey {
         name: "verify_schedule",
         allowed: "a schedule, as for backup_schedule",
-        doc: "Schedule for verifying `verify_share_percent` of each repository, a different part each day. \
+        doc: "Schedule for verifying `verify_share_percent` of each repository, a different part each time. \
          Damaged or missing objects are repaired from another repository. Remaining damage raises \
          `verify-alarm`.",
         get: |settings| settings.verify_schedule.clone(),
@@ -413,7 +413,7 @@ pub const SETTING_KEYS: &[SettingKey] = &[
         "verify_share_percent",
         "percent, 1 to 100",
         "Percentage of each repository read by a scheduled verification. A value of 5 covers the \
-         repository in 20 days.",
+         repository in 20 runs.",
         verify_share_percent
     ),
     number!(

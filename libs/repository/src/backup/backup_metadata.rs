@@ -7,6 +7,8 @@
 //! histories in the repository. A history has one entry in `switches` for each ancestor: its `timeline`, and the LSN
 //! `end` at which the next timeline forked from it.
 
+use crate::backup::outline::read_outline;
+use crate::backup::part_list::PartList;
 use crate::backup::verdict::{Mark, read_marks};
 use crate::error::Error;
 use crate::format::layout::IncarnationKey;
@@ -17,6 +19,10 @@ use pg_formats::{Lsn, SystemId, TimelineId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::time::Duration;
+
+/// How long a listing trusts that the metadata in a bucket is unchanged. Asking costs a request for each backup.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The metadata of a base backup. It is written last, so a backup without metadata is unfinished.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +50,7 @@ pub struct BackupMetadata {
     pub begun_ms: i64,
     pub ended_ms: i64,
     /// The parts in which the content is stored.
-    pub parts: Vec<Part>,
+    pub parts: PartList,
     /// The total size of the parts before compression.
     pub bytes: u64,
     /// BLAKE3 of the parts' concatenated hexadecimal hashes.
@@ -141,10 +147,50 @@ pub async fn readable_backups(
     repository: &Repository,
     incarnation: &IncarnationKey,
 ) -> Result<(Vec<BackupMetadata>, Vec<Error>), Error> {
+    list_backups(repository, incarnation, RECHECK_INTERVAL).await
+}
+
+/// Like [`backups`], but confirms each cached backup with the store. A run that deletes backups begins with this.
+pub(crate) async fn confirmed_backups(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+) -> Result<Vec<BackupMetadata>, Error> {
+    let (found, mut damaged) = list_backups(repository, incarnation, Duration::ZERO).await?;
+    damaged.pop().map_or(Ok(found), Err)
+}
+
+async fn list_backups(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    max_age: Duration,
+) -> Result<(Vec<BackupMetadata>, Vec<Error>), Error> {
     let (mut found, mut damaged): (Vec<BackupMetadata>, Vec<Error>) = Default::default();
+    // A deletion has a marker from before the metadata is deleted until after the directory is.
+    let (being_deleted, max_age) = match repository.store.is_remote() {
+        true => (repository.list(&incarnation.deletion_markers()).await?, max_age),
+        false => (Vec::new(), Duration::ZERO),
+    };
     // List directories, because listing objects would include every part.
     let ids = repository.store.list_dirs(&incarnation.backups()).await?;
-    let read = |id: String| async move { repository.read_json(&incarnation.backup(&id)).await };
+    let (keys, directory) = (
+        BTreeSet::from_iter(ids.iter().map(|id| incarnation.backup(id))),
+        incarnation.backups(),
+    );
+    repository
+        .cache
+        .backups
+        .retain(|key| keys.contains(key) || !key.starts_with(&directory));
+    let read = |id: String| {
+        let is_being_deleted = being_deleted
+            .iter()
+            .any(|it| it.key == incarnation.deletion_marker(&id));
+        read_outline(
+            repository,
+            incarnation,
+            id,
+            if is_being_deleted { Duration::ZERO } else { max_age },
+        )
+    };
     let mut entries = futures::stream::iter(ids)
         .map(read)
         .buffered(crate::wal::listing::CONCURRENCY);
@@ -154,7 +200,7 @@ pub async fn readable_backups(
             // The backup is unfinished or is being deleted.
             Err(error) if error.is_missing() => {}
             Err(error @ Error::Damaged { .. }) => damaged.push(error),
-            Err(error) if error.is_unencrypted() => damaged.push(error),
+            Err(error) if error.is_unencrypted() || error.is_in_cold_storage() => damaged.push(error),
             Err(error) => return Err(error),
         }
     }
@@ -204,9 +250,9 @@ impl BackupMetadata {
 
     /// Returns the key and hash of every object that the backup needs. Only backups with block indexes need the
     /// manifest object.
-    pub(crate) fn objects(&self, incarnation: &IncarnationKey) -> Vec<(String, String)> {
+    pub(crate) fn objects(&self, incarnation: &IncarnationKey, parts: &[Part]) -> Vec<(String, String)> {
         let mut objects = Vec::new();
-        for (number, part) in self.parts.iter().enumerate().filter(|(_, part)| part.exists()) {
+        for (number, part) in parts.iter().enumerate().filter(|(_, part)| part.exists()) {
             objects.push((incarnation.part(&self.id, number), part.hash.clone()));
             objects.extend(
                 part.index
@@ -219,6 +265,22 @@ impl BackupMetadata {
             objects.push((incarnation.manifest(&self.id), self.manifest_hash.clone()));
         }
         objects
+    }
+
+    /// Returns the keys of [`BackupMetadata::objects`].
+    pub(crate) fn object_keys(&self, incarnation: &IncarnationKey) -> Vec<String> {
+        let parts = self
+            .parts
+            .stored()
+            .iter()
+            .map(|it| incarnation.part(&self.id, it as usize));
+        let indexes = self
+            .parts
+            .indexed()
+            .iter()
+            .map(|it| incarnation.index(&self.id, it as usize));
+        let others = self.objects(incarnation, &[]).into_iter().map(|(key, _)| key);
+        parts.chain(indexes).chain(others).collect()
     }
 
     /// Returns the gaps in the WAL that this backup needs to reach consistency. The backup is complete if there are
@@ -297,16 +359,22 @@ impl BackupMetadata {
 /// Returns the backups that a restore of `id` needs, from the full backup to `id`. Returns `None` if any is missing.
 #[must_use]
 pub fn chain<'a>(backups: &'a [BackupMetadata], id: &str) -> Option<Vec<&'a BackupMetadata>> {
-    let mut found = Vec::new();
-    let mut next_id = Some(id);
-    while let Some(id) = next_id {
-        let entry = backups.iter().find(|entry| entry.id == id)?;
+    chain_at(backups, backups.iter().position(|entry| entry.id == id)?)
+}
+
+fn chain_at(backups: &[BackupMetadata], mut index: usize) -> Option<Vec<&BackupMetadata>> {
+    let mut found = vec![&backups[index]];
+    while let Some(parent) = &backups[index].parent {
+        // The parent is nearly always one of the preceding few.
+        index = (0..index)
+            .rev()
+            .chain(index..backups.len())
+            .find(|it| backups[*it].id == *parent)?;
         // The parent links form a cycle.
         if found.len() > backups.len() {
             return None;
         }
-        found.push(entry);
-        next_id = entry.parent.as_deref();
+        found.push(&backups[index]);
     }
     found.reverse();
     Some(found)
@@ -315,10 +383,13 @@ pub fn chain<'a>(backups: &'a [BackupMetadata], id: &str) -> Option<Vec<&'a Back
 /// Returns the backups that can be restored now: their required WAL is archived, and all their ancestors exist.
 #[must_use]
 pub fn complete_backups<'a>(backups: &'a [BackupMetadata], inventory: &Inventory) -> Vec<&'a BackupMetadata> {
-    let is_complete = |entry: &&BackupMetadata| {
-        entry.missing_wal(inventory).is_empty() && chain(backups, &entry.id).is_some()
+    let is_complete = |index: &usize| {
+        backups[*index].missing_wal(inventory).is_empty() && chain_at(backups, *index).is_some()
     };
-    backups.iter().filter(is_complete).collect()
+    (0..backups.len())
+        .filter(is_complete)
+        .map(|index| &backups[index])
+        .collect()
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! The writer stores all content in every repository before it writes any metadata, so only the metadata needs copying.
 
 use crate::backup::backup_metadata::{BackupMetadata, readable_backups};
-use crate::error::Error;
+use crate::error::{EncodeError, Error};
 use crate::format::envelope::Kind;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
@@ -28,7 +28,7 @@ pub async fn finish_backup(
         let candidates = listed.filter(|entry| ids.contains(&entry.id));
         for entry in candidates {
             if found.iter().all(|known| known.id != entry.id) {
-                found.push(entry);
+                found.push(entry.with_parts(repository).await?);
             }
         }
     }
@@ -82,8 +82,11 @@ pub(crate) async fn publish_metadata(
     entry: &BackupMetadata,
 ) -> Result<bool, Error> {
     let key = incarnation.backup(&entry.id);
+    let json = serde_json::to_vec_pretty(entry)
+        .map_err(|error| Error::refused(&entry.id, EncodeError::Json(error)))?;
+    super::outline::write_outline(writer, incarnation, entry, &json).await?;
     writer
-        .create_json(key.clone(), Kind::Backup, &entry.id, entry)
+        .create(key.clone(), Kind::Backup, &entry.id, Default::default(), json)
         .await?;
     // Retention creates a deletion marker before it checks for the metadata. So either retention sees the metadata, or
     // this check sees the deletion.
@@ -108,7 +111,7 @@ async fn has_content(
         return Ok(false);
     }
     let headers = entry
-        .objects(incarnation)
+        .objects(incarnation, &entry.load_parts(repository).await?)
         .into_iter()
         .map(|(key, hash)| async move { (repository.header(&key).await, hash) });
     let mut headers = futures::stream::iter(headers).buffer_unordered(CONCURRENCY);

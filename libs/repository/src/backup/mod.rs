@@ -8,6 +8,7 @@
 //! The parts of a full backup form a tar archive. An incremental or resumed backup is packed: it stores only the blocks
 //! that are not stored yet, and finds those through the block indexes of the earlier backups.
 
+pub(super) mod attempts;
 pub(super) mod backup_metadata;
 pub(super) mod blocks;
 pub(super) mod changed_templates;
@@ -17,6 +18,8 @@ pub(super) mod files;
 pub(super) mod finish_backup;
 pub(super) mod incremental;
 pub(super) mod manifest;
+pub(super) mod outline;
+pub(super) mod part_list;
 pub(super) mod part_reader;
 pub(super) mod progress;
 pub(super) mod summary;
@@ -36,8 +39,7 @@ use pg_formats::SystemId;
 use progress::{Progress, ProgressMeter};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
-use uploads::{UploadTargets, Uploads, retry_during_outage};
+use uploads::{UploadTargets, Uploads};
 
 /// The metadata of a backup that is known before its first byte is received.
 #[derive(Debug, Clone)]
@@ -117,6 +119,17 @@ impl BackupWriter {
                 Refusal::UnindexedParent,
             ));
         }
+        // Each repository gets a new data key for this backup.
+        let mut keyed_repositories = Vec::new();
+        for repository in repositories {
+            let keyed = repository
+                .with_new_data_key(&identity.incarnation, &identity.id)
+                .await?;
+            if identity.parent.is_some() || reuse.interrupted.is_some() {
+                attempts::announce(&keyed, &identity).await?;
+            }
+            keyed_repositories.push(keyed);
+        }
         // With a parent or an interrupted attempt, only changed blocks are stored.
         let stored_blocks = match (repositories.first(), reuse.chain.last()) {
             (Some(repository), parent) if parent.is_some() || reuse.interrupted.is_some() => {
@@ -141,15 +154,6 @@ impl BackupWriter {
             }
             _ => None,
         };
-        // Each repository gets a new data key for this backup.
-        let mut keyed_repositories = Vec::new();
-        for repository in repositories {
-            keyed_repositories.push(
-                repository
-                    .with_new_data_key(&identity.incarnation, &identity.id)
-                    .await?,
-            );
-        }
         // A resumed backup starts with the parts of the interrupted attempt.
         let (parts, stored_bytes) = reuse
             .interrupted
@@ -159,7 +163,6 @@ impl BackupWriter {
             repositories: Arc::new(keyed_repositories),
             incarnation: identity.incarnation.clone(),
             id: identity.id.clone(),
-            outage_timeout: Duration::ZERO,
         };
         let context = Arc::new(PartContext::new(stores.clone(), stored_blocks, parts.len()));
         Ok(BackupWriter {
@@ -180,11 +183,6 @@ impl BackupWriter {
             damage: Vec::new(),
             behind_bytes: None,
         })
-    }
-
-    /// Repeats each write for up to `outage` while an object store is unavailable. Reading pauses meanwhile.
-    pub fn tolerate_outages(&mut self, outage: Duration) {
-        self.stores.outage_timeout = outage;
     }
 
     /// Records in the backup metadata what is wrong with the server's data, and how far it was behind the primary.
@@ -234,7 +232,7 @@ impl BackupWriter {
             begun_ms: self.identity.begun_ms,
             ended_ms,
             hash: combined_hash(&parts),
-            parts,
+            parts: parts.into(),
             bytes,
             stored_bytes,
             manifest_hash,
@@ -257,13 +255,17 @@ impl BackupWriter {
             if let Some(refusal) = self.check_concurrent_deletion(repository, &metadata).await? {
                 return Err(self.stores.refused(refusal));
             }
+            outline::write_outline(repository, incarnation, &metadata, &json).await?;
             let key = incarnation.backup(id);
-            let create =
-                || repository.create_unique(key.clone(), Kind::Backup, id, json.clone(), hash(&json));
-            retry_during_outage(repository, self.stores.outage_timeout, create).await?;
+            repository
+                .create_unique(key.clone(), Kind::Backup, id, json.clone(), hash(&json))
+                .await?;
             if let Some(refusal) = self.check_concurrent_deletion(repository, &metadata).await? {
                 repository.delete(&key).await?;
                 return Err(self.stores.refused(refusal));
+            }
+            if self.blocks.packed {
+                attempts::withdraw(repository, &self.identity).await;
             }
         }
         Ok(metadata)
@@ -280,7 +282,7 @@ impl BackupWriter {
         let (incarnation, id) = (&self.identity.incarnation, &self.identity.id);
         let is_being_deleted = repository.exists(&incarnation.deletion_marker(id)).await?;
         // Without a marker, a missing first part shows that a deletion has already run.
-        let first_stored_part = metadata.parts.iter().position(|part| part.exists());
+        let first_stored_part = metadata.parts.stored().first().map(|it| it as usize);
         if is_being_deleted
             || (first_stored_part.is_some()
                 && !repository

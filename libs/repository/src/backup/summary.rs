@@ -94,7 +94,7 @@ pub async fn list_backups(
             ended_unix_ms: entry.ended_ms,
             bytes: entry.bytes,
             stored_bytes: entry.stored_bytes,
-            parts: entry.parts.len() as u64,
+            parts: entry.parts.count() as u64,
             server_version: entry.server_version,
             missing_wal,
             tablespaces: entry.tablespaces.clone(),

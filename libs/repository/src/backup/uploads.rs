@@ -8,7 +8,6 @@ use crate::error::{Error, Refusal};
 use crate::format::envelope::{Kind, hash};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::store::Store;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,9 +17,10 @@ use tokio::task::{JoinError, JoinSet};
 /// The maximum number of concurrent uploads for each worker. An upload to a bucket takes several round trips, during
 /// which the worker finishes several parts.
 const UPLOADS_PER_WORKER: usize = 8;
+/// How long a backup waits for an unavailable bucket. Reading pauses meanwhile.
+pub const BACKUP_RETRY_TIME: Duration = Duration::from_secs(900);
 /// The memory for running uploads, in KiB for each worker.
 const UPLOAD_KIB_PER_WORKER: usize = 32 << 10;
-const RETRY_AFTER: Duration = Duration::from_secs(3);
 
 impl Repository {
     /// Returns a handle for a backup with `workers`. It shares no connection and no limit on concurrent calls with this
@@ -34,7 +34,11 @@ impl Repository {
         workers: usize,
     ) -> Result<Repository, Error> {
         let mut repository = self.clone();
-        repository.store = Store::connect(config).await?;
+        repository.store = self
+            .store
+            .reconnect(config)
+            .await?
+            .with_retry_time(BACKUP_RETRY_TIME);
         repository.store.allow_more_calls(workers);
         Ok(repository)
     }
@@ -48,8 +52,6 @@ pub(crate) struct UploadTargets {
     pub incarnation: IncarnationKey,
     /// The ID of the backup.
     pub id: String,
-    /// How long a write is repeated while an object store is unavailable.
-    pub outage_timeout: Duration,
 }
 
 /// An object, encoded separately for each repository.
@@ -73,8 +75,9 @@ impl UploadTargets {
     /// Uploads the object to every repository. Returns its stored size in the first.
     async fn upload(&self, encoded: &EncodedObject) -> Result<u64, Error> {
         for (repository, object) in self.repositories.iter().zip(&encoded.objects) {
-            let create = || repository.create_unique_encoded(&encoded.key, object.clone(), &encoded.hash);
-            retry_during_outage(repository, self.outage_timeout, create).await?;
+            repository
+                .create_unique_encoded(&encoded.key, object.clone(), &encoded.hash)
+                .await?;
         }
         Ok(encoded.objects.first().map_or(0, |object| object.len() as u64))
     }
@@ -102,28 +105,6 @@ impl UploadTargets {
     /// Creates an error that names this backup.
     pub(crate) fn refused(&self, why: impl Into<Refusal>) -> Error {
         Error::refused(format!("backup \"{}\"", self.id), why)
-    }
-}
-
-/// Repeats `create` for up to `outage_timeout` while an object store is unavailable. A directory repository is not
-/// retried, because its errors, such as a failing disk, are not temporary.
-pub(crate) async fn retry_during_outage<T, F: Future<Output = Result<T, Error>>>(
-    repository: &Repository,
-    outage_timeout: Duration,
-    create: impl Fn() -> F,
-) -> Result<T, Error> {
-    let begun = tokio::time::Instant::now();
-    loop {
-        match create().await {
-            Err(error)
-                if error.is_outage()
-                    && !repository.store.is_directory()
-                    && begun.elapsed() < outage_timeout =>
-            {
-                tokio::time::sleep(RETRY_AFTER).await;
-            }
-            result => return result,
-        }
     }
 }
 

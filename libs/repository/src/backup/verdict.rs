@@ -23,7 +23,7 @@ pub enum Mark {
     Differs,
     /// The node that took the backup differed from the primary later. Nothing shows since when.
     NodeDiffers,
-    /// Until a complete verification passes.
+    /// Until a complete verification passes. It also applies while any object of the backup is known to be damaged.
     FailedVerification,
     /// Until a drill passes.
     FailedDrill,
@@ -130,6 +130,10 @@ pub(crate) async fn read_marks(
 ) -> Result<(), Error> {
     let listed = repository.list(&incarnation.damage_marks()).await?;
     let keys: BTreeSet<String> = listed.into_iter().map(|object| object.key).collect();
+    let mut damaged = BTreeSet::new();
+    if keys.iter().any(|key| key.contains("/objects/backups/")) {
+        damaged = crate::damage::damaged_objects(repository, incarnation).await?;
+    }
     for backup in backups {
         let all = [
             Mark::Differs,
@@ -139,6 +143,11 @@ pub(crate) async fn read_marks(
         ];
         let is_stored = |mark: &Mark| keys.contains(&mark.key(incarnation, &backup.id));
         backup.marks = all.into_iter().filter(is_stored).collect();
+        let directory = format!("{}/", incarnation.backup_dir(&backup.id));
+        let next_damaged = damaged.range(directory.clone()..).next();
+        if next_damaged.is_some_and(|key| key.starts_with(&directory)) {
+            backup.marks.insert(Mark::FailedVerification);
+        }
     }
     Ok(())
 }

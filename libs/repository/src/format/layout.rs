@@ -167,6 +167,16 @@ impl IncarnationKey {
         format!("{self}/backups/{id}/backup")
     }
 
+    /// The key of a large backup's metadata without its part list.
+    pub(crate) fn outline(&self, id: &str) -> String {
+        format!("{self}/backups/{id}/outline")
+    }
+
+    /// The directory of the markers of the attempts at a backup that reuse stored blocks.
+    pub(crate) fn attempts(&self, id: &str) -> String {
+        format!("{self}/backups/{id}/attempts")
+    }
+
     pub(crate) fn manifest(&self, id: &str) -> String {
         format!("{self}/backups/{id}/manifest")
     }

@@ -60,9 +60,9 @@ impl Inventory {
     /// Returns the archived segments of `branch`, in ascending order.
     fn segments_of(&self, branch: Branch) -> Vec<Segment> {
         let numbers = self.segments.get(&branch.timeline).into_iter();
-        let numbers = numbers.flat_map(|numbers| numbers.range(self.segment_number(branch.from)..));
+        let numbers = numbers.flat_map(|numbers| numbers.range(self.segment_number(branch.from)..=u64::MAX));
         numbers
-            .map(|number| Segment::numbered(branch.timeline, *number, self.segment_bytes))
+            .map(|number| Segment::numbered(branch.timeline, number, self.segment_bytes))
             .collect()
     }
 
@@ -212,7 +212,7 @@ impl BranchSearch<'_, '_> {
             // No WAL needs reading for the oldest timeline, or if the first segment was archived well before `time`.
             let archived_ms = numbers
                 .first()
-                .and_then(|first| inventory.written_ms.get(&(*timeline, *first)));
+                .and_then(|first| inventory.written_ms.get(&(*timeline, first)));
             if timelines.peek().is_none() || archived_ms.is_some_and(|ms| *ms < time / 1_000 - CLOCK_SKEW_MS)
             {
                 return Ok(Some(*timeline));

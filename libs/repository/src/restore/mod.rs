@@ -311,17 +311,18 @@ async fn extract_archive(
     progress: &mut impl FnMut(u64),
 ) -> Result<Extractor, Error> {
     let incarnation = IncarnationKey::new(&backup.cluster, backup.system_id);
-    let fetches = (0..backup.parts.len()).map(|number| {
+    let part_list = &backup.load_parts(repository).await?;
+    let fetches = (0..part_list.len()).map(|number| {
         let key = incarnation.part(&backup.id, number);
         async move {
             let (header, content) = repository.read(&key).await?;
-            if header.hash != backup.parts[number].hash {
+            if header.hash != part_list[number].hash {
                 return Err(repository.damaged(&key, "part does not match the backup metadata"));
             }
             Ok(content)
         }
     });
-    if combined_hash(&backup.parts) != backup.hash {
+    if combined_hash(part_list) != backup.hash {
         let key = incarnation.backup(&backup.id);
         return Err(repository.damaged(&key, "part list does not match the hash of the backup"));
     }

@@ -58,7 +58,7 @@ pub async fn plan_with_unarchived_wal(
     wal_dir: &Path,
 ) -> Option<RestorePlan> {
     let (timeline, system_id) = (inventory.newest_timeline()?, backups.first()?.system_id);
-    let last = *inventory.segments.get(&timeline)?.last()?;
+    let last = inventory.segments.get(&timeline)?.last()?;
     let read_local = |segment: Segment| async move {
         let path = wal_dir.join(segment.to_string());
         let reading = tokio::task::spawn_blocking(move || os_account::read_large(path).ok());

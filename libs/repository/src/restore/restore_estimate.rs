@@ -220,7 +220,6 @@ mod tests {
     use crate::backup::backup_metadata::tests::entry;
     use crate::wal::inventory::SegmentRange;
     use pg_formats::{Lsn, TimelineId};
-    use std::collections::BTreeSet;
 
     const SEGMENT_BYTES: u64 = 16 << 20;
 
@@ -229,7 +228,7 @@ mod tests {
         let timeline = TimelineId(1);
         let inventory = Inventory {
             segment_bytes: SEGMENT_BYTES,
-            segments: [(timeline, (1..=10).collect::<BTreeSet<u64>>())].into(),
+            segments: [(timeline, (1..=10).collect())].into(),
             written_ms: (1..=10)
                 .map(|number| ((timeline, number), minutes(number)))
                 .collect(),

@@ -460,12 +460,12 @@ fn gaps_in_ranges(inventory: &Inventory, spans: &[SegmentRange]) -> Vec<WalGap> 
             let newest = inventory
                 .segments
                 .get(&span.timeline)
-                .and_then(|archived| archived.last());
+                .and_then(crate::SegmentSet::last);
             // The newest timeline has no archived segments yet, which is not a gap.
-            let Some(newest) = newest.filter(|newest| **newest >= span.first) else {
+            let Some(newest) = newest.filter(|newest| *newest >= span.first) else {
                 continue;
             };
-            span.last = *newest;
+            span.last = newest;
         }
         gaps.extend(inventory.gaps_in(span));
     }

@@ -80,7 +80,7 @@ impl<'a, 'r> History<'a, 'r> {
         for span in spans.unwrap_or_default() {
             let archived = inventory.segments.get(&span.timeline).into_iter();
             let numbers = archived.flat_map(|it| it.range(span.first..=span.last));
-            segments.extend(numbers.map(|number| (span.timeline, *number)));
+            segments.extend(numbers.map(|number| (span.timeline, number)));
         }
         // The end of a timeline whose primary has failed can exist only in the first segment of its successor.
         let mut end = Lsn(u64::MAX);

@@ -158,7 +158,7 @@ impl Fixture {
             id: "increment".to_owned(),
             parent: Some(full.id.clone()),
             hash: combined_hash(&parts),
-            parts,
+            parts: parts.into(),
             tablespaces: vec![
                 tablespace(16_384, "/srv/fast", 2 * PAGE as u64),
                 tablespace(16_386, "/srv/new", 3),

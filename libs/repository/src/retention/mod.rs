@@ -23,6 +23,8 @@ mod selection;
 mod window;
 
 #[cfg(test)]
+mod age_tests;
+#[cfg(test)]
 mod histories_tests;
 #[cfg(test)]
 mod situations_tests;

@@ -119,6 +119,15 @@ impl Default for RetentionPolicy {
 }
 
 impl RetentionPolicy {
+    /// Returns when an expired object may be deleted. An earlier run's time stands, unless there is no grace period.
+    pub(crate) fn due_ms(&self, marked_for_ms: Option<i64>, now_ms: i64) -> i64 {
+        match marked_for_ms {
+            Some(due_ms) if self.grace.ms == 0 => due_ms.min(now_ms),
+            Some(due_ms) => due_ms,
+            None => now_ms.saturating_add(self.grace.ms),
+        }
+    }
+
     /// Validates the policy.
     ///
     /// # Errors

@@ -443,15 +443,14 @@ impl Selector<'_> {
                 let written = inventory.written_ms.get(&(*timeline, *number));
                 written.is_some_and(|written| *written < horizon)
             };
-            let needed_here: Vec<SegmentRange> = needed
-                .iter()
-                .filter(|span| span.timeline == *timeline)
-                .copied()
-                .collect();
-            let unneeded = numbers
-                .iter()
-                .copied()
-                .filter(|number| !needed_here.iter().any(|span| span.contains(*timeline, *number)))
+            let whole = SegmentRange {
+                timeline: *timeline,
+                first: 0,
+                last: u64::MAX,
+            };
+            let unneeded = whole.without(&needed).into_iter();
+            let unneeded = unneeded
+                .flat_map(|span| numbers.range(span.first..=span.last))
                 .filter(stored_before);
             for span in ranges_from_numbers(*timeline, unneeded) {
                 let sizes = inventory

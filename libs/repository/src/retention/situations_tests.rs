@@ -20,10 +20,10 @@ const HOURS_PER_DAY: u64 = 24;
 /// Sets times and sizes as if one segment were written per hour and archived at its end.
 pub(super) fn with_hourly_timestamps(mut inventory: Inventory) -> Inventory {
     for (timeline, numbers) in &inventory.segments {
-        for number in numbers {
+        for number in numbers.iter() {
             let at = i64::try_from(number + 1).expect("the hour should fit into an i64") * HOUR;
-            inventory.written_ms.insert((*timeline, *number), at);
-            inventory.sizes.insert((*timeline, *number), 100);
+            inventory.written_ms.insert((*timeline, number), at);
+            inventory.sizes.insert((*timeline, number), 100);
         }
     }
     inventory

@@ -8,6 +8,7 @@ use crate::backup::backup_metadata::{BackupMetadata, complete_backups};
 use crate::wal::inventory::Inventory;
 use pg_formats::{Lsn, TimelineId};
 use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A time range in one timeline history, every point of which can be restored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -26,74 +27,107 @@ pub struct RestoreWindow {
     pub last_commit_us: Option<i64>,
     /// The IDs of the backups in the window.
     pub backups: Vec<String>,
-    /// The number of the last segment.
-    #[serde(skip)]
-    reach: u64,
 }
 
 /// Returns the restore windows, sorted by start time. A backup whose later WAL has been deleted forms its own window.
 #[must_use]
 pub fn windows(backups: &[BackupMetadata], inventory: &Inventory) -> Vec<RestoreWindow> {
-    let restorable = complete_backups(backups, inventory);
-    let timelines = inventory.timelines();
-    let mut all_windows: Vec<RestoreWindow> = Vec::new();
-    for timeline in &timelines {
-        let mut timeline_windows: Vec<RestoreWindow> = Vec::new();
-        let usable_backups = restorable
-            .iter()
-            .filter(|backup| backup.can_reach(inventory, *timeline));
-        for backup in usable_backups {
-            let ranges = inventory.recovery_ranges(backup.start_timeline(inventory), backup.start, *timeline);
-            // Find the last segment that recovery can replay before any gap, as a pair of timeline and segment number.
-            let Some(reach) = ranges.and_then(|ranges| inventory.last_reachable_segment(&ranges)) else {
-                continue;
-            };
-            // Report each window only under the timeline on which it ends.
-            if reach.0 != *timeline || continues_on_later_timeline(backup, inventory, *timeline, reach.1) {
-                continue;
-            }
+    let forks = Forks::of(inventory);
+    let mut known_ends = BTreeMap::new();
+    let mut windows: BTreeMap<(TimelineId, u64), RestoreWindow> = BTreeMap::new();
+    for backup in complete_backups(backups, inventory) {
+        let ends = known_ends.entry(forks.place_of(backup, inventory));
+        for &(timeline, last) in ends.or_insert_with(|| recovery_ends(backup, inventory)).iter() {
             // Backups that reach the same segment share a window, which starts at the oldest of them.
-            match timeline_windows.iter_mut().find(|window| window.reach == reach.1) {
-                Some(window) => window.backups.push(backup.id.clone()),
-                None => timeline_windows.push(RestoreWindow {
-                    timeline: *timeline,
-                    from_ms: backup.ended_ms,
-                    from_lsn: backup.stop,
-                    to: inventory.segment_name(reach.0, reach.1),
-                    to_ms: inventory.written_ms.get(&reach).copied(),
-                    last_commit_us: None,
-                    backups: vec![backup.id.clone()],
-                    reach: reach.1,
-                }),
-            }
+            let window = windows.entry((timeline, last)).or_insert_with(|| RestoreWindow {
+                timeline,
+                from_ms: backup.ended_ms,
+                from_lsn: backup.stop,
+                to: inventory.segment_name(timeline, last),
+                to_ms: inventory.written_ms.get(&(timeline, last)).copied(),
+                last_commit_us: None,
+                backups: Vec::new(),
+            });
+            window.backups.push(backup.id.clone());
         }
-        all_windows.extend(timeline_windows);
     }
-    all_windows.sort_by_key(|window| (window.from_ms, window.timeline));
-    all_windows
+    let mut windows = Vec::from_iter(windows.into_values());
+    windows.sort_by_key(|window| (window.from_ms, window.timeline));
+    windows
 }
 
-/// Returns whether recovery from `backup` can replay `timeline` through `last_segment` and continue on a later
-/// timeline.
-fn continues_on_later_timeline(
-    backup: &BackupMetadata,
-    inventory: &Inventory,
+/// The positions at which other timelines leave each timeline.
+struct Forks(BTreeMap<TimelineId, BTreeSet<Lsn>>);
+
+/// Where a backup lies among the forks and gaps. Recovery ends at the same segments for all backups of one place.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    start_timeline: TimelineId,
+    end_of_run: Option<u64>,
+    /// The next fork, and the next one in a later segment.
+    forks_after_start: [Option<Lsn>; 2],
     timeline: TimelineId,
-    reach: u64,
-) -> bool {
-    let later = inventory.histories.keys().filter(|later| **later != timeline);
-    later
-        .filter(|later| backup.can_reach(inventory, **later))
-        .filter_map(|later| inventory.recovery_ranges(backup.start_timeline(inventory), backup.start, *later))
-        .any(|spans| {
-            // The later timeline must fork from `timeline` in or after that segment. Only a range that ends at a fork
-            // has an end other than `u64::MAX`. Recovery must then also get past the fork without a gap.
-            let forks_at_or_after_segment = spans
-                .iter()
-                .any(|span| span.timeline == timeline && span.last != u64::MAX && span.last >= reach);
-            forks_at_or_after_segment
-                && inventory
-                    .last_reachable_segment(&spans)
-                    .is_some_and(|(end_timeline, _)| end_timeline != timeline)
-        })
+    fork_after_stop: Option<Lsn>,
+    /// The first segment, if a fork makes recovery read it from another timeline.
+    forked_segment: Option<u64>,
+}
+
+impl Forks {
+    fn of(inventory: &Inventory) -> Forks {
+        let mut forks: BTreeMap<TimelineId, BTreeSet<Lsn>> = BTreeMap::new();
+        for switch in inventory.histories.values().flat_map(|history| &history.switches) {
+            forks.entry(switch.timeline).or_default().insert(switch.end);
+        }
+        Forks(forks)
+    }
+
+    fn place_of(&self, backup: &BackupMetadata, inventory: &Inventory) -> Place {
+        let next = |timeline, from: Lsn| self.0.get(&timeline)?.range(from..).next().copied();
+        let (start_timeline, first) = (
+            backup.start_timeline(inventory),
+            inventory.segment_number(backup.start),
+        );
+        let next_segment = Lsn((first + 1) * inventory.segment_bytes);
+        let forks_after_start = [backup.start, next_segment].map(|from| next(start_timeline, from));
+        Place {
+            start_timeline,
+            end_of_run: inventory.end_of_run(start_timeline, first),
+            forks_after_start,
+            timeline: backup.timeline,
+            fork_after_stop: next(backup.timeline, backup.stop),
+            forked_segment: (forks_after_start[0] != forks_after_start[1]).then_some(first),
+        }
+    }
+}
+
+/// Returns the last segment of each timeline on which a recovery from `backup` can end, unless a recovery can also pass
+/// through that segment to a later timeline.
+fn recovery_ends(backup: &BackupMetadata, inventory: &Inventory) -> Vec<(TimelineId, u64)> {
+    let start_timeline = backup.start_timeline(inventory);
+    let mut ends = Vec::new();
+    // The last segment of each timeline that a recovery which ends on another one would replay.
+    let mut passed: BTreeMap<TimelineId, u64> = BTreeMap::new();
+    let later = inventory
+        .histories
+        .range(backup.timeline..)
+        .map(|(timeline, _)| *timeline);
+    for timeline in BTreeSet::from_iter(later.chain([backup.timeline])) {
+        let spans = inventory.recovery_ranges(start_timeline, backup.start, timeline);
+        let spans = spans
+            .filter(|_| backup.can_reach(inventory, timeline))
+            .unwrap_or_default();
+        let Some(end) = inventory.last_reachable_segment(&spans) else {
+            continue;
+        };
+        ends.extend((end.0 == timeline).then_some(end));
+        for span in spans
+            .iter()
+            .filter(|it| it.timeline != end.0 && it.last != u64::MAX)
+        {
+            let last = passed.entry(span.timeline).or_default();
+            *last = span.last.max(*last);
+        }
+    }
+    ends.retain(|(timeline, last)| passed.get(timeline) < Some(last));
+    ends
 }

@@ -19,30 +19,25 @@ pub(crate) enum Purpose {
     Upload,
 }
 
-/// Builds a client for a cloud store, with `timeout` as the request timeout. Sends no request.
+/// Builds a client for a cloud store. Sends no request.
 pub(crate) fn connect(
     location: StoreLocation<'_>,
     purpose: Purpose,
-    timeout: Duration,
 ) -> Result<Arc<dyn ObjectStore>, ConnectError> {
     match location {
         #[cfg(feature = "s3")]
-        StoreLocation::S3(s3) => s3_client(s3, purpose, timeout),
+        StoreLocation::S3(s3) => s3_client(s3, purpose),
         #[cfg(feature = "gcs")]
-        StoreLocation::Gcs(gcs) => gcs_client(gcs, timeout),
+        StoreLocation::Gcs(gcs) => gcs_client(gcs, purpose),
         #[cfg(feature = "azure")]
-        StoreLocation::Azure(azure) => azure_client(azure, timeout),
+        StoreLocation::Azure(azure) => azure_client(azure, purpose),
         _ => Err(ConnectError::Unsupported),
     }
 }
 
 #[cfg(feature = "s3")]
-fn s3_client(
-    s3: &crate::store::bucket::S3,
-    purpose: Purpose,
-    timeout: Duration,
-) -> Result<Arc<dyn ObjectStore>, ConnectError> {
-    let mut options = client_options(s3.endpoint.as_deref(), timeout);
+fn s3_client(s3: &crate::store::bucket::S3, purpose: Purpose) -> Result<Arc<dyn ObjectStore>, ConnectError> {
+    let mut options = client_options("AWS_", s3.endpoint.as_deref(), purpose);
     if purpose == Purpose::Upload {
         // Object Lock requires this header next to the checksum. S3 rejects it on requests without a checksum.
         let mut headers = object_store::HeaderMap::new();
@@ -79,11 +74,11 @@ fn s3_client(
 #[cfg(feature = "gcs")]
 fn gcs_client(
     gcs: &crate::store::bucket::Gcs,
-    timeout: Duration,
+    purpose: Purpose,
 ) -> Result<Arc<dyn ObjectStore>, ConnectError> {
     let mut builder = object_store::gcp::GoogleCloudStorageBuilder::from_env()
         .with_bucket_name(&gcs.bucket)
-        .with_client_options(client_options(gcs.endpoint.as_deref(), timeout))
+        .with_client_options(client_options("GOOGLE_", gcs.endpoint.as_deref(), purpose))
         .with_retry(retry_config());
     if let Some(endpoint) = &gcs.endpoint {
         builder = builder.with_base_url(endpoint);
@@ -103,12 +98,12 @@ fn gcs_client(
 #[cfg(feature = "azure")]
 fn azure_client(
     azure: &crate::store::bucket::Azure,
-    timeout: Duration,
+    purpose: Purpose,
 ) -> Result<Arc<dyn ObjectStore>, ConnectError> {
     let mut builder = object_store::azure::MicrosoftAzureBuilder::from_env()
         .with_container_name(&azure.container)
         .with_account(&azure.account)
-        .with_client_options(client_options(azure.endpoint.as_deref(), timeout))
+        .with_client_options(client_options("AZURE_", azure.endpoint.as_deref(), purpose))
         .with_retry(retry_config());
     if let Some(endpoint) = &azure.endpoint {
         builder = builder.with_endpoint(endpoint.clone());
@@ -132,15 +127,32 @@ fn with_prefix<S: ObjectStore>(store: S, prefix: &str) -> Arc<dyn ObjectStore> {
 }
 
 #[cfg(feature = "cloud")]
-fn client_options(endpoint: Option<&str>, timeout: Duration) -> ClientOptions {
+fn client_options(variable_prefix: &str, endpoint: Option<&str>, purpose: Purpose) -> ClientOptions {
     // The HTTP client does not choose a TLS provider. The call fails only if one is already installed, which is fine.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    ClientOptions::new()
+    let mut options = ClientOptions::new()
         .with_connect_timeout(Duration::from_secs(3))
-        .with_timeout(timeout)
-        .with_allow_http(endpoint.is_some_and(|url| url.starts_with("http://")))
+        .with_allow_http(endpoint.is_some_and(|url| url.starts_with("http://")));
+    // These options replace those that the builder has read from the environment, such as `AWS_PROXY_URL`.
+    for (name, value) in std::env::vars_os() {
+        let name = name.to_str().and_then(|name| name.strip_prefix(variable_prefix));
+        if let Some((key, value)) = name
+            .and_then(|name| name.to_ascii_lowercase().parse().ok())
+            .zip(value.to_str())
+        {
+            options = options.with_config(key, value);
+        }
+    }
+    match purpose {
+        Purpose::General => options
+            .with_timeout_disabled()
+            .with_read_timeout(Duration::from_secs(30)),
+        // A read timeout would include the upload.
+        Purpose::Upload => options.with_timeout_disabled(),
+    }
 }
 
+/// The client's own retries are quick, and resume a download. `retry` outlasts an outage.
 #[cfg(feature = "cloud")]
 fn retry_config() -> RetryConfig {
     RetryConfig {

@@ -1,42 +1,38 @@
 //! The lowest layer of a repository: reads, writes and lists raw objects in a directory or a cloud bucket. It wraps the
-//! `object_store` crate and gives every call a timeout.
+//! `object_store` crate and gives every call a timeout. `retry` decides which calls are repeated.
 
 pub(super) mod ballast;
 pub(super) mod bucket;
+mod clients;
 pub(super) mod cloud;
 pub(super) mod early_flush;
+mod empty_directories;
 pub(super) mod io_timeout;
 pub(super) mod permissions;
+pub(super) mod retry;
 
 use crate::config::{RepositoryConfig, StoreLocation};
 use crate::error::{ConnectError, Error};
 use bytes::Bytes;
+use clients::Clients;
 use futures::StreamExt;
 use io_timeout::{CallLimiter, IoTimeoutError, probe_directory};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload};
 use permissions::InheritedPermissions;
+use retry::Attempts;
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The timeout of one call, including retries. The server's archiver waits for it.
+/// How long a call may make no progress.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The lowest upload speed that the write timeout allows for.
+/// The lowest speed of all uploads together that their timeout allows for. The client does not show an upload's progress,
+/// but the kernel ends a connection whose data is not acknowledged.
 const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
-/// The timeout of one request that does not write. A request that exceeds it is retried.
-const READ_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout of one write request. The largest objects have 64 MiB.
-const WRITE_REQUEST_TIMEOUT: Duration = Duration::from_secs(20 * 60);
-/// The delays between attempts to create an object in a remote store.
-const CREATE_RETRY_DELAYS: [Duration; 4] = [
-    Duration::from_millis(250),
-    Duration::from_secs(1),
-    Duration::from_secs(4),
-    Duration::from_secs(10),
-];
 
 /// The maximum size of one file write. Larger writes take two to ten times as long for the same data, as measured on
 /// Linux 6.18 with ext4.
@@ -67,12 +63,14 @@ pub struct ListedObject {
 #[derive(Debug, Clone)]
 pub(crate) struct Store {
     pub(crate) name: Arc<str>,
-    inner: Arc<dyn ObjectStore>,
-    /// A client for uploads to the same store, with a longer request timeout.
-    writer: Arc<dyn ObjectStore>,
+    clients: Arc<Clients>,
+    /// The path of a directory repository.
+    root: Option<Arc<std::path::Path>>,
     timeout: Duration,
     /// The store is accessed over a network, so individual requests can fail.
     remote: bool,
+    retry_time: Duration,
+    has_responded: Arc<AtomicBool>,
     /// Limits the number of calls in progress. It is set only for a directory, where each call blocks a thread until it
     /// returns, even after a timeout.
     limiter: Option<CallLimiter>,
@@ -99,23 +97,26 @@ impl Store {
                 let mut store =
                     Store::from_object_store(&config.name, Arc::new(opened.map_err(config_error)?));
                 store.limiter = Some(CallLimiter::new());
+                store.root = Some(path.as_path().into());
                 if config.inherit_permissions {
                     store.inherited = InheritedPermissions::from_repository(path).ok().map(Arc::new);
                 }
                 Ok(store)
             }
-            remote => {
-                let mut store = Store::from_object_store(
-                    &config.name,
-                    cloud::connect(remote, cloud::Purpose::General, READ_REQUEST_TIMEOUT)
-                        .map_err(config_error)?,
-                );
-                store.writer = cloud::connect(remote, cloud::Purpose::Upload, WRITE_REQUEST_TIMEOUT)
-                    .map_err(config_error)?;
-                store.remote = true;
-                Ok(store)
-            }
+            _ => Ok(Store {
+                remote: true,
+                ..Store::from_clients(&config.name, Clients::connect(config).map_err(config_error)?)
+            }),
         }
+    }
+
+    /// Builds new clients for the same store.
+    pub(crate) async fn reconnect(&self, config: &RepositoryConfig) -> Result<Store, Error> {
+        let has_responded = Arc::clone(&self.has_responded);
+        Ok(Store {
+            has_responded,
+            ..Store::connect(config).await?
+        })
     }
 
     /// Allows `calls` more concurrent calls into a directory. A bucket has no limit.
@@ -123,29 +124,30 @@ impl Store {
         self.limiter.iter().for_each(|limiter| limiter.widen(calls));
     }
 
+    pub(crate) fn is_remote(&self) -> bool {
+        self.remote
+    }
+
     pub(crate) fn is_directory(&self) -> bool {
         self.limiter.is_some()
     }
 
     pub(crate) fn from_object_store(name: &str, inner: Arc<dyn ObjectStore>) -> Store {
+        Store::from_clients(name, Clients::of(inner))
+    }
+
+    fn from_clients(name: &str, clients: Clients) -> Store {
         Store {
             name: name.into(),
-            writer: Arc::clone(&inner),
-            inner,
+            clients: Arc::new(clients),
+            root: None,
             timeout: CALL_TIMEOUT,
             remote: false,
+            retry_time: retry::RETRY_TIME,
+            has_responded: Arc::default(),
             limiter: None,
             inherited: None,
         }
-    }
-
-    async fn with_default_timeout<T: Send + 'static>(
-        &self,
-        action: &'static str,
-        key: &str,
-        work: impl Future<Output = object_store::Result<T>> + Send + 'static,
-    ) -> Result<object_store::Result<T>, Error> {
-        self.with_timeout(self.timeout, action, key, work).await
     }
 
     /// Runs `work` for at most `timeout`. The outer error is a timeout, and the inner result is the store's reply.
@@ -178,51 +180,49 @@ impl Store {
 
     /// Durably creates an object, unless the key already exists.
     pub(crate) async fn create(&self, key: &str, object: Bytes) -> Result<CreateOutcome, Error> {
+        use object_store::Error::{AlreadyExists, Precondition};
         // An attempt whose reply was lost may have succeeded.
         let mut may_have_written = false;
-        // Only a remote store is retried.
-        let mut delays = CREATE_RETRY_DELAYS.iter().filter(|_| self.remote);
+        let mut attempts = Attempts::default();
         loop {
-            let error = match self.put("create", key, object.clone(), PutMode::Create).await? {
-                Ok(()) => return Ok(CreateOutcome::New),
-                Err(
-                    error @ (object_store::Error::AlreadyExists { .. }
-                    | object_store::Error::Precondition { .. }),
-                ) => {
-                    if !self.remote {
-                        return Ok(CreateOutcome::Exists);
-                    }
-                    // If the existing object has our content, an earlier attempt of this call may have created it.
-                    match self.get(key).await? {
-                        Some(existing) if may_have_written && existing == object => {
-                            return Ok(CreateOutcome::New);
-                        }
-                        Some(_) => return Ok(CreateOutcome::Exists),
-                        // S3 returns the same error for concurrent requests, and expects a retry.
-                        None => error,
-                    }
+            let error = match self.put("create", key, object.clone(), PutMode::Create).await {
+                Ok(Ok(())) => return Ok(CreateOutcome::New),
+                Ok(Err(AlreadyExists { .. } | Precondition { .. })) if !self.remote => {
+                    return Ok(CreateOutcome::Exists);
                 }
-                Err(error @ object_store::Error::Generic { .. }) => {
+                Ok(Err(error @ (AlreadyExists { .. } | Precondition { .. }))) => match self.get(key).await? {
+                    Some(existing) if may_have_written && existing == object => {
+                        return Ok(CreateOutcome::New);
+                    }
+                    Some(_) => return Ok(CreateOutcome::Exists),
+                    None => self.store_error("create", key)(error),
+                },
+                Ok(Err(error)) => {
                     may_have_written = true;
-                    error
+                    self.store_error("create", key)(error)
                 }
-                Err(error) => return Err(self.store_error("create", key)(error)),
+                Err(timeout) => {
+                    may_have_written = true;
+                    timeout
+                }
             };
-            match delays.next() {
-                Some(pause) => tokio::time::sleep(*pause).await,
-                None => return Err(self.store_error("create", key)(error)),
-            }
+            attempts.wait(self, error).await?;
         }
     }
 
     /// Atomically replaces an object. Use it only to re-encrypt stored encryption keys, to repair damage, and to
     /// cancel a pin.
     pub(crate) async fn replace(&self, key: &str, object: Bytes) -> Result<(), Error> {
-        let put = self.put("replace", key, object, PutMode::Overwrite).await?;
-        put.map_err(self.store_error("replace", key))
+        let attempt = || async {
+            let put = self
+                .put("replace", key, object.clone(), PutMode::Overwrite)
+                .await?;
+            put.map_err(self.store_error("replace", key))
+        };
+        self.retry(attempt).await
     }
 
-    /// Makes one write attempt, with a timeout that grows with the object's size. The outer error is a timeout.
+    /// Makes one write attempt, with a timeout that grows with the uploads that share the link. The outer error is a timeout.
     async fn put(
         &self,
         action: &'static str,
@@ -230,9 +230,9 @@ impl Store {
         object: Bytes,
         mode: PutMode,
     ) -> Result<object_store::Result<()>, Error> {
-        let (writer, path) = (Arc::clone(&self.writer), Path::from(key));
+        let (writer, path) = (self.clients.writer(), Path::from(key));
         let bytes = u64::try_from(object.len()).unwrap_or(u64::MAX);
-        let timeout = self.timeout + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
+        let timeout = move |bytes| self.timeout + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND);
         let inherited = self.inherited.clone();
         let put = async move {
             // Count the parent directories that already exist, so that only new ones get the inherited permissions.
@@ -256,117 +256,185 @@ impl Store {
             }
             written.map(drop)
         };
-        self.with_timeout(timeout, action, key, put).await
+        if !self.remote {
+            return self.with_timeout(timeout(bytes), action, key, put).await;
+        }
+        let (_upload, begun) = (Upload::begin(bytes), tokio::time::Instant::now());
+        let (mut put, mut limit) = (std::pin::pin!(put), self.timeout);
+        loop {
+            if let Ok(result) = tokio::time::timeout(Duration::from_secs(1), &mut put).await {
+                return Ok(result);
+            }
+            limit = limit.max(timeout(UPLOADING_BYTES.load(Ordering::Relaxed)));
+            if begun.elapsed() > limit {
+                return Err(timeout_error(
+                    &self.name,
+                    action,
+                    key,
+                    IoTimeoutError::TimedOut,
+                    limit,
+                ));
+            }
+        }
     }
 
     fn client_and_path(&self, key: &str) -> (Arc<dyn ObjectStore>, Path) {
-        (Arc::clone(&self.inner), Path::from(key))
+        (self.clients.general(), Path::from(key))
     }
 
-    /// Reads a whole object. Returns `None` if the store reports that it does not exist, which an unmounted or wrong
-    /// store also does.
-    pub(crate) async fn get(&self, key: &str) -> Result<Option<Bytes>, Error> {
-        let (inner, path) = self.client_and_path(key);
-        let get = async move { inner.get(&path).await?.bytes().await };
-        match self.with_default_timeout("read", key, get).await? {
-            Ok(object) => Ok(Some(object)),
+    /// Makes one attempt at a request. Returns `None` if the store reports that the object does not exist, which an
+    /// unmounted or wrong store also does.
+    async fn request<T: Send + 'static>(
+        &self,
+        action: &'static str,
+        key: &str,
+        work: impl Future<Output = object_store::Result<T>> + Send + 'static,
+    ) -> Result<Option<T>, Error> {
+        match self.with_timeout(self.timeout, action, key, work).await? {
+            Ok(result) => Ok(Some(result)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(self.store_error("read", key)(error)),
+            Err(error) => Err(self.store_error(action, key)(error)),
         }
+    }
+
+    /// Makes one attempt to read an object or a range. Also returns the size of the whole object.
+    async fn download(&self, key: &str, range: Option<GetRange>) -> Result<Option<(Bytes, u64)>, Error> {
+        let (inner, path) = self.client_and_path(key);
+        let options = GetOptions::default().with_range(range);
+        let get = async move { inner.get_opts(&path, options).await };
+        if !self.remote {
+            let whole = async move {
+                let result = get.await?;
+                let object_bytes = result.meta.size;
+                Ok((result.bytes().await?, object_bytes))
+            };
+            return self.request("read", key, whole).await;
+        }
+        let Some(result) = self.request("read", key, get).await? else {
+            return Ok(None);
+        };
+        // The client's read timeout ends a body that makes no progress.
+        let object_bytes = result.meta.size;
+        let content = result.bytes().await.map_err(self.store_error("read", key))?;
+        Ok(Some((content, object_bytes)))
+    }
+
+    /// Reads a whole object, if it exists.
+    pub(crate) async fn get(&self, key: &str) -> Result<Option<Bytes>, Error> {
+        Ok(self
+            .retry(|| self.download(key, None))
+            .await?
+            .map(|(content, _)| content))
     }
 
     /// Like [`Store::get`], for a range of bytes.
     pub(crate) async fn range(&self, key: &str, range: std::ops::Range<u64>) -> Result<Option<Bytes>, Error> {
-        let (inner, path) = self.client_and_path(key);
-        let get = async move { inner.get_range(&path, range).await };
-        match self.with_default_timeout("read", key, get).await? {
-            Ok(bytes) => Ok(Some(bytes)),
-            Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(self.store_error("read", key)(error)),
-        }
+        let attempt = || self.download(key, Some(GetRange::Bounded(range.clone())));
+        Ok(self.retry(attempt).await?.map(|(content, _)| content))
     }
 
     /// Returns up to `max_bytes` leading bytes of an object, and its total size.
     pub(crate) async fn read_head(&self, key: &str, max_bytes: u64) -> Result<Option<(Bytes, u64)>, Error> {
-        let (inner, path) = self.client_and_path(key);
-        let options = GetOptions::default().with_range(Some(GetRange::Bounded(0..max_bytes)));
-        let get = async move {
-            let result = match inner.get_opts(&path, options).await {
-                Ok(result) => result,
-                Err(error @ object_store::Error::NotFound { .. }) => return Err(error),
-                // A range request fails for an empty object.
-                Err(error) => match inner.head(&path).await {
-                    Ok(meta) if meta.size == 0 => return Ok((Bytes::new(), 0)),
-                    _ => return Err(error),
-                },
-            };
-            let object_bytes = result.meta.size;
-            Ok((result.bytes().await?, object_bytes))
-        };
-        match self.with_default_timeout("read", key, get).await? {
-            Ok(found) => Ok(Some(found)),
-            Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(self.store_error("read", key)(error)),
+        match self
+            .retry(|| self.download(key, Some(GetRange::Bounded(0..max_bytes))))
+            .await
+        {
+            // A range request fails for an empty object.
+            Err(error) if !self.is_unavailable(&error) => match self.head(key).await {
+                Ok(Some(object)) if object.bytes == 0 => Ok(Some((Bytes::new(), 0))),
+                _ => Err(error),
+            },
+            result => result,
         }
     }
 
-    /// Lists every object under `prefix`, sorted by key. The timeout applies to each page, because the listing can be
-    /// arbitrarily long.
+    /// Returns the size and time of an object, if it exists.
+    pub(crate) async fn head(&self, key: &str) -> Result<Option<ListedObject>, Error> {
+        let attempt = || {
+            let (inner, path) = self.client_and_path(key);
+            self.request("read", key, async move { inner.head(&path).await })
+        };
+        Ok(self.retry(attempt).await?.map(ListedObject::from))
+    }
+
+    /// Lists every object under `prefix`, sorted by key.
     pub(crate) async fn list(&self, prefix: &str) -> Result<Vec<ListedObject>, Error> {
-        let (inner, path) = self.client_and_path(prefix);
-        let mut pages = inner.list(Some(&path)).ready_chunks(LIST_PAGE_SIZE);
         let mut found = Vec::new();
-        loop {
-            // The future must own the stream, so it hands the stream back together with the page.
-            let next = async move {
-                let page = pages.next().await;
-                Ok((pages, page))
-            };
-            let answer = self.with_default_timeout("list", prefix, next).await?;
-            let (rest, page) = answer.map_err(self.store_error("list", prefix))?;
-            let Some(page) = page else { break };
-            for meta in page {
-                let meta = meta.map_err(self.store_error("list", prefix))?;
-                found.push(ListedObject {
-                    key: meta.location.to_string(),
-                    bytes: meta.size,
-                    modified_ms: meta.last_modified.timestamp_millis(),
-                });
-            }
-            pages = rest;
-        }
+        self.list_each(prefix, |object| found.push(object)).await?;
         found.sort_by(|a, b| a.key.cmp(&b.key));
         Ok(found)
     }
 
+    /// Calls `visit` with every object under `prefix`, in any order. The timeout applies to each page.
+    pub(crate) async fn list_each(
+        &self,
+        prefix: &str,
+        mut visit: impl FnMut(ListedObject),
+    ) -> Result<(), Error> {
+        let (mut attempts, mut last_key) = (Attempts::default(), None);
+        loop {
+            let (inner, path) = self.client_and_path(prefix);
+            // Only buckets are retried, and they list in the order of the keys.
+            let objects = match &last_key {
+                Some(last_key) => inner.list_with_offset(Some(&path), last_key),
+                None => inner.list(Some(&path)),
+            };
+            let mut pages = objects.ready_chunks(LIST_PAGE_SIZE);
+            let error = 'listing: loop {
+                // The future must own the stream, so it hands the stream back together with the page.
+                let next = async move {
+                    let page = pages.next().await;
+                    Ok((pages, page))
+                };
+                let page;
+                (pages, page) = match self.with_timeout(self.timeout, "list", prefix, next).await {
+                    Ok(answer) => answer.map_err(self.store_error("list", prefix))?,
+                    Err(timeout) => break timeout,
+                };
+                let Some(page) = page else { return Ok(()) };
+                for meta in page {
+                    match meta {
+                        Ok(meta) => {
+                            (attempts, last_key) = (Attempts::default(), Some(meta.location.clone()));
+                            visit(meta.into());
+                        }
+                        Err(error) => break 'listing self.store_error("list", prefix)(error),
+                    }
+                }
+            };
+            attempts.wait(self, error).await?;
+        }
+    }
+
     /// Lists the names of the directories directly under `prefix`.
     pub(crate) async fn list_dirs(&self, prefix: &str) -> Result<Vec<String>, Error> {
-        let (inner, path) = self.client_and_path(prefix);
-        let listing = async move { inner.list_with_delimiter(Some(&path)).await };
-        let found = self
-            .with_default_timeout("list", prefix, listing)
-            .await?
-            .map_err(self.store_error("list", prefix))?;
-        let mut names: Vec<String> = found
-            .common_prefixes
-            .iter()
-            .filter_map(|dir| dir.filename().map(str::to_owned))
-            .collect();
+        let attempt = || async {
+            let (inner, path) = self.client_and_path(prefix);
+            let listing = async move { inner.list_with_delimiter(Some(&path)).await };
+            let answer = self.with_timeout(self.timeout, "list", prefix, listing).await?;
+            answer.map_err(self.store_error("list", prefix))
+        };
+        let dirs = self.retry(attempt).await?.common_prefixes;
+        let mut names = Vec::from_iter(dirs.iter().filter_map(|dir| dir.filename().map(str::to_owned)));
         names.sort();
         Ok(names)
     }
 
     /// Deletes an object. Succeeds if it does not exist.
     pub(crate) async fn delete(&self, key: &str) -> Result<(), Error> {
-        let (inner, path) = self.client_and_path(key);
-        let delete = async move { inner.delete(&path).await };
-        match self.with_default_timeout("delete", key, delete).await? {
-            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error @ object_store::Error::PermissionDenied { .. }) => Err(Error::DeleteDenied {
-                repository: self.name.to_string(),
-                source: Box::new(error),
-            }),
-            Err(error) => Err(self.store_error("delete", key)(error)),
+        let attempt = || {
+            let (inner, path) = self.client_and_path(key);
+            self.request("delete", key, async move { inner.delete(&path).await })
+        };
+        let is_denial = |error: &object_store::Error| {
+            matches!(error, object_store::Error::PermissionDenied { .. })
+                || retry::http_status(error) == Some(403)
+        };
+        match self.retry(attempt).await {
+            Err(Error::Store {
+                repository, source, ..
+            }) if is_denial(&source) => Err(Error::DeleteDenied { repository, source }),
+            result => result.map(drop),
         }
     }
 
@@ -375,6 +443,34 @@ impl Store {
         match self.remote {
             true => self.delete(unused_key).await,
             false => Ok(()),
+        }
+    }
+}
+
+/// The size of all running uploads of this process.
+static UPLOADING_BYTES: AtomicU64 = AtomicU64::new(0);
+
+struct Upload(u64);
+
+impl Upload {
+    fn begin(bytes: u64) -> Upload {
+        UPLOADING_BYTES.fetch_add(bytes, Ordering::Relaxed);
+        Upload(bytes)
+    }
+}
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        UPLOADING_BYTES.fetch_sub(self.0, Ordering::Relaxed);
+    }
+}
+
+impl From<object_store::ObjectMeta> for ListedObject {
+    fn from(meta: object_store::ObjectMeta) -> ListedObject {
+        ListedObject {
+            key: meta.location.to_string(),
+            bytes: meta.size,
+            modified_ms: meta.last_modified.timestamp_millis(),
         }
     }
 }
@@ -422,57 +518,4 @@ fn timeout_error(
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::test_support::faulty_store::FaultyStore;
-    use object_store::memory::InMemory;
-
-    #[test]
-    fn splits_payload_into_bounded_chunks() {
-        let object = Bytes::from_iter((0..WRITE_MAX * 5 / 2).map(|at| (at / 1000) as u8));
-        let pieces = chunked_payload(&object);
-        assert!(pieces.iter().all(|piece| piece.len() <= WRITE_MAX));
-        assert_eq!(Bytes::from(pieces), object);
-        assert_eq!(chunked_payload(&Bytes::new()).content_length(), 0);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn calls_to_hung_store_time_out() {
-        let store = Store::from_object_store("hung", FaultyStore::hung(&Arc::new(InMemory::new())));
-        let calls = [
-            store.create("a", Bytes::from_static(b"x")).await.err(),
-            store.replace("a", Bytes::from_static(b"x")).await.err(),
-            store.get("a").await.err(),
-            store.read_head("a", 10).await.err(),
-            store.list("a").await.err(),
-            store.list_dirs("a").await.err(),
-            store.delete("a").await.err(),
-        ];
-        for error in calls {
-            assert!(matches!(error, Some(Error::Timeout { .. })), "{error:?}");
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn listing_timeout_applies_per_page() {
-        let inner = Arc::new(InMemory::new());
-        let quick = Store::from_object_store("quick", Arc::clone(&inner) as Arc<dyn ObjectStore>);
-        for number in 0..5 {
-            let key = format!("a/{number}");
-            quick
-                .create(&key, Bytes::from_static(b"x"))
-                .await
-                .expect("create the object");
-        }
-        let slow = Store::from_object_store(
-            "slow",
-            FaultyStore::slow(&inner, Duration::ZERO, CALL_TIMEOUT * 2 / 3),
-        );
-        assert_eq!(slow.list("a").await.expect("list the objects").len(), 5);
-        let too_slow = Store::from_object_store(
-            "slow",
-            FaultyStore::slow(&inner, Duration::ZERO, CALL_TIMEOUT * 2),
-        );
-        assert!(matches!(too_slow.list("a").await, Err(Error::Timeout { .. })));
-    }
-}
+mod tests;

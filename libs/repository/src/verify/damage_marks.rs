@@ -1,4 +1,4 @@
-//! Adds the result of a verification to the verdicts on the backups.
+//! Adds the result of a verification to the verdicts on the backups, and to the marks of damaged objects.
 
 use super::{DefectKind, VerifyReport};
 use crate::backup::verdict::{Mark, set_mark};
@@ -7,7 +7,7 @@ use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use std::collections::BTreeMap;
 
-/// Marks each backup that has a defect which was not repaired. A backup that was read completely without any remaining
+/// Marks each object and each backup that has a defect which was not repaired. A backup that was read completely without any remaining
 /// finding loses its mark.
 ///
 /// # Errors
@@ -17,6 +17,20 @@ pub async fn record_damage(
     incarnation: &IncarnationKey,
     report: &VerifyReport,
 ) -> Result<(), Error> {
+    let mut intact = report.rechecked.clone();
+    for finding in report.findings.iter().filter(|it| it.mended_from.is_none()) {
+        intact.remove(&finding.key);
+        // A finding about a backup as a whole has the key of its metadata.
+        let is_of_backup = finding.wrong == DefectKind::Unsound && finding.key.ends_with("/backup");
+        if matches!(
+            finding.wrong,
+            DefectKind::Damaged | DefectKind::Misnamed | DefectKind::Unsound
+        ) && !is_of_backup
+            && let Some(object) = repository.store.head(&finding.key).await?
+        {
+            repository.mark_damaged(&object).await?;
+        }
+    }
     // `None` means that the verification has shown neither damage nor its absence.
     let checked = report.checked_backups.iter();
     let mut is_damaged: BTreeMap<&str, Option<bool>> = checked.map(|id| (id.as_str(), Some(false))).collect();
@@ -43,5 +57,5 @@ pub async fn record_damage(
             set_mark(repository, incarnation, id, Mark::FailedVerification, is_damaged).await?;
         }
     }
-    Ok(())
+    crate::damage::remove_marks(repository, incarnation, &intact).await
 }

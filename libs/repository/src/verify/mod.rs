@@ -4,8 +4,8 @@
 //! its files must match the server's manifest, and its pages must have correct checksums. A WAL segment's content must
 //! match its name, and no segment may be missing.
 //!
-//! With a `Sample`, each daily round reads a different fraction of the objects. For example, a fraction of 5% covers
-//! all objects in 20 days.
+//! With a `Sample`, each round reads a different fraction of the objects. For example, a fraction of 5% covers
+//! all objects in 20 rounds. Objects that are known to be damaged are read in every round.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -18,22 +18,27 @@ pub(crate) mod damage_marks;
 #[cfg(test)]
 mod damage_tests;
 mod files;
+mod listing;
 mod pages;
 mod plaintext;
 mod reading;
 mod repair;
+pub(crate) mod sample;
+mod selection;
 
 pub use plaintext::encrypt_in_place;
 pub use repair::{repair, repair_segment};
 
 use crate::backup::backup_metadata::{BackupMetadata, chain};
+use crate::backup::outline::read_outline;
 use crate::backup::verdict::{Mark, read_marks, unreliable};
 use crate::error::{Error, Refusal};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::store::ListedObject;
 use crate::wal::inventory::{Inventory, inventory};
+use listing::Listing;
 use reading::Verifier;
+use sample::Sample;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -41,32 +46,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// How long after its end a backup's WAL may still be on its way.
 const WAL_GRACE_MS: u64 = 30_000;
-
-/// Selects a different fraction of the objects in each round.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Sample {
-    /// Greater than 0 and at most 1.
-    pub fraction: f64,
-    /// The round number, typically the number of the day.
-    pub round: u64,
-}
-
-impl Sample {
-    /// Returns whether this round includes an object. Keys are hashed onto a circle, and consecutive rounds cover
-    /// consecutive arcs.
-    fn includes(self, key: &str) -> bool {
-        let hash = blake3::hash(key.as_bytes());
-        let mut number = [0; 4];
-        number.copy_from_slice(&hash.as_bytes()[..4]);
-        // Scale the hash to a position from 0 to 1 on the circle. This round's arc starts at `begin`.
-        let position = f64::from(u32::from_le_bytes(number)) / (f64::from(u32::MAX) + 1.0);
-        // Daily rounds fit into 32 bits for eleven million years.
-        let round = f64::from(u32::try_from(self.round % u64::from(u32::MAX)).unwrap_or(0));
-        let begin = (round * self.fraction).fract();
-        let distance = (position - begin).rem_euclid(1.0);
-        distance < self.fraction
-    }
-}
 
 /// The kind of defect that verification has found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -80,7 +59,7 @@ pub enum DefectKind {
     Misnamed,
     /// The object is stored as written, but is not a valid, complete copy of the server's data.
     Unsound,
-    /// The object could not be read, because of a missing key or a store error.
+    /// The object could not be read, because of a missing key, a denial or a failing disk.
     Unreadable,
     /// The object is intact, but can be read without the key of an encrypted repository.
     Unencrypted,
@@ -133,13 +112,19 @@ pub struct VerifyReport {
     /// The IDs of the backups whose objects were all read.
     #[serde(skip)]
     pub checked_backups: Vec<String>,
+    /// The objects that were known to be damaged, and were read again.
+    #[serde(skip)]
+    pub rechecked: BTreeSet<String>,
+    /// The missing segments that follow all archived WAL, so that they may still arrive.
+    #[serde(skip)]
+    pub awaited: BTreeSet<String>,
 }
 
 /// Verifies an incarnation, a sample of it, or one backup with its WAL. Calls `progress` with the stored bytes read so
 /// far and the total to read.
 ///
 /// # Errors
-/// Fails if the listing fails or the backup does not exist. Defective objects are reported as findings, not as errors.
+/// Fails if the store is unavailable or the backup does not exist. Defective objects are reported as findings, not as errors.
 pub async fn verify(
     repository: &Repository,
     incarnation: &IncarnationKey,
@@ -147,11 +132,11 @@ pub async fn verify(
     backup: Option<&str>,
     progress: impl FnMut(u64, u64),
 ) -> Result<VerifyReport, Error> {
-    let repository = &repository.for_inspection();
-    // First find the missing objects, which needs only the listing and the metadata.
-    let all_objects = repository.list(&incarnation.to_string()).await?;
+    let inspector = &repository.for_inspection();
+    // The metadata comes before the listing, so that the objects of a backup that has just finished are in that.
     let mut findings = Findings::default();
-    let backups = read_metadata(repository, incarnation, &all_objects, &mut findings).await?;
+    let backups = read_metadata(repository, incarnation, &mut findings).await?;
+    let repository = inspector;
     let archived = match settled_inventory(repository, incarnation, &backups).await {
         Ok(archived) => Some(archived),
         // Gaps cannot be determined without the timeline histories.
@@ -169,38 +154,41 @@ pub async fn verify(
             why: Refusal::IncompleteChain,
         })?,
     };
-    find_missing_backup_objects(incarnation, &all_objects, &backups, &selected, &mut findings);
+    let mut awaited = BTreeSet::new();
     if let Some(archived) = &archived {
-        find_missing_wal(incarnation, archived, &selected, backup.is_none(), &mut findings);
+        awaited = find_missing_wal(incarnation, archived, &selected, backup.is_none(), &mut findings);
     }
     // Then choose the objects to read: all of them, a sample, or those of one backup and its WAL.
     let needed_wal_names = archived
         .as_ref()
+        .filter(|_| backup.is_some())
         .map(|archived| required_wal_names(archived, &selected))
         .unwrap_or_default();
-    // A segment that was archived after the first listing must be read too.
-    let listed_wal = all_objects
-        .iter()
-        .filter(|it| needed_wal_names.contains(file_name(&it.key)));
-    let all_objects = match listed_wal.count() < needed_wal_names.len() {
-        true => repository.list(&incarnation.to_string()).await?,
-        false => all_objects,
-    };
+    let histories = Vec::from_iter(archived.iter().flat_map(|it| it.histories.values().cloned()));
+    let segments = archived.into_iter().flat_map(|it| it.segments);
+    let last_segments = segments
+        .filter_map(|(timeline, numbers)| Some((timeline, numbers.last()?)))
+        .collect();
     let belongs_to_backup = |key: &str| {
         needed_wal_names.contains(file_name(key))
             || selected
                 .iter()
                 .any(|entry| key.starts_with(&format!("{}/", incarnation.backup_dir(&entry.id))))
     };
-    let chosen: Vec<&ListedObject> = all_objects
-        .iter()
-        .filter(|listed| sample.is_none_or(|sample| sample.includes(&listed.key)))
-        .filter(|listed| backup.is_none() || belongs_to_backup(&listed.key))
-        .collect();
+    let marked = crate::damage::damaged_objects(repository, incarnation).await?;
+    let is_chosen = |key: &str| {
+        (marked.contains(key) || sample.is_none_or(|sample| sample.includes(key)))
+            && (backup.is_none() || belongs_to_backup(key))
+    };
+    let listing = Listing::read(repository, incarnation, is_chosen).await?;
+    find_missing_backup_objects(incarnation, &listing, &backups, &selected, &mut findings);
+    let chosen = listing.chosen;
     // Finally, read and check the chosen objects.
     let report = VerifyReport {
-        all_objects: all_objects.len() as u64,
-        all_stored_bytes: all_objects.iter().map(|listed| listed.bytes).sum(),
+        all_objects: listing.objects,
+        all_stored_bytes: listing.bytes,
+        rechecked: marked.iter().filter(|key| is_chosen(key)).cloned().collect(),
+        awaited,
         warnings: selected
             .iter()
             .filter_map(|entry| Some(unreliable(&backups, &entry.id)?.to_string()))
@@ -215,23 +203,17 @@ pub async fn verify(
     let verifier = Verifier {
         repository,
         incarnation,
-        total_bytes: chosen.iter().map(|listed| listed.bytes).sum(),
+        total_bytes: chosen.bytes,
         progress,
         report,
         found: findings,
-        histories: archived
-            .iter()
-            .flat_map(|it| it.histories.values().cloned())
-            .collect(),
-        last_segments: archived
-            .iter()
-            .flat_map(|it| &it.segments)
-            .filter_map(|(timeline, numbers)| Some((*timeline, *numbers.last()?)))
-            .collect(),
+        histories,
+        last_segments,
+        all_backups: &backups,
     };
     // A sample has only some parts, and files can be checked only in a complete archive.
     let archives_to_parse: &[&BackupMetadata] = if sample.is_none() { &selected } else { &[] };
-    let mut report = verifier.run(&chosen, archives_to_parse).await;
+    let mut report = verifier.run(&chosen, archives_to_parse).await?;
     // Add a finding for each unencrypted object, if the incarnation is encrypted.
     plaintext::find(repository, incarnation, &chosen, &mut report.findings).await?;
     Ok(report)
@@ -258,31 +240,34 @@ impl Findings {
 async fn read_metadata(
     repository: &Repository,
     incarnation: &IncarnationKey,
-    all: &[ListedObject],
     found: &mut Findings,
 ) -> Result<Vec<BackupMetadata>, Error> {
     let mut entries: Vec<BackupMetadata> = Vec::new();
-    let dir = format!("{}/", incarnation.backups());
-    let metadata_objects = all
-        .iter()
-        .filter(|listed| listed.key.starts_with(&dir) && listed.key.ends_with("/backup"));
-    for listed in metadata_objects {
-        match repository.read_json::<BackupMetadata>(&listed.key).await {
-            Ok(entry) if listed.key == incarnation.backup(&entry.id) => entries.push(entry),
+    let inspector = &repository.for_inspection();
+    for id in repository.store.list_dirs(&incarnation.backups()).await? {
+        let key = incarnation.backup(&id);
+        let read = match read_outline(repository, incarnation, id.clone(), Duration::ZERO).await {
+            Err(error) if error.is_unencrypted() => {
+                read_outline(inspector, incarnation, id.clone(), Duration::ZERO).await
+            }
+            read => read,
+        };
+        match read {
+            Ok(entry) if entry.id == id => entries.push(entry),
             Ok(entry) => found.add(
-                &listed.key,
+                &key,
                 DefectKind::Misnamed,
                 format!("object contains the metadata of backup \"{}\"", entry.id),
             ),
-            Err(Error::Damaged { why, .. }) => found.add(&listed.key, DefectKind::Damaged, why),
-            Err(error @ Error::Key { .. }) => {
+            Err(Error::Damaged { why, .. }) => found.add(&key, DefectKind::Damaged, why),
+            Err(error) if matches!(error, Error::Key { .. }) || error.is_in_cold_storage() => {
                 if let Some((defect, why)) =
-                    reading::classify_error(repository, incarnation, &listed.key, error).await
+                    reading::classify_error(inspector, incarnation, &key, error).await?
                 {
-                    found.add(&listed.key, defect, why);
+                    found.add(&key, defect, why);
                 }
             }
-            // The backup was removed after the listing.
+            // The backup is unfinished, or was removed after the listing.
             Err(error) if error.is_missing() => {}
             Err(error) => return Err(error),
         }
@@ -297,14 +282,16 @@ async fn read_metadata(
 }
 
 /// Lists the archived WAL. A backup is listed before its last segment is archived, so this waits for the WAL of those
-/// that have just ended, instead of reporting them as damaged.
+/// that have just ended, and for uploads in flight, instead of reporting them as damaged.
 async fn settled_inventory(
     repository: &Repository,
     incarnation: &IncarnationKey,
     backups: &[BackupMetadata],
 ) -> Result<Inventory, Error> {
     loop {
-        let archived = inventory(repository, incarnation).await?;
+        let mut archived = inventory(repository, incarnation).await?;
+        // Those segments are read again.
+        archived.damaged.clear();
         #[allow(clippy::disallowed_methods, reason = "a wrong clock only changes the wait")]
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let now_ms = now.as_millis() as i64;
@@ -312,7 +299,10 @@ async fn settled_inventory(
             .iter()
             .filter(|it| it.ended_ms.abs_diff(now_ms) < WAL_GRACE_MS);
         let mut required = recent.flat_map(|it| it.required_wal(&archived));
-        if required.all(|span| archived.missing_ranges(span).is_empty()) {
+        let is_in_flight = |gap| archived.may_be_in_flight(&gap, now_ms, repository.upload_time());
+        if required.all(|span| archived.missing_ranges(span).is_empty())
+            && !archived.wal_gaps().into_iter().any(is_in_flight)
+        {
             return Ok(archived);
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -322,21 +312,19 @@ async fn settled_inventory(
 /// Reports missing objects that the metadata lists, and incremental backups with a missing ancestor.
 fn find_missing_backup_objects(
     incarnation: &IncarnationKey,
-    all: &[ListedObject],
+    listing: &Listing,
     all_backups: &[BackupMetadata],
     selected: &[&BackupMetadata],
     found: &mut Findings,
 ) {
-    let keys: BTreeSet<&str> = all.iter().map(|listed| listed.key.as_str()).collect();
-    for entry in selected {
-        for (key, _) in entry.objects(incarnation) {
-            if !keys.contains(key.as_str()) {
-                found.add(
-                    &key,
-                    DefectKind::Missing,
-                    format!("required by backup \"{}\"", entry.id),
-                );
-            }
+    // A backup whose metadata is gone is being deleted.
+    for entry in selected.iter().filter(|entry| listing.has_backup(&entry.id)) {
+        for key in listing.missing_objects(incarnation, entry) {
+            found.add(
+                &key,
+                DefectKind::Missing,
+                format!("required by backup \"{}\"", entry.id),
+            );
         }
         if chain(all_backups, &entry.id).is_none() {
             let parent = entry.parent.as_deref().unwrap_or_default();
@@ -347,14 +335,22 @@ fn find_missing_backup_objects(
 }
 
 /// Reports the missing segments that the `selected` backups require. With `include_all_gaps`, also reports the other
-/// gaps in the archive.
+/// gaps in the archive. Returns the keys of the segments that follow all archived WAL.
 fn find_missing_wal(
     incarnation: &IncarnationKey,
     archived: &Inventory,
     selected: &[&BackupMetadata],
     include_all_gaps: bool,
     found: &mut Findings,
-) {
+) -> BTreeSet<String> {
+    let (mut awaited, end) = (
+        BTreeSet::new(),
+        archived
+            .segments
+            .values()
+            .filter_map(crate::SegmentSet::last)
+            .max(),
+    );
     // Pair each gap with the backup that requires its segments, or with `None` for the other gaps.
     let gaps_in_required_wal = selected
         .iter()
@@ -386,8 +382,10 @@ fn find_missing_wal(
                 None => "gap between archived WAL segments".to_owned(),
             };
             found.add(&key, DefectKind::Missing, why);
+            awaited.extend((Some(number) > end).then_some(key));
         }
     }
+    awaited
 }
 
 /// Returns the names of all segments that the `selected` backups require.
@@ -401,31 +399,4 @@ fn required_wal_names(archived: &Inventory, selected: &[&BackupMetadata]) -> BTr
 
 fn file_name(key: &str) -> &str {
     key.rsplit('/').next().unwrap_or_default()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn consecutive_sample_rounds_cover_all_objects() {
-        let keys: Vec<String> = (0..2000).map(|n| format!("demo/1/wal/{n}")).collect();
-        for (fraction, rounds) in [(0.05, 20), (0.3, 4), (1.0, 1)] {
-            for first in [0, 20_778, u64::MAX - 100] {
-                let mut read: BTreeSet<&String> = BTreeSet::new();
-                for round in first..first + rounds {
-                    let sample = Sample { fraction, round };
-                    let sampled: Vec<&String> = keys.iter().filter(|key| sample.includes(key)).collect();
-                    let expected = 2000.0 * fraction;
-                    assert!(
-                        (sampled.len() as f64 - expected).abs() < 120.0,
-                        "{fraction}: {}",
-                        sampled.len()
-                    );
-                    read.extend(sampled);
-                }
-                assert_eq!(read.len(), 2000, "{fraction} from round {first} on");
-            }
-        }
-    }
 }

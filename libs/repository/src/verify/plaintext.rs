@@ -9,7 +9,6 @@ use crate::format::encryption::holds_data;
 use crate::format::envelope::{self, Kind};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::store::ListedObject;
 use futures::StreamExt;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,18 +18,19 @@ const CONCURRENCY: usize = 16;
 pub(super) async fn find(
     repository: &Repository,
     incarnation: &IncarnationKey,
-    selected: &[&ListedObject],
+    selected: &super::selection::Selection,
     findings: &mut Vec<Finding>,
 ) -> Result<(), Error> {
     if repository.key_id().is_none() && !repository.is_encrypted(incarnation).await? {
         return Ok(());
     }
-    let already_reported: BTreeSet<&str> = findings.iter().map(|it| it.key.as_str()).collect();
-    let keys = selected
-        .iter()
-        .filter(|it| !already_reported.contains(it.key.as_str()));
-    let keys: Vec<String> = keys.map(|it| it.key.clone()).collect();
-    let checks = keys.into_iter().map(|key| async move {
+    let already_reported: BTreeSet<String> = findings.iter().map(|it| it.key.clone()).collect();
+    let objects: Box<dyn Iterator<Item = (String, u64)> + Send> = Box::new(
+        selected
+            .objects()
+            .filter(move |(key, _)| !already_reported.contains(key)),
+    );
+    let checks = objects.map(|(key, _)| async move {
         let result = is_plaintext(repository, incarnation, &key).await;
         (key, result)
     });
@@ -42,6 +42,7 @@ pub(super) async fn find(
                 DefectKind::Unencrypted,
                 "object is readable without the key".to_owned(),
             ),
+            Err(error) if repository.store.is_unavailable(&error) => return Err(error),
             Err(error) => (DefectKind::Unreadable, error.to_string()),
         };
         findings.push(Finding {

@@ -9,22 +9,22 @@
 
 use super::files::ManifestChecker;
 use super::pages::{PageCheckResult, PageChecker};
+use super::selection::Selection;
 use super::{DefectKind, Findings, VerifyReport, file_name};
-use crate::backup::backup_metadata::{BackupMetadata, combined_hash};
+use crate::backup::backup_metadata::{BackupMetadata, chain, combined_hash};
 use crate::backup::blocks::{check_part, read_index};
 use crate::backup::tar::{Entry, EntryKind, TarParser, Visitor};
 use crate::error::{ArchiveError, Error};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::restore::tablespaces::TablespaceCollector;
-use crate::store::ListedObject;
 use crate::wal::page_header::check_segment;
 use crate::wal::wal_check::{OpenRecord, check_records};
 use crate::wal::wal_name::Segment;
 use futures::StreamExt;
 use futures::future::OptionFuture;
 use pg_formats::{SystemId, TimelineHistory, TimelineId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// The number of objects read concurrently.
 const CONCURRENCY: usize = 3;
@@ -46,6 +46,7 @@ pub(super) struct Verifier<'a, P> {
     pub histories: Vec<TimelineHistory>,
     /// The number of each timeline's last archived segment.
     pub last_segments: BTreeMap<TimelineId, u64>,
+    pub all_backups: &'a [BackupMetadata],
 }
 
 impl<P: FnMut(u64, u64)> Verifier<'_, P> {
@@ -53,24 +54,15 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
     /// backup.
     pub(super) async fn run(
         mut self,
-        chosen_objects: &[&ListedObject],
+        chosen_objects: &Selection,
         backups: &[&BackupMetadata],
-    ) -> VerifyReport {
+    ) -> Result<VerifyReport, Error> {
         // Separate the parts of those backups from the objects that are checked alone.
-        let mut part_keys = BTreeSet::new();
-        for backup in backups {
-            part_keys.extend((0..backup.parts.len()).map(|number| self.incarnation.part(&backup.id, number)));
-        }
-        let (parts, standalone): (Vec<&&ListedObject>, Vec<&&ListedObject>) = chosen_objects
-            .iter()
-            .partition(|listed| part_keys.contains(&listed.key));
         let (repository, incarnation) = (self.repository, self.incarnation);
-        let standalone: Vec<(String, u64)> = standalone
-            .into_iter()
-            .map(|listed| (listed.key.clone(), listed.bytes))
-            .collect();
+        let parts_of = |id: &str| format!("{}/parts", incarnation.backup_dir(id));
+        let standalone = chosen_objects.objects_outside(backups.iter().map(|it| parts_of(&it.id)).collect());
         // The keys are owned, so that the caller can run this future in a spawned task.
-        let reads = standalone.into_iter().map(|(key, bytes)| async move {
+        let reads = standalone.map(|(key, bytes)| async move {
             let result = check_object(repository, incarnation, &key).await;
             (key, bytes, result)
         });
@@ -79,7 +71,7 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
         let mut open_record = None;
         while let Some((key, bytes, result)) = reads.next().await {
             self.report_progress(bytes);
-            match result {
+            match result? {
                 Ok(Some((segment, content))) => {
                     open_record = self.check_wal(&key, segment, &content, open_record)
                 }
@@ -87,15 +79,12 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
                 Err((defect, why)) => self.found.add(&key, defect, why),
             }
         }
-        let sizes = parts
-            .iter()
-            .map(|listed| (listed.key.as_str(), listed.bytes))
-            .collect();
         for backup in backups {
-            self.verify_archive(backup, &sizes).await;
+            let sizes = chosen_objects.objects_in(&parts_of(&backup.id));
+            self.verify_archive(backup, &sizes).await?;
         }
         self.report.findings = self.found.found.into_values().collect();
-        self.report
+        Ok(self.report)
     }
 
     /// Checks the records of a segment. `continued_record` is the record that continues from the previous segment.
@@ -139,21 +128,35 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
 
     /// Reads the parts of one backup in order, and checks their blocks, files and pages. `sizes` has the stored size of
     /// each part, for progress reporting.
-    async fn verify_archive(&mut self, backup: &BackupMetadata, sizes: &BTreeMap<&str, u64>) {
+    async fn verify_archive(
+        &mut self,
+        backup: &BackupMetadata,
+        sizes: &BTreeMap<String, u64>,
+    ) -> Result<(), Error> {
         let (repository, incarnation) = (self.repository, self.incarnation);
+        let parts = &match backup.load_parts(repository).await {
+            Ok(parts) => parts,
+            Err(error) => {
+                let key = incarnation.backup(&backup.id);
+                if let Some((defect, why)) = classify_error(repository, incarnation, &key, error).await? {
+                    self.found.add(&key, defect, why);
+                }
+                return Ok(());
+            }
+        };
         // Read each part together with its block index, if the backup has indexes.
-        let part_numbers: Vec<usize> = (0..backup.parts.len())
-            .filter(|number| backup.parts[*number].exists())
+        let part_numbers: Vec<usize> = (0..parts.len())
+            .filter(|number| parts[*number].exists())
             .collect();
         let reads = part_numbers.into_iter().map(|number| {
             let key = incarnation.part(&backup.id, number);
             async move {
-                let part = &backup.parts[number];
+                let part = &parts[number];
                 let index = backup
                     .blocks
                     .as_ref()
                     .map(|_| read_index(repository, incarnation, &backup.id, number, part));
-                let (read, index) = tokio::join!(repository.read(&key), OptionFuture::from(index));
+                let (read, index) = tokio::join!(repository.read_once(&key), OptionFuture::from(index));
                 (number, key, read, index)
             }
         });
@@ -179,7 +182,7 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
                 Ok(block_runs) => block_runs.unwrap_or_default(),
                 Err(error) => {
                     let key = incarnation.index(&backup.id, number);
-                    if let Some((defect, why)) = classify_error(repository, incarnation, &key, error).await {
+                    if let Some((defect, why)) = classify_error(repository, incarnation, &key, error).await? {
                         self.found.add(&key, defect, why);
                     }
                     is_incomplete |= backup.is_packed();
@@ -188,12 +191,12 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
             };
             // Check that the object is the part that the metadata describes.
             let read = match read {
-                Ok((header, part_content)) if header.hash == backup.parts[number].hash => Ok(part_content),
+                Ok((header, part_content)) if header.hash == parts[number].hash => Ok(part_content),
                 Ok(_) => Err((
                     DefectKind::Misnamed,
                     "part does not match the backup metadata".to_owned(),
                 )),
-                Err(error) => match classify_error(repository, incarnation, &key, error).await {
+                Err(error) => match classify_error(repository, incarnation, &key, error).await? {
                     Some(defect) => Err(defect),
                     // The part was already reported as missing, or retention has deleted it meanwhile.
                     None => {
@@ -233,7 +236,7 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
             }
         }
         if is_incomplete {
-            return;
+            return Ok(());
         }
         // All parts were read, so check the backup as a whole.
         let mut problems = Vec::new();
@@ -241,7 +244,7 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
         let truncation_error = parser.finish().err().filter(|_| is_tar_archive);
         problems.extend(parse_error.or(truncation_error.map(|error| error.to_string())));
         if problems.is_empty() {
-            if combined_hash(&backup.parts) != backup.hash {
+            if combined_hash(parts) != backup.hash {
                 problems.push("part list does not match the hash of the backup".to_owned());
             }
             self.report.tablespaces += backup.tablespaces.len() as u64;
@@ -269,29 +272,35 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
             }
         }
         problems.extend(backup.damage.iter().cloned());
-        self.report.backups += u64::from(problems.is_empty());
+        self.report.backups +=
+            u64::from(problems.is_empty() && chain(self.all_backups, &backup.id).is_some());
         if !problems.is_empty() {
             let key = incarnation.backup(&backup.id);
             self.found.add(&key, DefectKind::Unsound, problems.join("; "));
         }
+        Ok(())
     }
 }
 
+/// A kind of defect, and its description.
+type Defect = (DefectKind, String);
+
 /// Converts a read error into a defect. Returns `None` if the object was deleted meanwhile, or is a leftover of a
-/// deletion.
+/// deletion. Fails if the store is unavailable.
 pub(super) async fn classify_error(
     repository: &Repository,
     incarnation: &IncarnationKey,
     key: &str,
     error: Error,
-) -> Option<(DefectKind, String)> {
-    match error {
+) -> Result<Option<Defect>, Error> {
+    Ok(match error {
+        error if repository.store.is_unavailable(&error) => return Err(error),
         Error::Missing { .. } => None,
         Error::Damaged { why, .. } => Some((DefectKind::Damaged, why)),
         // A deletion may remove a data key before the objects that it encrypts, and crash in between.
         Error::Key { .. } if is_orphaned(repository, incarnation, key).await => None,
         error => Some((DefectKind::Unreadable, error.to_string())),
-    }
+    })
 }
 
 /// Returns whether the backup or dump that an object belongs to has no metadata.
@@ -311,15 +320,21 @@ async fn check_object(
     repository: &Repository,
     incarnation: &IncarnationKey,
     key: &str,
-) -> Result<Option<(Segment, Vec<u8>)>, (DefectKind, String)> {
-    let (header, content) = match repository.read(key).await {
-        Ok(read) => read,
-        Err(error) => {
-            return classify_error(repository, incarnation, key, error)
-                .await
-                .map_or(Ok(None), Err);
-        }
-    };
+) -> Result<Result<Option<(Segment, Vec<u8>)>, Defect>, Error> {
+    Ok(match repository.read_once(key).await {
+        Ok((header, content)) => check_content(incarnation, key, &header, content),
+        Err(error) => classify_error(repository, incarnation, key, error)
+            .await?
+            .map_or(Ok(None), Err),
+    })
+}
+
+fn check_content(
+    incarnation: &IncarnationKey,
+    key: &str,
+    header: &crate::format::envelope::Header,
+    content: Vec<u8>,
+) -> Result<Option<(Segment, Vec<u8>)>, Defect> {
     let name = file_name(key);
     let is_wal = key.starts_with(&format!("{}/", incarnation.wal()));
     let must_match_name = is_wal || key.starts_with(&format!("{}/", incarnation.histories()));

@@ -196,7 +196,7 @@ async fn is_valid_replacement(
             let number = name.parse::<usize>().ok();
             entry.is_ok_and(|entry| {
                 number
-                    .and_then(|number| entry.parts.get(number))
+                    .and_then(|number| entry.parts.loaded()?.get(number))
                     .is_some_and(|part| part.hash == header.hash)
             })
         }

@@ -8,9 +8,12 @@ use crate::error::Error;
 use crate::format::envelope::HEADER_MAX;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
+use crate::store::ListedObject;
 use crate::wal::discarded_wal::{DiscardedWal, discarded_wal_records};
+use crate::wal::segment_set::SegmentSet;
 use crate::wal::wal_name::{Segment, WalName};
 use agent_core::timeline_mark::{TimelineMark, TimelineMarks};
+use futures::{StreamExt, TryStreamExt};
 use pg_formats::{Lsn, TimelineHistory, TimelineId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +27,9 @@ pub struct Inventory {
     /// The WAL segment size.
     pub segment_bytes: u64,
     /// The numbers of the archived segments of each timeline.
-    pub segments: BTreeMap<TimelineId, BTreeSet<u64>>,
+    pub segments: BTreeMap<TimelineId, SegmentSet>,
+    /// Those of them that are known to be damaged. They count as gaps.
+    pub damaged: BTreeSet<(TimelineId, u64)>,
     /// The archived timeline histories.
     pub histories: BTreeMap<TimelineId, TimelineHistory>,
     /// The mark in each of those files.
@@ -126,18 +131,31 @@ pub(crate) fn ranges_from_numbers(
 /// Fails if the listing fails or a history file cannot be read.
 pub async fn inventory(repository: &Repository, incarnation: &IncarnationKey) -> Result<Inventory, Error> {
     let mut listed_segments = Vec::new();
-    let mut sample_keys = Vec::new();
-    for listed in repository.list(&incarnation.wal()).await? {
-        let name = listed.key.rsplit('/').next().unwrap_or_default();
-        if let Some(segment) = Segment::parse(name) {
-            listed_segments.push((segment, listed.modified_ms, listed.bytes));
-            // Only an object that is large enough to have a header is used to detect the segment size.
-            if listed.bytes > HEADER_MAX as u64 / 16 {
-                sample_keys.push(listed.key);
+    let visit = |listed: ListedObject| {
+        let segment = listed.key.rsplit('/').next().and_then(Segment::parse);
+        listed_segments.extend(segment.map(|segment| (segment, listed.modified_ms, listed.bytes)));
+    };
+    repository.store.list_each(&incarnation.wal(), visit).await?;
+    listed_segments.sort_unstable();
+    // Start with the newest, because retention may be deleting the oldest. Only an object that is large enough to have a
+    // header shows the segment size.
+    let mut segment_bytes = DEFAULT_SEGMENT_BYTES;
+    let mut damage = None;
+    for (segment, _, bytes) in listed_segments.iter().rev() {
+        if *bytes <= HEADER_MAX as u64 / 16 {
+            continue;
+        }
+        match repository.header(&incarnation.segment(*segment)).await {
+            Ok(header) => {
+                (segment_bytes, damage) = (header.bytes, None);
+                break;
             }
+            Err(error) if error.is_missing() => {}
+            Err(error @ Error::Damaged { .. }) => damage = Some(error),
+            Err(error) => return Err(error),
         }
     }
-    let segment_bytes = detect_segment_bytes(repository, &sample_keys).await?;
+    damage.map_or(Ok(()), Err)?;
     let mut inventory = without_segments(repository, incarnation, segment_bytes).await?;
     for (segment, modified_ms, bytes) in listed_segments {
         inventory.insert(segment, modified_ms, bytes);
@@ -162,36 +180,47 @@ pub(crate) async fn without_segments(
     inventory.expired = crate::retention::expiry::expired_wal(repository, incarnation).await?;
     (inventory.discarded, inventory.damaged_discard_records) =
         discarded_wal_records(repository, incarnation).await?;
-    for listed in repository.list(&incarnation.histories()).await? {
-        let name = listed.key.rsplit('/').next().unwrap_or_default();
-        if let Some(WalName::History(timeline)) = WalName::parse(name) {
-            let fetched = repository
-                .for_inspection()
-                .get_wal(incarnation, WalName::History(timeline))
-                .await?;
-            let text = String::from_utf8_lossy(&fetched.content);
-            let history = TimelineHistory::parse(timeline, &text)
-                .ok_or_else(|| repository.damaged(&listed.key, "invalid timeline history file"))?;
-            inventory.histories.insert(timeline, history);
-            inventory
-                .marks
-                .insert(timeline, TimelineMark::find(timeline, &text));
+    for key in crate::damage::damaged_objects(repository, incarnation).await? {
+        let segment = key.rsplit('/').next().and_then(Segment::parse);
+        let segment = segment.filter(|it| incarnation.segment(*it) == key);
+        inventory
+            .damaged
+            .extend(segment.map(|it| (it.timeline, it.number(segment_bytes))));
+    }
+    let listed = repository.list(&incarnation.histories()).await?;
+    let reads = futures::stream::iter(listed).map(|listed| read_history(repository, incarnation, listed));
+    let mut reads = reads.buffered(super::listing::CONCURRENCY);
+    while let Some(read) = reads.try_next().await? {
+        if let Some((history, mark)) = read {
+            inventory.marks.insert(history.timeline, mark);
+            inventory.histories.insert(history.timeline, history);
         }
     }
     Ok(inventory)
 }
 
-/// Reads the segment size from the header of one of the sample objects.
-async fn detect_segment_bytes(repository: &Repository, samples: &[String]) -> Result<u64, Error> {
-    // Start with the newest, because retention may be deleting the oldest.
-    for key in samples.iter().rev() {
-        match repository.header(key).await {
-            Ok(header) => return Ok(header.bytes),
-            Err(error) if error.is_missing() => {}
-            Err(error) => return Err(error),
-        }
+/// A timeline history file, and the mark in it.
+pub(crate) type HistoryFile = (TimelineHistory, Option<TimelineMark>);
+
+async fn read_history(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    listed: ListedObject,
+) -> Result<Option<HistoryFile>, Error> {
+    let Some(name @ WalName::History(timeline)) = listed.key.rsplit('/').next().and_then(WalName::parse)
+    else {
+        return Ok(None);
+    };
+    if let Some(cached) = repository.cache.histories.get(&listed) {
+        return Ok(Some(cached));
     }
-    Ok(DEFAULT_SEGMENT_BYTES)
+    let fetched = repository.for_inspection().get_wal(incarnation, name).await?;
+    let text = String::from_utf8_lossy(&fetched.content);
+    let history = TimelineHistory::parse(timeline, &text)
+        .ok_or_else(|| repository.damaged(&listed.key, "invalid timeline history file"))?;
+    let file = (history, TimelineMark::find(timeline, &text));
+    repository.cache.histories.insert(listed, file.clone());
+    Ok(Some(file))
 }
 
 impl Inventory {
@@ -206,12 +235,13 @@ impl Inventory {
         Segment::numbered(timeline, number, self.segment_bytes.max(1)).to_string()
     }
 
-    /// Returns whether the segment is archived.
+    /// Returns whether the segment is archived, and not known to be damaged.
     #[must_use]
     pub fn has(&self, timeline: TimelineId, number: u64) -> bool {
         self.segments
             .get(&timeline)
-            .is_some_and(|archived| archived.contains(&number))
+            .is_some_and(|archived| archived.contains(number))
+            && !self.damaged.contains(&(timeline, number))
     }
 
     /// Returns every timeline that has segments or a history file, or is an ancestor in one.
@@ -251,7 +281,7 @@ impl Inventory {
 
     pub(crate) fn remove_segment(&mut self, timeline: TimelineId, number: u64) {
         if let Some(archived) = self.segments.get_mut(&timeline) {
-            archived.remove(&number);
+            archived.remove(number);
             if archived.is_empty() {
                 self.segments.remove(&timeline);
             }
@@ -291,13 +321,13 @@ impl Inventory {
                 .filter(|(parent_timeline, _)| *parent_timeline == timeline)
                 .filter_map(|(_, end)| self.segment_number(end).checked_sub(1));
             let last = last_segments_before_forks
-                .chain(archived.and_then(|archived| archived.last().copied()))
+                .chain(archived.and_then(SegmentSet::last))
                 .max();
             // A timeline starts where it forks from its parent or, without a history, at its oldest archived segment.
             let fork = self.histories.get(&timeline).and_then(parent_fork);
             let first = match fork {
                 Some((_, at)) => Some(self.segment_number(at)),
-                None => archived.and_then(|archived| archived.first().copied()),
+                None => archived.and_then(SegmentSet::first),
             };
             if let (Some(first), Some(last)) = (first, last) {
                 let gaps = self.missing_ranges(SegmentRange {
@@ -321,23 +351,45 @@ impl Inventory {
 
     /// Returns the parts of `span` that are not archived, for whatever reason.
     pub(crate) fn missing_ranges(&self, span: SegmentRange) -> Vec<SegmentRange> {
-        let mut gaps = Vec::new();
-        let empty = BTreeSet::new();
-        let archived = self.segments.get(&span.timeline).unwrap_or(&empty);
-        let mut expected = span.first;
-        let inside = archived.range(span.first..=span.last.max(span.first));
-        // Walk through the archived segments. An imaginary one just after `span` closes a gap at its end.
-        for archived_number in inside.copied().chain([span.last.saturating_add(1)]) {
-            if archived_number > expected {
-                gaps.push(SegmentRange {
-                    timeline: span.timeline,
-                    first: expected,
-                    last: archived_number - 1,
-                });
-            }
-            expected = archived_number.saturating_add(1);
+        let (mut gaps, mut expected) = (Vec::new(), span.first);
+        // An imaginary segment just after `span` closes a gap at its end.
+        let after = span.last.saturating_add(1);
+        let usable = self.usable_ranges(span).into_iter().map(|it| (it.first, it.last));
+        for (first, last) in usable.chain([(after, after)]) {
+            gaps.extend((first > expected).then(|| SegmentRange {
+                first: expected,
+                last: first - 1,
+                ..span
+            }));
+            expected = last.saturating_add(1);
         }
         gaps
+    }
+
+    /// Returns the parts of `span` that are archived, and not known to be damaged.
+    fn usable_ranges(&self, span: SegmentRange) -> Vec<SegmentRange> {
+        let range = |first, last| SegmentRange { first, last, ..span };
+        let runs = self.segments.get(&span.timeline).into_iter();
+        let mut usable = Vec::new();
+        for run in runs.flat_map(|archived| archived.runs(span.first..=span.last)) {
+            let (mut first, last) = run.into_inner();
+            for (_, damaged) in self.damaged.range((span.timeline, first)..=(span.timeline, last)) {
+                usable.extend((first < *damaged).then(|| range(first, damaged - 1)));
+                first = damaged + 1;
+            }
+            usable.extend((first <= last).then(|| range(first, last)));
+        }
+        usable
+    }
+
+    /// Returns the last segment up to which no gap follows segment `first`, if that is usable itself.
+    pub(crate) fn end_of_run(&self, timeline: TimelineId, first: u64) -> Option<u64> {
+        let run = self.segments.get(&timeline)?.runs(first..=u64::MAX).next();
+        let last = *run.filter(|run| *run.start() == first)?.end();
+        match self.damaged.range((timeline, first)..=(timeline, last)).next() {
+            Some((_, damaged)) => (*damaged > first).then(|| damaged - 1),
+            None => Some(last),
+        }
     }
 
     pub(super) fn describe_gap(&self, timeline: TimelineId, first: u64, last: u64) -> WalGap {
@@ -466,12 +518,11 @@ impl Inventory {
     pub fn last_reachable_segment(&self, spans: &[SegmentRange]) -> Option<(TimelineId, u64)> {
         let mut reached = None;
         for span in spans {
-            let mut number = span.first;
-            while number <= span.last && self.has(span.timeline, number) {
-                reached = Some((span.timeline, number));
-                number += 1;
-            }
-            if number <= span.last {
+            let Some(end) = self.end_of_run(span.timeline, span.first) else {
+                break;
+            };
+            reached = Some((span.timeline, end.min(span.last)));
+            if end < span.last {
                 break;
             }
         }

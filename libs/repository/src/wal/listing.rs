@@ -199,13 +199,13 @@ impl GapSearch {
         // Assume that the cached directories still have all their segments, and list only the others.
         let cached: BTreeSet<WalDirectory> = self.complete.iter().copied().collect();
         // The numbers of all segments that belong in the directory `log`.
-        let numbers = |log: u64| (log << 32) / segment_bytes..((log + 1) << 32) / segment_bytes;
+        let numbers = |log: u64| (log << 32) / segment_bytes..=((log + 1) << 32) / segment_bytes - 1;
         for (timeline, log) in &cached {
             partial
                 .segments
                 .entry(*timeline)
                 .or_default()
-                .extend(numbers(*log));
+                .insert_range(numbers(*log));
         }
         let to_list: Vec<WalDirectory> = all.difference(&cached).copied().collect();
         // Drop the sizes and times before each batch, so that they do not accumulate for the whole archive.
@@ -220,7 +220,7 @@ impl GapSearch {
         self.complete
             .extend(to_list.into_iter().filter(|(timeline, log)| {
                 let archived = partial.segments.get(timeline);
-                archived.is_some_and(|archived| numbers(*log).all(|number| archived.contains(&number)))
+                archived.is_some_and(|archived| archived.runs(numbers(*log)).eq([numbers(*log)]))
             }));
         Ok(partial)
     }
@@ -252,7 +252,7 @@ impl Inventory {
     fn has_segment_in(&self, directory: WalDirectory) -> bool {
         let span = self.segment_range_of(directory);
         let numbers = self.segments.get(&span.timeline);
-        numbers.is_some_and(|numbers| numbers.range(span.first..=span.last).next().is_some())
+        numbers.is_some_and(|numbers| numbers.runs(span.first..=span.last).next().is_some())
     }
 
     /// Returns the directories that may hold the WAL between the backup's start and end.
@@ -288,14 +288,12 @@ impl Inventory {
         let list = |(timeline, log): WalDirectory| async move {
             repository.list(&incarnation.wal_directory(timeline, log)).await
         };
-        let listed: Vec<_> = stream::iter(directories)
-            .map(list)
-            .buffered(CONCURRENCY)
-            .try_collect()
-            .await?;
-        for object in listed.into_iter().flatten() {
-            if let Some(segment) = object.key.rsplit('/').next().and_then(Segment::parse) {
-                self.insert(segment, object.modified_ms, object.bytes);
+        let mut listings = stream::iter(directories).map(list).buffered(CONCURRENCY);
+        while let Some(listed) = listings.try_next().await? {
+            for object in listed {
+                if let Some(segment) = object.key.rsplit('/').next().and_then(Segment::parse) {
+                    self.insert(segment, object.modified_ms, object.bytes);
+                }
             }
         }
         Ok(())

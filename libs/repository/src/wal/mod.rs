@@ -12,6 +12,7 @@ pub(super) mod listing;
 pub(super) mod page_header;
 pub(super) mod read_ahead;
 mod reportable_gaps;
+pub(super) mod segment_set;
 pub(super) mod snapshot_records;
 pub(super) mod transaction_records;
 pub(super) mod wal_check;

@@ -2,8 +2,25 @@
 
 use crate::backup::backup_metadata::{BackupMetadata, complete_backups};
 use crate::wal::inventory::{Inventory, SegmentRange, WalGap};
+use crate::wal::segment_set::SegmentSet;
+use std::time::Duration;
+
+/// A node archives no segment that is further ahead of one whose upload has not finished.
+const UPLOADS_AHEAD: u64 = 8;
 
 impl Inventory {
+    /// Returns whether `gap` may be an upload in flight, which later ones have overtaken within `upload_time`.
+    #[must_use]
+    pub fn may_be_in_flight(&self, gap: &WalGap, now_ms: i64, upload_time: Duration) -> bool {
+        let first = crate::Segment::parse(&gap.first).map(|it| it.number(self.segment_bytes));
+        let last = self.segments.get(&gap.timeline).and_then(SegmentSet::last);
+        let is_near_end = first.zip(last).is_some_and(|(first, last)| {
+            last <= first + UPLOADS_AHEAD && !self.damaged.contains(&(gap.timeline, first))
+        });
+        let is_recent = |ms: i64| u128::from(ms.abs_diff(now_ms)) < upload_time.as_millis();
+        is_near_end && gap.given_up.is_none() && gap.before_ms.is_some_and(is_recent)
+    }
+
     /// [`Inventory::wal_gaps`] without the WAL that was written before archiving was enabled.
     #[must_use]
     pub fn reportable_gaps(&self, backups: &[BackupMetadata]) -> Vec<WalGap> {
@@ -22,10 +39,7 @@ impl Inventory {
         backup: &BackupMetadata,
         backups: &[BackupMetadata],
     ) -> bool {
-        let stored = self
-            .segments
-            .values()
-            .filter_map(|numbers| numbers.first().copied());
+        let stored = self.segments.values().filter_map(SegmentSet::first);
         let oldest = stored.chain(self.expired.iter().map(|range| range.first)).min();
         oldest.is_some_and(|oldest| self.segment_number(backup.start) < oldest)
             && complete_backups(backups, self)
@@ -39,10 +53,7 @@ impl Inventory {
         &self,
         backups: impl Iterator<Item = &'a BackupMetadata>,
     ) -> impl Iterator<Item = SegmentRange> {
-        let segments = self
-            .segments
-            .values()
-            .filter_map(|numbers| numbers.first().copied());
+        let segments = self.segments.values().filter_map(SegmentSet::first);
         let oldest = segments
             .chain(backups.map(|backup| self.segment_number(backup.start)))
             .min();

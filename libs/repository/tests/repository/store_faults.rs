@@ -3,8 +3,8 @@
 
 use pg_formats::{SystemId, TimelineId};
 use repository::{
-    Error, IncarnationKey, PutOutcome, Repository, RepositoryConfig, S3, Segment, WalFileContent, WalName,
-    WalSource, repair_segment, verify,
+    Error, IncarnationKey, PutOutcome, Repository, RepositoryConfig, S3, Sample, Segment, WalFileContent,
+    WalName, WalSource, damaged_objects, inventory, record_damage, repair_segment, verify,
 };
 use scripted_store::{Behavior, Call, Operation, ScriptedStore};
 use std::net::Ipv4Addr;
@@ -174,6 +174,100 @@ async fn tolerates_throttling_and_delays() {
                 .expect("the fetch should eventually succeed")
         );
     }
+}
+
+#[tokio::test]
+async fn every_kind_of_call_outlasts_the_retries_of_the_client() {
+    let fixture = Fixture::new().await;
+    let file = segment(1, 1);
+    let throttle = |operation: Operation| {
+        let refused = std::sync::atomic::AtomicU64::new(0);
+        fixture.store.script(move |call| {
+            match call.operation == operation
+                && refused.fetch_add(1, std::sync::atomic::Ordering::Relaxed) < 12
+            {
+                true => Behavior::Refuse(503),
+                false => Behavior::Serve,
+            }
+        });
+    };
+    throttle(Operation::Put);
+    fixture.put(&file).await.expect("archive the segment");
+    throttle(Operation::Get);
+    assert!(fixture.fetches_intact(&file).await.expect("fetch the segment"));
+    throttle(Operation::List);
+    let verified = verify(&fixture.repository, &fixture.incarnation, None, None, |_, _| {}).await;
+    assert_eq!(verified.expect("verify the repository").findings, []);
+    throttle(Operation::Delete);
+    let deleted = fixture.repository.check_may_delete(&fixture.incarnation).await;
+    deleted.expect("delete an object");
+}
+
+#[tokio::test]
+async fn an_outage_is_not_damage() {
+    let fixture = Fixture::new().await;
+    fixture.put(&segment(1, 1)).await.expect("archive the segment");
+    fixture.put(&segment(2, 1)).await.expect("archive the segment");
+    fixture.store.script(
+        |call| match call.key.ends_with("00000001") && call.operation == Operation::Get {
+            true => Behavior::Refuse(503),
+            false => Behavior::Serve,
+        },
+    );
+    let repository = fixture.repository.with_retry_time(Duration::ZERO);
+    let verified = verify(&repository, &fixture.incarnation, None, None, |_, _| {}).await;
+    assert!(verified.as_ref().is_err_and(Error::is_outage), "{verified:?}");
+}
+
+#[tokio::test]
+async fn damage_is_a_gap_and_in_every_sample_until_it_is_repaired() {
+    let Fixture {
+        store,
+        repository,
+        incarnation,
+    } = &Fixture::new().await;
+    let files = Vec::from_iter((1..4).map(|number| segment(number, 1)));
+    for file in &files {
+        repository
+            .put_wal(file, &source(incarnation))
+            .await
+            .expect("archive the segment");
+    }
+    let name = files[1].name.to_string();
+    let flip = || {
+        store.change(|objects| {
+            let found = objects.iter_mut().find(|(key, _)| key.ends_with(&name));
+            let (_, object) = found.expect("the segment is stored");
+            let mut bytes = object.to_vec();
+            *bytes.last_mut().expect("it has content") ^= 1;
+            *object = bytes.into();
+        });
+    };
+    // Returns the numbers of damaged objects, gaps, and findings in an almost empty sample.
+    let counts = async || {
+        let sample = Some(Sample {
+            fraction: 1e-9,
+            round: 0,
+        });
+        let verified = verify(repository, incarnation, sample, None, |_, _| {})
+            .await
+            .expect("verify");
+        record_damage(repository, incarnation, &verified)
+            .await
+            .expect("record the result");
+        let damaged = damaged_objects(repository, incarnation)
+            .await
+            .expect("list the marks");
+        let archived = inventory(repository, incarnation).await.expect("list the WAL");
+        [damaged.len(), archived.wal_gaps().len(), verified.findings.len()]
+    };
+    flip();
+    assert_eq!(counts().await, [0, 0, 0], "nobody has read the segment");
+    assert!(repository.get_wal(incarnation, files[1].name).await.is_err());
+    assert_eq!(counts().await, [1, 1, 1]);
+    assert_eq!(counts().await, [1, 1, 1]);
+    flip();
+    assert_eq!(counts().await, [0, 0, 0]);
 }
 
 #[tokio::test]
@@ -348,4 +442,25 @@ async fn run_seed(seed: u64) {
     let verified = verify(&fixture.repository, &fixture.incarnation, None, None, |_, _| {}).await;
     let verified = verified.expect("verify the repository");
     assert_eq!(verified.findings, [], "seed {seed}");
+}
+
+#[tokio::test]
+async fn metadata_in_cold_storage_does_not_fail_a_listing() {
+    let Fixture {
+        store,
+        repository,
+        incarnation,
+    } = &Fixture::new().await;
+    store.change(|objects| drop(objects.insert(format!("b/{incarnation}/backups/old/backup"), "x".into())));
+    store.script(|call| match call.key.ends_with("old/backup") {
+        true => Behavior::ColdStorage,
+        false => Behavior::Serve,
+    });
+    let listed = repository::readable_backups(repository, incarnation).await;
+    assert_eq!(listed.expect("list the backups").1.len(), 1);
+    let verified = verify(repository, incarnation, None, None, |_, _| {})
+        .await
+        .expect("verify");
+    let kinds = Vec::from_iter(verified.findings.iter().map(|it| it.wrong));
+    assert_eq!(kinds, [repository::DefectKind::Unreadable]);
 }

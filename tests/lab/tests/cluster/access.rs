@@ -59,6 +59,7 @@ const OPERATOR: &[&str] = &[
     "Archive/CompareStandby",
     "Archive/CreateDump",
     "Archive/ArchiveCurrentWal",
+    "Archive/RecordMaintenance",
     "Procedures/Pause",
     "Procedures/Resume",
     "Procedures/Cancel",

@@ -1,4 +1,4 @@
-//! Tests a cluster whose only repository is a bucket on a third-party S3 server (moto) or on the scripted store.
+//! Tests a cluster whose only repository is a bucket on a real S3 server (SeaweedFS) or on the scripted store.
 
 use crate::archive::{RestoreHost, wait_until_archived};
 use crate::cli_helpers::{expect_error_id, json};
@@ -6,78 +6,37 @@ use crate::fixture::{
     Fixture, RECOVERY_TIMEOUT, check_history, start_with_goods, stop_writer, wait_for_value,
 };
 use anyhow::{Context, Result, ensure};
-use lab::children::{self, Lifetime};
-use lab::{Cluster, DEADLINE, Lab, sql, wait_until};
+use lab::{Cluster, DEADLINE, Lab, sql};
 use scripted_store::{Behavior, Operation, ScriptedStore};
 use std::fs;
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
-use std::process::{Child, Stdio};
+use test_support::S3Server;
 
-/// A running moto server, which is killed when dropped.
-struct Moto {
-    child: Child,
-    address: SocketAddr,
-}
-
-impl Drop for Moto {
-    fn drop(&mut self) {
-        // The server may already have exited.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+/// Starts a server whose bucket has versioning and Object Lock, or skips the test.
+fn start_s3_server(lab: &Lab) -> Result<Option<S3Server>> {
+    let (dir, mut ports) = (lab.dir().join("s3"), [0; 8]);
+    fs::create_dir(&dir)?;
+    for port in &mut ports {
+        *port = lab::free_port()?;
     }
-}
-
-impl Moto {
-    /// Starts moto with an empty bucket `pgctl` that has versioning and Object Lock.
-    /// Returns `None` if `PGCTL_TEST_MOTO` does not name the program.
-    async fn start(lab: &Lab) -> Result<Option<Moto>> {
-        let Ok(program) = std::env::var("PGCTL_TEST_MOTO") else {
-            lab::skip("PGCTL_TEST_MOTO", "the variable is not set");
-            return Ok(None);
-        };
-        let address = SocketAddr::from((lab.client_address(), lab::free_port()?));
-        let mut command = children::command(&program, Lifetime::DiesWithParent);
-        let (host, port) = (address.ip().to_string(), address.port().to_string());
-        command.args(["-H", &host, "-p", &port]);
-        command.stdout(Stdio::null()).stderr(Stdio::null());
-        let moto = Moto {
-            child: children::spawn(command)?,
-            address,
-        };
-        wait_until("moto makes a bucket", RECOVERY_TIMEOUT, || async {
-            moto.request("PUT /pgctl", "x-amz-bucket-object-lock-enabled: true\r\n", "")
-        })
-        .await?;
-        let retention = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule>\
-            <DefaultRetention><Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule></ObjectLockConfiguration>";
-        moto.request("PUT /pgctl?object-lock", "", retention)?;
-        Ok(Some(moto))
-    }
-
-    fn request(&self, request: &str, headers: &str, body: &str) -> Result<String> {
-        let (address, length) = (self.address, body.len());
-        let mut stream = TcpStream::connect(address)?;
-        write!(
-            stream,
-            "{request} HTTP/1.1\r\nHost: {address}\r\n{headers}Content-Length: {length}\r\nConnection: close\r\n\r\n{body}"
-        )?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response)?;
-        ensure!(response.starts_with("HTTP/1.1 200"), "{response}");
-        Ok(response)
-    }
+    let with_lock = ["x-amz-bucket-object-lock-enabled: true"];
+    let Some(server) = S3Server::start(lab.client_address().into(), ports, &dir, &with_lock)? else {
+        return Ok(None);
+    };
+    let retention = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule>\
+        <DefaultRetention><Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule></ObjectLockConfiguration>";
+    server.request("PUT", "?object-lock=", &[], retention)?;
+    Ok(Some(server))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restores_from_bucket_after_failover() -> Result<()> {
     let lab = Lab::new()?;
-    let Some(moto) = Moto::start(&lab).await? else {
+    let Some(server) = start_s3_server(&lab)? else {
         return Ok(());
     };
     let cluster = Cluster::builder(&lab, "bucket")
         .timing("default")
-        .bucket("far", &format!("http://{}", moto.address))
+        .bucket("far", server.endpoint())
         .build()?;
     let mut fixture = Fixture::from_cluster(cluster).await?;
     fixture.cluster.pgctl_ok(&["backup", "create"]).await?;
@@ -203,22 +162,23 @@ async fn only_expiration_needs_the_permission_to_delete() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_operation_works_with_versioning_and_object_lock() -> Result<()> {
     let lab = Lab::new()?;
-    let Some(moto) = Moto::start(&lab).await? else {
+    let Some(server) = start_s3_server(&lab)? else {
         return Ok(());
     };
-    let (cluster, oldest) = fill_repository(&lab, &format!("http://{}", moto.address)).await?;
+    let (cluster, oldest) = fill_repository(&lab, server.endpoint()).await?;
     cluster
         .pgctl_ok(&with_config(EXPIRE, &cluster.config_path("n1")))
         .await?;
     let metadata = format!("backups/{oldest}/backup</Key>");
     ensure!(
-        !moto
-            .request("GET /pgctl?list-type=2", "", "")?
+        !server
+            .request("GET", "?list-type=2", &[], "")?
             .contains(&metadata)
     );
     // The locked version remains behind a delete marker.
     ensure!(
-        moto.request("GET /pgctl?versions", "", "")?
+        server
+            .request("GET", "?versions=", &[], "")?
             .matches(&metadata)
             .count()
             == 2

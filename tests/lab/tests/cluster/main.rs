@@ -84,6 +84,7 @@ mod remedies;
 mod repairs;
 mod replaced_databases;
 mod repository_maintenance;
+mod repository_status;
 mod requests;
 mod restart_in_place;
 mod restore_oracle;

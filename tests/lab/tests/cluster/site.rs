@@ -259,7 +259,7 @@ async fn standby_cluster_bootstraps_from_source_backup() -> Result<()> {
     pgctl_with_timeout(&east, &["backup", "create"]).await?;
     sql::query(source_primary, "INSERT INTO goods VALUES (1001)").await?;
 
-    let mut west = two_nodes_and_a_witness(&lab, "west")?;
+    let mut west = two_nodes_and_a_witness_with(&lab, "west", |cluster| cluster.repository(&repository))?;
     for name in ["n1", "n2", "w1"] {
         west.node_mut(name).config.cluster.follows = conninfo(&east)?;
     }
@@ -287,6 +287,13 @@ async fn standby_cluster_bootstraps_from_source_backup() -> Result<()> {
         "the node with the restored data should stream from the source\n{}",
         logs(&west)
     );
+    expect_error_id(
+        &west,
+        &["backup", "create"],
+        "not-archiving",
+        &["standby cluster"],
+    )
+    .await?;
     // After a promotion, the subscriptions must run.
     for node in west.data_nodes() {
         ensure!(sql::value(node.pg_address()?, "SHOW max_logical_replication_workers").await? != "0");

@@ -1,5 +1,6 @@
 //! Runs a cluster with scheduled jobs, a subscriber and regular switchovers, and checks that its use of memory,
-//! descriptors, threads and disk space stays flat. `PGCTL_SOAK_MINUTES` sets the duration, which is 60 by default.
+//! descriptors, threads and disk space stays flat. Manual backups and verifications fill the time between the jobs, so
+//! that a small leak in an operation shows in the agents' live heap. `PGCTL_SOAK_MINUTES` sets the duration, which is 60 by default.
 
 use crate::archive::create_repository_dir;
 use crate::cli_helpers::json;
@@ -13,7 +14,9 @@ use std::time::{Duration, Instant};
 
 /// A multiple of 9, so that each node is the primary equally often in each third of the run.
 const SWITCHOVERS: u32 = 18;
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+/// How much the live heap of all agents together may grow for each round of manual operations. The bounded histories of
+/// events and requests take that much while they fill.
+const HEAP_BYTES_PER_ROUND: u64 = 8 << 10;
 const ROWS: &str = "SELECT md5(string_agg(c::text, ',' ORDER BY id)) FROM counters c";
 /// Each quantity is a sum over the nodes. It may rise by a tenth, plus this much.
 const TOLERANCES: [(&str, u64); 6] = [
@@ -38,6 +41,41 @@ fn medians(samples: &[u64]) -> Option<[u64; 2]> {
 
 fn is_flat([before, after]: [u64; 2], tolerance: u64) -> bool {
     after <= before + before / 10 + tolerance
+}
+
+/// Returns the growth for each sample between the minimums of the second and the last third. A running job only adds.
+fn growth_per_sample(samples: &[u64]) -> Option<u64> {
+    let third = (samples.len() / 3).max(1);
+    let mut minimums = samples.rchunks(third).filter_map(|it| it.iter().min());
+    let (last, second) = (minimums.next()?, minimums.next()?);
+    Some(last.saturating_sub(*second) / third as u64)
+}
+
+async fn heap_bytes(cluster: &Cluster) -> Result<u64> {
+    let mut sum = 0;
+    for node in cluster.nodes() {
+        let page = node.http("/metrics").await?.body;
+        let value = page
+            .lines()
+            .find_map(|line| line.strip_prefix("pgctl_agent_heap_bytes "));
+        sum += value.context("no heap size")?.parse::<u64>()?;
+    }
+    Ok(sum)
+}
+
+/// Takes a backup unless a scheduled one is running, and verifies a sample.
+async fn run_operations(cluster: &Cluster) -> Result<()> {
+    let output = cluster.pgctl(&["backup", "create", "-o", "json"]).await?;
+    ensure!(
+        output.status.success() || format!("{output:?}").contains("backup-under-way"),
+        "{output:?}"
+    );
+    let config = cluster.config_path("n1");
+    for command in ["backup expire --yes", "backup verify --share 5%"] {
+        let arguments = Vec::from_iter(command.split(' ').chain(["--config", &config]));
+        cluster.pgctl_ok(&arguments).await?;
+    }
+    cluster.pgctl_ok(&["status"]).await.map(drop)
 }
 
 /// Files that are deleted meanwhile count as empty.
@@ -129,15 +167,16 @@ async fn resources_stay_flat() -> Result<()> {
     }
 
     let pressure = lab::CpuPressure::start();
-    let (started, mut samples) = (Instant::now(), Vec::new());
+    let (started, mut samples, mut heap) = (Instant::now(), Vec::new(), Vec::new());
     for round in 1..=SWITCHOVERS {
         loop {
             sql::query(primary, "UPDATE counters SET n = n + 1").await?;
+            run_operations(&cluster).await?;
             samples.push(sample(&cluster, &repository)?);
+            heap.push(heap_bytes(&cluster).await?);
             if started.elapsed() >= Duration::from_secs(minutes * 60) * round / SWITCHOVERS {
                 break;
             }
-            tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
         let (current, names) = (wait_for_copies(&cluster, &["s"]).await?, cluster.names());
         let mut successors = names.iter().cycle().skip_while(|name| **name != current);
@@ -165,6 +204,14 @@ async fn resources_stay_flat() -> Result<()> {
         growing.extend((!is_flat(medians, tolerance)).then_some(name));
     }
     let mut result = serde_json::to_value(figures)?;
+    let heap_growth = growth_per_sample(&heap).context("too few samples")?;
+    growing.extend((heap_growth > HEAP_BYTES_PER_ROUND).then_some("heap_bytes"));
+    result["rounds"] = heap.len().into();
+    result["heap_bytes_per_round"] = heap_growth.into();
+    eprintln!(
+        "live heap in KiB: {:?}",
+        Vec::from_iter(heap.iter().map(|it| it >> 10))
+    );
     result["cpu_pressure_percent"] = serde_json::to_value(pressure)?;
     eprintln!("soak of {minutes} minutes: {result}");
     ensure!(growing.is_empty(), "these keep growing: {growing:?}");
@@ -178,4 +225,7 @@ fn a_leak_is_found_but_a_warm_up_or_a_spike_is_none() {
     assert_eq!(judge(|time| 100 + time.min(30)), Some(true));
     assert_eq!(judge(|time| if time > 85 { 1000 } else { 100 }), Some(true));
     assert_eq!(medians(&[1]), None);
+    let growth = |value: fn(u64) -> u64| growth_per_sample(&Vec::from_iter((0..90).map(value)));
+    assert_eq!(growth(|time| 5_000_000 + 9 * time + time % 2 * 100_000), Some(9));
+    assert_eq!(growth(|time| 1000 * time.min(30)), Some(0));
 }

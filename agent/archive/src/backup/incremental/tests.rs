@@ -21,7 +21,7 @@ pub(crate) fn entry(id: &str, timeline: u32, segment: u64) -> BackupMetadata {
         stop: Lsn(segment * MIB + 400),
         begun_ms: 1,
         ended_ms: i64::try_from(segment).expect("small"),
-        parts: Vec::new(),
+        parts: Vec::new().into(),
         bytes: 0,
         hash: String::new(),
         stored_bytes: 0,

@@ -22,7 +22,7 @@ pub(crate) fn entry(id: &str, timeline: u32, start: u64, stop: u64, ended_ms: i6
         stop: Lsn(stop),
         begun_ms: ended_ms - 10,
         ended_ms,
-        parts: Vec::new(),
+        parts: Vec::new().into(),
         bytes: 0,
         hash: String::new(),
         stored_bytes: 0,

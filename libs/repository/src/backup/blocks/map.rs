@@ -84,9 +84,9 @@ impl BlockMap {
             // A page that was modified during a backup can be torn in that backup, so only an LSN from before its start
             // identifies the content. A limit of 0 keeps no LSN.
             let keep_lsns_below = if trusts_lsns(backup) { backup.start.0 } else { 0 };
-            let part_numbers = (0..backup.parts.len()).collect();
-            let mut indexes =
-                index::read_all(repository, incarnation, &backup.id, &backup.parts, part_numbers);
+            let parts = backup.load_parts(repository).await?;
+            let part_numbers = (0..parts.len()).collect();
+            let mut indexes = index::read_all(repository, incarnation, &backup.id, &parts, part_numbers);
             while let Some((_, runs)) = indexes.try_next().await? {
                 for run in runs {
                     map.insert(&run, keep_lsns_below).map_err(temp_file_error)?;

@@ -107,12 +107,13 @@ pub(crate) async fn restore(
     // Visit the newest backup first, so that it claims a block before any older backup can.
     let mut claims = ClaimedBlocks::of(&disk.files);
     for backup in chain.iter().rev() {
-        let mut part_numbers: Vec<usize> = (0..backup.parts.len()).collect();
+        let part_list = &backup.load_parts(repository).await?;
+        let mut part_numbers: Vec<usize> = (0..part_list.len()).collect();
         if backup.is_packed() {
             // A packed backup is stored as bare blocks. If it was resumed, later parts have the newer content.
             part_numbers.reverse();
         }
-        let average_part_bytes = backup.stored_bytes / backup.parts.len().max(1) as u64;
+        let average_part_bytes = backup.stored_bytes / part_list.len().max(1) as u64;
         let concurrent_fetches =
             (threads * FETCH_BYTES / average_part_bytes.max(1)).clamp(threads / 2, threads * 3 / 2);
         // Local blocks are read and copied through the page cache, which must not be mixed with direct I/O.
@@ -120,10 +121,11 @@ pub(crate) async fn restore(
             && !disk.has_local_blocks()
             && claims.count() * DIRECT_IO_RUN_BLOCKS <= claims.capacity();
         let disk = &disk;
-        let mut parts = index::read_all(repository, incarnation, &backup.id, &backup.parts, part_numbers)
+        let mut parts = index::read_all(repository, incarnation, &backup.id, part_list, part_numbers)
             .map_ok(|(number, runs)| {
                 let runs = claims.claim(&disk.files, &runs);
-                restore_part(repository, incarnation, backup, number, runs, disk, is_direct)
+                let key = incarnation.part(&backup.id, number);
+                restore_part(repository, key, &part_list[number], runs, disk, is_direct)
             })
             .try_buffer_unordered(concurrent_fetches as usize)
             .boxed();
@@ -163,12 +165,11 @@ pub(crate) async fn restore(
     Ok(stats)
 }
 
-/// Restores `runs` from part `number`. Returns their size in bytes, and how many of those bytes were available locally.
+/// Restores `runs` from the part `key`. Returns their size in bytes, and how many of those bytes were available locally.
 async fn restore_part(
     repository: &Repository,
-    incarnation: &IncarnationKey,
-    backup: &BackupMetadata,
-    number: usize,
+    key: String,
+    part: &crate::backup::backup_metadata::Part,
     mut runs: Vec<Run>,
     disk: &Arc<RestoreDisk>,
     is_direct: bool,
@@ -180,18 +181,18 @@ async fn restore_part(
     }
     let missing = size_of_runs(&runs);
     if missing > 0 {
-        let key = incarnation.part(&backup.id, number);
         let ranges: Vec<Range<u64>> = runs.iter().filter_map(Run::part_range).collect();
-        let fetched = part_reader::fetch(repository, &key, &backup.parts[number], &ranges).await?;
+        let fetched = part_reader::fetch(repository, &key, part, &ranges).await?;
         // Decrypt the part and write its blocks. The outer error is a local failure, and the inner one is damage in the
         // part.
         let written = disk.run(move |disk| match fetched.open() {
             Ok(mut reader) => disk.write(&runs, &mut reader, is_direct),
             Err(damage) => Ok(Err(damage)),
         });
-        written
-            .await?
-            .map_err(|damage| repository.damaged(&key, damage))?;
+        if let Err(damage) = written.await? {
+            repository.confirm_damage(&key).await;
+            return Err(repository.damaged(&key, damage));
+        }
     }
     Ok((total, total - missing))
 }

@@ -220,7 +220,7 @@ async fn one_percent_of_changed_pages_stores_less_than_three_percent() {
     let mut data = data(2500);
     let full = fixture.back_up_with_defaults("full", None, &data).await;
     // The last part has the control file, the label and the manifest.
-    assert_eq!((full.parts.len(), full.bytes), (3, full.source_bytes()));
+    assert_eq!((full.parts.count(), full.bytes), (3, full.source_bytes()));
     for number in (7..2500).step_by(100) {
         set_page(&mut data, number, &page(9000 + number as u64, START + 8));
     }
@@ -523,9 +523,12 @@ async fn an_interrupted_backup_continues_with_current_content() {
         ..BlockReuse::default()
     };
     let resumed = fixture.back_up("first", "n2", None, reuse, &data).await;
-    let added: u64 = resumed.parts[4..].iter().map(|part| part.bytes).sum();
+    let added: u64 = resumed.parts.loaded().unwrap()[4..]
+        .iter()
+        .map(|part| part.bytes)
+        .sum();
     assert!(
-        !resumed.parts[1].exists() && added < 2052 * PAGE as u64,
+        !resumed.parts.loaded().unwrap()[1].exists() && added < 2052 * PAGE as u64,
         "{added}"
     );
     fixture.assert_restores_to(&resumed, &data).await;

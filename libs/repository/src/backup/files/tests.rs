@@ -238,13 +238,15 @@ async fn the_parts_of_any_number_of_workers_form_one_tar_archive() {
         assert!(
             backup
                 .parts
+                .loaded()
+                .unwrap()
                 .iter()
                 .all(|part| part.exists() && part.bytes <= 16 << 20)
         );
         assert_eq!(Some(progress.read_bytes), progress.total_bytes);
 
         let mut archive = Vec::new();
-        for number in 0..backup.parts.len() {
+        for number in 0..backup.parts.count() {
             let key = fixture.incarnation.part(&backup.id, number);
             archive.extend(fixture.repository.read(&key).await.unwrap().1);
         }

@@ -155,7 +155,7 @@ impl AuxiliaryObjects {
         for expiring in &mut items {
             let mark = self.marks.get(&expiring.name).map(|(_, mark)| mark);
             expiring.marked_ms = mark.map(|mark| mark.marked_ms);
-            expiring.due_ms = mark.map_or(now_ms.saturating_add(policy.grace.ms), |mark| mark.due_ms);
+            expiring.due_ms = policy.due_ms(mark.map(|it| it.due_ms), now_ms);
         }
         items
     }

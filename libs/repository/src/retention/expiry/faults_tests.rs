@@ -176,7 +176,7 @@ async fn assert_restorable(repository: &Repository, case: &str) -> BTreeSet<Stri
             "{case}: {}",
             entry.id
         );
-        for number in 0..entry.parts.len() {
+        for number in 0..entry.parts.count() {
             let read = repository.read(&incarnation().part(&entry.id, number)).await;
             assert!(read.is_ok(), "{case}: {}: {read:?}", entry.id);
         }
@@ -519,7 +519,7 @@ async fn tolerates_many_pins_and_reports_slow_store() {
             .expect("pin the backup");
     }
     // Reading the pins sequentially would exceed the time limit of the check.
-    for (latency, is_deleted) in [(Duration::from_secs(1), true), (Duration::from_secs(10), false)] {
+    for (latency, is_deleted) in [(Duration::from_secs(10), true), (Duration::from_secs(59), false)] {
         let inner = forked(&inner);
         let slow = Repository::from_store(FaultyStore::slow(&inner, latency, Duration::ZERO))
             .await

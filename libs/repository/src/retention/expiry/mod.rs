@@ -231,6 +231,7 @@ async fn expire_once(run: ExpiryRun<'_>) -> Result<ExpiryReport, Error> {
         now_ms,
         deleted: DeletionSummary::default(),
         deferred: Vec::new(),
+        has_spared_parent: false,
         progress: progress.unwrap_or(&|_| {}),
     };
     sweeper
@@ -241,8 +242,19 @@ async fn expire_once(run: ExpiryRun<'_>) -> Result<ExpiryReport, Error> {
     // Evaluate the policy again, so that WAL retention is based on the backups that exist now.
     let (snapshot, decision) =
         RetentionSnapshot::evaluate(repository, incarnation, running_backups, policy, now_ms).await?;
-    wal::mark_and_sweep(&mut sweeper, &snapshot, &decision).await?;
+    if !sweeper.has_spared_parent && !snapshot.has_overtaken_backup(&decision) {
+        wal::mark_and_sweep(&mut sweeper, &snapshot, &decision).await?;
+    }
     auxiliary.mark_and_sweep(&mut sweeper, &report.beside).await?;
+    crate::damage::remove_marks(repository, incarnation, &Default::default()).await?;
+    for directory in [
+        incarnation.backups(),
+        incarnation.wal(),
+        incarnation.dumps(),
+        incarnation.pins(),
+    ] {
+        repository.store.remove_empty_directories(&directory).await;
+    }
     report.deleted = sweeper.deleted;
     report.put_off = sweeper.deferred;
     Ok(report)
@@ -277,9 +289,7 @@ fn expiring_backups(
 ) -> Vec<ExpiringBackup> {
     let mark_times = |id: &str| {
         let tombstone = snapshot.tombstones.get(id);
-        let due = tombstone.map_or(now_ms.saturating_add(policy.grace.ms), |tombstone| {
-            tombstone.due_ms
-        });
+        let due = policy.due_ms(tombstone.map(|it| it.due_ms), now_ms);
         (tombstone.map(|tombstone| tombstone.marked_ms), due)
     };
     let finished = decision.expired.iter().map(|expired| {

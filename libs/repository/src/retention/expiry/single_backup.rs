@@ -134,10 +134,17 @@ async fn delete_once(
         now_ms,
         deleted: DeletionSummary::default(),
         deferred: Vec::new(),
+        has_spared_parent: false,
         progress: &|_| {},
     };
-    let may_delete = |input: &RetentionInput<'_>| obstacle(input, id).is_none();
-    sweeper.sweep(&snapshot, &target, &may_delete).await?;
+    let deletable = |input: &RetentionInput<'_>| {
+        obstacle(input, id)
+            .is_none()
+            .then(|| id.to_owned())
+            .into_iter()
+            .collect()
+    };
+    sweeper.sweep(&snapshot, &[target], &deletable).await?;
     let deferred = sweeper.deferred.pop();
     Ok(deferred.map_or(Ok(()), |it| Err(Obstacle::Changed(it.why))))
 }

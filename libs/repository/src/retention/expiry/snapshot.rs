@@ -2,7 +2,7 @@
 //! identifier).
 
 use super::{ABANDONED_BACKUP_MS, Tombstone};
-use crate::backup::backup_metadata::{BackupMetadata, backups};
+use crate::backup::backup_metadata::{BackupMetadata, confirmed_backups};
 use crate::error::Error;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
@@ -41,6 +41,7 @@ pub(super) struct UnfinishedBackup {
     pub stored_bytes: u64,
     /// When its newest object was written, in Unix milliseconds.
     pub newest_ms: i64,
+    pub oldest_ms: Option<i64>,
 }
 
 impl RetentionSnapshot {
@@ -70,7 +71,7 @@ impl RetentionSnapshot {
         running_backups: &[String],
     ) -> Result<RetentionSnapshot, Error> {
         let ids = repository.store.list_dirs(&incarnation.backups()).await?;
-        let backups = backups(repository, incarnation).await?;
+        let backups = confirmed_backups(repository, incarnation).await?;
         // A backup directory without metadata belongs to an unfinished backup.
         let mut unfinished: BTreeMap<String, UnfinishedBackup> = BTreeMap::new();
         for id in ids
@@ -84,6 +85,7 @@ impl RetentionSnapshot {
                 let backup = unfinished.entry(id.clone()).or_default();
                 backup.stored_bytes += listed.bytes;
                 backup.newest_ms = backup.newest_ms.max(listed.modified_ms);
+                backup.oldest_ms = backup.oldest_ms.into_iter().chain([listed.modified_ms]).min();
             }
         }
         let tombstones: Vec<(String, Tombstone)> = repository.read_all(&incarnation.tombstones()).await?;
@@ -158,6 +160,23 @@ impl RetentionSnapshot {
             Box::pin(WindowTimes::default().read(repository, incarnation, &inventory, window)).await;
         }
         Ok((before, after))
+    }
+
+    /// Returns whether a running backup began before the oldest one that stays. Only its end will show which WAL it needs.
+    pub(super) fn has_overtaken_backup(&self, decision: &RetentionDecision) -> bool {
+        let is_kept = |id: &String| decision.kept.iter().any(|kept| kept.backup == *id);
+        let kept_since_ms = self
+            .backups
+            .iter()
+            .find(|it| is_kept(&it.id))
+            .map(|it| it.begun_ms);
+        let running = self
+            .running_backups
+            .iter()
+            .filter_map(|id| self.unfinished.get(id));
+        running
+            .map(|it| it.oldest_ms)
+            .any(|begun_ms| begun_ms < kept_since_ms)
     }
 
     /// Returns the abandoned backups, with the stored size of their leftovers. These are the unfinished backups that

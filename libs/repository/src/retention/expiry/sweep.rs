@@ -8,6 +8,7 @@
 
 use super::snapshot::RetentionSnapshot;
 use super::{DeferredDeletion, DeletionSummary, ExpiringBackup, ExpiryReport, Tombstone};
+use crate::backup::attempts::attempts;
 use crate::backup::backup_metadata::backups;
 use crate::error::Error;
 use crate::format::envelope::Kind;
@@ -16,20 +17,58 @@ use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::retention::pins::{drill_proofs, pins};
 use crate::retention::{RetentionInput, RetentionPolicy, decide};
-use crate::store::CreateOutcome;
+use crate::store::{CreateOutcome, ListedObject};
 use futures::StreamExt;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// The number of objects deleted concurrently.
 const CONCURRENCY: usize = 8;
-/// The maximum duration of the final check before a deletion. If it takes longer, the backup is left to the next run.
-const CHECK_TIME_LIMIT: Duration = Duration::from_secs(60);
+/// The most backups that share one final check, which reads the state of all backups.
+const MAX_BATCH: usize = 256;
+/// How long a deletion marker may be relied on. After that, the backup is left to the next run.
+const CHECK_TIME_LIMIT: Duration = Duration::from_secs(600);
+/// An unfinished backup that was written to this recently may be running, although no agent has reported it.
+const RUNNING_MS: u64 = 3_600_000;
 /// A deletion that began this long ago counts as abandoned.
 const ABANDONED_DELETION_MS: i64 = 3_600_000;
 
-/// Decides whether a backup may be deleted.
-type MayDelete<'a> = &'a (dyn Fn(&RetentionInput<'_>) -> bool + Sync);
+/// Returns the IDs of the finished backups that may be deleted.
+type Deletable<'a> = &'a (dyn Fn(&RetentionInput<'_>) -> BTreeSet<String> + Sync);
+
+/// The state of the repository after the deletions of a batch were announced.
+struct FinalCheck {
+    /// Maps each finished backup to its parent.
+    finished: BTreeMap<String, Option<String>>,
+    deletable: BTreeSet<String>,
+    /// Maps the backups whose blocks a running backup reuses to the ID of that backup.
+    reused: BTreeMap<String, String>,
+}
+
+impl FinalCheck {
+    fn reason_to_keep(&self, expiring: &ExpiringBackup) -> Option<String> {
+        let id = &expiring.backup;
+        let reason = match (expiring.finished, self.finished.contains_key(id)) {
+            (false, true) => "the backup has since finished",
+            (true, _) if self.finished.values().flatten().any(|parent| parent == id) => {
+                "an incremental backup depends on the backup"
+            }
+            (true, true) if !self.deletable.contains(id) => {
+                "the backup is now pinned or retained by the policy"
+            }
+            // If a concurrent run has deleted the metadata, the remaining objects must still be deleted.
+            (true, false) => return None,
+            _ => {
+                let running = self.reused.get(id)?;
+                return Some(format!(
+                    "unfinished backup \"{running}\" uses its blocks, and may still be running"
+                ));
+            }
+        };
+        Some(reason.to_owned())
+    }
+}
 
 /// The state of one retention run while it marks and deletes objects.
 pub(super) struct Sweeper<'a> {
@@ -39,6 +78,8 @@ pub(super) struct Sweeper<'a> {
     pub now_ms: i64,
     pub deleted: DeletionSummary,
     pub deferred: Vec<DeferredDeletion>,
+    /// Whether a running backup builds on an expired one, and so may need expired WAL too.
+    pub has_spared_parent: bool,
     /// Called with the number of objects deleted so far.
     pub progress: &'a (dyn Fn(u64) + Sync),
 }
@@ -51,11 +92,15 @@ impl Sweeper<'_> {
         snapshot: &RetentionSnapshot,
         expiring: &[ExpiringBackup],
     ) -> Result<(), Error> {
+        if snapshot.deletions_begun.is_empty() {
+            return Ok(());
+        }
+        let data_keys = self.repository.list(&self.incarnation.keys()).await?;
         for (id, begun_ms) in &snapshot.deletions_begun {
             if !snapshot.backups.iter().any(|entry| entry.id == *id) {
                 // The backup's writer may be about to write the metadata. That is safe: the writer then finds the
                 // deletion marker, and deletes the metadata again.
-                self.delete_remains(id).await?;
+                self.delete_remains(id, &data_keys).await?;
             } else if expiring.iter().all(|it| it.backup != *id)
                 && begun_ms.saturating_add(ABANDONED_DELETION_MS) < self.now_ms
             {
@@ -109,114 +154,161 @@ impl Sweeper<'_> {
         expiring: &[ExpiringBackup],
     ) -> Result<(), Error> {
         // Delete the newest first, so that an incremental backup is deleted before its parent.
-        let (now_ms, policy) = (self.now_ms, self.policy);
-        for expiring in expiring.iter().rev().filter(|expiring| expiring.due_ms <= now_ms) {
-            let is_expired = |input: &RetentionInput<'_>| {
-                let expired = decide(policy, input).expired;
-                expired.iter().any(|it| it.backup == expiring.backup)
-            };
-            self.sweep(snapshot, expiring, &is_expired).await?;
+        let due = Vec::from_iter(
+            expiring
+                .iter()
+                .rev()
+                .filter(|it| it.due_ms <= self.now_ms)
+                .cloned(),
+        );
+        let policy = self.policy;
+        let expired = |input: &RetentionInput<'_>| {
+            decide(policy, input)
+                .expired
+                .into_iter()
+                .map(|it| it.backup)
+                .collect()
+        };
+        // The first batches are small, because a full disk has no room for many markers.
+        let (mut rest, mut size) = (due.as_slice(), 1);
+        while !rest.is_empty() {
+            let batch;
+            (batch, rest) = rest.split_at(size.min(rest.len()));
+            self.sweep(snapshot, batch, &expired).await?;
+            size = MAX_BATCH.min(2 * size);
         }
         Ok(())
     }
 
-    /// Deletes one backup: creates the deletion marker, checks again that the backup is not needed, and then deletes
-    /// the metadata before the content. Defers the deletion if the check objects or takes too long. `may_delete`
-    /// decides about a finished backup, from the repository's current state.
+    /// Deletes backups in the given order: creates their deletion markers, checks again that they are not needed, and
+    /// then deletes the metadata before the content. Defers a deletion if the check objects or takes too long.
     pub(super) async fn sweep(
         &mut self,
         snapshot: &RetentionSnapshot,
-        expiring: &ExpiringBackup,
-        may_delete: MayDelete<'_>,
+        batch: &[ExpiringBackup],
+        deletable: Deletable<'_>,
     ) -> Result<(), Error> {
-        let (id, marker_key) = (
-            &expiring.backup,
-            self.incarnation.deletion_marker(&expiring.backup),
-        );
-        let check_started = Instant::now();
-        let tombstone = Tombstone {
-            backup: id.clone(),
-            marked_ms: self.now_ms,
-            due_ms: expiring.due_ms,
-        };
-        let created = self
-            .repository
-            .create_json(marker_key.clone(), Kind::Mark, id, &tombstone)
-            .await?;
-        let keep_reason = self.reason_to_keep(snapshot, expiring, may_delete).await?;
-        let elapsed = check_started.elapsed();
-        let deferred = keep_reason.map(str::to_owned).or_else(|| {
-            (elapsed > CHECK_TIME_LIMIT).then(|| {
+        let (repository, incarnation, begun) = (self.repository, self.incarnation, Instant::now());
+        let mut markers = Vec::new();
+        for ExpiringBackup { backup, due_ms, .. } in batch {
+            let tombstone = Tombstone {
+                backup: backup.clone(),
+                marked_ms: self.now_ms,
+                due_ms: *due_ms,
+            };
+            markers.push(
+                repository
+                    .create_json(
+                        incarnation.deletion_marker(backup),
+                        Kind::Mark,
+                        backup,
+                        &tombstone,
+                    )
+                    .await?,
+            );
+        }
+        let (mut check, mut deleted) = (self.final_check(snapshot, deletable).await?, Vec::new());
+        for (expiring, marker) in batch.iter().zip(markers) {
+            let id = &expiring.backup;
+            let too_slow = (begun.elapsed() > CHECK_TIME_LIMIT).then(|| {
                 format!(
                     "checking whether the backup is still needed took {} s (limit: {} s): the storage is \
                      slow or holds very many pins and drill results; the next run will retry",
-                    elapsed.as_secs(),
+                    begun.elapsed().as_secs(),
                     CHECK_TIME_LIMIT.as_secs()
                 )
-            })
-        });
-        if let Some(why) = deferred {
-            self.deferred.push(DeferredDeletion {
-                backup: id.clone(),
-                why,
             });
-            // Remove the deletion marker only if this run created it, because a concurrent run may rely on it.
-            if created == CreateOutcome::New {
-                self.repository.delete(&marker_key).await?;
+            if let Some(why) = check.reason_to_keep(expiring).or(too_slow) {
+                self.has_spared_parent |= expiring.finished && check.reused.contains_key(id);
+                self.deferred.push(DeferredDeletion {
+                    backup: id.clone(),
+                    why,
+                });
+                // Remove the deletion marker only if this run created it, because a concurrent run may rely on it.
+                if marker == CreateOutcome::New {
+                    repository.delete(&incarnation.deletion_marker(id)).await?;
+                }
+                continue;
             }
-            return Ok(());
+            if expiring.finished {
+                repository.delete(&incarnation.backup(id)).await?;
+                check.finished.remove(id);
+                self.deleted.objects += 1;
+            }
+            deleted.push(id);
         }
-        if expiring.finished {
-            self.repository.delete(&self.incarnation.backup(id)).await?;
-            self.deleted.objects += 1;
+        let data_keys = repository.list(&incarnation.keys()).await?;
+        for id in deleted {
+            self.delete_remains(id, &data_keys).await?;
+            let backup = snapshot.backups.iter().find(|backup| backup.id == *id);
+            for mark in backup.map(|backup| backup.marks.clone()).unwrap_or_default() {
+                repository.delete(&mark.key(incarnation, id)).await?;
+            }
+            self.deleted.backups.push(id.clone());
         }
-        self.delete_remains(id).await?;
-        let deleted = snapshot.backups.iter().filter(|backup| backup.id == *id);
-        for mark in deleted.flat_map(|backup| &backup.marks) {
-            self.repository.delete(&mark.key(self.incarnation, id)).await?;
-        }
-        self.deleted.backups.push(id.clone());
         Ok(())
     }
 
-    /// Returns the reason to keep a backup after all, if any. Calls `may_delete` with the current pins, drill
-    /// results and backups, which may include new incremental backups based on it.
-    async fn reason_to_keep(
+    /// Reads what may have changed since `snapshot`: the running and finished backups, the pins and the drill results.
+    async fn final_check(
         &self,
         snapshot: &RetentionSnapshot,
-        expiring: &ExpiringBackup,
-        may_delete: MayDelete<'_>,
-    ) -> Result<Option<&'static str>, Error> {
-        let current = backups(self.repository, self.incarnation).await?;
-        if !expiring.finished {
-            let finished = current.iter().any(|entry| entry.id == expiring.backup);
-            return Ok(finished.then_some("the backup has since finished"));
-        }
-        if current
-            .iter()
-            .any(|entry| entry.parent.as_deref() == Some(expiring.backup.as_str()))
-        {
-            return Ok(Some("an incremental backup depends on the backup"));
-        }
-        // `proofs` are the successful restore drills, which can make the policy retain the tested backup.
+        deletable: Deletable<'_>,
+    ) -> Result<FinalCheck, Error> {
+        let (repository, incarnation) = (self.repository, self.incarnation);
+        // The attempts come first, because a writer withdraws its marker after it has written the metadata.
+        let reused = self.reused_backups(snapshot).await?;
+        let current = backups(repository, incarnation).await?;
+        // A successful restore drill can make the policy retain the tested backup.
         let (pins, proofs) = (
-            pins(self.repository, self.incarnation).await?,
-            drill_proofs(self.repository, self.incarnation).await?,
+            pins(repository, incarnation).await?,
+            drill_proofs(repository, incarnation).await?,
         );
-        let expired = may_delete(&RetentionInput {
-            backups: &current,
-            pins: &pins,
-            proofs: &proofs,
-            ..snapshot.input(self.now_ms)
-        });
-        // If a concurrent run has deleted the metadata, the remaining objects must still be deleted.
-        let gone = !current.iter().any(|entry| entry.id == expiring.backup);
-        Ok((!expired && !gone).then_some("the backup is now pinned or retained by the policy"))
+        Ok(FinalCheck {
+            deletable: deletable(&RetentionInput {
+                backups: &current,
+                pins: &pins,
+                proofs: &proofs,
+                ..snapshot.input(self.now_ms)
+            }),
+            finished: current.into_iter().map(|it| (it.id, it.parent)).collect(),
+            reused,
+        })
+    }
+
+    async fn reused_backups(&self, snapshot: &RetentionSnapshot) -> Result<BTreeMap<String, String>, Error> {
+        let mut ids = BTreeSet::from_iter(
+            self.repository
+                .store
+                .list_dirs(&self.incarnation.backups())
+                .await?,
+        );
+        for known in snapshot
+            .backups
+            .iter()
+            .map(|it| &it.id)
+            .chain(&self.deleted.backups)
+        {
+            ids.remove(known);
+        }
+        let mut reused = BTreeMap::new();
+        for id in ids {
+            let written_ms = snapshot.unfinished.get(&id).map(|it| it.newest_ms);
+            let is_active = snapshot.running_backups.contains(&id)
+                || written_ms.is_some_and(|ms| ms.abs_diff(self.now_ms) < RUNNING_MS);
+            for attempt in attempts(self.repository, self.incarnation, &id).await? {
+                let is_new = Some(attempt.begun_ms) > written_ms;
+                let own_blocks = is_new.then(|| id.clone());
+                let parent = attempt.parent.filter(|_| is_new || is_active);
+                reused.extend(own_blocks.into_iter().chain(parent).map(|it| (it, id.clone())));
+            }
+        }
+        Ok(reused)
     }
 
     /// Deletes the remains of a backup whose metadata is gone: its content, data keys and expired pins, and finally its
     /// markers.
-    pub(super) async fn delete_remains(&mut self, id: &str) -> Result<(), Error> {
+    async fn delete_remains(&mut self, id: &str, data_keys: &[ListedObject]) -> Result<(), Error> {
         let mut keys = Vec::new();
         for listed in self.repository.list(&self.incarnation.backup_dir(id)).await? {
             // If metadata has appeared meanwhile, its writer deletes it again.
@@ -225,10 +317,10 @@ impl Sweeper<'_> {
                 keys.push(listed.key);
             }
         }
-        for listed in self.repository.list(&self.incarnation.keys()).await? {
+        for listed in data_keys {
             // A client can choose the ID "wal", whose data keys are named like those of the WAL.
             if id != "wal" && is_key_of(&listed.key, id) {
-                keys.push(listed.key);
+                keys.push(listed.key.clone());
             }
         }
         // An empty pin name gives the prefix of all pins of this backup.

@@ -71,7 +71,7 @@ pub(super) async fn mark_and_sweep(
             repository.delete(&stale_key).await?;
         }
         marked.extend(still_expired.iter().copied());
-        if mark.due_ms <= sweeper.now_ms {
+        if sweeper.policy.due_ms(Some(mark.due_ms), sweeper.now_ms) <= sweeper.now_ms {
             due.push((key, still_expired));
         }
     }
@@ -128,7 +128,7 @@ async fn sweep(
     let mut to_delete: BTreeMap<TimelineId, BTreeSet<u64>> = BTreeMap::new();
     for span in spans.iter().flat_map(|span| span.without(&needed)) {
         if let Some(archived) = inventory.segments.get(&span.timeline) {
-            let numbers = archived.range(span.first..=span.last).copied();
+            let numbers = archived.range(span.first..=span.last);
             to_delete.entry(span.timeline).or_default().extend(numbers);
         }
     }

@@ -156,3 +156,71 @@ async fn finished_incremental_keeps_parent_despite_concurrent_sweep() {
         "{finished} finished, {refused} refused: the race was not exercised"
     );
 }
+
+#[tokio::test]
+async fn the_parent_of_a_running_backup_stays() {
+    let repository = open(&populated_store().await).await;
+    let copied = copy(&repository, "late", 10, Some("f2"))
+        .await
+        .expect("copy the files");
+    // The cluster reports a backup that has written nothing for long. A recent write counts without that.
+    for (day, running) in [(0, vec![]), (1, vec!["late".to_owned()])] {
+        let expired = expire(
+            &repository,
+            &incarnation(),
+            &policy(0),
+            days_from_now(day),
+            &running,
+            false,
+        )
+        .await;
+        let deferred = expired.expect("run retention").put_off;
+        assert!(
+            deferred
+                .iter()
+                .any(|it| it.backup == "f2" && it.why.contains("late")),
+            "{deferred:?}"
+        );
+    }
+    finish(copied, 10).await.expect("finish the backup");
+    let expected = ["f2", "f3", "late"].map(str::to_owned);
+    assert_eq!(
+        assert_restorable(&repository, "after the backup").await,
+        expected.into()
+    );
+}
+
+#[tokio::test]
+async fn the_calls_of_a_first_expiration_grow_linearly() {
+    let mut calls = Vec::new();
+    for count in [100, 400] {
+        let inner = populated_store().await;
+        let repository = open(&inner).await;
+        for number in 0..count {
+            let backup = crate::backup::backup_metadata::tests::entry(
+                &format!("old-{number}"),
+                1,
+                MIB,
+                MIB + 1,
+                number,
+            );
+            let created = repository.create_json(
+                incarnation().backup(&backup.id),
+                Kind::Backup,
+                &backup.id,
+                &backup,
+            );
+            created.await.expect("store the metadata");
+        }
+        let left = Arc::new(std::sync::atomic::AtomicU64::new(u64::MAX));
+        let counted = Repository::from_store(FaultyStore::crashing_with_counter(&inner, &left, false)).await;
+        let counted = counted.expect("open the repository");
+        let expired = expire(&counted, &incarnation(), &policy(0), days_from_now(0), &[], false).await;
+        assert_eq!(
+            expired.expect("run retention").deleted.backups.len() as i64,
+            count + 3
+        );
+        calls.push(u64::MAX - left.load(std::sync::atomic::Ordering::Relaxed));
+    }
+    assert!(calls[1] < 5 * calls[0], "{calls:?}");
+}

@@ -1,0 +1,130 @@
+//! The list of a backup's parts. It has megabytes for a large backup, so a listing keeps only its outline, and the list is
+//! read again for the backups that are used.
+
+use crate::backup::backup_metadata::{BackupMetadata, Part};
+use crate::error::Error;
+use crate::format::layout::IncarnationKey;
+use crate::repository::Repository;
+use crate::wal::segment_set::SegmentSet;
+use serde::{Deserialize, Serialize, Serializer};
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(from = "Vec<Part>")]
+pub struct PartList {
+    count: usize,
+    /// The numbers of the parts that exist, and of those that have a block index.
+    stored: SegmentSet,
+    indexed: SegmentSet,
+    loaded: Option<Arc<[Part]>>,
+}
+
+/// A part list without the parts' sizes and hashes.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct PartNumbers {
+    count: usize,
+    stored: Vec<RangeInclusive<u64>>,
+    indexed: Vec<RangeInclusive<u64>>,
+}
+
+impl From<Vec<Part>> for PartList {
+    fn from(parts: Vec<Part>) -> PartList {
+        let mut list = PartList::default();
+        for (number, part) in (0..).zip(&parts).filter(|(_, part)| part.exists()) {
+            list.stored.insert(number);
+            list.indexed.extend(part.index.as_ref().map(|_| number));
+        }
+        PartList {
+            count: parts.len(),
+            loaded: Some(parts.into()),
+            ..list
+        }
+    }
+}
+
+/// `BackupMetadata::hash` covers the parts themselves.
+impl PartialEq for PartList {
+    fn eq(&self, other: &PartList) -> bool {
+        (self.count, &self.stored, &self.indexed) == (other.count, &other.stored, &other.indexed)
+    }
+}
+
+impl Eq for PartList {}
+
+impl Serialize for PartList {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.loaded() {
+            Some(parts) => parts.serialize(serializer),
+            None => Err(serde::ser::Error::custom("the part list was not loaded")),
+        }
+    }
+}
+
+impl PartList {
+    /// Returns the number of parts, including those that a resumed backup has skipped.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.count
+    }
+
+    pub(crate) fn numbers(&self) -> PartNumbers {
+        PartNumbers {
+            count: self.count,
+            stored: self.stored.runs(0..=u64::MAX).collect(),
+            indexed: self.indexed.runs(0..=u64::MAX).collect(),
+        }
+    }
+
+    pub(crate) fn from_numbers(numbers: PartNumbers) -> PartList {
+        let set_of = |runs: Vec<RangeInclusive<u64>>| {
+            let mut set = SegmentSet::default();
+            runs.into_iter()
+                .filter(|run| !run.is_empty())
+                .for_each(|run| set.insert_range(run));
+            set
+        };
+        PartList {
+            count: numbers.count,
+            stored: set_of(numbers.stored),
+            indexed: set_of(numbers.indexed),
+            loaded: None,
+        }
+    }
+
+    pub(crate) fn stored(&self) -> &SegmentSet {
+        &self.stored
+    }
+
+    pub(crate) fn indexed(&self) -> &SegmentSet {
+        &self.indexed
+    }
+
+    pub(crate) fn loaded(&self) -> Option<&[Part]> {
+        self.loaded.as_deref()
+    }
+
+    pub(crate) fn unload(&mut self) {
+        self.loaded = None;
+    }
+}
+
+impl BackupMetadata {
+    /// Returns the parts, and reads them if this metadata is from a listing.
+    pub(crate) async fn load_parts(&self, repository: &Repository) -> Result<Arc<[Part]>, Error> {
+        if let Some(parts) = &self.parts.loaded {
+            return Ok(Arc::clone(parts));
+        }
+        let key = IncarnationKey::new(&self.cluster, self.system_id).backup(&self.id);
+        let stored: BackupMetadata = repository.read_json(&key).await?;
+        let parts = stored.parts.loaded.filter(|_| stored.hash == self.hash);
+        parts.ok_or_else(|| repository.damaged(&key, "the metadata has changed since it was listed"))
+    }
+
+    /// Returns this metadata with its part list, so that it can be used with another repository.
+    pub(crate) async fn with_parts(&self, repository: &Repository) -> Result<BackupMetadata, Error> {
+        let mut complete = self.clone();
+        complete.parts.loaded = Some(self.load_parts(repository).await?);
+        Ok(complete)
+    }
+}

@@ -1,0 +1,71 @@
+//! Keeps the objects that never change and that every listing needs, so that a process reads each of them once.
+
+use crate::backup::backup_metadata::BackupMetadata;
+use crate::store::ListedObject;
+use crate::wal::inventory::HistoryFile;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::Instant;
+
+#[derive(Debug, Default)]
+pub(crate) struct MetadataCache {
+    /// The metadata of backups, without their part lists.
+    pub backups: ObjectCache<BackupMetadata>,
+    pub histories: ObjectCache<HistoryFile>,
+    /// Held while a listing reads metadata of megabytes.
+    pub huge_read: tokio::sync::Mutex<()>,
+}
+
+#[derive(Debug)]
+pub(crate) struct ObjectCache<T>(Mutex<BTreeMap<String, Entry<T>>>);
+
+#[derive(Debug)]
+struct Entry<T> {
+    /// The object's size and time, which a repair changes.
+    object: ListedObject,
+    confirmed_at: Instant,
+    content: T,
+}
+
+impl<T> Default for ObjectCache<T> {
+    fn default() -> Self {
+        ObjectCache(Mutex::default())
+    }
+}
+
+impl<T: Clone> ObjectCache<T> {
+    /// Returns the content of `object`, which the store has just described.
+    pub(crate) fn get(&self, object: &ListedObject) -> Option<T> {
+        let mut entries = self.0.lock();
+        let entry = entries.get_mut(&object.key).filter(|it| it.object == *object)?;
+        entry.confirmed_at = Instant::now();
+        Some(entry.content.clone())
+    }
+
+    /// Returns the content of an object that the store has described within `max_age`.
+    pub(crate) fn get_recent(&self, key: &str, max_age: Duration) -> Option<T> {
+        let entries = self.0.lock();
+        let entry = entries
+            .get(key)
+            .filter(|it| it.confirmed_at.elapsed() < max_age)?;
+        Some(entry.content.clone())
+    }
+
+    pub(crate) fn insert(&self, object: ListedObject, content: T) {
+        let entry = Entry {
+            object,
+            confirmed_at: Instant::now(),
+            content,
+        };
+        self.0.lock().insert(entry.object.key.clone(), entry);
+    }
+
+    pub(crate) fn remove(&self, key: &str) {
+        self.0.lock().remove(key);
+    }
+
+    pub(crate) fn retain(&self, keep: impl Fn(&str) -> bool) {
+        self.0.lock().retain(|key, _| keep(key));
+    }
+}

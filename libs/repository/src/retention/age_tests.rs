@@ -1,0 +1,122 @@
+//! Tests that the work of a listing does not grow with what a process has already read.
+
+use crate::backup::backup_metadata::tests::entry;
+use crate::backup::backup_metadata::{Part, backups};
+use crate::format::envelope::Kind;
+use crate::format::layout::IncarnationKey;
+use crate::repository::Repository;
+use crate::retention::windows;
+use crate::test_support::faulty_store::FaultyStore;
+use crate::wal::inventory::Inventory;
+use crate::wal::inventory::tests::{MIB, inventory_with};
+use object_store::memory::InMemory;
+use pg_formats::{SystemId, TimelineId};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+#[tokio::test]
+async fn metadata_is_read_once_and_kept_without_its_parts() {
+    let (inner, calls_left) = (Arc::new(InMemory::new()), Arc::new(AtomicU64::new(u64::MAX)));
+    let store = FaultyStore::crashing_with_counter(&inner, &calls_left, false);
+    let repository = Repository::from_store(store).await.expect("open the repository");
+    let incarnation = IncarnationKey::new("demo", SystemId(1));
+    let part = Part {
+        bytes: 1,
+        hash: "a".to_owned(),
+        index: None,
+    };
+    for number in 0..40 {
+        let mut backup = entry(&number.to_string(), 1, 0, 1, number);
+        backup.parts = vec![part.clone(); 3].into();
+        let created =
+            repository.create_json(incarnation.backup(&backup.id), Kind::Backup, &backup.id, &backup);
+        created.await.expect("store the metadata");
+    }
+    let list = async || {
+        let before = calls_left.load(Ordering::Relaxed);
+        let listed = backups(&repository, &incarnation)
+            .await
+            .expect("list the backups");
+        (listed, before - calls_left.load(Ordering::Relaxed))
+    };
+    let ((_, first_calls), (listed, later_calls)) = (list().await, list().await);
+    assert_eq!(first_calls - later_calls, 40);
+    assert!(
+        listed
+            .iter()
+            .all(|it| it.parts.loaded().is_none() && it.parts.count() == 3)
+    );
+    let parts = listed[0].load_parts(&repository).await.expect("read the parts");
+    assert_eq!(parts.to_vec(), vec![part; 3]);
+}
+
+#[tokio::test]
+async fn a_listing_reads_only_the_outline_of_large_metadata_and_follows_its_damage() {
+    let repository = Repository::from_store(Arc::new(InMemory::new()))
+        .await
+        .expect("open the repository");
+    let incarnation = IncarnationKey::new("demo", SystemId(1));
+    let part = |number| Part {
+        bytes: 1,
+        hash: "a".repeat(if number == 7 { 0 } else { 64 }),
+        index: (number > 100).then(|| "b".repeat(64)),
+    };
+    let mut backup = entry("large", 1, 0, 1, 0);
+    backup.parts = Vec::from_iter((0..1000).map(part)).into();
+    let (key, json) = (
+        incarnation.backup("large"),
+        serde_json::to_vec(&backup).expect("serialize"),
+    );
+    let written = crate::backup::outline::write_outline(&repository, &incarnation, &backup, &json).await;
+    written.expect("store the outline");
+    let encoded = repository
+        .encode_object(Kind::Backup, "large", Default::default(), json, None)
+        .await;
+    // A listing that read the part list would notice this damage.
+    let mut object = encoded.expect("encode the metadata").to_vec();
+    object[50_000] ^= 1;
+    repository
+        .store
+        .create(&key, object.into())
+        .await
+        .expect("store the metadata");
+    let listed = backups(&repository, &incarnation)
+        .await
+        .expect("list the backups");
+    assert_eq!(listed, [backup]);
+    assert!(listed[0].load_parts(&repository).await.is_err());
+    let listed = backups(&repository, &incarnation)
+        .await
+        .expect("list the backups");
+    assert!(crate::unreliable(&listed, "large").is_some());
+}
+
+/// Work that depended on the number of segments would never finish.
+#[test]
+fn a_window_costs_no_work_for_each_segment() {
+    const PER_TIMELINE: u64 = 1 << 36;
+    let switches = Vec::from_iter((1..24).map(|it| (it, u64::from(it) * PER_TIMELINE * MIB)));
+    let histories = Vec::from_iter((2..=24).map(|it| (it, &switches[..it as usize - 1])));
+    let mut inventory: Inventory = inventory_with(&[], &histories);
+    let mut backups = Vec::new();
+    for timeline in 1..=24 {
+        let first = u64::from(timeline - 1) * PER_TIMELINE;
+        let segments = inventory.segments.entry(TimelineId(timeline)).or_default();
+        segments.insert_range(first..=first + PER_TIMELINE - 1);
+        for start in (0..15).map(|it| (first + it * 1000) * MIB) {
+            backups.push(entry(
+                &start.to_string(),
+                timeline,
+                start,
+                start + 1,
+                backups.len() as i64,
+            ));
+        }
+    }
+    let sizes = |inventory: &Inventory| {
+        Vec::from_iter(windows(&backups, inventory).iter().map(|it| it.backups.len()))
+    };
+    assert_eq!(sizes(&inventory), [360]);
+    inventory.damaged.insert((TimelineId(2), PER_TIMELINE + 1500));
+    assert_eq!(sizes(&inventory), [17, 343]);
+}
