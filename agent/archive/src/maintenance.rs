@@ -220,14 +220,22 @@ async fn verify_and_repair(
             "repository object failed verification"
         );
     }
-    if !verified.findings.is_empty() {
-        repair(repository, incarnation, all, &mut verified.findings).await?;
+    if !verified.findings.is_empty()
+        && let Err(error) = repair(repository, incarnation, all, &mut verified.findings).await
+    {
+        tracing::warn!(%error, "could not repair the repository");
     }
     if let Err(error) = repository::record_damage(repository, incarnation, &verified).await {
         tracing::warn!(%error, "could not record which backups are damaged");
     }
-    if sample.is_some() {
-        repository::finish_round(repository, incarnation, round).await?;
+    if sample.is_some()
+        && let Err(error) = repository::finish_round(repository, incarnation, round).await
+    {
+        // The next run would read the same sample. Damage is the more important result.
+        if verified.findings.is_empty() {
+            return Err(error);
+        }
+        tracing::warn!(%error, "could not record which sample was verified");
     }
     Ok(verified)
 }

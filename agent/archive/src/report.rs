@@ -137,7 +137,10 @@ async fn search_gaps(
     for opened in archive.repository_set.usable(&incarnation).await.0 {
         let (search, times) = searches
             .entry(format!("{}/{incarnation}", opened.plain.id()))
-            .or_default();
+            .or_insert_with(|| {
+                opened.plain.recheck_cached_backups();
+                Default::default()
+            });
         let listed = async {
             Ok::<_, Error>((
                 readable_backups(&opened.plain, &incarnation).await?,
@@ -159,6 +162,14 @@ async fn search_gaps(
                     report.damaged_objects = Some(format!(
                         "repository \"{name}\" has {count} damaged objects (first: {first})"
                     ));
+                } else if let Some(backup) = backups
+                    .iter()
+                    .find(|it| it.marks.contains(&repository::Mark::FailedVerification))
+                {
+                    let (name, id) = (opened.plain.name(), &backup.id);
+                    report.damaged_objects = Some(format!(
+                        "backup \"{id}\" in repository \"{name}\" is damaged or incomplete"
+                    ));
                 }
                 // A later backup of a node replaces what an earlier one has found there.
                 let damage = backups.iter().map(|it| (&it.node, it.damage.first()));
@@ -179,7 +190,9 @@ async fn search_gaps(
                     .filter(|it| verdict(it).is_none())
                     .cloned()
                     .collect();
-                if report.recoverable.is_none() {
+                // Only the headers of all objects would show which of them a damaged data key makes useless.
+                let has_keys = !damaged.iter().any(|key| key.starts_with(&incarnation.keys()));
+                if report.recoverable.is_none() && has_keys {
                     report.recoverable =
                         latest_period(&opened.plain, &incarnation, &reliable, &archived, times).await;
                 }

@@ -3,25 +3,63 @@
 //! A mark's name has the object's key, size and time. So it stops counting when the object is repaired or deleted, also
 //! by a version that knows no marks.
 
+use crate::backup::verdict::Mark;
 use crate::error::Error;
 use crate::format::envelope::{Header, Kind};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::store::ListedObject;
+use crate::store::retry::is_internal_error;
+use crate::store::{CreateOutcome, ListedObject};
 use futures::{StreamExt, TryStreamExt};
+use pg_formats::Lsn;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The name in the header of a mark that could not be deleted.
+const CANCELED: &str = "intact";
+
+/// What is wrong with an object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Damage {
+    /// None of the content can be used.
+    Total,
+    /// The WAL segment is stored as written, but recovery cannot pass this position.
+    InvalidFrom(Lsn),
+    /// One reader could not read the object. That only puts it into every sample.
+    Unreadable,
+}
+
+impl Damage {
+    fn suffix(self) -> String {
+        match self {
+            Damage::Total => String::new(),
+            Damage::InvalidFrom(at) => format!("+{:016X}", at.0),
+            Damage::Unreadable => "+unreadable".to_owned(),
+        }
+    }
+
+    fn of_mark(name: &str) -> Damage {
+        match name.split_once('+') {
+            Some((_, "unreadable")) => Damage::Unreadable,
+            Some((_, at)) => {
+                u64::from_str_radix(at, 16).map_or(Damage::Total, |at| Damage::InvalidFrom(Lsn(at)))
+            }
+            None => Damage::Total,
+        }
+    }
+}
 
 fn directory(incarnation: &IncarnationKey) -> String {
     format!("{}/objects", incarnation.damage_marks())
 }
 
-fn mark_of(incarnation: &IncarnationKey, object: &ListedObject) -> Option<String> {
+fn mark_of(incarnation: &IncarnationKey, object: &ListedObject, damage: Damage) -> Option<String> {
     let relative = object.key.strip_prefix(&format!("{incarnation}/"))?;
     let mark = format!(
-        "{}/{relative}@{}-{}",
+        "{}/{relative}@{}-{}{}",
         directory(incarnation),
         object.bytes,
-        object.modified_ms
+        object.modified_ms,
+        damage.suffix()
     );
     (!object.key.starts_with(&incarnation.damage_marks())).then_some(mark)
 }
@@ -29,8 +67,9 @@ fn mark_of(incarnation: &IncarnationKey, object: &ListedObject) -> Option<String
 /// A stored mark.
 pub(crate) struct DamageMark {
     pub key: String,
-    /// The key of the damaged object, unless that was repaired or deleted.
+    /// The key of the damaged object, unless that was repaired or deleted, or the mark was canceled.
     pub object: Option<String>,
+    pub damage: Damage,
 }
 
 pub(crate) async fn marks(
@@ -42,14 +81,21 @@ pub(crate) async fn marks(
             .key
             .strip_prefix(&directory(incarnation))
             .and_then(|it| it.rsplit_once('@'));
-        let object = match name {
-            Some((relative, _)) => repository.store.head(&format!("{incarnation}{relative}")).await?,
-            None => None,
+        let (object, damage) = match name {
+            Some((relative, name)) => (
+                repository.store.head(&format!("{incarnation}{relative}")).await?,
+                Damage::of_mark(name),
+            ),
+            None => (None, Damage::Total),
         };
-        let object = object.filter(|it| mark_of(incarnation, it).as_ref() == Some(&listed.key));
+        let mut object = object.filter(|it| mark_of(incarnation, it, damage).as_ref() == Some(&listed.key));
+        if object.is_some() && repository.is_canceled(&listed.key).await {
+            object = None;
+        }
         Ok(DamageMark {
             key: listed.key,
             object: object.map(|it| it.key),
+            damage,
         })
     };
     let listed = repository.list(&directory(incarnation)).await?;
@@ -68,8 +114,9 @@ pub async fn damaged_objects(
     repository: &Repository,
     incarnation: &IncarnationKey,
 ) -> Result<BTreeSet<String>, Error> {
-    let marks = marks(repository, incarnation).await?;
-    Ok(marks.into_iter().filter_map(|mark| mark.object).collect())
+    let marks = marks(repository, incarnation).await?.into_iter();
+    let certain = marks.filter(|mark| mark.damage != Damage::Unreadable);
+    Ok(certain.filter_map(|mark| mark.object).collect())
 }
 
 /// Deletes the marks that no longer count, and those of the objects that are `intact`.
@@ -79,8 +126,20 @@ pub(crate) async fn remove_marks(
     intact: &BTreeSet<String>,
 ) -> Result<(), Error> {
     for mark in marks(repository, incarnation).await? {
-        if mark.object.is_none_or(|object| intact.contains(&object)) {
-            repository.delete(&mark.key).await?;
+        if mark
+            .object
+            .as_ref()
+            .is_some_and(|object| !intact.contains(object))
+        {
+            continue;
+        }
+        match repository.delete(&mark.key).await {
+            Err(Error::DeleteDenied { .. }) if mark.object.is_none() => {}
+            Err(Error::DeleteDenied { .. }) => {
+                let content = repository.mark_content(CANCELED).await?;
+                repository.store.replace(&mark.key, content).await?;
+            }
+            result => result?,
         }
     }
     Ok(())
@@ -91,12 +150,58 @@ impl Repository {
     /// this repository.
     pub(crate) async fn read(&self, key: &str) -> Result<(Header, Vec<u8>), Error> {
         let result = self.read_once(key).await;
-        if let Err(Error::Damaged { key: damaged, .. }) = &result
-            && damaged == key
-        {
-            Box::pin(self.confirm_damage(key)).await;
+        if let Err(error) = &result {
+            Box::pin(self.note_failed_read(key, error)).await;
         }
         result
+    }
+
+    /// Records the damage that a failure to read `key` shows, if any.
+    pub(crate) async fn note_failed_read(&self, key: &str, error: &Error) {
+        match error {
+            Error::Damaged { key: damaged, .. } if damaged == key => self.confirm_damage(key).await,
+            Error::Missing { key: missing, .. } if missing == key => {
+                if let Err(error) = self.mark_incomplete_backup(key).await {
+                    tracing::debug!(key, %error, "could not record that the backup is incomplete");
+                }
+            }
+            _ if self.fails_alone(key, error).await => {
+                if let Ok(Some(object)) = self
+                    .store
+                    .with_retry_time(std::time::Duration::ZERO)
+                    .head(key)
+                    .await
+                {
+                    let _ = self.mark_damaged(&object, Damage::Total).await;
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Marks the backup that lacks the object `key`. A deletion begins with the metadata, and a writer ends with it.
+    async fn mark_incomplete_backup(&self, key: &str) -> Result<(), Error> {
+        let names = Vec::from_iter(key.split('/').skip(2));
+        let (Some(incarnation), ["backups", id, "parts" | "index" | "files", ..]) =
+            (IncarnationKey::from_object_key(key), names.as_slice())
+        else {
+            return Ok(());
+        };
+        if self.exists(&incarnation.backup(id)).await? && !self.exists(key).await? {
+            let mark = Mark::FailedVerification.key(&incarnation, id);
+            self.store.create(&mark, self.mark_content(id).await?).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the store keeps failing for this one object, as some do after a checksum failure.
+    pub(crate) async fn fails_alone(&self, key: &str, error: &Error) -> bool {
+        let store = self.store.with_retry_time(std::time::Duration::ZERO);
+        let works = async || matches!(crate::repository::read_marker(&store).await, Ok(Some(_)));
+        is_internal_error(error)
+            && works().await
+            && store.get(key).await.is_err_and(|error| is_internal_error(&error))
+            && works().await
     }
 
     /// Marks an object if a second read also finds damage, so that it did not arise in transit. A reader may lack the
@@ -106,7 +211,7 @@ impl Repository {
             if let Some(object) = self.store.head(key).await?
                 && matches!(self.read_once(key).await, Err(Error::Damaged { key: damaged, .. }) if damaged == key)
             {
-                self.mark_damaged(&object).await?;
+                self.mark_damaged(&object, Damage::Total).await?;
             }
             Ok::<(), Error>(())
         };
@@ -115,17 +220,32 @@ impl Repository {
         }
     }
 
-    pub(crate) async fn mark_damaged(&self, object: &ListedObject) -> Result<(), Error> {
+    pub(crate) async fn mark_damaged(&self, object: &ListedObject, damage: Damage) -> Result<(), Error> {
         self.cache.backups.remove(&object.key);
         let incarnation = IncarnationKey::from_object_key(&object.key);
-        let Some(mark) = incarnation.and_then(|it| mark_of(&it, object)) else {
+        let Some(mark) = incarnation.and_then(|it| mark_of(&it, object, damage)) else {
             return Ok(());
         };
+        let content = self.mark_content("damaged").await?;
+        if self.store.create(&mark, content.clone()).await? == CreateOutcome::Exists
+            && self.is_canceled(&mark).await
+        {
+            self.store.replace(&mark, content).await?;
+        }
+        Ok(())
+    }
+
+    async fn is_canceled(&self, mark: &str) -> bool {
+        self.header(mark)
+            .await
+            .is_ok_and(|header| header.name == CANCELED)
+    }
+
+    async fn mark_content(&self, name: &str) -> Result<bytes::Bytes, Error> {
         let mut plain = self.clone();
         plain.encoding.key = None;
-        let content = plain
-            .encode_object(Kind::Mark, "damaged", BTreeMap::new(), b"null", None)
-            .await?;
-        self.store.create(&mark, content).await.map(drop)
+        plain
+            .encode_object(Kind::Mark, name, BTreeMap::new(), b"null", None)
+            .await
     }
 }

@@ -28,7 +28,7 @@ use units::HumanDuration;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The store returned an error.
-    #[error("repository \"{repository}\": could not {action} \"{key}\": {source}")]
+    #[error("repository \"{repository}\": could not {action} \"{key}\": {}", with_root_cause(.source))]
     Store {
         repository: String,
         action: &'static str,
@@ -114,6 +114,16 @@ pub enum Error {
         path: String,
         source: std::io::Error,
     },
+}
+
+/// The HTTP client's message omits causes such as an untrusted certificate.
+fn with_root_cause(error: &object_store::Error) -> String {
+    let causes = std::iter::successors(std::error::Error::source(error), |cause| cause.source());
+    let (text, root) = (error.to_string(), causes.last().map(ToString::to_string));
+    match root.filter(|root| !text.contains(root)) {
+        Some(root) => format!("{text}: {root}"),
+        None => text,
+    }
 }
 
 impl Error {

@@ -54,7 +54,7 @@ mod wal;
 pub use adoption::{adopt, reinitialize};
 pub use backup::backup_metadata::{
     BackupMetadata, BlockIndexInfo, Part, Tablespace, backups, chain, complete_backups, manifest_of,
-    readable_backups,
+    readable_backups, usable_backups,
 };
 pub use backup::blocks::{InterruptedBackup, Seed, find_interrupted};
 pub use backup::changed_templates::BackupWal;

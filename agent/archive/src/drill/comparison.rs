@@ -12,7 +12,7 @@ use crate::compare::report::Findings;
 use crate::compare::server::Server;
 use agent_core::cluster::{ClusterState, TablePosition};
 use pg_formats::Lsn;
-use repository::{Inventory, RecoverySetup, RecoveryTarget, RestorePlan, backups, inventory, plan};
+use repository::{Inventory, RecoverySetup, RecoveryTarget, RestorePlan, inventory, plan, usable_backups};
 use std::time::{Duration, Instant};
 
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -47,7 +47,7 @@ pub(super) async fn read_primary(
     let Position {
         timeline, lsn, end, ..
     } = position.ok_or(CompareError::NoReply)?;
-    let all_backups = backups(setup.repository, setup.incarnation).await?;
+    let all_backups = usable_backups(setup.repository, setup.incarnation).await?;
     let begun = Instant::now();
     loop {
         if (archive.view)().epoch != state.epoch.0 {

@@ -27,8 +27,8 @@ use error::DrillError;
 use pg_formats::Lsn;
 use proto::archive::Comparison;
 use repository::{
-    IncarnationKey, Mark, Objection, RecoverySetup, RecoveryTarget, Repository, RestorePlan, backups, chain,
-    inventory, restore_into, restored_sizes, set_mark, show_time,
+    IncarnationKey, Mark, Objection, RecoverySetup, RecoveryTarget, Repository, RestorePlan, chain,
+    inventory, restore_into, restored_sizes, set_mark, show_time, usable_backups,
 };
 use serde::Serialize;
 use std::path::Path;
@@ -300,7 +300,7 @@ async fn execute(
     // Choose the backup and the recovery target. `archived` lists the repository's WAL, and recovery must reach at
     // least `required_lsn`.
     let archived = inventory(&repository, &incarnation).await?;
-    let all_backups = backups(&repository, &incarnation).await?;
+    let all_backups = usable_backups(&repository, &incarnation).await?;
     let (plan, mut required_lsn) = choose(&all_backups, &archived, scope.which, rand::random_range)?;
     let entry = all_backups.iter().find(|entry| entry.id == plan.backup);
     let entry = entry.ok_or(DrillError::BackupMissing)?;

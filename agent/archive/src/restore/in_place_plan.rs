@@ -16,9 +16,9 @@ use agent_ports::PlannedRestore;
 use pg_formats::{Lsn, SystemId, TimelineId};
 use repository::{
     BackupMetadata, IncarnationKey, Inventory, PlanError, RecoveryPlan, RecoveryTarget, Repository,
-    RestoreEstimate, RestorePlan, RestoreRequest, Tablespace, TablespaceMapping, TimelineNote, backups,
-    chain, check_pause, inventory, latest_drill_speed, plan_restore, plan_with_unarchived_wal,
-    required_space, restored_sizes, show_time, show_time_exactly,
+    RestoreEstimate, RestorePlan, RestoreRequest, Tablespace, TablespaceMapping, TimelineNote, chain,
+    check_pause, inventory, latest_drill_speed, plan_restore, plan_with_unarchived_wal, required_space,
+    restored_sizes, show_time, show_time_exactly, usable_backups,
 };
 use std::path::{Path, PathBuf};
 use units::Size;
@@ -290,7 +290,7 @@ async fn plan_from_repository(
     wal_dir: &Path,
 ) -> Result<RepositoryPlan, RestoreError> {
     let target = &requested.target;
-    let all_backups = backups(repository, incarnation).await?;
+    let all_backups = usable_backups(repository, incarnation).await?;
     let archived = inventory(repository, incarnation).await?;
     let recovery_target = requested.point();
     let candidates = Candidates {

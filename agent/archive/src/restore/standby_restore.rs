@@ -19,7 +19,7 @@ use futures::future::{BoxFuture, FutureExt};
 use pg_formats::{Lsn, SystemId, TimelineId, WalEnd};
 use repository::{
     BackupMetadata, Destination, Error, IncarnationKey, RecoveryTarget, Repository, Seed, TablespaceMapping,
-    backups, chain, established_tablespaces, inventory_for, plan, restore, unreliable,
+    chain, established_tablespaces, inventory_for, plan, restore, unreliable, usable_backups,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -58,7 +58,7 @@ impl Archive {
         let mut last_error = last_error.map_or(RestoreError::BackupNotFound, RestoreError::Repository);
         for opened in usable {
             let search = async {
-                let entries = backups(&opened.plain, &incarnation).await?;
+                let entries = usable_backups(&opened.plain, &incarnation).await?;
                 let entry = entries
                     .iter()
                     .find(|entry| entry.id == id)
@@ -92,7 +92,7 @@ impl Archive {
         let (usable, last_error) = self.repository_set.usable(&incarnation).await;
         let mut last_error = last_error.map_or(RestoreError::BackupNotFound, RestoreError::Repository);
         for opened in usable {
-            let entries = match backups(&opened.plain, &incarnation).await {
+            let entries = match usable_backups(&opened.plain, &incarnation).await {
                 Ok(entries) => entries,
                 Err(error) => {
                     last_error = error.into();
@@ -186,7 +186,7 @@ async fn newest_complete_in(
     incarnation: &IncarnationKey,
     major: u32,
 ) -> Result<Option<((Option<TimelineId>, Lsn), BackupMetadata)>, Error> {
-    let entries = backups(repository, incarnation).await?;
+    let entries = usable_backups(repository, incarnation).await?;
     let is_eligible = |entry: &&BackupMetadata| can_seed_standby(entry, &entries, major);
     let mut candidates: Vec<&BackupMetadata> = entries.iter().rev().filter(is_eligible).collect();
     let Some(newest) = candidates.first() else {

@@ -124,6 +124,8 @@ pub(crate) enum PushError {
     ShuttingDown { name: String },
     #[error("WAL archiving timed out after {}", HumanDuration(*.0))]
     Timeout(Duration),
+    #[error("repository \"{0}\": no upload of WAL has ended for {time}", time = HumanDuration(super::stalls::STALL_TIME))]
+    Stalled(String),
     #[error("WAL archiving was interrupted")]
     Interrupted,
 }
@@ -149,6 +151,7 @@ impl PushError {
                 None
             }
             PushError::Repository(error) => error.repository(),
+            PushError::Stalled(repository) => Some(repository),
             _ => None,
         }
     }

@@ -11,4 +11,5 @@ pub(super) mod push;
 pub(super) mod ready_queue;
 pub(super) mod rejected_wal;
 pub(super) mod socket;
+pub(super) mod stalls;
 pub(super) mod timeline_check;

@@ -7,12 +7,15 @@
 //! Standbys archive too, but let the primary (`view.is_holder`) go first. An `incarnation` is this cluster's part of a
 //! repository.
 
+mod outage;
+
 use crate::ArchiveConfig;
 use crate::cluster_view::ArchiveView;
 use crate::repositories::RepositorySet;
 use crate::wal::counters::{ArchiveCounters, PushError};
 use crate::wal::discarded_wal::DiscardList;
-use crate::wal::ready_queue::{Backlog, ready_files};
+use crate::wal::ready_queue::Backlog;
+use crate::wal::stalls::RunningUploads;
 use crate::wal::timeline_check::{Origin, TimelineStatus, classify_segment, origin};
 use agent_ports::BackupSource;
 use agent_ports::wall_time::{now, stamp};
@@ -37,8 +40,6 @@ const MAX_PUSH_AHEAD: usize = 3;
 /// How long a standby lets the primary archive a segment first.
 const PRIMARY_HEAD_START: Duration = Duration::from_secs(3);
 const HEAD_START_POLL: Duration = Duration::from_millis(250);
-/// The timeout of a push while the backlog exceeds its limit, after which the segment may be discarded.
-const OVER_LIMIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout of a push while the server is shutting down and waiting for it.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -63,6 +64,7 @@ pub(crate) struct Pusher {
     partly_archived: Mutex<BTreeSet<String>>,
     /// Whether `drain_to_other_repositories` is running.
     is_draining: AtomicBool,
+    uploads: RunningUploads,
     /// The number of files archived.
     archived: watch::Sender<u64>,
 }
@@ -97,6 +99,7 @@ impl Pusher {
             spare_buffers: Mutex::default(),
             partly_archived: Mutex::default(),
             is_draining: AtomicBool::new(false),
+            uploads: RunningUploads::default(),
             archived: watch::channel(0).0,
         }
     }
@@ -140,39 +143,24 @@ impl Pusher {
             self.note_failure(path, &error);
             return Err(Arc::new(error));
         };
-        let pending = self.take_or_spawn_push(name);
-        // Handle a file that failed validation only here: it is known to be final only once the server requests it.
-        let pending = async move {
-            let outcome = pending.await;
-            match outcome.as_ref().map_err(Arc::as_ref) {
-                Err(PushError::Rejected(rejection)) => {
-                    self.resolve_rejected(name, rejection).await.map_err(Arc::new)
-                }
-                _ => outcome,
-            }
-        };
         // Look up the files that follow this one, and the number of segments that are waiting.
-        let (next, waiting_segments) = {
-            let mut backlog = self.backlog.lock();
-            backlog.after(&self.config.data_dir, name, MAX_PUSH_AHEAD)
-        };
-        self.push_ahead(&next);
-        // Limit the wait if the server is shutting down, or if the backlog is so large that the segment may be
-        // discarded.
+        let (next, waiting_segments) = self.backlog_after(name);
+        let mut is_over_limit = self.exceeds_queue_limit(waiting_segments);
         let is_stopping = self.source.identity().is_some_and(|(_, stopping)| stopping);
-        let is_over_limit = self.exceeds_queue_limit(waiting_segments);
-        let outcome = if is_stopping {
-            let bounded = tokio::time::timeout(SHUTDOWN_TIMEOUT, pending).await;
+        let stalled = self.uploads.stalled().filter(|_| is_over_limit && !is_stopping);
+        let outcome = if let Some(repository) = stalled {
+            // Another upload would only hold another segment in memory.
+            Err(Arc::new(PushError::Stalled(repository)))
+        } else if is_stopping {
+            let bounded = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.begin_push(name, &next)).await;
             bounded.unwrap_or_else(|_| {
                 Err(Arc::new(PushError::ShuttingDown {
                     name: name.to_string(),
                 }))
             })
-        } else if is_over_limit {
-            let bounded = tokio::time::timeout(OVER_LIMIT_TIMEOUT, pending).await;
-            bounded.unwrap_or_else(|_| Err(Arc::new(PushError::Timeout(OVER_LIMIT_TIMEOUT))))
         } else {
-            pending.await
+            let pending = self.begin_push(name, &next);
+            self.wait_within_limit(name, pending, &mut is_over_limit).await
         };
         // Nothing is being archived ahead, so free the spare buffers.
         if self.ahead.lock().is_empty() {
@@ -211,6 +199,28 @@ impl Pusher {
         }
     }
 
+    fn backlog_after(&self, name: WalName) -> (Vec<WalName>, usize) {
+        self.backlog
+            .lock()
+            .after(&self.config.data_dir, name, MAX_PUSH_AHEAD)
+    }
+
+    /// Starts archiving `name` and the `next` files, and returns the outcome for `name`.
+    fn begin_push(self: &Arc<Self>, name: WalName, next: &[WalName]) -> impl Future<Output = Outcome> {
+        let pending = self.take_or_spawn_push(name);
+        self.push_ahead(next);
+        // Handle a file that failed validation only here: it is known to be final only once the server requests it.
+        async move {
+            let outcome = pending.await;
+            match outcome.as_ref().map_err(Arc::as_ref) {
+                Err(PushError::Rejected(rejection)) => {
+                    self.resolve_rejected(name, rejection).await.map_err(Arc::new)
+                }
+                _ => outcome,
+            }
+        }
+    }
+
     /// Counts a failure. If the file itself is the cause, retries do not help, so the blockage is reported as an event,
     /// once for each file.
     fn note_failure(&self, file: &str, error: &PushError) {
@@ -227,75 +237,6 @@ impl Pusher {
                 format!("{node}: WAL archiving is blocked: {error}"),
             );
         }
-    }
-
-    /// Returns whether the waiting segments exceed `wal_queue_max_bytes`. A limit of zero means that there is none.
-    fn exceeds_queue_limit(&self, waiting_segments: usize) -> bool {
-        let limit = (self.view)().queue_max_bytes;
-        let bytes = self.source.segment_bytes().unwrap_or(0);
-        limit > 0 && (waiting_segments as u64).saturating_mul(bytes) > limit
-    }
-
-    /// Discards a segment that could not be archived, and returns whether it did. Only store failures qualify; a
-    /// problem with the file itself needs an operator.
-    async fn try_discard(self: &Arc<Self>, name: WalName, error: &PushError) -> bool {
-        let is_store_failure = matches!(error, PushError::Timeout(_)) || error.failing_repository().is_some();
-        if !is_store_failure || !matches!(name, WalName::Segment(_)) {
-            return false;
-        }
-        let pusher = Arc::clone(self);
-        let recorded = tokio::task::spawn_blocking(move || pusher.discard_list.add(&name.to_string())).await;
-        match recorded {
-            Ok(Ok(())) => {
-                tracing::error!(
-                    file = %name,
-                    %error,
-                    "discarded WAL segment because wal_queue_max_bytes is exceeded; the WAL archive now has \
-                     a gap, and a full backup will be requested"
-                );
-                true
-            }
-            Ok(Err(error)) => {
-                tracing::error!(file = %name, %error, "could not record WAL segment as discarded; keeping it");
-                false
-            }
-            Err(_) => false,
-        }
-    }
-
-    /// Archives the waiting files into the other repositories while `failing` rejects writes. The server is not
-    /// informed, and retries each file until all repositories have it.
-    fn drain_to_other_repositories(self: &Arc<Self>, failing: &str) {
-        if self.repository_set.count() < 2 || self.is_draining.swap(true, Ordering::Relaxed) {
-            return;
-        }
-        let (pusher, failing) = (Arc::clone(self), failing.to_owned());
-        tokio::spawn(async move {
-            let mut excluded = BTreeSet::from([failing]);
-            let waiting = ready_files(&pusher.config.data_dir);
-            let names: BTreeSet<String> = waiting.iter().map(|it| it.name.to_string()).collect();
-            pusher.partly_archived.lock().retain(|name| names.contains(name));
-            for ready in waiting {
-                let name = ready.name.to_string();
-                if pusher.partly_archived.lock().contains(&name) {
-                    continue;
-                }
-                match pusher.push_one(ready.name, &excluded).await {
-                    Ok(_) => {
-                        pusher.partly_archived.lock().insert(name);
-                    }
-                    Err(error) => {
-                        // Exclude any other repository that fails too, and stop when none is left.
-                        let another = error.failing_repository().map(str::to_owned);
-                        excluded.extend(another);
-                        if excluded.len() >= pusher.repository_set.count() {
-                            break;
-                        }
-                    }
-                }
-            }
-            pusher.is_draining.store(false, Ordering::Relaxed);
-        });
     }
 
     /// Returns the push that was started early for this file, if the file has not changed since. Otherwise starts a
@@ -441,9 +382,10 @@ impl Pusher {
                 return Ok(PutOutcome::AlreadyStored);
             }
         }
-        let puts = repositories
-            .iter()
-            .map(|repository| repository.put_wal(file, &source));
+        let puts = repositories.iter().map(|repository| {
+            self.uploads
+                .track(repository.name(), repository.put_wal(file, &source))
+        });
         // Combine the results of all repositories, and report any damage that they found or repaired (`wal-mended`).
         let mut outcome = PutOutcome::AlreadyStored;
         for (stored, repository) in join_all(puts).await.into_iter().zip(&repositories) {

@@ -113,7 +113,8 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     }
     if !args.consent.dry_run {
         let mut findings = results.iter().flat_map(|target| &target.verified.findings);
-        let has_passed = args.id.is_none() && findings.all(|it| it.mended_from.is_some());
+        let is_complete = args.id.is_none() && args.share.is_none();
+        let has_passed = is_complete && findings.all(|it| it.mended_from.is_some());
         let succeeded = has_passed.then_some(agent_core::cluster::JobKind::Verify);
         super::notice::send(globals, super::notice::of(&opened, succeeded)).await;
     }

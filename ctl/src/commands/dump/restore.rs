@@ -508,9 +508,12 @@ async fn load(mut command: Command, repository: &Repository, dump: &Dump) -> Res
         .stdin
         .take()
         .ok_or_else(|| Failure::local("could not open a pipe to the restore program"))?;
-    // Report the program's failure first, because it also makes the writes to its pipe fail.
     let streamed = read_dump(repository, dump, |chunk| input.write_all(chunk)).await;
     drop(input);
-    check_exit_status(&command, dump, child.wait())?;
+    let exit_status = child.wait();
+    // A failure of the program also makes the writes to its pipe fail, and a damaged dump also makes the program fail.
+    if matches!(streamed, Ok(()) | Err(repository::Error::File { .. })) {
+        check_exit_status(&command, dump, exit_status)?;
+    }
     streamed.map_err(repository_failure)
 }

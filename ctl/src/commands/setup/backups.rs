@@ -19,7 +19,7 @@ const SCHEDULES: [(&str, &str, &str); 4] = [
     (
         "drill_schedule",
         "0 6 * * sun",
-        "a drill on a standby, Sundays at 06:00 UTC",
+        "a restore drill, Sundays at 06:00 UTC",
     ),
 ];
 

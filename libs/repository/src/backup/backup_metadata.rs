@@ -150,13 +150,42 @@ pub async fn readable_backups(
     list_backups(repository, incarnation, RECHECK_INTERVAL).await
 }
 
-/// Like [`backups`], but confirms each cached backup with the store. A run that deletes backups begins with this.
-pub(crate) async fn confirmed_backups(
+/// Like [`readable_backups`], for a job that only needs one backup, and has no operator to warn.
+///
+/// # Errors
+/// Also fails if all metadata is damaged.
+pub async fn usable_backups(
     repository: &Repository,
     incarnation: &IncarnationKey,
 ) -> Result<Vec<BackupMetadata>, Error> {
-    let (found, mut damaged) = list_backups(repository, incarnation, Duration::ZERO).await?;
-    damaged.pop().map_or(Ok(found), Err)
+    let (found, mut damaged) = readable_backups(repository, incarnation).await?;
+    for error in &damaged {
+        tracing::warn!(%error, "skipping a backup");
+    }
+    damaged.pop().filter(|_| found.is_empty()).map_or(Ok(found), Err)
+}
+
+/// Lists the backups for a run that deletes some, and the IDs of those whose metadata is damaged. With `confirms`, it
+/// does not rely on the cache.
+pub(crate) async fn backups_to_delete_from(
+    repository: &Repository,
+    incarnation: &IncarnationKey,
+    confirms: bool,
+) -> Result<(Vec<BackupMetadata>, BTreeSet<String>), Error> {
+    let max_age = if confirms {
+        Duration::ZERO
+    } else {
+        RECHECK_INTERVAL
+    };
+    let (found, errors) = list_backups(repository, incarnation, max_age).await?;
+    let damaged = errors.into_iter().map(|error| match &error {
+        Error::Damaged { key, .. } => {
+            let id = key.rsplit('/').nth(1).filter(|id| incarnation.backup(id) == *key);
+            id.map(str::to_owned).ok_or(error)
+        }
+        _ => Err(error),
+    });
+    Ok((found, damaged.collect::<Result<_, _>>()?))
 }
 
 async fn list_backups(

@@ -122,6 +122,12 @@ pub fn unreliable(backups: &[BackupMetadata], id: &str) -> Option<Unreliable> {
     })
 }
 
+/// Returns whether a backup is unreliable if this object of it is damaged.
+pub(crate) fn is_needed_for_restore(key: &str) -> bool {
+    let mut names = key.rsplit('/');
+    names.next() != Some("outline") && names.next() != Some("attempts")
+}
+
 /// Fills in the marks of `backups`.
 pub(crate) async fn read_marks(
     repository: &Repository,
@@ -133,6 +139,7 @@ pub(crate) async fn read_marks(
     let mut damaged = BTreeSet::new();
     if keys.iter().any(|key| key.contains("/objects/backups/")) {
         damaged = crate::damage::damaged_objects(repository, incarnation).await?;
+        damaged.retain(|key| is_needed_for_restore(key));
     }
     for backup in backups {
         let all = [

@@ -202,7 +202,8 @@ impl IncarnationKey {
     }
 
     /// The directory of the data keys, which encrypt the objects and are themselves encrypted with the repository key.
-    pub(crate) fn keys(&self) -> String {
+    #[must_use]
+    pub fn keys(&self) -> String {
         format!("{self}/keys")
     }
 

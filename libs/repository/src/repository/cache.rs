@@ -17,6 +17,15 @@ pub(crate) struct MetadataCache {
     pub huge_read: tokio::sync::Mutex<()>,
 }
 
+impl super::Repository {
+    /// Makes the next listing ask the store whether the cached backups still exist.
+    pub fn recheck_cached_backups(&self) {
+        for entry in self.cache.backups.0.lock().values_mut() {
+            entry.confirmed_at = None;
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct ObjectCache<T>(Mutex<BTreeMap<String, Entry<T>>>);
 
@@ -24,7 +33,7 @@ pub(crate) struct ObjectCache<T>(Mutex<BTreeMap<String, Entry<T>>>);
 struct Entry<T> {
     /// The object's size and time, which a repair changes.
     object: ListedObject,
-    confirmed_at: Instant,
+    confirmed_at: Option<Instant>,
     content: T,
 }
 
@@ -39,7 +48,7 @@ impl<T: Clone> ObjectCache<T> {
     pub(crate) fn get(&self, object: &ListedObject) -> Option<T> {
         let mut entries = self.0.lock();
         let entry = entries.get_mut(&object.key).filter(|it| it.object == *object)?;
-        entry.confirmed_at = Instant::now();
+        entry.confirmed_at = Some(Instant::now());
         Some(entry.content.clone())
     }
 
@@ -48,14 +57,14 @@ impl<T: Clone> ObjectCache<T> {
         let entries = self.0.lock();
         let entry = entries
             .get(key)
-            .filter(|it| it.confirmed_at.elapsed() < max_age)?;
+            .filter(|it| it.confirmed_at.is_some_and(|at| at.elapsed() < max_age))?;
         Some(entry.content.clone())
     }
 
     pub(crate) fn insert(&self, object: ListedObject, content: T) {
         let entry = Entry {
             object,
-            confirmed_at: Instant::now(),
+            confirmed_at: Some(Instant::now()),
             content,
         };
         self.0.lock().insert(entry.object.key.clone(), entry);

@@ -44,7 +44,41 @@ pub async fn plan_restore(
         return Err(PlanError::BeforeUpgrade(old.incarnation().to_owned()));
     }
     let read = |segment| read_archived(repository, incarnation, segment).boxed();
-    plan_reading(&read, backups, inventory, request, &progress).await
+    match plan_reading(&read, backups, inventory, request, &progress).await {
+        Err(refusal) => {
+            let plan = Box::pin(plan_before_invalid_wal(&read, backups, inventory, request));
+            plan.await.ok_or(refusal)
+        }
+        planned => planned,
+    }
+}
+
+/// A segment with an invalid record counts as a gap. This plans a restore to a target before that record.
+async fn plan_before_invalid_wal(
+    read: &ReadSegment<'_>,
+    backups: &[BackupMetadata],
+    inventory: &Inventory,
+    request: &RestoreRequest<'_>,
+) -> Option<RestorePlan> {
+    inventory.damaged.values().flatten().next()?;
+    let mut lenient = inventory.clone();
+    lenient.damaged.retain(|_, valid_until| valid_until.is_none());
+    let plan = plan_reading(read, backups, &lenient, request, &|_| ())
+        .await
+        .ok()?;
+    let end = match request.target {
+        RecoveryTarget::Immediate => backups.iter().find(|it| it.id == plan.backup)?.stop,
+        _ => plan.stop?.next_record?,
+    };
+    let is_replayed = |&(timeline, number): &_| plan.spans.iter().any(|span| span.contains(timeline, number));
+    let replayed = inventory
+        .damaged
+        .iter()
+        .filter(|(segment, _)| is_replayed(segment));
+    let is_valid = replayed
+        .filter_map(|(_, at)| *at)
+        .all(|valid_until| end <= valid_until);
+    is_valid.then_some(plan)
 }
 
 /// Plans a restore to a target in the segments of `wal_dir` that continue the archive. The plan's `reach` is still the

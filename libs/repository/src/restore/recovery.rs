@@ -173,6 +173,11 @@ impl RecoveryPlan {
             Err(error) if error.is_missing() && absence == Absence::EndOfArchive => {
                 self.fetch_fork_segment(repository, &incarnation, name).await
             }
+            // The plan has a substitute for a segment that was known to be damaged.
+            Err(error @ Error::Damaged { .. }) => {
+                let substitute = self.fetch_fork_segment(repository, &incarnation, name).await?;
+                substitute.map(Some).ok_or(error)
+            }
             Err(error) => Err(error),
         }
     }

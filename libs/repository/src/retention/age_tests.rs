@@ -117,6 +117,8 @@ fn a_window_costs_no_work_for_each_segment() {
         Vec::from_iter(windows(&backups, inventory).iter().map(|it| it.backups.len()))
     };
     assert_eq!(sizes(&inventory), [360]);
-    inventory.damaged.insert((TimelineId(2), PER_TIMELINE + 1500));
+    inventory
+        .damaged
+        .insert((TimelineId(2), PER_TIMELINE + 1500), None);
     assert_eq!(sizes(&inventory), [17, 343]);
 }

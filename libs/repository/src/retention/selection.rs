@@ -87,6 +87,18 @@ pub struct ExpiredWal {
     pub stored_bytes: u64,
 }
 
+impl ExpiredWal {
+    fn of(inventory: &Inventory, span: SegmentRange) -> ExpiredWal {
+        let sizes = inventory
+            .sizes
+            .range((span.timeline, span.first)..=(span.timeline, span.last));
+        ExpiredWal {
+            span,
+            stored_bytes: sizes.map(|(_, bytes)| bytes).sum(),
+        }
+    }
+}
+
 /// The backups and WAL to keep and to expire.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct RetentionDecision {
@@ -104,32 +116,26 @@ pub struct RetentionDecision {
 /// Applies `policy` to the backups and WAL of one incarnation (one cluster name and system identifier).
 #[must_use]
 pub fn decide(policy: &RetentionPolicy, input: &RetentionInput<'_>) -> RetentionDecision {
-    let restorable = complete_backups(input.backups, input.inventory);
-    let mut selector = Selector {
-        input,
-        reasons: BTreeMap::new(),
-        current: input.inventory.current_timeline(),
-        restorable,
-    };
-    // After a major upgrade, the newest backups are those of the successor cluster.
-    if input.successors.is_empty() {
-        selector.keep_newest();
+    let mut selector = Selector::apply(policy, input, BTreeMap::new());
+    let (mut wal, mut needed) = selector.unneeded_wal();
+    // Damage can be repaired, and a report of it can be wrong. So it makes the policy keep more, but never less.
+    if !input.inventory.damaged.is_empty() {
+        let mut inventory = input.inventory.clone();
+        inventory.damaged.clear();
+        let repaired = RetentionInput {
+            inventory: &inventory,
+            ..*input
+        };
+        let other = Selector::apply(policy, &repaired, selector.reasons);
+        let (unneeded, also_needed) = other.unneeded_wal();
+        selector.reasons = other.reasons;
+        let unneeded = Vec::from_iter(unneeded.iter().map(|it| it.span));
+        let spans = wal
+            .iter()
+            .flat_map(|it| it.span.without(&it.span.without(&unneeded)));
+        wal = spans.map(|span| ExpiredWal::of(&inventory, span)).collect();
+        needed.extend(also_needed);
     }
-    selector.keep_last(policy);
-    selector.keep_within(policy);
-    for (period_kind, count, reason) in [
-        (CalendarPeriod::Day, policy.daily, KeepReason::Daily),
-        (CalendarPeriod::Week, policy.weekly, KeepReason::Weekly),
-        (CalendarPeriod::Month, policy.monthly, KeepReason::Monthly),
-        (CalendarPeriod::Year, policy.yearly, KeepReason::Yearly),
-    ] {
-        selector.keep_one_per_period(period_kind, count, &reason);
-    }
-    selector.keep_pinned();
-    selector.keep_awaiting_wal();
-    selector.keep_running();
-    selector.keep_chains();
-    let (wal, needed) = selector.unneeded_wal();
     let mut decision = RetentionDecision {
         wal,
         needed,
@@ -160,7 +166,40 @@ struct Selector<'a> {
     restorable: Vec<&'a BackupMetadata>,
 }
 
-impl Selector<'_> {
+impl<'a> Selector<'a> {
+    /// Adds the reasons of all rules to `reasons`.
+    fn apply(
+        policy: &RetentionPolicy,
+        input: &'a RetentionInput<'a>,
+        reasons: BTreeMap<String, BTreeSet<KeepReason>>,
+    ) -> Selector<'a> {
+        let mut selector = Selector {
+            input,
+            reasons,
+            current: input.inventory.current_timeline(),
+            restorable: complete_backups(input.backups, input.inventory),
+        };
+        // After a major upgrade, the newest backups are those of the successor cluster.
+        if input.successors.is_empty() {
+            selector.keep_newest();
+        }
+        selector.keep_last(policy);
+        selector.keep_within(policy);
+        for (period_kind, count, reason) in [
+            (CalendarPeriod::Day, policy.daily, KeepReason::Daily),
+            (CalendarPeriod::Week, policy.weekly, KeepReason::Weekly),
+            (CalendarPeriod::Month, policy.monthly, KeepReason::Monthly),
+            (CalendarPeriod::Year, policy.yearly, KeepReason::Yearly),
+        ] {
+            selector.keep_one_per_period(period_kind, count, &reason);
+        }
+        selector.keep_pinned();
+        selector.keep_awaiting_wal();
+        selector.keep_running();
+        selector.keep_chains();
+        selector
+    }
+
     fn keep(&mut self, id: &str, reason: KeepReason) {
         self.reasons.entry(id.to_owned()).or_default().insert(reason);
     }
@@ -452,15 +491,8 @@ impl Selector<'_> {
             let unneeded = unneeded
                 .flat_map(|span| numbers.range(span.first..=span.last))
                 .filter(stored_before);
-            for span in ranges_from_numbers(*timeline, unneeded) {
-                let sizes = inventory
-                    .sizes
-                    .range((*timeline, span.first)..=(*timeline, span.last));
-                expired_wal.push(ExpiredWal {
-                    span,
-                    stored_bytes: sizes.map(|(_, bytes)| bytes).sum(),
-                });
-            }
+            let spans = ranges_from_numbers(*timeline, unneeded).into_iter();
+            expired_wal.extend(spans.map(|span| ExpiredWal::of(inventory, span)));
         }
         (expired_wal, needed)
     }

@@ -495,3 +495,17 @@ fn pre_upgrade_backups_expire_as_successor_takes_backups() {
     assert_eq!(upgraded(4, &within("3d")).0, "");
     assert_eq!(upgraded(2, &RetentionPolicy { daily: 4, ..last(1) }).0, "b5 b6");
 }
+
+#[test]
+fn damage_makes_a_policy_keep_more_but_never_less() {
+    let backups = vec![
+        backup("a", 1, 10),
+        backup("b", 1, 100),
+        backup("c", 1, 200),
+        backup("d", 1, 300),
+    ];
+    let mut fixture = Fixture::new(400, backups);
+    assert_eq!(fixture.outcome(&last(2)), ("c d".to_owned(), vec![(1, 0, 199)]));
+    fixture.inventory.damaged.insert((TimelineId(1), 200), None);
+    assert_eq!(fixture.outcome(&last(2)), ("b c d".to_owned(), vec![(1, 0, 99)]));
+}

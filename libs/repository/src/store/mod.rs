@@ -261,11 +261,16 @@ impl Store {
         }
         let (_upload, begun) = (Upload::begin(bytes), tokio::time::Instant::now());
         let (mut put, mut limit) = (std::pin::pin!(put), self.timeout);
+        // Archiving must not wait for a lost reply for as long as all parts of a backup may take.
+        let most_bytes = match self.retry_time <= retry::BRIEF_RETRY_TIME {
+            true => bytes.saturating_mul(4),
+            false => u64::MAX,
+        };
         loop {
             if let Ok(result) = tokio::time::timeout(Duration::from_secs(1), &mut put).await {
                 return Ok(result);
             }
-            limit = limit.max(timeout(UPLOADING_BYTES.load(Ordering::Relaxed)));
+            limit = limit.max(timeout(UPLOADING_BYTES.load(Ordering::Relaxed).min(most_bytes)));
             if begun.elapsed() > limit {
                 return Err(timeout_error(
                     &self.name,

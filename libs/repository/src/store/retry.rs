@@ -139,14 +139,33 @@ fn failure_of(error: &Error) -> Failure {
             // Not implemented, and out of space.
             Some(501 | 507) => Failure::Permanent,
             Some(408 | 429 | 500..) => Failure::Busy,
+            Some(_) if is_temporary(source) => Failure::Busy,
             Some(_) => Failure::Permanent,
             None => Failure::NoResponse,
         },
         object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. } => {
             Failure::ConcurrentWrite
         }
+        _ if is_temporary(source) => Failure::Busy,
         _ => Failure::Permanent,
     }
+}
+
+pub(crate) fn is_internal_error(error: &Error) -> bool {
+    matches!(error, Error::Store { source, .. } if http_status(source) == Some(500))
+}
+
+/// Recognizes the errors that S3 reports with status 400 or 403, although another request can succeed.
+fn is_temporary(error: &object_store::Error) -> bool {
+    let text = error.to_string();
+    [
+        "RequestTimeout",
+        "IncompleteBody",
+        "ExpiredToken",
+        "RequestTimeTooSkewed",
+    ]
+    .iter()
+    .any(|code| text.contains(&format!("<Code>{code}</Code>")))
 }
 
 /// Returns the status of the response behind `error`. The crate exposes it only in the message: its own, or that of a
@@ -157,4 +176,26 @@ pub(super) fn http_status(error: &object_store::Error) -> Option<u16> {
         .iter()
         .find_map(|label| text.split_once(label))?;
     rest.get(..3)?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn some_client_errors_are_temporary() {
+        for (code, expected) in [
+            ("RequestTimeout", Failure::Busy),
+            ("InvalidArgument", Failure::Permanent),
+        ] {
+            let source = format!("status code: 400 Bad Request: <Error><Code>{code}</Code></Error>").into();
+            let error = Error::Store {
+                repository: String::new(),
+                action: "create",
+                key: String::new(),
+                source: Box::new(object_store::Error::Generic { store: "S3", source }),
+            };
+            assert_eq!(failure_of(&error), expected, "{code}");
+        }
+    }
 }

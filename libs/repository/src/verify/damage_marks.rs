@@ -1,11 +1,15 @@
 //! Adds the result of a verification to the verdicts on the backups, and to the marks of damaged objects.
 
 use super::{DefectKind, VerifyReport};
-use crate::backup::verdict::{Mark, set_mark};
+use crate::backup::verdict::{Mark, is_needed_for_restore, set_mark};
+use crate::damage::Damage;
 use crate::error::Error;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A missing key or permission makes all objects unreadable. A few of them keep the alarm raised.
+const MAX_UNREADABLE_MARKS: usize = 100;
 
 /// Marks each object and each backup that has a defect which was not repaired. A backup that was read completely without any remaining
 /// finding loses its mark.
@@ -17,20 +21,7 @@ pub async fn record_damage(
     incarnation: &IncarnationKey,
     report: &VerifyReport,
 ) -> Result<(), Error> {
-    let mut intact = report.rechecked.clone();
-    for finding in report.findings.iter().filter(|it| it.mended_from.is_none()) {
-        intact.remove(&finding.key);
-        // A finding about a backup as a whole has the key of its metadata.
-        let is_of_backup = finding.wrong == DefectKind::Unsound && finding.key.ends_with("/backup");
-        if matches!(
-            finding.wrong,
-            DefectKind::Damaged | DefectKind::Misnamed | DefectKind::Unsound
-        ) && !is_of_backup
-            && let Some(object) = repository.store.head(&finding.key).await?
-        {
-            repository.mark_damaged(&object).await?;
-        }
-    }
+    let intact = mark_objects(repository, report).await?;
     // `None` means that the verification has shown neither damage nor its absence.
     let checked = report.checked_backups.iter();
     let mut is_damaged: BTreeMap<&str, Option<bool>> = checked.map(|id| (id.as_str(), Some(false))).collect();
@@ -49,6 +40,7 @@ pub async fn record_damage(
             DefectKind::Unreadable => *verdict = verdict.filter(|is_damaged| *is_damaged),
             // A backup without its metadata is never chosen, and retention would not remove its mark.
             DefectKind::Damaged | DefectKind::Misnamed if finding.key == incarnation.backup(id) => {}
+            _ if !is_needed_for_restore(&finding.key) => {}
             _ => *verdict = Some(true),
         }
     }
@@ -58,4 +50,38 @@ pub async fn record_damage(
         }
     }
     crate::damage::remove_marks(repository, incarnation, &intact).await
+}
+
+/// Marks the objects that have a defect. Returns those that were marked before, and have none now.
+async fn mark_objects(repository: &Repository, report: &VerifyReport) -> Result<BTreeSet<String>, Error> {
+    let (mut intact, mut unreadable) = (report.rechecked.clone(), 0);
+    for finding in report.findings.iter().filter(|it| it.mended_from.is_none()) {
+        intact.remove(&finding.key);
+        let mut keys = std::slice::from_ref(&finding.key);
+        let damage = match (finding.wrong, report.invalid_records.get(&finding.key)) {
+            // The checksum at the end of a record does not show which of its segments is damaged.
+            (_, Some((at, spanned))) => {
+                keys = spanned;
+                Damage::InvalidFrom(*at)
+            }
+            // A finding about a backup as a whole has the key of its metadata.
+            (DefectKind::Unsound, _) if finding.key.ends_with("/backup") => continue,
+            (DefectKind::Damaged | DefectKind::Misnamed | DefectKind::Unsound, _) => Damage::Total,
+            (DefectKind::Unreadable, _) if unreadable < MAX_UNREADABLE_MARKS => {
+                unreadable += 1;
+                Damage::Unreadable
+            }
+            _ => continue,
+        };
+        for key in keys {
+            intact.remove(key);
+            // The failure that made the object unreadable must not prevent the other marks.
+            match repository.with_brief_retries().store.head(key).await {
+                Ok(Some(object)) => repository.mark_damaged(&object, damage).await?,
+                Ok(None) => {}
+                Err(error) => tracing::warn!(%error, "could not record that the object is damaged"),
+            }
+        }
+    }
+    Ok(intact)
 }

@@ -582,5 +582,10 @@ async fn damaged_metadata_hides_no_backup_and_blocks_expiry() {
         let expired = expire(&opened, &incarnation(), &policy, DISTANT_FUTURE_MS, &[], false).await;
         assert!(matches!(expired, Err(Error::Damaged { .. })), "{expired:?}");
         assert!(fixture.path(repository, &incarnation().part("b1", 0)).exists());
+        let deleted = crate::delete_backup(&opened, &incarnation(), "b1", &Default::default(), 0).await;
+        assert_eq!(deleted.expect("delete the backup"), Ok(()));
+        assert!(!fixture.path(repository, &incarnation().part("b1", 0)).exists());
+        let expired = expire(&opened, &incarnation(), &policy, DISTANT_FUTURE_MS, &[], false).await;
+        expired.expect("run retention");
     }
 }

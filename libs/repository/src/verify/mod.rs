@@ -19,6 +19,8 @@ pub(crate) mod damage_marks;
 mod damage_tests;
 mod files;
 mod listing;
+#[cfg(test)]
+mod mark_tests;
 mod pages;
 mod plaintext;
 mod reading;
@@ -115,6 +117,9 @@ pub struct VerifyReport {
     /// The objects that were known to be damaged, and were read again.
     #[serde(skip)]
     pub rechecked: BTreeSet<String>,
+    /// For each finding of an invalid WAL record: its position, and the keys of the segments that it spans.
+    #[serde(skip)]
+    pub invalid_records: BTreeMap<String, (pg_formats::Lsn, Vec<String>)>,
     /// The missing segments that follow all archived WAL, so that they may still arrive.
     #[serde(skip)]
     pub awaited: BTreeSet<String>,
@@ -175,7 +180,8 @@ pub async fn verify(
                 .iter()
                 .any(|entry| key.starts_with(&format!("{}/", incarnation.backup_dir(&entry.id))))
     };
-    let marked = crate::damage::damaged_objects(repository, incarnation).await?;
+    let marks = crate::damage::marks(repository, incarnation).await?;
+    let marked = BTreeSet::from_iter(marks.into_iter().filter_map(|mark| mark.object));
     let is_chosen = |key: &str| {
         (marked.contains(key) || sample.is_none_or(|sample| sample.includes(key)))
             && (backup.is_none() || belongs_to_backup(key))
@@ -259,8 +265,10 @@ async fn read_metadata(
                 DefectKind::Misnamed,
                 format!("object contains the metadata of backup \"{}\"", entry.id),
             ),
-            Err(Error::Damaged { why, .. }) => found.add(&key, DefectKind::Damaged, why),
-            Err(error) if matches!(error, Error::Key { .. }) || error.is_in_cold_storage() => {
+            Err(error)
+                if matches!(error, Error::Key { .. } | Error::Damaged { .. })
+                    || error.is_in_cold_storage() =>
+            {
                 if let Some((defect, why)) =
                     reading::classify_error(inspector, incarnation, &key, error).await?
                 {

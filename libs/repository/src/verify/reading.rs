@@ -113,6 +113,14 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
                         .any(|switch| switch.timeline == segment.timeline && switch.end <= damage.at))
                 {
                     self.found.add(key, DefectKind::Unsound, damage.to_string());
+                    let bytes = content.len() as u64;
+                    let spanned = (damage.at.0 / bytes..=segment.number(bytes)).map(|number| {
+                        self.incarnation
+                            .segment(Segment::numbered(segment.timeline, number, bytes))
+                    });
+                    self.report
+                        .invalid_records
+                        .insert(key.to_owned(), (damage.at, spanned.collect()));
                 }
                 None
             }
@@ -294,9 +302,12 @@ pub(super) async fn classify_error(
     error: Error,
 ) -> Result<Option<Defect>, Error> {
     Ok(match error {
+        error if repository.fails_alone(key, &error).await => Some((DefectKind::Damaged, error.to_string())),
         error if repository.store.is_unavailable(&error) => return Err(error),
         Error::Missing { .. } => None,
-        Error::Damaged { why, .. } => Some((DefectKind::Damaged, why)),
+        Error::Damaged {
+            key: damaged, why, ..
+        } if damaged == key => Some((DefectKind::Damaged, why)),
         // A deletion may remove a data key before the objects that it encrypts, and crash in between.
         Error::Key { .. } if is_orphaned(repository, incarnation, key).await => None,
         error => Some((DefectKind::Unreadable, error.to_string())),

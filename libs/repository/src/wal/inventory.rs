@@ -4,6 +4,7 @@
 //! timeline's history has one entry in `switches` for each ancestor, oldest first: the ancestor's `timeline`, and the
 //! LSN `end` at which the next timeline forked from it.
 
+use crate::damage::Damage;
 use crate::error::Error;
 use crate::format::envelope::HEADER_MAX;
 use crate::format::layout::IncarnationKey;
@@ -28,8 +29,9 @@ pub struct Inventory {
     pub segment_bytes: u64,
     /// The numbers of the archived segments of each timeline.
     pub segments: BTreeMap<TimelineId, SegmentSet>,
-    /// Those of them that are known to be damaged. They count as gaps.
-    pub damaged: BTreeSet<(TimelineId, u64)>,
+    /// Those of them that are known to be damaged. They count as gaps. Each has the position up to which its WAL is
+    /// valid, if any of it is.
+    pub damaged: BTreeMap<(TimelineId, u64), Option<Lsn>>,
     /// The archived timeline histories.
     pub histories: BTreeMap<TimelineId, TimelineHistory>,
     /// The mark in each of those files.
@@ -180,12 +182,23 @@ pub(crate) async fn without_segments(
     inventory.expired = crate::retention::expiry::expired_wal(repository, incarnation).await?;
     (inventory.discarded, inventory.damaged_discard_records) =
         discarded_wal_records(repository, incarnation).await?;
-    for key in crate::damage::damaged_objects(repository, incarnation).await? {
+    for mark in crate::damage::marks(repository, incarnation).await? {
+        let Some(key) = mark.object else { continue };
         let segment = key.rsplit('/').next().and_then(Segment::parse);
-        let segment = segment.filter(|it| incarnation.segment(*it) == key);
-        inventory
+        let Some(segment) = segment.filter(|it| incarnation.segment(*it) == key) else {
+            continue;
+        };
+        let invalid_from = match mark.damage {
+            Damage::Total => None,
+            Damage::InvalidFrom(at) => Some(at),
+            Damage::Unreadable => continue,
+        };
+        let known = inventory
             .damaged
-            .extend(segment.map(|it| (it.timeline, it.number(segment_bytes))));
+            .entry((segment.timeline, segment.number(segment_bytes)));
+        known
+            .and_modify(|it| *it = invalid_from.min(*it))
+            .or_insert(invalid_from);
     }
     let listed = repository.list(&incarnation.histories()).await?;
     let reads = futures::stream::iter(listed).map(|listed| read_history(repository, incarnation, listed));
@@ -241,7 +254,7 @@ impl Inventory {
         self.segments
             .get(&timeline)
             .is_some_and(|archived| archived.contains(number))
-            && !self.damaged.contains(&(timeline, number))
+            && !self.damaged.contains_key(&(timeline, number))
     }
 
     /// Returns every timeline that has segments or a history file, or is an ancestor in one.
@@ -373,7 +386,7 @@ impl Inventory {
         let mut usable = Vec::new();
         for run in runs.flat_map(|archived| archived.runs(span.first..=span.last)) {
             let (mut first, last) = run.into_inner();
-            for (_, damaged) in self.damaged.range((span.timeline, first)..=(span.timeline, last)) {
+            for ((_, damaged), _) in self.damaged.range((span.timeline, first)..=(span.timeline, last)) {
                 usable.extend((first < *damaged).then(|| range(first, damaged - 1)));
                 first = damaged + 1;
             }
@@ -387,7 +400,7 @@ impl Inventory {
         let run = self.segments.get(&timeline)?.runs(first..=u64::MAX).next();
         let last = *run.filter(|run| *run.start() == first)?.end();
         match self.damaged.range((timeline, first)..=(timeline, last)).next() {
-            Some((_, damaged)) => (*damaged > first).then(|| damaged - 1),
+            Some(((_, damaged), _)) => (*damaged > first).then(|| damaged - 1),
             None => Some(last),
         }
     }

@@ -15,7 +15,7 @@ impl Inventory {
         let first = crate::Segment::parse(&gap.first).map(|it| it.number(self.segment_bytes));
         let last = self.segments.get(&gap.timeline).and_then(SegmentSet::last);
         let is_near_end = first.zip(last).is_some_and(|(first, last)| {
-            last <= first + UPLOADS_AHEAD && !self.damaged.contains(&(gap.timeline, first))
+            last <= first + UPLOADS_AHEAD && !self.damaged.contains_key(&(gap.timeline, first))
         });
         let is_recent = |ms: i64| u128::from(ms.abs_diff(now_ms)) < upload_time.as_millis();
         is_near_end && gap.given_up.is_none() && gap.before_ms.is_some_and(is_recent)

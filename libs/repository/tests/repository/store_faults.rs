@@ -217,6 +217,18 @@ async fn an_outage_is_not_damage() {
     let repository = fixture.repository.with_retry_time(Duration::ZERO);
     let verified = verify(&repository, &fixture.incarnation, None, None, |_, _| {}).await;
     assert!(verified.as_ref().is_err_and(Error::is_outage), "{verified:?}");
+
+    // An internal error is an outage too, unless the store has it only for one object.
+    for (suffix, findings) in [("", None), ("00000001", Some(1))] {
+        fixture.store.script(move |call| {
+            match call.key.ends_with(suffix) && call.operation == Operation::Get {
+                true => Behavior::Refuse(500),
+                false => Behavior::Serve,
+            }
+        });
+        let verified = verify(&repository, &fixture.incarnation, None, None, |_, _| {}).await;
+        assert_eq!(verified.ok().map(|it| it.findings.len()), findings);
+    }
 }
 
 #[tokio::test]
@@ -268,6 +280,19 @@ async fn damage_is_a_gap_and_in_every_sample_until_it_is_repaired() {
     assert_eq!(counts().await, [1, 1, 1]);
     flip();
     assert_eq!(counts().await, [0, 0, 0]);
+
+    // The same works with credentials that cannot delete.
+    store.script(|call| match call.operation {
+        Operation::Delete => Behavior::Refuse(403),
+        _ => Behavior::Serve,
+    });
+    for _ in 0..2 {
+        flip();
+        assert!(repository.get_wal(incarnation, files[1].name).await.is_err());
+        assert_eq!(counts().await, [1, 1, 1]);
+        flip();
+        assert_eq!(counts().await, [0, 0, 0]);
+    }
 }
 
 #[tokio::test]

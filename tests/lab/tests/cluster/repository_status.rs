@@ -5,6 +5,7 @@ use crate::cli_helpers::{json, wait_for_problem};
 use crate::fixture::{RECOVERY_TIMEOUT, start_with_goods};
 use anyhow::{Context, Result, ensure};
 use lab::{Cluster, Lab, sql};
+use scripted_store::{Behavior, Operation, ScriptedStore};
 use std::fs;
 
 /// Returns the problems of this moment, as text.
@@ -125,4 +126,77 @@ async fn unencrypted_backups_are_named_after_a_key_is_added() -> Result<()> {
     let found = problems(&cluster).await?;
     ensure!(found.contains("--accept-unencrypted"), "{found}");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_that_misses_a_part_marks_the_backup() -> Result<()> {
+    let lab = Lab::new()?;
+    let repository = create_repository_dir(&lab)?;
+    let mut cluster = Cluster::builder(&lab, "part")
+        .data_nodes(1)
+        .repository(&repository)
+        .build()?;
+    let (primary, _) = start_with_goods(&mut cluster).await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    wait_until_archived(&cluster, &primary).await?;
+    let listed = json(
+        &cluster,
+        &["backup", "list", "--config", &cluster.config_path("n1")],
+    )
+    .await?;
+    let newest = listed[1]["id"].as_str().context("no backup")?;
+    fs::remove_file(incarnations(&repository)?[0].join(format!("backups/{newest}/parts/000000")))?;
+    ensure!(cluster.pgctl_ok(&["backup", "drill"]).await.is_err());
+    ensure!(
+        incarnations(&repository)?[0]
+            .join(format!("damaged/{newest}"))
+            .exists()
+    );
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    wait_for_problem(&cluster, "verification-failed", true).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bucket_that_never_answers_holds_up_no_other_repository() -> Result<()> {
+    let lab = Lab::new()?;
+    let store = ScriptedStore::start(lab.client_address()).await?;
+    let repository = create_repository_dir(&lab)?;
+    let mut cluster = Cluster::builder(&lab, "stall")
+        .data_nodes(1)
+        .repository(&repository)
+        .bucket("far", &store.endpoint())
+        .build()?;
+    let (primary, address) = start_with_goods(&mut cluster).await?;
+    cluster
+        .pgctl_ok(&["config", "set", "wal_queue_max_bytes=256MB"])
+        .await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    wait_until_archived(&cluster, &primary).await?;
+    store.script(
+        |call| match call.operation == Operation::Put && call.key.contains("/wal/") {
+            true => Behavior::Hang,
+            false => Behavior::Serve,
+        },
+    );
+    let mut segments = Vec::new();
+    for number in 1..=30 {
+        sql::query(address, &format!("INSERT INTO goods VALUES (-{number})")).await?;
+        segments.push(sql::value(address, "SELECT pg_walfile_name(pg_switch_wal())").await?);
+    }
+    let wal = incarnations(&repository)?[0].join("wal");
+    lab::wait_until(
+        "the backlog is within its limit",
+        2 * RECOVERY_TIMEOUT,
+        || async {
+            let waiting = "SELECT count(*) <= 17 FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'";
+            ensure!(sql::value(address, waiting).await? == "t");
+            let missing = segments
+                .iter()
+                .find(|name| !wal.join(&name[..8]).join(&name[8..16]).join(name).exists());
+            ensure!(missing.is_none(), "the directory lacks {missing:?}");
+            Ok(())
+        },
+    )
+    .await
 }

@@ -182,7 +182,11 @@ async fn restore_part(
     let missing = size_of_runs(&runs);
     if missing > 0 {
         let ranges: Vec<Range<u64>> = runs.iter().filter_map(Run::part_range).collect();
-        let fetched = part_reader::fetch(repository, &key, part, &ranges).await?;
+        let fetched = part_reader::fetch(repository, &key, part, &ranges).await;
+        if let Err(error) = &fetched {
+            repository.note_failed_read(&key, error).await;
+        }
+        let fetched = fetched?;
         // Decrypt the part and write its blocks. The outer error is a local failure, and the inner one is damage in the
         // part.
         let written = disk.run(move |disk| match fetched.open() {

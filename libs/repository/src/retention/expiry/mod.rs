@@ -242,7 +242,12 @@ async fn expire_once(run: ExpiryRun<'_>) -> Result<ExpiryReport, Error> {
     // Evaluate the policy again, so that WAL retention is based on the backups that exist now.
     let (snapshot, decision) =
         RetentionSnapshot::evaluate(repository, incarnation, running_backups, policy, now_ms).await?;
-    if !sweeper.has_spared_parent && !snapshot.has_overtaken_backup(&decision) {
+    if let Some(id) = snapshot.overtaken_backup(&decision, now_ms) {
+        sweeper.deferred.push(DeferredDeletion {
+            backup: id.clone(),
+            why: "the backup may still be running, so the expired WAL is kept".to_owned(),
+        });
+    } else if !sweeper.has_spared_parent {
         wal::mark_and_sweep(&mut sweeper, &snapshot, &decision).await?;
     }
     auxiliary.mark_and_sweep(&mut sweeper, &report.beside).await?;

@@ -60,7 +60,7 @@ pub struct DeletionPlan {
 /// of that backup.
 ///
 /// # Errors
-/// Fails if the store is unavailable or backup metadata is damaged.
+/// Fails if the store is unavailable.
 pub async fn plan_deletion(
     repository: &Repository,
     incarnation: &IncarnationKey,
@@ -68,9 +68,7 @@ pub async fn plan_deletion(
     running: &RunningWork,
     now_ms: i64,
 ) -> Result<Option<Result<DeletionPlan, Obstacle>>, Error> {
-    let policy = RetentionPolicy::default();
-    let (snapshot, _) =
-        RetentionSnapshot::evaluate(repository, incarnation, &running.backups, &policy, now_ms).await?;
+    let snapshot = RetentionSnapshot::load(repository, incarnation, &running.backups).await?;
     let target = match select(&snapshot, id, running, now_ms) {
         None => return Ok(None),
         Some(Err(obstacle)) => return Ok(Some(Err(obstacle))),
@@ -95,7 +93,7 @@ pub async fn plan_deletion(
 /// Deletes backup `id`, unless an obstacle exists by now. Succeeds if the backup is already gone.
 ///
 /// # Errors
-/// Fails if the store is unavailable or denies deletions, or if backup metadata is damaged. The backup is then either
+/// Fails if the store is unavailable or denies deletions. The backup is then either
 /// intact or no longer listed. In the second case, the next deletion or expiration removes its remaining objects.
 pub async fn delete_backup(
     repository: &Repository,
@@ -118,8 +116,7 @@ async fn delete_once(
     now_ms: i64,
 ) -> Result<Result<(), Obstacle>, Error> {
     let policy = RetentionPolicy::default();
-    let (snapshot, _) =
-        RetentionSnapshot::evaluate(repository, incarnation, &running.backups, &policy, now_ms).await?;
+    let snapshot = RetentionSnapshot::load(repository, incarnation, &running.backups).await?;
     let target = match select(&snapshot, id, running, now_ms) {
         None => return Ok(Ok(())),
         Some(Err(obstacle)) => return Ok(Err(obstacle)),
@@ -167,6 +164,10 @@ fn select(
         return Some(obstacle(&snapshot.input(now_ms), id).map_or(Ok(target(true, entry.stored_bytes)), Err));
     }
     let stored_bytes = snapshot.unfinished.get(id).map(|it| it.stored_bytes);
+    if snapshot.damaged.contains(id) {
+        let obstacle = obstacle_of_damaged(&snapshot.input(now_ms), id);
+        return Some(obstacle.map_or(Ok(target(true, stored_bytes.unwrap_or(0))), Err));
+    }
     if snapshot.deletions_begun.contains_key(id) {
         return Some(Ok(target(false, stored_bytes.unwrap_or(0))));
     }
@@ -178,6 +179,28 @@ fn select(
         true => Ok(target(false, stored_bytes)),
         false => Err(Obstacle::Running),
     })
+}
+
+/// Returns the reason to keep backup `id`, whose metadata is damaged.
+fn obstacle_of_damaged(input: &RetentionInput<'_>, id: &str) -> Option<Obstacle> {
+    let mut pins = input.pins.iter().filter(|pin| pin.backup == id);
+    if pins.clone().any(|pin| pin.hold) {
+        return Some(Obstacle::Held);
+    }
+    if pins.any(|pin| pin.until_ms.is_none_or(|until| until > input.now_ms)) {
+        return Some(Obstacle::Pinned);
+    }
+    let mut dependents = Vec::new();
+    for entry in input.backups {
+        if entry
+            .parent
+            .as_ref()
+            .is_some_and(|parent| parent == id || dependents.contains(parent))
+        {
+            dependents.insert(0, entry.id.clone());
+        }
+    }
+    (!dependents.is_empty()).then_some(Obstacle::Dependents(dependents))
 }
 
 /// Returns the most lasting reason to keep the finished backup `id`.

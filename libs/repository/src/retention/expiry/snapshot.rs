@@ -1,13 +1,15 @@
 //! Reads the repository state that retention decisions are based on, for one incarnation (one cluster name and system
 //! identifier).
 
+use super::sweep::RUNNING_MS;
 use super::{ABANDONED_BACKUP_MS, Tombstone};
-use crate::backup::backup_metadata::{BackupMetadata, confirmed_backups};
+use crate::backup::backup_metadata::{BackupMetadata, backups_to_delete_from};
 use crate::error::Error;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
 use crate::restore::planner::WindowTimes;
 use crate::retention::pins::{DrillProof, Pin, drill_proofs, pins};
+use crate::retention::selection::ExpiredWal;
 use crate::retention::{RestoreWindow, RetentionDecision, RetentionInput, RetentionPolicy, decide, windows};
 use crate::wal::inventory::{Inventory, inventory};
 use crate::wal::listing::UnlistedDirectories;
@@ -34,6 +36,8 @@ pub(super) struct RetentionSnapshot {
     pub deletions_begun: BTreeMap<String, i64>,
     /// The backups that have objects but no metadata, by ID.
     pub unfinished: BTreeMap<String, UnfinishedBackup>,
+    /// Those of them whose metadata exists, but is damaged.
+    pub damaged: BTreeSet<String>,
 }
 
 #[derive(Default)]
@@ -54,6 +58,10 @@ impl RetentionSnapshot {
         now_ms: i64,
     ) -> Result<(RetentionSnapshot, RetentionDecision), Error> {
         let mut snapshot = RetentionSnapshot::load(repository, incarnation, running_backups).await?;
+        // The policy might keep such a backup with its parents and its WAL, if it were repaired.
+        if let Some(id) = snapshot.damaged.first() {
+            return Err(damaged_metadata(repository, incarnation, id));
+        }
         // Listing all WAL is slow. A first decision shows which WAL is needed, so only the directories with other WAL
         // are listed before the final decision.
         let needed = snapshot.apply_policy(policy, now_ms).needed;
@@ -65,13 +73,13 @@ impl RetentionSnapshot {
         Ok((snapshot, decision))
     }
 
-    async fn load(
+    pub(super) async fn load(
         repository: &Repository,
         incarnation: &IncarnationKey,
         running_backups: &[String],
     ) -> Result<RetentionSnapshot, Error> {
         let ids = repository.store.list_dirs(&incarnation.backups()).await?;
-        let backups = confirmed_backups(repository, incarnation).await?;
+        let (backups, damaged) = backups_to_delete_from(repository, incarnation, true).await?;
         // A backup directory without metadata belongs to an unfinished backup.
         let mut unfinished: BTreeMap<String, UnfinishedBackup> = BTreeMap::new();
         for id in ids
@@ -111,6 +119,7 @@ impl RetentionSnapshot {
                 .collect(),
             deletions_begun,
             unfinished,
+            damaged,
             backups,
         })
     }
@@ -162,21 +171,19 @@ impl RetentionSnapshot {
         Ok((before, after))
     }
 
-    /// Returns whether a running backup began before the oldest one that stays. Only its end will show which WAL it needs.
-    pub(super) fn has_overtaken_backup(&self, decision: &RetentionDecision) -> bool {
-        let is_kept = |id: &String| decision.kept.iter().any(|kept| kept.backup == *id);
-        let kept_since_ms = self
-            .backups
-            .iter()
-            .find(|it| is_kept(&it.id))
-            .map(|it| it.begun_ms);
-        let running = self
-            .running_backups
-            .iter()
-            .filter_map(|id| self.unfinished.get(id));
-        running
-            .map(|it| it.oldest_ms)
-            .any(|begun_ms| begun_ms < kept_since_ms)
+    /// Returns a running backup that another one has overtaken, and that may need WAL which `decision` expires. Only its
+    /// end will show that.
+    pub(super) fn overtaken_backup(&self, decision: &RetentionDecision, now_ms: i64) -> Option<&String> {
+        let last_of = |wal: &ExpiredWal| self.inventory.written_ms.get(&(wal.span.timeline, wal.span.last));
+        let newest_expired_ms = *decision.wal.iter().filter_map(last_of).max()?;
+        let is_overtaken = |(id, backup): &(&String, &UnfinishedBackup)| {
+            // The first object follows the start of a backup with some delay.
+            let begun_ms = backup.oldest_ms.unwrap_or(0);
+            (self.running_backups.contains(id) || backup.newest_ms.abs_diff(now_ms) < RUNNING_MS)
+                && self.backups.iter().any(|it| it.ended_ms > begun_ms)
+                && newest_expired_ms >= begun_ms.saturating_sub_unsigned(RUNNING_MS)
+        };
+        self.unfinished.iter().find(is_overtaken).map(|(id, _)| id)
     }
 
     /// Returns the abandoned backups, with the stored size of their leftovers. These are the unfinished backups that
@@ -202,4 +209,9 @@ impl RetentionSnapshot {
         let rescued = self.tombstones.keys().filter(|id| exists(id) && !is_expiring(id));
         rescued.cloned().collect()
     }
+}
+
+pub(super) fn damaged_metadata(repository: &Repository, incarnation: &IncarnationKey, id: &str) -> Error {
+    let why = format!("nothing expires until it is repaired, or deleted with \"pgctl backup delete {id}\"");
+    repository.damaged(&incarnation.backup(id), why)
 }

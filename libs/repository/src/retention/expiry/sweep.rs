@@ -6,10 +6,10 @@
 //!
 //! In the report, `going` lists the backups to delete, and `rescued` the marked ones that are retained after all.
 
-use super::snapshot::RetentionSnapshot;
+use super::snapshot::{RetentionSnapshot, damaged_metadata};
 use super::{DeferredDeletion, DeletionSummary, ExpiringBackup, ExpiryReport, Tombstone};
 use crate::backup::attempts::attempts;
-use crate::backup::backup_metadata::backups;
+use crate::backup::backup_metadata::backups_to_delete_from;
 use crate::error::Error;
 use crate::format::envelope::Kind;
 use crate::format::keys::is_key_of;
@@ -30,7 +30,7 @@ const MAX_BATCH: usize = 256;
 /// How long a deletion marker may be relied on. After that, the backup is left to the next run.
 const CHECK_TIME_LIMIT: Duration = Duration::from_secs(600);
 /// An unfinished backup that was written to this recently may be running, although no agent has reported it.
-const RUNNING_MS: u64 = 3_600_000;
+pub(super) const RUNNING_MS: u64 = 3_600_000;
 /// A deletion that began this long ago counts as abandoned.
 const ABANDONED_DELETION_MS: i64 = 3_600_000;
 
@@ -258,7 +258,10 @@ impl Sweeper<'_> {
         let (repository, incarnation) = (self.repository, self.incarnation);
         // The attempts come first, because a writer withdraws its marker after it has written the metadata.
         let reused = self.reused_backups(snapshot).await?;
-        let current = backups(repository, incarnation).await?;
+        let (current, damaged) = backups_to_delete_from(repository, incarnation, false).await?;
+        if let Some(id) = damaged.difference(&snapshot.damaged).next() {
+            return Err(damaged_metadata(repository, incarnation, id));
+        }
         // A successful restore drill can make the policy retain the tested backup.
         let (pins, proofs) = (
             pins(repository, incarnation).await?,

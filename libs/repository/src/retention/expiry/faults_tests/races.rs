@@ -224,3 +224,27 @@ async fn the_calls_of_a_first_expiration_grow_linearly() {
     }
     assert!(calls[1] < 5 * calls[0], "{calls:?}");
 }
+
+#[tokio::test]
+async fn wal_stays_while_an_overtaken_backup_may_be_running() {
+    let repository = open(&populated_store().await).await;
+    let copied = copy(&repository, "slow", 10, None).await.expect("copy the files");
+    let expired = expire(
+        &repository,
+        &incarnation(),
+        &policy(0),
+        days_from_now(0),
+        &[],
+        false,
+    )
+    .await;
+    let report = expired.expect("run retention");
+    assert_eq!(report.deleted.segments, 0);
+    assert!(report.put_off.iter().any(|it| it.why.contains("WAL is kept")));
+    finish(copied, 10).await.expect("finish the backup");
+    assert!(
+        assert_restorable(&repository, "after the backup")
+            .await
+            .contains("slow")
+    );
+}
