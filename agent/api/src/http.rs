@@ -259,7 +259,7 @@ impl Responder {
         if let Some(bytes) = agent_ports::hardening::heap_bytes() {
             let _ = write!(
                 page,
-                "# HELP pgctl_agent_heap_bytes Memory that the agent has allocated and not freed.\n\
+                "# HELP pgctl_agent_heap_bytes Memory that the agent has allocated, with the allocator's per-thread caches.\n\
                  # TYPE pgctl_agent_heap_bytes gauge\n\
                  pgctl_agent_heap_bytes {bytes}\n"
             );

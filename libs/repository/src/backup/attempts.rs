@@ -1,4 +1,5 @@
-//! Tells retention which stored blocks a running backup reuses: those of its parent, and of an interrupted attempt.
+//! Tells retention that a backup is running, and which stored blocks it reuses: those of its parent, and of an
+//! interrupted attempt.
 //!
 //! The writer creates its marker, and then looks for a deletion marker. Retention does the same in reverse, so one of
 //! them sees the other.

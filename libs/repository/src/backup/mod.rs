@@ -125,9 +125,7 @@ impl BackupWriter {
             let keyed = repository
                 .with_new_data_key(&identity.incarnation, &identity.id)
                 .await?;
-            if identity.parent.is_some() || reuse.interrupted.is_some() {
-                attempts::announce(&keyed, &identity).await?;
-            }
+            attempts::announce(&keyed, &identity).await?;
             keyed_repositories.push(keyed);
         }
         // With a parent or an interrupted attempt, only changed blocks are stored.
@@ -264,9 +262,7 @@ impl BackupWriter {
                 repository.delete(&key).await?;
                 return Err(self.stores.refused(refusal));
             }
-            if self.blocks.packed {
-                attempts::withdraw(repository, &self.identity).await;
-            }
+            attempts::withdraw(repository, &self.identity).await;
         }
         Ok(metadata)
     }

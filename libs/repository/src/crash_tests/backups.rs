@@ -64,8 +64,14 @@ async fn crash_during_backup(content: &[u8], stride: usize) -> u64 {
         .expect("take the second backup");
     expire_all_but_newest(&repositories).await;
     let expected = clean.normalized_keys().await;
-    let operation =
-        async |repositories: &[Repository]| back_up(repositories, "b1", 1_000, content).await.map(drop);
+    let operation = async |repositories: &[Repository]| {
+        back_up(repositories, "b1", 1_000, content).await?;
+        // A finished backup ignores a failure to remove its attempt marker. This call shows a crash at that point.
+        repositories[0]
+            .exists(&incarnation().backup("b1"))
+            .await
+            .map(drop)
+    };
     let check = async |case: &str, fixture: &Fixture| {
         let repositories = fixture.open().await;
         let mut listed_ids = Vec::new();

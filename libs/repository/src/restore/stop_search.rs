@@ -84,6 +84,10 @@ impl<'a, 'r> History<'a, 'r> {
         }
         // The end of a timeline whose primary has failed can exist only in the first segment of its successor.
         let mut end = Lsn(u64::MAX);
+        // That copy also replaces a damaged segment.
+        segments.pop_if(|(of, number)| {
+            *of == timeline && inventory.fork_segment_copy(timeline, *number).is_some()
+        });
         if let Some(next) = segments.last().map(|(_, number)| number + 1)
             && let Some((successor, fork)) = inventory.fork_segment_copy(timeline, next)
         {

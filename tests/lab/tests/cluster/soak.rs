@@ -1,6 +1,7 @@
 //! Runs a cluster with scheduled jobs, a subscriber and regular switchovers, and checks that its use of memory,
 //! descriptors, threads and disk space stays flat. Manual backups and verifications fill the time between the jobs, so
-//! that a small leak in an operation shows in the agents' live heap. `PGCTL_SOAK_MINUTES` sets the duration, which is 60 by default.
+//! that a small leak in an operation shows in an agent's live heap. `PGCTL_SOAK_MINUTES` sets the duration, which is 60
+//! by default.
 
 use crate::archive::create_repository_dir;
 use crate::cli_helpers::json;
@@ -14,8 +15,10 @@ use std::time::{Duration, Instant};
 
 /// A multiple of 9, so that each node is the primary equally often in each third of the run.
 const SWITCHOVERS: u32 = 18;
-/// How much the live heap of all agents together may grow for each round of manual operations. The bounded histories of
-/// events and requests take that much while they fill.
+/// The node whose live heap is judged. Each node has each role equally often.
+const HEAP_NODE: &str = "n1";
+/// How much that heap may grow for each round of manual operations. The Raft log and the bounded histories of events
+/// and requests take most of that while they fill.
 const HEAP_BYTES_PER_ROUND: u64 = 8 << 10;
 const ROWS: &str = "SELECT md5(string_agg(c::text, ',' ORDER BY id)) FROM counters c";
 /// Each quantity is a sum over the nodes. It may rise by a tenth, plus this much.
@@ -52,15 +55,11 @@ fn growth_per_sample(samples: &[u64]) -> Option<u64> {
 }
 
 async fn heap_bytes(cluster: &Cluster) -> Result<u64> {
-    let mut sum = 0;
-    for node in cluster.nodes() {
-        let page = node.http("/metrics").await?.body;
-        let value = page
-            .lines()
-            .find_map(|line| line.strip_prefix("pgctl_agent_heap_bytes "));
-        sum += value.context("no heap size")?.parse::<u64>()?;
-    }
-    Ok(sum)
+    let page = cluster.node(HEAP_NODE).http("/metrics").await?.body;
+    let value = page
+        .lines()
+        .find_map(|line| line.strip_prefix("pgctl_agent_heap_bytes "));
+    Ok(value.context("no heap size")?.parse()?)
 }
 
 /// Takes a backup unless a scheduled one is running, and verifies a sample.
@@ -113,6 +112,12 @@ fn build_cluster(lab: &Lab, repository: &Path) -> Result<Cluster> {
         .parameter("wal_level", "logical")
         .parameter("max_wal_size", "128MB")
         .build()?;
+    // glibc counts the freed blocks in each thread's cache as allocated. The other nodes keep the default.
+    let without_cache = (
+        "GLIBC_TUNABLES".to_owned(),
+        "glibc.malloc.tcache_count=0".to_owned(),
+    );
+    cluster.node_mut(HEAP_NODE).agent_env.push(without_cache);
     let retention: toml::Table = toml::from_str("last = 2\ngrace = \"0s\"")?;
     for name in cluster.names() {
         let repositories = cluster.node_mut(&name).config.archive.get_mut("repositories");

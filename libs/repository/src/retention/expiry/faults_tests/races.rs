@@ -229,6 +229,9 @@ async fn the_calls_of_a_first_expiration_grow_linearly() {
 async fn wal_stays_while_an_overtaken_backup_may_be_running() {
     let repository = open(&populated_store().await).await;
     let copied = copy(&repository, "slow", 10, None).await.expect("copy the files");
+    // This shows a backup that has not filled its first part yet.
+    let attempts = repository.list(&incarnation().attempts("slow")).await;
+    assert_eq!(attempts.expect("list the attempts").len(), 1);
     let expired = expire(
         &repository,
         &incarnation(),
