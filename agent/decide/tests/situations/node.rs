@@ -27,7 +27,7 @@ use crate::fixtures::{
 };
 use agent_core::cluster::SlotPlan;
 use agent_core::cluster::{Pause, SyncMode, SyncRule};
-use agent_core::ids::Epoch;
+use agent_core::ids::{DataId, Epoch};
 use agent_core::time::{MonoTime, WallTime};
 use agent_core::view::Server;
 use agent_decide::node::{Conf, NodeAction, NodeView, decide};
@@ -456,6 +456,27 @@ fn rewound_standby_gets_wal_from_successor() {
     view.memory.diverged = None;
     view.pledge = Epoch(2);
     assert_decides(&view, "pledged", &[]);
+}
+
+#[test]
+fn a_rewound_standby_is_not_restarted_when_its_data_directory_gets_an_id() {
+    let mut state = serving(SyncMode::Quorum);
+    for rule in &mut state.sync {
+        rule.data = [(N2, DataId(2)), (N3, DataId(3))].into();
+    }
+    assert!(state.uses_data_ids());
+    let mut view = node_view(
+        N2,
+        &state,
+        observed(Server::Down, ControlState::InArchiveRecovery, state.timeline.0),
+    );
+    (view.memory.needs_wal, view.memory.lineage, view.pg.data) = (true, Some(state.epoch), None);
+    let decision = agent_decide::node::decide(&view);
+    let [agent_decide::node::NodeAction::Start { conf }] = decision.actions.as_slice() else {
+        panic!("{decision:?}");
+    };
+    (view.conf, view.pg.server, view.pg.data) = (Some(conf.clone()), Server::STARTUP, Some(DataId(7)));
+    assert_decides(&view, "server-starting", &[]);
 }
 
 #[test]

@@ -56,10 +56,25 @@ fn has_upstream_of(view: &NodeView<'_>, conf: &Conf) -> bool {
     view.conf.as_ref().and_then(address) == address(conf)
 }
 
+/// Returns whether the server has `conf`, or would if the ID of its data directory had been known at its start. A rewind
+/// or a copy has no ID until the server runs. The name without an ID is in no synchronous rule, and `follow` replaces it.
+fn runs_with(view: &NodeView<'_>, conf: &Conf) -> bool {
+    let name = |data| view.state.application_name(view.me, view.state.epoch, data);
+    let mut without_id = conf.clone();
+    if let Some(upstream) = &mut without_id.upstream
+        && upstream.application_name == name(view.pg.data)
+    {
+        upstream.application_name = name(None);
+    }
+    view.conf
+        .as_ref()
+        .is_some_and(|it| it == conf || *it == without_id)
+}
+
 /// Stops a recovering server whose upstream must change. Until it accepts connections, only a restart can change that.
 fn continue_or_stop_recovery(view: &NodeView<'_>, holder: NodeId) -> Decision<NodeAction> {
     match missing_wal_source(view, holder) {
-        MissingWalSource::From(conf) if view.conf.as_ref() == Some(&*conf) => {
+        MissingWalSource::From(conf) if runs_with(view, &conf) => {
             // The upstream is already the right one. `false` means that the node has not pledged.
             wait_for_startup(view, holder, false)
         }
