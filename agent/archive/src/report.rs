@@ -8,8 +8,8 @@ use agent_core::time::WallTime;
 use agent_core::view::{ArchiveReport, Recoverable};
 use agent_ports::wall_time::{now, now_ms};
 use repository::{
-    BackupMetadata, Error, GapSearch, IncarnationKey, Inventory, Repository, WindowTimes, readable_backups,
-    unreliable, windows,
+    BackupMetadata, Chains, Error, GapSearch, IncarnationKey, Inventory, Repository, WindowTimes,
+    readable_backups, windows,
 };
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -177,7 +177,8 @@ async fn search_gaps(
                 report
                     .damaged_nodes
                     .extend(damage.filter_map(|(node, text)| Some((node.clone(), text?.clone()))));
-                let verdict = |backup: &BackupMetadata| unreliable(&backups, &backup.id);
+                let chains = Chains::new(&backups);
+                let verdict = |backup: &BackupMetadata| chains.unreliable(&backup.id);
                 if let Some(verdict) = backups.last().and_then(verdict) {
                     report.unreliable_backup =
                         Some(format!("repository \"{}\": {verdict}", opened.plain.name()));

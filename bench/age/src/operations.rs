@@ -140,11 +140,8 @@ async fn list_for_status(
 
 fn check_window((backups, archived): (Vec<BackupMetadata>, Inventory), count: usize) -> Result<()> {
     ensure!(archived.reportable_gaps(&backups).is_empty());
-    ensure!(
-        backups
-            .iter()
-            .all(|it| repository::unreliable(&backups, &it.id).is_none())
-    );
+    let chains = repository::Chains::new(&backups);
+    ensure!(backups.iter().all(|it| chains.unreliable(&it.id).is_none()));
     let windows = repository::windows(&backups, &archived);
     ensure!(
         windows.iter().map(|it| it.backups.len()).eq([count]),

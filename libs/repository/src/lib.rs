@@ -53,10 +53,11 @@ mod wal;
 
 pub use adoption::{adopt, reinitialize};
 pub use backup::backup_metadata::{
-    BackupMetadata, BlockIndexInfo, Part, Tablespace, backups, chain, complete_backups, manifest_of,
+    BackupMetadata, BlockIndexInfo, Part, Tablespace, backups, complete_backups, manifest_of,
     readable_backups, usable_backups,
 };
 pub use backup::blocks::{InterruptedBackup, Seed, find_interrupted};
+pub use backup::chains::{Chains, chain, unreliable};
 pub use backup::changed_templates::BackupWal;
 pub use backup::files::{CopiedFiles, CopyOptions, DamagedPage};
 pub use backup::finish_backup::finish_backup;
@@ -65,7 +66,7 @@ pub use backup::part_list::PartList;
 pub use backup::progress::{Progress, ProgressMeter};
 pub use backup::summary::{BackupList, BackupSummary, list_backups};
 pub use backup::uploads::BACKUP_RETRY_TIME;
-pub use backup::verdict::{Mark, Objection, Unreliable, set_mark, unreliable};
+pub use backup::verdict::{Mark, Objection, Unreliable, set_mark};
 pub use backup::{BackupIdentity, BackupWriter, BlockReuse};
 pub use cluster_record::{LatestRecord, has_record, latest_record, store_record};
 pub use config::{RepositoryConfig, StoreLocation};

@@ -10,8 +10,8 @@ use crate::repositories::{OpenedRepository, repository_failure};
 use crate::wall_time::utc;
 use pg_formats::{Lsn, TimelineId};
 use repository::{
-    BackupMetadata, Inventory, PlanError, RecoveryTarget, RestoreEstimate, RestorePlan, RestoreRequest,
-    Segment, Tablespace, chain, inventory, inventory_from, last_record_in, latest_drill_speed,
+    BackupMetadata, Chains, Inventory, PlanError, RecoveryTarget, RestoreEstimate, RestorePlan,
+    RestoreRequest, Segment, Tablespace, inventory, inventory_from, last_record_in, latest_drill_speed,
     restored_sizes,
 };
 
@@ -304,16 +304,17 @@ async fn plan_from_inventory(
         }
     };
     // The chain is the chosen backup, preceded by the backups that it is based on.
-    let chain = chain(backups, &plan.backup);
+    let chains = Chains::new(backups);
+    let chain = chains.of(&plan.backup);
     let chain = chain.ok_or_else(|| Failure::local("a backup required by the restore plan is missing"))?;
     let sizes = restored_sizes(&chain);
     let backup = chain.last().map(|backup| (*backup).clone());
     let backup = backup.ok_or_else(|| Failure::local("restore plan contains no backup"))?;
-    let mut warnings = Vec::from_iter(repository::unreliable(backups, &backup.id).map(|it| it.to_string()));
+    let mut warnings = Vec::from_iter(chains.unreliable(&backup.id).map(|it| it.to_string()));
     let newer = backups
         .iter()
         .filter(|it| it.ended_ms > backup.ended_ms && target.backup.is_none());
-    if let Some(verdict) = newer.rev().find_map(|it| repository::unreliable(backups, &it.id)) {
+    if let Some(verdict) = newer.rev().find_map(|it| chains.unreliable(&it.id)) {
         warnings.push(format!("using the older backup \"{}\"; {verdict}", backup.id));
     }
     if let Some(behind) = backup

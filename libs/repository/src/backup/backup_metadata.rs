@@ -7,6 +7,7 @@
 //! histories in the repository. A history has one entry in `switches` for each ancestor: its `timeline`, and the LSN
 //! `end` at which the next timeline forked from it.
 
+use crate::backup::chains::Chains;
 use crate::backup::outline::read_outline;
 use crate::backup::part_list::PartList;
 use crate::backup::verdict::{Mark, read_marks};
@@ -385,40 +386,13 @@ impl BackupMetadata {
     }
 }
 
-/// Returns the backups that a restore of `id` needs, from the full backup to `id`. Returns `None` if any is missing.
-#[must_use]
-pub fn chain<'a>(backups: &'a [BackupMetadata], id: &str) -> Option<Vec<&'a BackupMetadata>> {
-    chain_at(backups, backups.iter().position(|entry| entry.id == id)?)
-}
-
-fn chain_at(backups: &[BackupMetadata], mut index: usize) -> Option<Vec<&BackupMetadata>> {
-    let mut found = vec![&backups[index]];
-    while let Some(parent) = &backups[index].parent {
-        // The parent is nearly always one of the preceding few.
-        index = (0..index)
-            .rev()
-            .chain(index..backups.len())
-            .find(|it| backups[*it].id == *parent)?;
-        // The parent links form a cycle.
-        if found.len() > backups.len() {
-            return None;
-        }
-        found.push(&backups[index]);
-    }
-    found.reverse();
-    Some(found)
-}
-
 /// Returns the backups that can be restored now: their required WAL is archived, and all their ancestors exist.
 #[must_use]
 pub fn complete_backups<'a>(backups: &'a [BackupMetadata], inventory: &Inventory) -> Vec<&'a BackupMetadata> {
-    let is_complete = |index: &usize| {
-        backups[*index].missing_wal(inventory).is_empty() && chain_at(backups, *index).is_some()
-    };
-    (0..backups.len())
-        .filter(is_complete)
-        .map(|index| &backups[index])
-        .collect()
+    let chains = Chains::new(backups);
+    let is_complete =
+        |it: &&BackupMetadata| it.missing_wal(inventory).is_empty() && chains.of(&it.id).is_some();
+    backups.iter().filter(is_complete).collect()
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@
 pub(super) mod attempts;
 pub(super) mod backup_metadata;
 pub(super) mod blocks;
+pub(super) mod chains;
 pub(super) mod changed_templates;
 pub(super) mod control_file;
 pub(super) mod drill_results;

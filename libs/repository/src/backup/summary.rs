@@ -1,8 +1,8 @@
 //! Summarizes the backups of an incarnation for `pgctl backup list` and `show`, which read a repository either directly
 //! or through an agent.
 
-use crate::backup::backup_metadata::{Tablespace, chain, readable_backups};
-use crate::backup::verdict::unreliable;
+use crate::backup::backup_metadata::{Tablespace, readable_backups};
+use crate::backup::chains::Chains;
 use crate::error::Error;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
@@ -73,9 +73,10 @@ pub async fn list_backups(
     let due_times = deletion_due_times(repository, incarnation).await?;
     let pins = pins(repository, incarnation).await?;
     let proofs = drill_proofs(repository, incarnation).await?;
+    let chains = Chains::new(&entries);
     let summaries = entries.iter().map(|entry| {
         let missing_wal = entry.missing_wal(&inventory);
-        let state = match (chain(&entries, &entry.id), missing_wal.is_empty()) {
+        let state = match (chains.of(&entry.id), missing_wal.is_empty()) {
             (None, _) => "broken",
             (Some(_), true) => "complete",
             (Some(_), false) => "waiting-for-wal",
@@ -104,7 +105,7 @@ pub async fn list_backups(
             pins: own_pins.cloned().collect(),
             damaged_pages: entry.damaged_pages,
             behind_bytes: entry.behind_bytes,
-            warning: unreliable(&entries, &entry.id).map(|reason| reason.to_string()),
+            warning: chains.unreliable(&entry.id).map(|reason| reason.to_string()),
             hash: entry.hash.clone(),
         }
     });

@@ -3,7 +3,7 @@
 //! What the source node found is in the backup's metadata. Each later objection is a mark, an object whose name says
 //! everything. Marks are not encrypted, so they name no table.
 
-use crate::backup::backup_metadata::{BackupMetadata, chain};
+use crate::backup::backup_metadata::BackupMetadata;
 use crate::error::Error;
 use crate::format::envelope::Kind;
 use crate::format::layout::IncarnationKey;
@@ -89,10 +89,8 @@ impl fmt::Display for Unreliable {
     }
 }
 
-/// Returns the verdict on backup `id`. A broken chain cannot be restored at all, and gives `None`.
-#[must_use]
-pub fn unreliable(backups: &[BackupMetadata], id: &str) -> Option<Unreliable> {
-    let chain = chain(backups, id)?;
+/// Returns the verdict on the last backup of `chain`.
+pub(super) fn verdict_on(chain: &[&BackupMetadata]) -> Option<Unreliable> {
     let own = chain.iter().filter_map(|entry| {
         let marked = entry.marks.first().copied().map(Objection::Marked);
         Some((
@@ -116,7 +114,7 @@ pub fn unreliable(backups: &[BackupMetadata], id: &str) -> Option<Unreliable> {
         });
     let (cause, objection) = own.chain(summaries).next()?;
     Some(Unreliable {
-        backup: id.to_owned(),
+        backup: chain.last()?.id.clone(),
         cause: cause.id.clone(),
         objection,
     })
@@ -184,6 +182,7 @@ mod tests {
     use super::*;
     use crate::backup::backup_metadata::BlockIndexInfo;
     use crate::backup::backup_metadata::tests::entry;
+    use crate::unreliable;
 
     /// Returns a chain of backups with the IDs "0", "1" and so on. Each element of `links` gives a backup's server
     /// version and whether it is packed (made by pgctl's own block comparison), or `None` for a backup without block

@@ -6,7 +6,8 @@
 //! reach without a gap. It then checks that the target is not beyond that segment. Finally, it selects the timeline
 //! on which the target lies.
 
-use crate::backup::backup_metadata::{BackupMetadata, chain, complete_backups};
+use crate::backup::backup_metadata::{BackupMetadata, complete_backups};
+use crate::backup::chains::{Chains, chain};
 use crate::restore::plan_error::PlanError;
 use crate::restore::timeline_choice::TimelineNote;
 use crate::timestamp::show_briefly;
@@ -318,9 +319,10 @@ fn choose_backup<'a>(
             },
         );
     };
+    let chains = Chains::new(backups);
     let is_wanted = |backup: &&BackupMetadata| {
         target_before_end(backup, request.target, location).is_none()
-            && !(avoids_unreliable && crate::unreliable(backups, &backup.id).is_some())
+            && !(avoids_unreliable && chains.unreliable(&backup.id).is_some())
     };
     complete
         .iter()

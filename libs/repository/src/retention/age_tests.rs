@@ -5,10 +5,11 @@ use crate::backup::backup_metadata::{Part, backups};
 use crate::format::envelope::Kind;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
-use crate::retention::windows;
+use crate::retention::{RetentionInput, RetentionPolicy, decide, windows};
 use crate::test_support::faulty_store::FaultyStore;
 use crate::wal::inventory::Inventory;
 use crate::wal::inventory::tests::{MIB, inventory_with};
+use crate::wal::wal_name::Segment;
 use object_store::memory::InMemory;
 use pg_formats::{SystemId, TimelineId};
 use std::sync::Arc;
@@ -121,4 +122,41 @@ fn a_window_costs_no_work_for_each_segment() {
         .damaged
         .insert((TimelineId(2), PER_TIMELINE + 1500), None);
     assert_eq!(sizes(&inventory), [17, 343]);
+}
+
+/// Work that compared each chain with every backup, or listed each backup's path to every timeline, would take hours.
+#[test]
+fn a_policy_that_keeps_thousands_of_chains_is_evaluated_in_one_pass() {
+    const PER_TIMELINE: u64 = 70;
+    let switches = Vec::from_iter((1..200).map(|it| (it, u64::from(it) * PER_TIMELINE * MIB)));
+    let histories = Vec::from_iter((2..=200).map(|it| (it, &switches[..it as usize - 1])));
+    let mut inventory: Inventory = inventory_with(&[], &histories);
+    let mut backups = Vec::new();
+    for number in 0..200 * PER_TIMELINE {
+        let (timeline, ms) = ((number / PER_TIMELINE) as u32 + 1, number as i64 * 10);
+        inventory.insert(Segment::numbered(TimelineId(timeline), number, MIB), ms + 1, 1);
+        let mut backup = entry(&number.to_string(), timeline, number * MIB, number * MIB + 1, ms);
+        backup.begun_ms = ms;
+        backup.parent = (number % 7 != 0).then(|| (number - 1).to_string());
+        backups.push(backup);
+    }
+    let input = RetentionInput {
+        backups: &backups,
+        successors: &[],
+        inventory: &inventory,
+        pins: &[],
+        proofs: &[],
+        running_backups: &[],
+        now_ms: 1_000_000,
+    };
+    let policy = RetentionPolicy {
+        last: Some(1999),
+        ..RetentionPolicy::default()
+    };
+    let decision = decide(&policy, &input);
+    assert_eq!((decision.expired.len(), decision.kept.len()), (7, 13_993));
+    let expired_wal = decision.wal.iter().map(|it| (it.span.first, it.span.last));
+    assert_eq!(Vec::from_iter(expired_wal), [(0, 6)]);
+    assert_eq!(decision.needed.len(), 200);
+    assert_eq!(windows(&backups, &inventory).len(), 1);
 }

@@ -7,7 +7,8 @@
 
 use super::calendar::CalendarPeriod;
 use super::policy::RetentionPolicy;
-use crate::backup::backup_metadata::{BackupMetadata, chain, complete_backups};
+use crate::backup::backup_metadata::{BackupMetadata, complete_backups};
+use crate::backup::chains::Chains;
 use crate::retention::pins::{DrillProof, Pin};
 use crate::wal::inventory::{Inventory, SegmentRange, ranges_from_numbers};
 use pg_formats::TimelineId;
@@ -159,6 +160,7 @@ pub fn decide(policy: &RetentionPolicy, input: &RetentionInput<'_>) -> Retention
 /// Collects the reasons to keep each backup.
 struct Selector<'a> {
     input: &'a RetentionInput<'a>,
+    chains: Chains<'a>,
     reasons: BTreeMap<String, BTreeSet<KeepReason>>,
     /// The cluster's most recently used timeline.
     current: Option<TimelineId>,
@@ -175,6 +177,7 @@ impl<'a> Selector<'a> {
     ) -> Selector<'a> {
         let mut selector = Selector {
             input,
+            chains: Chains::new(input.backups),
             reasons,
             current: input.inventory.current_timeline(),
             restorable: complete_backups(input.backups, input.inventory),
@@ -210,7 +213,7 @@ impl<'a> Selector<'a> {
     }
 
     fn is_reliable(&self, entry: &BackupMetadata) -> bool {
-        crate::unreliable(self.input.backups, &entry.id).is_none()
+        self.chains.unreliable(&entry.id).is_none()
     }
 
     /// Keeps these backups regardless of the policy: the newest overall, the newest in the current timeline history,
@@ -241,17 +244,11 @@ impl<'a> Selector<'a> {
     fn keep_last(&mut self, policy: &RetentionPolicy) {
         let Some(last) = policy.last else { return };
         let fulls = self.restorable.iter().filter(|entry| entry.parent.is_none());
-        let current_fulls: Vec<&BackupMetadata> = fulls
-            .clone()
-            .copied()
-            .filter(|entry| self.is_in_current_history(entry))
-            .collect();
-        let count_newer_fulls = |full: &BackupMetadata| {
-            current_fulls
-                .iter()
-                .filter(|entry| entry.ended_ms > full.ended_ms)
-                .count()
-        };
+        let current_fulls = fulls.filter(|entry| self.is_in_current_history(entry));
+        let mut ends_ms = Vec::from_iter(current_fulls.map(|entry| entry.ended_ms));
+        ends_ms.sort_unstable();
+        let count_newer_fulls =
+            |full: &BackupMetadata| ends_ms.len() - ends_ms.partition_point(|ms| *ms <= full.ended_ms);
         // The full backups of upgraded clusters are newer, so they use up part of `last`.
         let successor_fulls = self
             .input
@@ -262,27 +259,14 @@ impl<'a> Selector<'a> {
         let last = usize::try_from(last)
             .unwrap_or(usize::MAX)
             .saturating_sub(successor_fulls);
-        let kept: Vec<String> = fulls
-            .filter(|full| count_newer_fulls(full) < last)
-            .map(|full| full.id.clone())
-            .collect();
-        for id in kept {
-            let incrementals = self.incrementals_of(&id);
-            for id in incrementals.into_iter().chain([id]) {
-                self.keep(&id, KeepReason::Last);
-            }
-        }
-    }
-
-    /// Returns the IDs of the restorable incremental backups whose chain begins with the backup `full`.
-    fn incrementals_of(&self, full: &str) -> Vec<String> {
-        let descendants = self.restorable.iter().filter(|entry| {
-            entry.id != full
-                && chain(self.input.backups, &entry.id)
-                    .and_then(|chain| chain.first().map(|root| root.id == full))
-                    .unwrap_or(false)
+        let restorable = BTreeSet::from_iter(self.restorable.iter().map(|entry| &entry.id));
+        let kept = self.restorable.iter().filter(|entry| {
+            let full = self.chains.ancestry(&entry.id).last();
+            full.is_some_and(|full| restorable.contains(&full.id) && count_newer_fulls(full) < last)
         });
-        descendants.map(|entry| entry.id.clone()).collect()
+        for entry in Vec::from_iter(kept.copied()) {
+            self.keep(&entry.id, KeepReason::Last);
+        }
     }
 
     /// Applies `within`: keeps the backups that make every point in that period restorable.
@@ -316,16 +300,14 @@ impl<'a> Selector<'a> {
         for timeline in inventory.timelines() {
             let active = Some(timeline) == self.current
                 || last_archived_ms(timeline).is_some_and(|ms| ms >= period_start_ms);
+            if !active {
+                continue;
+            }
             let precedes = |entry: &BackupMetadata| {
                 entry.ended_ms <= period_start_ms && entry.can_reach(inventory, timeline)
             };
             let reliable = self.newest(|entry| precedes(entry) && self.is_reliable(entry));
-            for id in self
-                .newest(precedes)
-                .into_iter()
-                .chain(reliable)
-                .filter(|_| active)
-            {
+            for id in self.newest(precedes).into_iter().chain(reliable) {
                 self.keep(&id, KeepReason::BeginsWindow);
             }
         }
@@ -414,22 +396,12 @@ impl<'a> Selector<'a> {
         let kept: Vec<String> = self.reasons.keys().cloned().collect();
         for id in kept {
             // If a chain is broken, keep the ancestors that remain.
-            let mut next_parent = self.parent_of(&id);
-            // Limit the steps, so that a cycle of parents cannot cause an endless loop.
-            let mut steps = 0;
-            while let Some(parent) = next_parent.filter(|_| steps <= self.input.backups.len()) {
-                self.keep(&parent, KeepReason::NeededBy(id.clone()));
-                next_parent = self.parent_of(&parent);
-                steps += 1;
+            for ancestor in Vec::from_iter(self.chains.ancestry(&id).skip(1)) {
+                self.keep(&ancestor.id, KeepReason::NeededBy(id.clone()));
             }
         }
         let existing: BTreeSet<&str> = self.input.backups.iter().map(|entry| entry.id.as_str()).collect();
         self.reasons.retain(|id, _| existing.contains(id.as_str()));
-    }
-
-    fn parent_of(&self, id: &str) -> Option<String> {
-        let entry = self.input.backups.iter().find(|entry| entry.id == id)?;
-        entry.parent.clone()
     }
 
     /// Returns the expired WAL and the needed ranges.
@@ -458,17 +430,10 @@ impl<'a> Selector<'a> {
         for entry in self.input.backups.iter().filter(kept) {
             needed.extend(entry.required_wal(inventory));
         }
-        let mut horizon = None;
-        for entry in self.restorable.iter().filter(opens_a_window) {
-            horizon = Some(horizon.unwrap_or(entry.begun_ms).min(entry.begun_ms));
-            for timeline in inventory.timelines().into_iter().chain([entry.timeline]) {
-                if entry.can_reach(inventory, timeline) {
-                    let ranges =
-                        inventory.recovery_ranges(entry.start_timeline(inventory), entry.start, timeline);
-                    needed.extend(ranges.into_iter().flatten());
-                }
-            }
-        }
+        let openers = Vec::from_iter(self.restorable.iter().filter(opens_a_window).copied());
+        needed.extend(reachable_wal(&openers, inventory));
+        let needed = SegmentRange::merge(needed);
+        let horizon = openers.iter().map(|entry| entry.begun_ms).min();
         // Without a horizon, no WAL is known to be unneeded. The exception is a cluster that an upgrade has replaced:
         // all of its WAL counts as old enough.
         let horizon_after_upgrade = (!self.input.successors.is_empty()).then_some(i64::MAX);
@@ -496,4 +461,43 @@ impl<'a> Selector<'a> {
         }
         (expired_wal, needed)
     }
+}
+
+/// Returns the WAL that a recovery from any of `backups` can replay, on every timeline that it can reach.
+fn reachable_wal(backups: &[&BackupMetadata], inventory: &Inventory) -> Vec<SegmentRange> {
+    // A backup reaches nothing more than one of the same timelines that starts and stops no later.
+    let mut groups: BTreeMap<(TimelineId, TimelineId), Vec<&BackupMetadata>> = BTreeMap::new();
+    for backup in backups {
+        let group = groups
+            .entry((backup.start_timeline(inventory), backup.timeline))
+            .or_default();
+        if !group
+            .iter()
+            .any(|it| it.start <= backup.start && it.stop <= backup.stop)
+        {
+            group.push(backup);
+        }
+    }
+    let mut targets = inventory.timelines();
+    targets.extend(backups.iter().map(|it| it.timeline));
+    let mut reachable = Vec::new();
+    for target in targets {
+        // The first segment that is known to be replayed on each timeline. From there on, the path to `target` is known.
+        let mut known: BTreeMap<TimelineId, u64> = BTreeMap::new();
+        for ((start_timeline, _), group) in &groups {
+            for backup in group {
+                let first = inventory.segment_number(backup.start);
+                let is_known = known.get(start_timeline).is_some_and(|it| *it <= first);
+                if is_known || !backup.can_reach(inventory, target) {
+                    continue;
+                }
+                let ranges = inventory.recovery_ranges(*start_timeline, backup.start, target);
+                for range in ranges.into_iter().flatten() {
+                    known.insert(range.timeline, range.first);
+                    reachable.push(range);
+                }
+            }
+        }
+    }
+    reachable
 }

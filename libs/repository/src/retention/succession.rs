@@ -5,7 +5,8 @@
 //! names the old one. Separately, each incarnation records its owner, the cluster that may write to it. A restore can
 //! give an incarnation a new owner.
 
-use crate::backup::backup_metadata::{BackupMetadata, chain, readable_backups};
+use crate::backup::backup_metadata::{BackupMetadata, readable_backups};
+use crate::backup::chains::Chains;
 use crate::error::Error;
 use crate::format::envelope::Kind;
 use crate::format::layout::IncarnationKey;
@@ -232,9 +233,11 @@ pub(crate) async fn successor_backups(
     for successor in successors(repository, incarnation).await? {
         // A backup counts if nothing speaks against it, and all the backups and WAL that it depends on exist.
         let (backups, _) = readable_backups(repository, &successor).await?;
-        for backup in backups.iter().filter(|backup| {
-            crate::unreliable(&backups, &backup.id).is_none() && chain(&backups, &backup.id).is_some()
-        }) {
+        let chains = Chains::new(&backups);
+        for backup in backups
+            .iter()
+            .filter(|backup| chains.unreliable(&backup.id).is_none() && chains.of(&backup.id).is_some())
+        {
             if backup
                 .missing_wal(&inventory_for(repository, &successor, backup).await?)
                 .is_empty()

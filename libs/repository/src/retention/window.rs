@@ -6,6 +6,7 @@
 
 use crate::backup::backup_metadata::{BackupMetadata, complete_backups};
 use crate::wal::inventory::Inventory;
+use crate::wal::segment_set::SegmentSet;
 use pg_formats::{Lsn, TimelineId};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -111,7 +112,18 @@ fn recovery_ends(backup: &BackupMetadata, inventory: &Inventory) -> Vec<(Timelin
         .histories
         .range(backup.timeline..)
         .map(|(timeline, _)| *timeline);
-    for timeline in BTreeSet::from_iter(later.chain([backup.timeline])) {
+    for timeline in BTreeSet::from_iter(later.chain([backup.timeline]))
+        .into_iter()
+        .rev()
+    {
+        // A later timeline's recovery has passed all of this one, and its ancestors.
+        let last_archived = inventory.segments.get(&timeline).and_then(SegmentSet::last);
+        if passed
+            .get(&timeline)
+            .is_some_and(|last| Some(*last) >= last_archived)
+        {
+            continue;
+        }
         let spans = inventory.recovery_ranges(start_timeline, backup.start, timeline);
         let spans = spans
             .filter(|_| backup.can_reach(inventory, timeline))

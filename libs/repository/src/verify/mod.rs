@@ -31,9 +31,10 @@ mod selection;
 pub use plaintext::encrypt_in_place;
 pub use repair::{repair, repair_segment};
 
-use crate::backup::backup_metadata::{BackupMetadata, chain};
+use crate::backup::backup_metadata::BackupMetadata;
+use crate::backup::chains::{Chains, chain};
 use crate::backup::outline::read_outline;
-use crate::backup::verdict::{Mark, read_marks, unreliable};
+use crate::backup::verdict::{Mark, read_marks};
 use crate::error::{Error, Refusal};
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
@@ -190,6 +191,7 @@ pub async fn verify(
     find_missing_backup_objects(incarnation, &listing, &backups, &selected, &mut findings);
     let chosen = listing.chosen;
     // Finally, read and check the chosen objects.
+    let chains = Chains::new(&backups);
     let report = VerifyReport {
         all_objects: listing.objects,
         all_stored_bytes: listing.bytes,
@@ -197,7 +199,7 @@ pub async fn verify(
         awaited,
         warnings: selected
             .iter()
-            .filter_map(|entry| Some(unreliable(&backups, &entry.id)?.to_string()))
+            .filter_map(|entry| Some(chains.unreliable(&entry.id)?.to_string()))
             .collect(),
         checked_backups: selected
             .iter()
@@ -215,7 +217,7 @@ pub async fn verify(
         found: findings,
         histories,
         last_segments,
-        all_backups: &backups,
+        chains,
     };
     // A sample has only some parts, and files can be checked only in a complete archive.
     let archives_to_parse: &[&BackupMetadata] = if sample.is_none() { &selected } else { &[] };
@@ -325,6 +327,7 @@ fn find_missing_backup_objects(
     selected: &[&BackupMetadata],
     found: &mut Findings,
 ) {
+    let chains = Chains::new(all_backups);
     // A backup whose metadata is gone is being deleted.
     for entry in selected.iter().filter(|entry| listing.has_backup(&entry.id)) {
         for key in listing.missing_objects(incarnation, entry) {
@@ -334,7 +337,7 @@ fn find_missing_backup_objects(
                 format!("required by backup \"{}\"", entry.id),
             );
         }
-        if chain(all_backups, &entry.id).is_none() {
+        if chains.of(&entry.id).is_none() {
             let parent = entry.parent.as_deref().unwrap_or_default();
             let why = format!("parent backup \"{parent}\" or one of its ancestors is missing");
             found.add(&incarnation.backup(&entry.id), DefectKind::Unsound, why);

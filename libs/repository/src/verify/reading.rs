@@ -11,8 +11,9 @@ use super::files::ManifestChecker;
 use super::pages::{PageCheckResult, PageChecker};
 use super::selection::Selection;
 use super::{DefectKind, Findings, VerifyReport, file_name};
-use crate::backup::backup_metadata::{BackupMetadata, chain, combined_hash};
+use crate::backup::backup_metadata::{BackupMetadata, combined_hash};
 use crate::backup::blocks::{check_part, read_index};
+use crate::backup::chains::Chains;
 use crate::backup::tar::{Entry, EntryKind, TarParser, Visitor};
 use crate::error::{ArchiveError, Error};
 use crate::format::layout::IncarnationKey;
@@ -46,7 +47,7 @@ pub(super) struct Verifier<'a, P> {
     pub histories: Vec<TimelineHistory>,
     /// The number of each timeline's last archived segment.
     pub last_segments: BTreeMap<TimelineId, u64>,
-    pub all_backups: &'a [BackupMetadata],
+    pub chains: Chains<'a>,
 }
 
 impl<P: FnMut(u64, u64)> Verifier<'_, P> {
@@ -280,8 +281,7 @@ impl<P: FnMut(u64, u64)> Verifier<'_, P> {
             }
         }
         problems.extend(backup.damage.iter().cloned());
-        self.report.backups +=
-            u64::from(problems.is_empty() && chain(self.all_backups, &backup.id).is_some());
+        self.report.backups += u64::from(problems.is_empty() && self.chains.of(&backup.id).is_some());
         if !problems.is_empty() {
             let key = incarnation.backup(&backup.id);
             self.found.add(&key, DefectKind::Unsound, problems.join("; "));

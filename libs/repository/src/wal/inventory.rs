@@ -102,6 +102,19 @@ impl SegmentRange {
         remaining
     }
 
+    /// Joins the ranges that overlap or adjoin, and sorts them.
+    pub(crate) fn merge(mut ranges: Vec<SegmentRange>) -> Vec<SegmentRange> {
+        ranges.sort_unstable_by_key(|it| (it.timeline, it.first));
+        ranges.dedup_by(|next, range| {
+            let joins = next.timeline == range.timeline && next.first <= range.last.saturating_add(1);
+            if joins {
+                range.last = range.last.max(next.last);
+            }
+            joins
+        });
+        ranges
+    }
+
     #[must_use]
     pub fn contains(&self, timeline: TimelineId, number: u64) -> bool {
         self.timeline == timeline && (self.first..=self.last).contains(&number)

@@ -1,6 +1,7 @@
 //! Tests the WAL and the ancestors that a backup needs. Other modules' tests use the fixtures.
 
 use super::*;
+use crate::chain;
 use crate::wal::inventory::tests::{MIB, inventory_with};
 
 // Segments are 1 MiB in these tests. `inventory_with` takes the archived segments as (timeline, segment numbers),

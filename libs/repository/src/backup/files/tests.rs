@@ -2,9 +2,10 @@
 
 use super::source_file::tests::page;
 use super::*;
-use crate::backup::backup_metadata::{backups, chain};
+use crate::backup::backup_metadata::backups;
 use crate::backup::control_file::tests::control_file;
 use crate::backup::{BackupIdentity, BlockReuse};
+use crate::chain;
 use crate::error::Refusal;
 use crate::{IncarnationKey, Progress, Repository, RepositoryConfig, find_interrupted, restore_into, verify};
 use pg_formats::{SystemId, TimelineId};

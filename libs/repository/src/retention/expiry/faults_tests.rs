@@ -171,11 +171,7 @@ async fn assert_restorable(repository: &Repository, case: &str) -> BTreeSet<Stri
         .expect("list the backups");
     for entry in &all {
         assert_eq!(entry.missing_wal(&archived), [], "{case}: {} lacks WAL", entry.id);
-        assert!(
-            crate::backup::backup_metadata::chain(&all, &entry.id).is_some(),
-            "{case}: {}",
-            entry.id
-        );
+        assert!(crate::chain(&all, &entry.id).is_some(), "{case}: {}", entry.id);
         for number in 0..entry.parts.count() {
             let read = repository.read(&incarnation().part(&entry.id, number)).await;
             assert!(read.is_ok(), "{case}: {}: {read:?}", entry.id);

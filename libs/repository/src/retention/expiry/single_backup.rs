@@ -7,7 +7,8 @@
 use super::snapshot::RetentionSnapshot;
 use super::sweep::Sweeper;
 use super::{DeletionSummary, ExpiringBackup, retry_while_full};
-use crate::backup::backup_metadata::{chain, complete_backups};
+use crate::backup::backup_metadata::complete_backups;
+use crate::backup::chains::Chains;
 use crate::error::Error;
 use crate::format::layout::IncarnationKey;
 use crate::repository::Repository;
@@ -209,11 +210,12 @@ fn obstacle(input: &RetentionInput<'_>, id: &str) -> Option<Obstacle> {
     let kept = decide(&RetentionPolicy::default(), input).kept;
     let reasons = kept.iter().filter(|it| it.backup == id);
     let reasons: Vec<&KeepReason> = reasons.flat_map(|it| &it.reasons).collect();
-    let dependents = input.backups.iter().rev().filter(|entry| {
-        let has_as_ancestor =
-            || chain(input.backups, &entry.id).is_some_and(|all| all.iter().any(|it| it.id == id));
-        entry.id != id && (entry.parent.as_deref() == Some(id) || has_as_ancestor())
-    });
+    let chains = Chains::new(input.backups);
+    let dependents = input
+        .backups
+        .iter()
+        .rev()
+        .filter(|entry| entry.id != id && chains.ancestry(&entry.id).any(|it| it.id == id));
     let dependents: Vec<String> = dependents.map(|entry| entry.id.clone()).collect();
     // A backup whose WAL arrives during its deletion must not become the one that a concurrent expiration relies on.
     let ended_ms = input.backups.iter().find(|entry| entry.id == id)?.ended_ms;

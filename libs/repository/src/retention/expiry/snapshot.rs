@@ -82,10 +82,8 @@ impl RetentionSnapshot {
         let (backups, damaged) = backups_to_delete_from(repository, incarnation, true).await?;
         // A backup directory without metadata belongs to an unfinished backup.
         let mut unfinished: BTreeMap<String, UnfinishedBackup> = BTreeMap::new();
-        for id in ids
-            .iter()
-            .filter(|id| !backups.iter().any(|entry| entry.id == **id))
-        {
+        let finished = BTreeSet::from_iter(backups.iter().map(|it| &it.id));
+        for id in ids.iter().filter(|id| !finished.contains(id)) {
             for listed in repository
                 .list(&format!("{}/{id}", incarnation.backups()))
                 .await?

@@ -137,11 +137,7 @@ async fn finished_incremental_keeps_parent_despite_concurrent_sweep() {
         let case = format!("seed {seed}: {written:?}");
         let all = backups(&writer, &incarnation()).await.expect("list the backups");
         for entry in &all {
-            assert!(
-                crate::backup::backup_metadata::chain(&all, &entry.id).is_some(),
-                "{case}: {}",
-                entry.id
-            );
+            assert!(crate::chain(&all, &entry.id).is_some(), "{case}: {}", entry.id);
         }
         let present = all.iter().any(|entry| entry.id == "late");
         assert_eq!(present, written.is_ok(), "{case}");
@@ -250,4 +246,14 @@ async fn wal_stays_while_an_overtaken_backup_may_be_running() {
             .await
             .contains("slow")
     );
+}
+
+#[tokio::test]
+async fn a_run_without_a_grace_period_deletes_what_an_earlier_run_has_marked() {
+    let (repository, now_ms) = (open(&populated_store().await).await, days_from_now(3));
+    let marked = run(&repository, now_ms).await.expect("run retention");
+    assert_eq!(marked.deleted, DeletionSummary::default());
+    let expired = expire(&repository, &incarnation(), &policy(0), now_ms, &[], false).await;
+    let deleted = expired.expect("run retention").deleted;
+    assert_eq!((deleted.backups.len(), deleted.segments), (4, 14));
 }
