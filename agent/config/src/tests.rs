@@ -137,6 +137,21 @@ fn reports_each_invalid_value_with_source_and_hint() {
 }
 
 #[test]
+fn rejects_two_repositories_with_one_location() {
+    let with = |a: &str, b: &str| {
+        format!(
+            "{FULL}[[archive.repositories]]\nname = 'a'\n{a}\n[[archive.repositories]]\nname = 'b'\n{b}\n"
+        )
+    };
+    let (directory, bucket) = ("path = '/srv/a'", "s3 = { bucket = 'b', prefix = 'a' }");
+    for (a, b) in [(directory, "path = '/srv//a/'"), (bucket, bucket)] {
+        assert_rejected(&with(a, b), "archive.repositories", "have the same location");
+    }
+    valid(&with(directory, "path = '/srv/b'"));
+    valid(&with(bucket, "s3 = { bucket = 'b', prefix = 'b' }"));
+}
+
+#[test]
 fn rejects_unknown_keys_with_a_suggestion() {
     assert_rejected(
         &full_with("state_dir", "statedir"),

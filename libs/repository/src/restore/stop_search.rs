@@ -284,3 +284,23 @@ impl<'a, 'r> History<'a, 'r> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wal::inventory::tests::{MIB, inventory_with};
+
+    #[test]
+    fn a_damaged_last_segment_is_read_from_the_copy_of_the_next_timeline() {
+        let fork = 3 * MIB + 500;
+        let mut inventory = inventory_with(&[(1, 1..=3), (2, 3..=4)], &[(2, &[(1, fork)])]);
+        let end = |inventory: &Inventory| {
+            let read: &ReadSegment<'_> = &|_| Box::pin(async { Ok(None) });
+            let history = History::new(read, &|_| (), inventory, TimelineId(1));
+            (history.segments.last().copied(), history.end)
+        };
+        assert_eq!(end(&inventory), (Some((TimelineId(1), 3)), Lsn(u64::MAX)));
+        inventory.damaged.insert((TimelineId(1), 3), None);
+        assert_eq!(end(&inventory), (Some((TimelineId(2), 3)), Lsn(fork)));
+    }
+}

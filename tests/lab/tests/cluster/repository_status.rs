@@ -54,6 +54,39 @@ async fn damage_is_reported_until_it_expires() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_next_primary_reports_a_damaged_dump_until_its_directory_is_removed() -> Result<()> {
+    let lab = Lab::new()?;
+    let repository = create_repository_dir(&lab)?;
+    let mut cluster = Cluster::builder(&lab, "dump").repository(&repository).build()?;
+    let (primary, _) = start_with_goods(&mut cluster).await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    cluster.pgctl_ok(&["dump", "create"]).await?;
+    let mut dumps = fs::read_dir(incarnations(&repository)?[0].join("dumps"))?;
+    let dump = dumps.next().context("no dump")??.path();
+    let mut object = dump.clone();
+    while object.is_dir() {
+        let entries = fs::read_dir(&object)?.flatten().map(|it| it.path());
+        object = entries.max_by_key(|it| it.is_dir()).context("no object")?;
+    }
+    let mut content = fs::read(&object)?;
+    *content.last_mut().context("empty")? ^= 1;
+    fs::write(&object, content)?;
+    ensure!(!succeeds(&cluster, "backup verify").await?);
+    wait_for_problem(&cluster, "verification-failed", true).await?;
+
+    cluster.node_mut(&primary).power_off()?;
+    cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
+    cluster.node_mut(&primary).start().await?;
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    ensure!(problems(&cluster).await?.contains("verification-failed"));
+
+    fs::remove_dir_all(dump)?;
+    ensure!(succeeds(&cluster, "backup verify").await?);
+    wait_for_problem(&cluster, "verification-failed", false).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_manual_success_ends_the_problem_of_a_scheduled_job() -> Result<()> {
     let lab = Lab::new()?;
     let repository = create_repository_dir(&lab)?;
