@@ -57,7 +57,10 @@ async fn damage_is_reported_until_it_expires() -> Result<()> {
 async fn the_next_primary_reports_a_damaged_dump_until_its_directory_is_removed() -> Result<()> {
     let lab = Lab::new()?;
     let repository = create_repository_dir(&lab)?;
-    let mut cluster = Cluster::builder(&lab, "dump").repository(&repository).build()?;
+    let mut cluster = Cluster::builder(&lab, "dump")
+        .timing("default")
+        .repository(&repository)
+        .build()?;
     let (primary, _) = start_with_goods(&mut cluster).await?;
     cluster.pgctl_ok(&["backup", "create"]).await?;
     cluster.pgctl_ok(&["dump", "create"]).await?;
