@@ -73,12 +73,9 @@ async fn prefers_intact_segment_and_stops_restore_at_damage() -> Result<()> {
     )
     .await?;
 
-    // Every copy is damaged. Verification must report that, and recovery must fail instead of ending early.
+    // Every copy is damaged, and nobody knows yet. Recovery must fail instead of ending early.
     insert_and_damage(&cluster, address, &cluster.names()).await?;
     wait_until_archived(&cluster, &primary).await?;
-    let verified = cluster.pgctl(&verify).await?;
-    ensure!(String::from_utf8(verified.stdout)?.contains("WAL is damaged at"));
-    ensure!(verified.status.code() == Some(1));
     let restore_host = RestoreHost::new(&lab, &cluster, "short").await?;
     restore_host.restore(&[])?;
     // Single-user mode recovers in the same way, and returns the server's messages.
@@ -97,6 +94,14 @@ async fn prefers_intact_segment_and_stops_restore_at_damage() -> Result<()> {
         log.contains("WAL is damaged at") && log.contains("FATAL"),
         "{log}"
     );
+
+    // Once verification has reported the damage, the restore is refused before it writes.
+    let verified = cluster.pgctl(&verify).await?;
+    ensure!(String::from_utf8(verified.stdout)?.contains("WAL is damaged at"));
+    ensure!(verified.status.code() == Some(1));
+    let refused = RestoreHost::new(&lab, &cluster, "known").await?.restore(&[]);
+    let error = format!("{:#}", refused.err().context("the restore was accepted")?);
+    ensure!(error.contains("gap before the recovery target"), "{error}");
     Ok(())
 }
 
