@@ -62,6 +62,8 @@ pub(crate) async fn read_outline(
         return Ok(recent);
     }
     let Some(object) = repository.store.head(&key).await? else {
+        // Another process has deleted the backup. Its empty directory is listed for some time.
+        cache.remove(&key);
         return Err(repository.missing_error(&key).await);
     };
     if let Some(cached) = cache.get(&object) {

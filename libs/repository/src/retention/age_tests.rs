@@ -14,6 +14,7 @@ use object_store::memory::InMemory;
 use pg_formats::{SystemId, TimelineId};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 #[tokio::test]
 async fn metadata_is_read_once_and_kept_without_its_parts() {
@@ -49,6 +50,27 @@ async fn metadata_is_read_once_and_kept_without_its_parts() {
     );
     let parts = listed[0].load_parts(&repository).await.expect("read the parts");
     assert_eq!(parts.to_vec(), vec![part; 3]);
+}
+
+#[tokio::test]
+async fn a_backup_that_another_process_has_deleted_is_forgotten() {
+    let directory = tempfile::tempdir().expect("create a directory");
+    let config = crate::RepositoryConfig::directory("near", directory.path());
+    let opened = Repository::open_to_write(&config, None).await;
+    let repository = opened.expect("open the repository");
+    let incarnation = IncarnationKey::new("demo", SystemId(1));
+    let (key, backup) = (incarnation.backup("b"), entry("b", 1, 0, 1, 0));
+    let created = repository.create_json(key.clone(), Kind::Backup, "b", &backup);
+    created.await.expect("store the metadata");
+    let is_cached = async || {
+        let listed = backups(&repository, &incarnation).await;
+        listed.expect("list the backups");
+        let cached = repository.cache.backups.get_recent(&key, Duration::MAX);
+        cached.is_some()
+    };
+    assert!(is_cached().await);
+    std::fs::remove_file(directory.path().join(&key)).expect("delete the metadata");
+    assert!(!is_cached().await);
 }
 
 #[tokio::test]
