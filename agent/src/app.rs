@@ -332,6 +332,7 @@ impl Agent<'_> {
     fn upgrades(&self, node: &Arc<Node>) -> Arc<Upgrades> {
         Arc::new(Upgrades {
             persistent_error: Default::default(),
+            pause_limit: Default::default(),
             consensus: node.consensus.clone(),
             server: node.server.as_ref().map(|server| server.instance.clone()),
             connector: self.connector.clone(),

@@ -306,7 +306,7 @@ pub(crate) fn required_role(path: &str) -> (Role, String) {
         | ("pgctl.control.v1.Diagnostics", "GetDiagnostics")
         | ("pgctl.control.v1.Recovery", "PlanRecovery" | "Recover")
         | ("pgctl.archive.v1.Archive", "RestoreCluster")
-        | ("pgctl.rollout.v1.Rollout", "Trace" | "Start" | "Direct" | "Janitor" | "Migrations")
+        | ("pgctl.rollout.v1.Rollout", "Trace" | "Start" | "Direct" | "Janitor" | "Migrations" | "StoreStatements")
         | ("pgctl.upgrade.v1.Upgrade", "Start" | "Direct") => Role::Admin,
         _ => Role::Agent,
     };

@@ -6,7 +6,7 @@
 //! database is what counts.
 
 use super::job::{Job, StepFailure};
-use super::{Rollouts, backfill, cleanup, concurrent, fingerprint, ledger, transaction};
+use super::{Rollouts, backfill, cleanup, concurrent, fingerprint, ledger, stored_statements, transaction};
 use agent_core::cluster::{
     ClusterState, ProcedureKey, ProcedureKind, RolloutCommand, RolloutPhase, StepClass, StepError, StepReport,
 };
@@ -37,6 +37,14 @@ impl Executor for MoveExecutor<'_> {
     type Step = (Epoch, RolloutAction);
 
     fn next(&self, state: &ClusterState) -> Next<Self::Step> {
+        let is_running = state
+            .rollouts
+            .current
+            .as_ref()
+            .is_some_and(|it| it.phase == RolloutPhase::Running);
+        if !is_running || (self.0.writable_epoch)().is_none() {
+            self.0.tool_lock.release();
+        }
         // There is nothing to do without a rollout, or on a witness, which has no PostgreSQL server.
         let (Some(rollout), Some(_)) = (&state.rollouts.current, &self.0.server) else {
             return Next::Idle;
@@ -117,15 +125,22 @@ async fn execute_move(job: &Job, action: RolloutAction) -> Result<(), StepFailur
                     ..Default::default()
                 };
             });
-            let report = execute_step(job, step).await?;
+            let mut agent_session = job.agent_session().await?;
+            job.terminate_stale_sessions(&agent_session).await?;
+            job.service.tool_lock.acquire(job).await?;
+            let report = tokio::select! {
+                report = execute_step(job, step, &agent_session) => report?,
+                never = job.service.tool_lock.break_deadlocks() => match never {},
+            };
             job.update_status(|status| status.activity = "committing");
             // Wait until the synchronous standbys have the step's effect, before it is reported as done.
-            ledger::confirm(&mut job.agent_session().await?, job, step).await?;
+            ledger::confirm(&mut agent_session, job, step).await?;
             tracing::info!(rollout = %id, step, took_ms = report.took_ms, "rollout step completed");
             job.record_done(step, report).await
         }
         RolloutAction::Finish => {
             let agent_session = job.agent_session().await?;
+            stored_statements::remove(&agent_session, &job.rollout).await?;
             // Record a fingerprint of the resulting schema with the completion.
             let fingerprint = fingerprint::compute(&agent_session).await?;
             job.propose(RolloutCommand::Finished {
@@ -138,6 +153,12 @@ async fn execute_move(job: &Job, action: RolloutAction) -> Result<(), StepFailur
         RolloutAction::CleanUp(step) => cleanup::clean_up(job, step).await,
         RolloutAction::Undo(step) => cleanup::undo(job, step).await,
         RolloutAction::FinishAbort => {
+            // An abort must also end if the database is gone.
+            if stored_statements::has_any(&job.rollout)
+                && let Ok(agent_session) = job.agent_session().await
+            {
+                stored_statements::remove(&agent_session, &job.rollout).await?;
+            }
             let done = units::counted(job.rollout.next_index(), "step");
             let mut message = format!("aborted by an operator; {done} still applied");
             // `left` describes what the abort leaves behind.
@@ -151,11 +172,16 @@ async fn execute_move(job: &Job, action: RolloutAction) -> Result<(), StepFailur
 }
 
 /// Executes step `number`, unless the ledger shows that it is already complete.
-async fn execute_step(job: &Job, number: u32) -> Result<StepReport, StepFailure> {
-    let agent_session = job.agent_session().await?;
-    job.terminate_stale_sessions(&agent_session).await?;
-    ledger::prepare(&agent_session, job.server.as_ref(), &job.rollout.plan.database).await?;
-    let ledger_entry = ledger::entry(&agent_session, job, number).await?;
+async fn execute_step(
+    job: &Job,
+    number: u32,
+    agent_session: &super::sql::Db,
+) -> Result<StepReport, StepFailure> {
+    // The row of an earlier step shows that the ledger is ready.
+    if number == 0 || ledger::completed(agent_session, job).await? == 0 {
+        ledger::prepare(agent_session, job.server.as_ref(), &job.rollout.plan.database).await?;
+    }
+    let ledger_entry = ledger::entry(agent_session, job, number).await?;
     if let Some(entry) = ledger_entry.as_ref().filter(|entry| entry.complete) {
         return Ok(StepReport {
             rows: entry.rows,
@@ -167,7 +193,7 @@ async fn execute_step(job: &Job, number: u32) -> Result<StepReport, StepFailure>
     // This step continues a statement that was split into several steps. If the ledger lacks the earlier ones, go back
     // and repeat them. `true` records them as reverted.
     if step.parts_before > 0 {
-        let completed_steps = ledger::completed(&agent_session, job).await?;
+        let completed_steps = ledger::completed(agent_session, job).await?;
         if completed_steps < number {
             record_verified_steps(job, completed_steps, true).await?;
             return Err(StepFailure::Indeterminate(
@@ -176,13 +202,27 @@ async fn execute_step(job: &Job, number: u32) -> Result<StepReport, StepFailure>
         }
     }
     match &step.class {
-        StepClass::Transaction => transaction::execute(job, number, step, &agent_session).await,
+        StepClass::Transaction => transaction::execute(job, number, step, agent_session).await,
         StepClass::Backfill { table, set, filter } => {
             let work = backfill::BackfillSpec { table, set, filter };
-            backfill::execute(job, number, step, work, &agent_session, ledger_entry).await
+            backfill::execute(job, number, step, work, agent_session, ledger_entry).await
+        }
+        StepClass::CreateIndex { table, .. } => {
+            let oid = job
+                .worker_session(step)
+                .await?
+                .query_text(&format!("SELECT {}::oid", super::sql::regclass_sql(table)))
+                .await?;
+            let report =
+                concurrent::execute(job, number, step, agent_session, ledger_entry.is_some()).await?;
+            super::statistics::Analyzed::read(agent_session, oid)
+                .await?
+                .rebuild(agent_session)
+                .await;
+            Ok(report)
         }
         // The step cannot run in a transaction. A ledger entry means that an earlier attempt has begun it.
-        _ => concurrent::execute(job, number, step, &agent_session, ledger_entry.is_some()).await,
+        _ => concurrent::execute(job, number, step, agent_session, ledger_entry.is_some()).await,
     }
 }
 

@@ -196,7 +196,14 @@ impl Job {
     pub async fn worker_session(&self, step: &RolloutStep) -> Result<Db, StepFailure> {
         // A commit keeps its locks while it waits for standbys. This session therefore commits locally, and
         // `ledger::confirm` waits instead.
-        let settings = ["synchronous_commit=local", "client_min_messages=warning"];
+        let mut settings = vec!["synchronous_commit=local", "client_min_messages=warning"];
+        let search_path = step
+            .settings
+            .first()
+            .and_then(|it| it.strip_prefix(agent_core::rollout::DEFAULT_SEARCH_PATH));
+        let search_path = search_path.filter(|it| !it.contains(|c: char| c.is_whitespace() || c == '\\'));
+        let search_path = search_path.map(|value| format!("search_path={value}"));
+        settings.extend(search_path.as_deref());
         let database = &self.rollout.plan.database;
         let worker = Db::open(self.server.as_ref(), database, SqlRole::Rollout, &settings).await?;
         for setting in &step.settings {

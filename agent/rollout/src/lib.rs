@@ -14,6 +14,10 @@
 //! * `lock_queue`: short, repeated attempts to acquire locks that block other sessions.
 //! * `concurrent`, `step_state`: non-transactional steps and the detection of their progress.
 //! * `backfill`, `load`: batched updates and the load that they cause.
+//! * `lock_order`: the order and the common deadline of a step's locks.
+//! * `tool_lock`: the advisory lock of a migration tool.
+//! * `stored_statements`: statements that are too large for the plan.
+//! * `statistics`: the planner statistics that a step has discarded.
 //! * `cleanup`: abort and undo.
 //! * `lock_monitor`: finds the sessions that block a step or are blocked by it.
 //! * `fingerprint`: a hash of a database's schema.
@@ -41,14 +45,18 @@ mod job;
 mod ledger;
 mod load;
 mod lock_monitor;
+mod lock_order;
 mod lock_queue;
 mod migrations;
 mod replica_mode;
 mod schema;
 mod service;
 mod sql;
+mod statistics;
 mod step_state;
 mod step_status;
+mod stored_statements;
+mod tool_lock;
 mod trace;
 mod transaction;
 mod versions;
@@ -73,6 +81,7 @@ pub struct Rollouts {
     meters: Meters,
     /// Ensures that only one temporary server runs at a time.
     temp_server_lock: tokio::sync::Mutex<()>,
+    tool_lock: tool_lock::ToolLock,
 }
 
 impl Rollouts {
@@ -91,6 +100,7 @@ impl Rollouts {
             step_status: watch::channel(StepStatus::default()).0,
             meters,
             temp_server_lock: tokio::sync::Mutex::new(()),
+            tool_lock: tool_lock::ToolLock::default(),
         })
     }
 }

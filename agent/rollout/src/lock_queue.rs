@@ -56,7 +56,7 @@ impl<'a> LockQueue<'a> {
             };
             if self.started.elapsed() > self.budget {
                 return Err(StepFailure::Blocked(format!(
-                    "could not acquire locks: blocked by {} for {} ms, and the lock budget of {} s is used up; check pg_stat_activity, then run `pgctl ddl resume`",
+                    "could not acquire locks: blocked by {} for {} ms, and the lock budget of {} s is used up; check pg_stat_activity",
                     oldest.description,
                     oldest.age_ms,
                     self.budget.as_secs()
@@ -90,7 +90,7 @@ impl<'a> LockQueue<'a> {
         if self.started.elapsed() > self.budget {
             return Err(StepFailure::Blocked(format!(
                 "could not acquire locks within {} s and {tries} attempts ({reason}); find the blocking sessions in \
-                 pg_stat_activity, then run `pgctl ddl resume`",
+                 pg_stat_activity",
                 self.budget.as_secs()
             )));
         }

@@ -295,6 +295,22 @@ impl Wire for RolloutService {
         Ok(Response::new(reply))
     }
 
+    async fn store_statements(
+        &self,
+        request: Request<wire::StoreStatementsRequest>,
+    ) -> Result<Response<wire::StoreStatementsReply>, Status> {
+        let wire::StoreStatementsRequest { database, sql } = request.into_inner();
+        let server = self.local_server()?.as_ref();
+        self.require_rollout_role()?;
+        self.require_clients()?;
+        self.ensure_primary()?;
+        let agent = Db::open(server, &database, SqlRole::Agent, &["synchronous_commit=on"]).await;
+        let stored = super::stored_statements::store(&agent.map_err(sql_error_status)?, &sql).await;
+        Ok(Response::new(wire::StoreStatementsReply {
+            reference: stored.map_err(sql_error_status)?,
+        }))
+    }
+
     /// Lists the leftovers of earlier schema changes, and repairs them if the request asks for that.
     async fn janitor(
         &self,

@@ -15,6 +15,8 @@ use units::HumanDuration;
 
 /// No statement should take this long on an empty schema.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Traces run one at a time, so a server that hangs while it is prepared would block all later ones.
+const PREPARATION_TIMEOUT: Duration = Duration::from_secs(600);
 const NEEDS_ROWS: &str =
     "the trace stopped at a statement that references rows, which the copy of the schema lacks";
 const NEEDS_CONNECTION: &str = "the trace stopped at a statement that connects to another server";
@@ -27,6 +29,14 @@ pub(super) enum TraceError {
     Server(#[from] PortError),
     #[error(transparent)]
     Sql(#[from] SqlError),
+    #[error("the temporary server did not respond within {}", HumanDuration(*.0))]
+    Hung(Duration),
+}
+
+async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T, TraceError> {
+    tokio::time::timeout(limit, work)
+        .await
+        .map_err(|_| TraceError::Hung(limit))
 }
 
 /// Traces the steps in order. Each step sees the effects of the previous ones.
@@ -35,7 +45,7 @@ pub(super) async fn trace_steps(
     database: &str,
     steps: &[RolloutStep],
 ) -> Result<Vec<wire::Traced>, TraceError> {
-    let temp_server = server.scratch(database).await?;
+    let temp_server = within(PREPARATION_TIMEOUT, server.scratch(database)).await??;
     let mut traced: Vec<wire::Traced> = Vec::new();
     for step in steps {
         if let Some(last) = traced
@@ -47,9 +57,8 @@ pub(super) async fn trace_steps(
         }
         // As in the cluster, each step has a new session of the rollout role. At the level `debug1`, the server sends
         // notices about rewrites and scans.
-        let mut session = temp_server
-            .open(database, &["client_min_messages=debug1"])
-            .await?;
+        let opened = temp_server.open(database, &["client_min_messages=debug1"]);
+        let mut session = within(STEP_TIMEOUT, opened).await??;
         let mut trace = wire::Traced::default();
         match trace_step(session.as_mut(), step, &mut trace).await {
             Ok(()) => {}
@@ -247,6 +256,45 @@ async fn scans(session: &dyn SqlSession) -> Result<BTreeMap<String, u64>, SqlErr
 #[cfg(test)]
 mod tests {
     use super::*;
+    use agent_ports::{ScratchServer, SqlRole};
+    use futures::future::BoxFuture;
+
+    struct HungServer;
+
+    impl SchemaServer for HungServer {
+        fn open<'a>(
+            &'a self,
+            _: &'a str,
+            _: SqlRole,
+            _: &'a [&'a str],
+        ) -> BoxFuture<'a, Result<Box<dyn SqlSession>, SqlError>> {
+            Box::pin(std::future::pending())
+        }
+        fn dump<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<String, PortError>> {
+            Box::pin(std::future::pending())
+        }
+        fn scratch<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Box<dyn ScratchServer>, PortError>> {
+            Box::pin(std::future::pending())
+        }
+        fn server_version(&self) -> u32 {
+            180_000
+        }
+        fn rollout_role(&self) -> Option<&str> {
+            None
+        }
+        fn archive_queue(&self) -> u64 {
+            0
+        }
+        fn disk_space(&self) -> Option<(u64, u64)> {
+            None
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_hung_temporary_server_ends_the_trace() {
+        let traced = trace_steps(&HungServer, "app", &[]).await;
+        assert!(matches!(traced, Err(TraceError::Hung(_))), "{traced:?}");
+    }
 
     #[test]
     fn keeps_only_notices_about_table_work() {

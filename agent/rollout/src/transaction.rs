@@ -9,8 +9,10 @@
 use super::job::{Job, StepFailure};
 use super::ledger;
 use super::lock_monitor;
+use super::lock_order::{LockOrder, Watch};
 use super::lock_queue::LockQueue;
 use super::sql::Db;
+use super::statistics::{Analyzed, LOCKED_RELATIONS};
 use agent_core::cluster::{RolloutStep, StepReport};
 use agent_core::rollout::{SqlErrorClass, classify_sqlstate, lock_timeout_ms, retry_delay_ms};
 use std::time::{Duration, Instant};
@@ -27,7 +29,8 @@ pub(super) async fn execute(
 ) -> Result<StepReport, StepFailure> {
     let worker = job.worker_session(step).await?;
     let queue = LockQueue::new(job, agent, &worker, step).await?;
-    let mut report = job.new_report();
+    let (mut report, mut order) = (job.new_report(), LockOrder::default());
+    let statements = super::stored_statements::load(agent, step).await?;
     loop {
         job.ensure_running()?;
         let timeout = if step.may_wait_for_locks {
@@ -43,7 +46,21 @@ pub(super) async fn execute(
             status.detail.clear();
         });
         let started = Instant::now();
-        let attempt = attempt(job, number, step, &worker, timeout);
+        let watch = Watch::default();
+        let attempt = Attempt {
+            job,
+            number,
+            worker: &worker,
+            agent,
+            watch: &watch,
+            lock_timeout_ms: timeout,
+        };
+        let attempt = async {
+            tokio::select! {
+                outcome = attempt.run(&mut order, &statements) => outcome,
+                never = watch.enforce(agent, worker.pid, Duration::from_millis(timeout)) => match never {},
+            }
+        };
         let (outcome, stall) = lock_monitor::measure_stall(agent, worker.pid, attempt).await;
         report.stall_ms = report.stall_ms.max(stall);
         let held_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -53,11 +70,15 @@ pub(super) async fn execute(
         let stall_ms = report.stall_ms;
         job.update_status(|status| status.stall_ms = stall_ms);
         match outcome {
-            Ok(()) => {
+            Ok(analyzed) => {
                 report.took_ms = held_ms;
+                analyzed.rebuild(agent).await;
                 return Ok(report);
             }
-            Err(AttemptError::Locked(why)) => queue.back_off(report.tries, &why).await?,
+            Err(AttemptError::Locked(why)) => {
+                order.learn(&watch);
+                queue.back_off(report.tries, &why).await?;
+            }
             Err(AttemptError::Failed(failure)) => return Err(failure),
         }
     }
@@ -75,38 +96,66 @@ impl From<StepFailure> for AttemptError {
     }
 }
 
-/// Runs the step's transaction once. A `lock_timeout_ms` of zero disables the timeout.
-async fn attempt(
-    job: &Job,
+/// One run of a step's transaction.
+struct Attempt<'a> {
+    job: &'a Job,
     number: u32,
-    step: &RolloutStep,
-    worker: &Db,
+    worker: &'a Db,
+    agent: &'a Db,
+    watch: &'a Watch,
+    /// Zero disables the timeout.
     lock_timeout_ms: u64,
-) -> Result<(), AttemptError> {
-    let set_timeout = format!("SET LOCAL lock_timeout = {lock_timeout_ms}");
-    let begin = format!("BEGIN; {set_timeout}");
-    worker.rows(&begin).await.map_err(StepFailure::from)?;
-    for sql in &step.sql {
-        // A statement can change the timeout, as `RESET ALL` does. The newline ends a trailing comment.
-        if let Err(error) = worker.run(&format!("{sql}\n; {set_timeout}")).await {
-            let error_class = classify_sqlstate(error.code.as_deref());
-            if error_class != SqlErrorClass::ConnectionLost {
-                worker.rows(ROLL_BACK_ATTEMPT).await.map_err(StepFailure::from)?;
+}
+
+impl Attempt<'_> {
+    async fn run(&self, order: &mut LockOrder, statements: &[String]) -> Result<Analyzed, AttemptError> {
+        let set_timeout = format!("SET LOCAL lock_timeout = {}", self.lock_timeout_ms);
+        self.execute(&format!("BEGIN; {set_timeout}")).await?;
+        for lock in order.statements.clone() {
+            match self.execute(&lock).await {
+                Err(AttemptError::Failed(StepFailure::Rejected(why))) => {
+                    order.forget(lock);
+                    return Err(AttemptError::Locked(why));
+                }
+                result => drop(result?),
             }
-            return Err(match error_class {
-                SqlErrorClass::LockUnavailable => AttemptError::Locked(error.message),
-                SqlErrorClass::ConnectionLost | SqlErrorClass::Permanent => StepFailure::from(error).into(),
-            });
         }
+        for sql in statements {
+            // A statement can change the timeout, as `RESET ALL` does. The newline ends a trailing comment.
+            self.execute(&format!("{sql}\n; {set_timeout}")).await?;
+        }
+        let locked = super::sql::first_value(self.execute(LOCKED_RELATIONS).await?);
+        let analyzed = Analyzed::read(self.agent, locked)
+            .await
+            .map_err(StepFailure::from)?;
+        self.execute(&ledger::mark_complete_sql(self.job, self.number))
+            .await?;
+        // This is the last chance to keep the step from taking effect if this node is no longer the primary.
+        self.job.ensure_still_primary()?;
+        self.execute("COMMIT").await?;
+        Ok(analyzed)
     }
-    worker
-        .rows(&ledger::mark_complete_sql(job, number))
-        .await
-        .map_err(StepFailure::from)?;
-    // This is the last chance to keep the step from taking effect if this node is no longer the primary.
-    job.ensure_still_primary()?;
-    worker.run("COMMIT").await.map_err(StepFailure::from)?;
-    Ok(())
+
+    /// Rolls the attempt back if `sql` fails.
+    async fn execute(&self, sql: &str) -> Result<agent_ports::SqlRows, AttemptError> {
+        let error = match self.worker.run(sql).await {
+            Ok(rows) => return Ok(rows),
+            Err(error) => error,
+        };
+        let is_canceled = self.watch.has_canceled() && error.code.as_deref() == Some("57014");
+        let error_class = classify_sqlstate(error.code.as_deref());
+        if error_class != SqlErrorClass::ConnectionLost || is_canceled {
+            self.worker
+                .rows(ROLL_BACK_ATTEMPT)
+                .await
+                .map_err(StepFailure::from)?;
+        }
+        Err(match error_class {
+            _ if is_canceled => AttemptError::Locked("canceling statement due to lock timeout".to_owned()),
+            SqlErrorClass::LockUnavailable => AttemptError::Locked(error.message),
+            SqlErrorClass::ConnectionLost | SqlErrorClass::Permanent => StepFailure::from(error).into(),
+        })
+    }
 }
 
 /// Reverts a step, using short lock timeouts like the step itself.

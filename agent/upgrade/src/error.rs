@@ -190,8 +190,8 @@ pub(super) enum UpgradeError {
     ConsumerSlotNotCreated { slot: String },
     #[error("replication slot \"{slot}\" has no position on the other cluster")]
     ConsumerSlotWithoutPosition { slot: String },
-    #[error("disconnecting clients and applying the last changes took longer than {}", HumanDuration(*.0))]
-    PauseTooLong(Duration),
+    #[error("disconnecting clients and applying the last changes took longer than {}; the next attempt may pause them for {}", HumanDuration(*limit), HumanDuration(*next))]
+    PauseTooLong { limit: Duration, next: Duration },
 
     // `pg_upgrade`, on the data directory or on a file copy.
     #[error("the new cluster's agent has not started on the primary's node; see the agent log")]
@@ -253,7 +253,7 @@ impl UpgradeError {
             // These conditions can end without an operator.
             | CopyIncomplete | StatementStalled { .. } | MarkerTimeout { .. }
             | SlotActive { .. } | SlotSyncTimeout(_) | RolloutInProgress { .. } | StandbysNotInSync
-            | LagTooHigh { .. } | PreparedTransaction { .. } | ConsumerLagging { .. } | PauseTooLong(_)
+            | LagTooHigh { .. } | PreparedTransaction { .. } | ConsumerLagging { .. } | PauseTooLong { .. }
             | NoStandbyForSwap | LastWalNotReplicated
             // The cause is unknown. If it lasts, the step's deadline calls an operator.
             | Io(_) | Json(_) | Task(_) | NoValue | NoBackendPid | UnexpectedRows(_) | MissingParameter(_)

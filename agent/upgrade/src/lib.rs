@@ -83,6 +83,7 @@ pub struct Upgrades {
     /// The progress counters that operators see.
     pub meters: agent_runner::Meters,
     pub persistent_error: replication::persistent_error::PersistentError,
+    pub pause_limit: cutover::pause_limit::PauseLimit,
 }
 
 impl Upgrades {

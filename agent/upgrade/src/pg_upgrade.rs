@@ -19,7 +19,7 @@ use super::error::UpgradeError;
 use super::executor::UpgradeExecutor;
 use super::find_bin_dir;
 use super::plan::rehearsal::{Method, Rehearsal};
-use super::primary::fetch_new_cluster;
+use super::primary::{fetch_new_cluster, query_without_timeout};
 use agent_core::cluster::{TransferMode, UPGRADE_OPTIONS_LEVEL, UpgradePhase, UpgradeRequest};
 use agent_core::view::{PgObservation, Server};
 use agent_ports::wall_time::stamp;
@@ -290,6 +290,7 @@ impl UpgradeExecutor<'_> {
             let failures = extension_updates::update(Endpoint::Local(&new), UpdateMode::Commit).await?;
             let analyzed = self.server.pg_upgrade().analyze_successor(&successor, &new).await;
             analyzed.map_err(UpgradeError::StatisticsIncomplete)?;
+            analyze_parents(Endpoint::Local(&new)).await?;
             self.set_status(&describe(&failures.iter().collect::<Vec<_>>()), false, None)
                 .await;
         } else {
@@ -300,4 +301,22 @@ impl UpgradeExecutor<'_> {
         agent_ports::durable::replace(&successor.state_dir.join(DONE_FILE), b"")?;
         Ok(true)
     }
+}
+
+/// Analyzes the partitioned tables, which `vacuumdb` and autovacuum skip.
+async fn analyze_parents(server: Endpoint<'_>) -> Result<(), UpgradeError> {
+    const ROOTS: &str = "SELECT format('ANALYZE %I.%I', nspname, relname) FROM pg_class \
+        JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind = 'p' AND NOT relispartition AND relpersistence <> 't'";
+    for database in server.all_databases().await? {
+        let session = server.open(&database).await?;
+        for analyze in query_without_timeout(&session, ROOTS)
+            .await?
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
+            query_without_timeout(&session, &analyze).await?;
+        }
+    }
+    Ok(())
 }

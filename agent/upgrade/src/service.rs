@@ -174,6 +174,7 @@ impl UpgradeService {
                 .filter_map(|(_, member)| in_new_cluster(&member.postgres))
                 .collect(),
             node_file: state_dir.join(new_agent::CONFIG_FILE).display().to_string(),
+            old_node_file: self.upgrades.file.path.display().to_string(),
             pg_upgrade: upgrade.transfer.map_or("", TransferMode::name).to_owned(),
             copies_files: upgrade.copies_files,
             replace: upgrade.options.replaces,

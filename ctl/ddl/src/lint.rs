@@ -13,7 +13,7 @@ use crate::parse::{Script, first_lookalike, script};
 pub use crate::remark::Remark;
 use crate::rules;
 use crate::suppression::check_directive;
-use crate::text::{MigrationTool, TransactionMode, detect_tool, line_ending};
+use crate::text::{MigrationTool, TransactionMode, UpSection, detect_tool, line_ending};
 use serde::Deserialize;
 pub(crate) use session::Session;
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,6 +42,9 @@ pub struct Options {
     /// Files that their migration tool runs without a transaction, according to an accompanying metadata file.
     #[serde(skip)]
     pub alone: BTreeSet<String>,
+    /// What runs of the files whose tool is known, by path. For the others, their names and comments decide.
+    #[serde(skip)]
+    pub up_sections: BTreeMap<String, UpSection>,
 }
 
 impl Default for Options {
@@ -55,6 +58,7 @@ impl Default for Options {
             history: false,
             deployed: 0,
             alone: BTreeSet::new(),
+            up_sections: BTreeMap::new(),
         }
     }
 }
@@ -86,6 +90,14 @@ impl Options {
         let options: Options = toml::from_str(text)?;
         options.check()?;
         Ok(options)
+    }
+
+    /// Parses the statements that run of the file at `path`.
+    pub(crate) fn script(&self, path: &str, text: &str) -> Script {
+        match self.up_sections.get(path) {
+            Some(up) => crate::parse::all_statements(&up.text, up.down_line.into_iter().collect()),
+            None => script(text),
+        }
     }
 
     /// Whether a configuration file sets the server version.
@@ -192,7 +204,7 @@ pub fn lint(files: &[(String, String)], mut catalog: Catalog, options: &Options)
         .iter()
         .enumerate()
         .map(|(index, (path, text))| {
-            let parsed = script(text);
+            let parsed = options.script(path, text);
             if index < options.deployed {
                 for statement in &parsed.statements {
                     catalog.apply(&statement.kind);
@@ -251,7 +263,12 @@ pub(crate) fn transaction_wrapping_tool(
     script: &Script,
     options: &Options,
 ) -> Option<MigrationTool> {
-    let wrapping_tool = detect_tool(path, text).filter(|_| !options.alone.contains(path))?;
+    let wrapping_tool = match options.up_sections.get(path) {
+        Some(up) => up
+            .wrapping
+            .tool(script.statements.iter().any(|it| is_non_transactional(&it.kind)))?,
+        None => detect_tool(path, text).filter(|_| !options.alone.contains(path))?,
+    };
     let mut statements = script
         .statements
         .iter()

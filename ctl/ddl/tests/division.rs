@@ -12,6 +12,7 @@ CREATE UNIQUE INDEX ON m (id);
 CREATE TABLE days (day int) PARTITION BY LIST (day);
 CREATE TABLE days_1 PARTITION OF days FOR VALUES IN (1);
 CREATE TABLE small (a int);
+CREATE TABLE kinds (id int PRIMARY KEY, a int CONSTRAINT known CHECK (a < 3), b int CONSTRAINT owner REFERENCES t);
 CREATE TABLE tenants (id int PRIMARY KEY);
 ALTER TABLE ONLY tenants FORCE ROW LEVEL SECURITY;
 CREATE TABLE audited (id int PRIMARY KEY);
@@ -233,4 +234,74 @@ fn long_work_under_a_lock_is_a_danger_but_a_brief_lock_is_not() {
         let rules: Vec<&str> = dangers.map(|finding| finding.rule).collect();
         assert_eq!(rules.join(" "), expected, "{sql}");
     }
+}
+
+#[test]
+fn a_replaced_constraint_is_validated_before_the_old_one_is_dropped() {
+    for sql in [
+        "ALTER TABLE kinds DROP CONSTRAINT known; ALTER TABLE kinds ADD CONSTRAINT known CHECK (a < 4)",
+        "ALTER TABLE kinds DROP CONSTRAINT IF EXISTS known, ADD CONSTRAINT known CHECK (a < 4)",
+        "ALTER TABLE kinds DROP CONSTRAINT owner; ALTER TABLE kinds ADD CONSTRAINT known2 CHECK (a < 4); \
+         ALTER TABLE kinds ADD CONSTRAINT owner FOREIGN KEY (b) REFERENCES t ON DELETE CASCADE",
+    ] {
+        let steps = steps(sql);
+        let (swap, earlier) = steps.split_last().expect(sql);
+        assert!(
+            swap.scans.is_empty() && swap.sql.concat().contains("RENAME CONSTRAINT"),
+            "{swap:?}"
+        );
+        assert!(
+            earlier
+                .iter()
+                .all(|it| !it.undo.is_empty() && !it.sql.concat().contains("DROP"))
+        );
+        let mut findings = steps.iter().flat_map(|step| &step.findings);
+        assert!(findings.all(|it| it.severity != Severity::Danger), "{steps:?}");
+    }
+    for sql in [
+        "DELETE FROM kinds; ALTER TABLE kinds DROP CONSTRAINT known, ADD CONSTRAINT known CHECK (a < 2)",
+        "ALTER TABLE kinds DROP CONSTRAINT known; UPDATE kinds SET a = 3; ALTER TABLE kinds ADD CONSTRAINT known CHECK (a < 4)",
+        "ALTER TABLE kinds DROP CONSTRAINT known; ALTER TABLE kinds ADD CHECK (a < 4)",
+        "BEGIN; ALTER TABLE kinds DROP CONSTRAINT known, ADD CONSTRAINT known CHECK (a < 4); COMMIT",
+    ] {
+        assert_eq!(classes(sql), "transaction", "{sql}");
+        assert!(!steps(sql)[0].sql.concat().contains("pgctl_new"), "{sql}");
+    }
+}
+
+#[test]
+fn djangos_change_to_not_null_fills_the_column_in_batches() {
+    let file = |value: &str| {
+        format!(
+            r#"BEGIN;
+--
+-- Alter field a on t
+--
+ALTER TABLE "t" ALTER COLUMN "a" SET DEFAULT 0;
+UPDATE "t" SET "a" = {value} WHERE "a" IS NULL; SET CONSTRAINTS ALL IMMEDIATE;
+ALTER TABLE "t" ALTER COLUMN "a" SET NOT NULL;
+ALTER TABLE "t" ALTER COLUMN "a" DROP DEFAULT;
+COMMIT;"#
+        )
+    };
+    assert_eq!(
+        classes(&file("0")),
+        "transaction backfill transaction transaction transaction"
+    );
+    assert_eq!(classes(&file("1")), "transaction");
+}
+
+#[test]
+fn the_precision_of_float_selects_the_type() {
+    let rewrites = |to: &str| {
+        let catalog = schema("CREATE TABLE f (a double precision)");
+        let files = [("x.sql".to_owned(), format!("ALTER TABLE f ALTER a TYPE {to}"))];
+        !plan(&files, &catalog, &PlanOptions::default()).expect(to)[0]
+            .rewrites
+            .is_empty()
+    };
+    assert_eq!(
+        ["float(24)", "float(25)", "float"].map(rewrites),
+        [true, false, false]
+    );
 }

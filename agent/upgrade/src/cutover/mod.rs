@@ -21,6 +21,7 @@ pub(super) mod extension_updates;
 pub(super) mod logical_slots;
 pub(super) mod losses;
 pub(super) mod not_valid_constraints;
+pub(crate) mod pause_limit;
 pub(super) mod reconcile;
 pub(super) mod sequences;
 
@@ -42,8 +43,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use units::HumanDuration;
 
-/// How long clients may be paused before the attempt is reverted.
-const CUTOVER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a single wait of a cutover may take.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(1);
 const READINESS_POLL: Duration = Duration::from_millis(250);
 
@@ -224,7 +225,7 @@ impl UpgradeExecutor<'_> {
         // cluster again. Otherwise clean up the attempt.
         if self.current_phase() == Some(UpgradePhase::Following) {
             while self.server.clients().admits_clients() != Some(true)
-                && paused_at.elapsed() < CUTOVER_TIMEOUT
+                && paused_at.elapsed() < self.upgrades.pause_limit.get()
             {
                 tokio::time::sleep(POLL).await;
             }
@@ -257,7 +258,7 @@ impl UpgradeExecutor<'_> {
         phase: UpgradePhase,
     ) -> Result<Option<(Instant, CronJobs<'p>)>, UpgradeError> {
         let paused_at = async {
-            let jobs = CronJobs::wait_for_gap(&prepared.pairs, CUTOVER_TIMEOUT).await?;
+            let jobs = CronJobs::wait_for_gap(&prepared.pairs, WAIT_TIMEOUT).await?;
             let backends = match prepared.pairs.first() {
                 Some(pair) => tcp_backend_pids(&pair.from).await?,
                 None => BTreeSet::new(),
@@ -298,7 +299,7 @@ impl UpgradeExecutor<'_> {
             let applied = states.wait_for(|state| {
                 state.upgrade.as_ref().map(|it| it.phase_since) != Some(self.upgrade.phase_since)
             });
-            drop(tokio::time::timeout(CUTOVER_TIMEOUT, applied).await);
+            drop(tokio::time::timeout(WAIT_TIMEOUT, applied).await);
         }
         Ok(Some(paused_at))
     }
@@ -321,14 +322,19 @@ impl UpgradeExecutor<'_> {
         success_phase: UpgradePhase,
         failure_phase: UpgradePhase,
     ) -> Result<(), UpgradeError> {
-        let remaining = CUTOVER_TIMEOUT.saturating_sub(paused_at.elapsed());
+        let limit = &self.upgrades.pause_limit;
+        let remaining = limit.get().saturating_sub(paused_at.elapsed());
         let outcome = match tokio::time::timeout(remaining, work).await {
             Ok(outcome) => outcome,
-            Err(_) => Err(UpgradeError::PauseTooLong(CUTOVER_TIMEOUT)),
+            Err(_) => Err(UpgradeError::PauseTooLong {
+                limit: limit.get(),
+                next: limit.raise(),
+            }),
         };
         let why = match outcome {
             Ok(()) => match self.record_switch(paused_at, attempt, success_phase).await {
                 Ok(()) => {
+                    limit.reset();
                     tracing::info!(after = %HumanDuration(paused_at.elapsed()), side = success_phase.name(), "recorded which cluster serves clients");
                     return self.wait_for_phase(success_phase).await.map(drop);
                 }
@@ -360,7 +366,9 @@ impl UpgradeExecutor<'_> {
         let mut may_be_committed = false;
         loop {
             match self.advance_from_turn(attempt, phase).await {
-                Err(ProposeError::Unknown { .. }) if paused_at.elapsed() < CUTOVER_TIMEOUT => {
+                Err(ProposeError::Unknown { .. })
+                    if paused_at.elapsed() < self.upgrades.pause_limit.get() =>
+                {
                     may_be_committed = true
                 }
                 Err(ProposeError::Rejected(_))
@@ -397,10 +405,10 @@ impl UpgradeExecutor<'_> {
             let upgrade = state.upgrade.as_ref();
             upgrade.is_some_and(|upgrade| upgrade.phase == phase && upgrade.id == self.upgrade.id)
         };
-        let result = tokio::time::timeout(CUTOVER_TIMEOUT, states.wait_for(has_phase)).await;
+        let result = tokio::time::timeout(WAIT_TIMEOUT, states.wait_for(has_phase)).await;
         match result {
             Ok(Ok(state)) => Ok(state.clients.sequence),
-            _ => Err(UpgradeError::StateNotApplied(CUTOVER_TIMEOUT)),
+            _ => Err(UpgradeError::StateNotApplied(WAIT_TIMEOUT)),
         }
     }
 
@@ -435,7 +443,7 @@ impl UpgradeExecutor<'_> {
 /// Returns the process IDs of the backends whose clients are connected through TCP.
 async fn tcp_backend_pids(session: &Session) -> Result<BTreeSet<i32>, UpgradeError> {
     let sql = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend' AND client_port > 0";
-    let rows = session.rows("list the backends", sql, CUTOVER_TIMEOUT).await?;
+    let rows = session.rows("list the backends", sql, WAIT_TIMEOUT).await?;
     let pids = rows.into_iter().flatten().flatten();
     Ok(pids.filter_map(|pid| pid.parse().ok()).collect())
 }

@@ -208,7 +208,10 @@ fn last_worker_error(log: &str) -> Option<(Option<String>, String)> {
             .or_else(|| between(line, "row-level security enabled: \"", "\""))
             .or(table);
         has_exited |= line.contains("\"logical replication") && line.contains("exit code 1");
-        let Some((_, message)) = line.split_once("ERROR:  ") else {
+        let Some((_, message)) = line
+            .split_once("ERROR:  ")
+            .or_else(|| line.split_once("FATAL:  "))
+        else {
             continue;
         };
         // An error about a table counts unless that table was copied later. Any other error counts only if a
@@ -254,6 +257,10 @@ mod tests {
             ),
             (
                 [lost, unrelated].concat(),
+                Some(": could not start WAL streaming"),
+            ),
+            (
+                lost.replace("ERROR", "FATAL"),
                 Some(": could not start WAL streaming"),
             ),
             ([copy, lost, finished].concat(), None),

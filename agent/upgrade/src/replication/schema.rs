@@ -142,7 +142,7 @@ BEGIN
         SELECT coalesce(object_identity, command_tag) INTO what FROM pg_event_trigger_ddl_commands()
         WHERE schema_name IS DISTINCT FROM 'pg_temp'
           AND (object_type IS DISTINCT FROM 'subscription' OR object_identity = 'pgctl_upgrade')
-          AND command_tag NOT IN ('REINDEX', 'REFRESH MATERIALIZED VIEW', 'COMMENT') LIMIT 1;
+          AND command_tag NOT IN ('REINDEX', 'REFRESH MATERIALIZED VIEW', 'COMMENT', 'GRANT', 'REVOKE') LIMIT 1;
     END IF;
     IF what IS NOT NULL THEN
         RAISE EXCEPTION 'the schema cannot be changed while PostgreSQL is being upgraded: % %', tg_tag, what

@@ -298,15 +298,7 @@ impl ValueRange {
         if let Some(inner) = unparenthesized(condition) {
             return self.add_condition(inner, key, key_type);
         }
-        // `key BETWEEN low AND high` is two comparisons.
-        if let [name, between, rest @ ..] = condition
-            && is_key(name, key)
-            && between.is("between")
-        {
-            if let [low, high] = split(rest, "and")[..] {
-                self.add_comparison(">=", parse_constant(low, key_type));
-                self.add_comparison("<=", parse_constant(high, key_type));
-            }
+        if split(condition, "or").len() > 1 {
             return;
         }
         // Each part of a conjunction narrows the range separately.
@@ -317,8 +309,13 @@ impl ValueRange {
             }
             return;
         }
-        // The remaining forms are `key IS NOT NULL`, `key IN (...)`, and a comparison of the key with a constant.
         match condition {
+            [name, between, rest @ ..] if is_key(name, key) && between.is("between") => {
+                if let [low, high] = split(rest, "and")[..] {
+                    self.add_comparison(">=", parse_constant(low, key_type));
+                    self.add_comparison("<=", parse_constant(high, key_type));
+                }
+            }
             [name, is, not, null] if is_key(name, key) && is.is("is") && not.is("not") && null.is("null") => {
                 self.not_null = true;
             }
@@ -517,6 +514,7 @@ mod tests {
             (tens, "k IS NOT NULL AND k > 0", false, false),
             (tens, "k IS NOT NULL AND (k >= 0 OR k < 10)", false, false),
             (tens, "k IS NOT NULL AND k + 0 >= 0 AND k < 10", false, false),
+            (tens, "k < 0 AND a OR b", false, false),
             (tens, "k < 0", false, true),
             (tens, "k >= 10", false, true),
             (tens, "k <= 0", false, false),

@@ -68,9 +68,11 @@ fn skip_unrelated_update(table: &Table) -> Option<String> {
             .collect();
         fields.join(", ")
     };
+    // Updates must keep working if a key column is renamed. Every row is then filled.
     Some(format!(
-        "  IF TG_OP = 'UPDATE' AND pg_catalog.current_setting('{BACKFILL_SETTING}', true) IS DISTINCT FROM 'on'\n    \
-         AND NOT pg_catalog.record_image_ne(ROW({}), ROW({})) THEN RETURN NEW; END IF;",
+        "  IF TG_OP = 'UPDATE' AND pg_catalog.current_setting('{BACKFILL_SETTING}', true) IS DISTINCT FROM 'on' THEN\n    \
+         BEGIN IF NOT pg_catalog.record_image_ne(ROW({}), ROW({})) THEN RETURN NEW; END IF;\n    \
+         EXCEPTION WHEN undefined_column THEN END;\n  END IF;",
         row("NEW"),
         row("OLD")
     ))

@@ -1,7 +1,7 @@
 //! Generates the statements that keep a version table and the history in step with the files that have run.
 
 use super::series::number;
-use super::{Entry, History, Migration, Series, Tool};
+use super::{Entry, Error, File, History, Migration, Series, Tool, VersionTable};
 use pg_quote::literal;
 
 /// The error message of a rollout that was planned from records that have since changed.
@@ -28,6 +28,27 @@ impl History {
             literal(&self.revision)
         ))
     }
+}
+
+impl VersionTable {
+    /// Returns a statement that fails if the table's tool has run a file since the table was read.
+    ///
+    /// # Errors
+    /// Fails if the table is unreadable.
+    pub fn guard_sql(&self) -> Result<String, Error> {
+        Ok(fail_if(&match (&self.rows, self.values()?.is_empty()) {
+            _ if self.columns.is_empty() => format!("to_regclass({}) IS NOT NULL", literal(&self.name)),
+            (Some(_), false) => {
+                let count = self.values()?.len();
+                format!("(SELECT count(*) FROM {}) <> {count}", self.name)
+            }
+            _ => format!("EXISTS (SELECT FROM {})", self.name),
+        }))
+    }
+}
+
+fn tool_checksum(file: &File) -> &str {
+    file.tool_checksum.as_deref().unwrap_or_default()
 }
 
 impl Series {
@@ -76,10 +97,32 @@ impl Series {
                  success boolean NOT NULL, checksum bytea NOT NULL, execution_time bigint NOT NULL"
             }
             Tool::Dbmate => "version varchar PRIMARY KEY",
+            Tool::Flyway => {
+                "installed_rank integer PRIMARY KEY, version varchar(50), description varchar(200) NOT NULL, \
+                 type varchar(20) NOT NULL, script varchar(1000) NOT NULL, checksum integer, installed_by varchar(100) NOT NULL, \
+                 installed_on timestamp NOT NULL DEFAULT now(), execution_time integer NOT NULL, success boolean NOT NULL"
+            }
+            Tool::Prisma => {
+                "id varchar(36) PRIMARY KEY, checksum varchar(64) NOT NULL, finished_at timestamptz, \
+                 migration_name varchar(255) NOT NULL, logs text, rolled_back_at timestamptz, \
+                 started_at timestamptz NOT NULL DEFAULT now(), applied_steps_count integer NOT NULL DEFAULT 0"
+            }
+            Tool::Diesel => {
+                "version varchar(50) PRIMARY KEY, run_on timestamp NOT NULL DEFAULT CURRENT_TIMESTAMP"
+            }
+            Tool::Drizzle => "id serial PRIMARY KEY, hash text NOT NULL, created_at bigint",
             Tool::None => return sql,
         };
         if self.lacks_table {
             sql.push(fail_if(&format!("to_regclass({}) IS NOT NULL", literal(table))));
+            if self.tool == Tool::Drizzle {
+                let schema = pg_quote::identifier(&super::tool::split_name(table).0);
+                let create = format!(
+                    "BEGIN IF to_regnamespace({}) IS NULL THEN CREATE SCHEMA {schema}; END IF; END",
+                    literal(&schema)
+                );
+                sql.push(format!("DO {}", literal(&create)));
+            }
             sql.push(format!("CREATE TABLE {table} ({columns})"));
             if self.tool == Tool::Goose {
                 sql.push(format!(
@@ -122,6 +165,16 @@ impl Series {
             sql.push(format!(
                 "DELETE FROM {table} WHERE version = {version} AND NOT success"
             ));
+        } else if self.tool == Tool::Flyway {
+            sql.push(format!(
+                "DELETE FROM {table} WHERE script = {} AND NOT success",
+                literal(&migration.file.name)
+            ));
+        } else if self.tool == Tool::Prisma {
+            sql.push(format!(
+                "UPDATE {table} SET rolled_back_at = now() WHERE {}",
+                unfinished_in_prisma(version)
+            ));
         } else if self.tool == Tool::GolangMigrate {
             let applied = self
                 .statuses()
@@ -139,9 +192,9 @@ impl Series {
         sql
     }
 
-    fn new_entry(&self, Migration { version, file }: &Migration, complete: bool) -> Entry {
+    fn new_entry(&self, Migration { version, file, .. }: &Migration, complete: bool) -> Entry {
         Entry {
-            series: self.name.clone(),
+            series: self.key.clone(),
             version: version.clone(),
             file: file.name.clone(),
             checksum: file.checksum.clone(),
@@ -155,7 +208,7 @@ impl Series {
     }
 
     /// Guards against the tool itself having run the file in the meantime.
-    fn fail_if_applied(&self, Migration { version, .. }: &Migration) -> Option<String> {
+    fn fail_if_applied(&self, Migration { version, file, .. }: &Migration) -> Option<String> {
         let table = &self.name;
         let condition = match self.tool {
             Tool::None => return None,
@@ -165,14 +218,26 @@ impl Series {
                 format!("is_applied AND id = (SELECT max(id) FROM {table} WHERE version_id = {version})")
             }
             Tool::Sqlx => format!("version = {version} AND success"),
-            Tool::Dbmate => format!("version = '{version}'"),
+            Tool::Dbmate | Tool::Diesel => format!("version = {}", literal(version)),
+            Tool::Flyway => {
+                let last = format!(
+                    "SELECT max(installed_rank) FROM {table} WHERE version = {}",
+                    literal(&flyway_name(file).0)
+                );
+                format!("success AND type IN ('SQL', 'SQL_BASELINE') AND installed_rank = ({last})")
+            }
+            Tool::Prisma => format!(
+                "migration_name = {} AND finished_at IS NOT NULL AND rolled_back_at IS NULL",
+                literal(version)
+            ),
+            Tool::Drizzle => format!("created_at = {version}"),
         };
         Some(fail_if(&format!(
             "EXISTS (SELECT FROM {table} WHERE {condition})"
         )))
     }
 
-    fn write_version(&self, Migration { version, file }: &Migration, is_dirty: bool) -> Vec<String> {
+    fn write_version(&self, Migration { version, file, .. }: &Migration, is_dirty: bool) -> Vec<String> {
         let table = &self.name;
         match self.tool {
             Tool::None => Vec::new(),
@@ -181,12 +246,39 @@ impl Series {
                 format!("DELETE FROM {table}"),
                 format!("INSERT INTO {table} (version, dirty) VALUES ({version}, {is_dirty})"),
             ],
-            // These two tools have no dirty flag.
-            Tool::Goose | Tool::Dbmate if is_dirty || self.rows.contains_key(version) => Vec::new(),
+            // These tools have no dirty flag.
+            Tool::Goose | Tool::Dbmate | Tool::Diesel | Tool::Drizzle
+                if is_dirty || self.rows.contains_key(version) =>
+            {
+                Vec::new()
+            }
             Tool::Goose => vec![format!(
                 "INSERT INTO {table} (version_id, is_applied) VALUES ({version}, true)"
             )],
-            Tool::Dbmate => vec![format!("INSERT INTO {table} (version) VALUES ('{version}')")],
+            Tool::Dbmate | Tool::Diesel => vec![format!(
+                "INSERT INTO {table} (version) VALUES ({})",
+                literal(version)
+            )],
+            Tool::Drizzle => vec![format!(
+                "INSERT INTO {table} (hash, created_at) VALUES ('{}', {version})",
+                tool_checksum(file)
+            )],
+            Tool::Prisma if self.rows.get(version).is_some_and(|row| !row.is_dirty) => Vec::new(),
+            Tool::Prisma => vec![
+                format!("DELETE FROM {table} WHERE {}", unfinished_in_prisma(version)),
+                format!(
+                    "INSERT INTO {table} (id, checksum, migration_name, finished_at, applied_steps_count) \
+                     VALUES (gen_random_uuid(), '{}', {}, {})",
+                    tool_checksum(file),
+                    literal(version),
+                    if is_dirty {
+                        "NULL, 0"
+                    } else {
+                        "clock_timestamp(), 1"
+                    }
+                ),
+            ],
+            Tool::Flyway => self.write_flyway_version(version, file, is_dirty),
             Tool::Sqlx => {
                 let (_, title) = file.name.split_once('_').unwrap_or_default();
                 let description = title
@@ -200,9 +292,61 @@ impl Series {
                      ON CONFLICT (version) DO UPDATE SET success = excluded.success, checksum = excluded.checksum",
                     literal(&description),
                     !is_dirty,
-                    literal(&file.sqlx_checksum)
+                    literal(tool_checksum(file))
                 )]
             }
         }
+    }
+}
+
+fn unfinished_in_prisma(name: &str) -> String {
+    format!(
+        "migration_name = {} AND finished_at IS NULL AND rolled_back_at IS NULL",
+        literal(name)
+    )
+}
+
+/// Returns the version and the description as Flyway stores them.
+fn flyway_name(file: &File) -> (String, String) {
+    let name = file.name.rsplit('/').next().unwrap_or_default();
+    let stem = name
+        .rsplit_once('.')
+        .and_then(|(stem, _)| stem.get(1..))
+        .unwrap_or_default();
+    let (version, description) = stem.split_once("__").unwrap_or((stem, ""));
+    (version.replace('_', "."), description.replace('_', " "))
+}
+
+impl Series {
+    fn write_flyway_version(&self, version: &str, file: &File, is_dirty: bool) -> Vec<String> {
+        let (table, script, checksum) = (&self.name, literal(&file.name), tool_checksum(file));
+        let (written, description) = flyway_name(file);
+        let written = literal(&written);
+        match self.rows.get(version) {
+            Some(row) if row.is_dirty => {}
+            Some(_) => {
+                return vec![format!(
+                    "UPDATE {table} SET checksum = {checksum} WHERE version = {written} AND type = 'SQL'"
+                )];
+            }
+            None if self.is_below_baseline(version) => return Vec::new(),
+            None => {}
+        }
+        let is_baseline = file
+            .name
+            .rsplit('/')
+            .next()
+            .is_some_and(|name| name.starts_with('B'));
+        vec![
+            format!("DELETE FROM {table} WHERE version = {written} AND NOT success"),
+            format!(
+                "INSERT INTO {table} (installed_rank, version, description, type, script, checksum, installed_by, execution_time, \
+                 success) SELECT coalesce(max(installed_rank), 0) + 1, {written}, left({}, 200), '{}', {script}, {checksum}, \
+                 current_user, 0, {} FROM {table}",
+                literal(&description),
+                if is_baseline { "SQL_BASELINE" } else { "SQL" },
+                !is_dirty
+            ),
+        ]
     }
 }

@@ -25,7 +25,16 @@ pub struct Entry {
     pub complete: bool,
 }
 
+/// Separates a series' name from the schema that `--search-path` has selected for it.
+const IN_SCHEMA: &str = " in schema ";
+
 impl History {
+    /// Returns the name of a series whose files change `schema`. `None` is the rollout role's default.
+    #[must_use]
+    pub fn series_name(name: &str, schema: Option<&str>) -> String {
+        schema.map_or(name.to_owned(), |schema| format!("{name}{IN_SCHEMA}{schema}"))
+    }
+
     /// Parses the history. `None` means that the database has none yet.
     ///
     /// # Errors
@@ -37,6 +46,13 @@ impl History {
 }
 
 impl Entry {
+    /// Returns whether the file has changed the same schema as those of `series`.
+    #[must_use]
+    pub fn is_in_schema_of(&self, series: &str) -> bool {
+        let [own, other] = [&self.series, series].map(|name| name.split_once(IN_SCHEMA).map(|it| it.1));
+        own == other
+    }
+
     /// Returns the statement that adds or replaces the entries.
     #[must_use]
     pub fn store_sql(entries: &[Entry]) -> String {

@@ -1,12 +1,13 @@
-//! Decides which files of a migration directory are pending, and generates the SQL that records them.
+//! Reads a migration directory as its tool does, decides which files are pending, and generates the SQL that records them.
 //!
 //! A database has two records. The *version table* belongs to a migration tool, and decides which versions are applied,
 //! so that the tool remains usable. The *history*, `pgctl.migrations`, adds checksums and unfinished files. A *series*
 //! is the part of the history that belongs to one version table, or to none.
 
 mod bookkeeping;
-pub mod flyway;
 mod history;
+pub mod layout;
+mod rows;
 mod series;
 #[cfg(test)]
 mod tests;
@@ -14,11 +15,13 @@ mod tool;
 
 pub use bookkeeping::{CONCURRENT_CHANGE, Start};
 pub use history::{Entry, History};
-pub use series::{Series, State, Status, VersionTable};
-pub use tool::{KNOWN_TABLES, Tool};
+pub use rows::VersionTable;
+pub use series::{Series, State, Status};
+pub use tool::{KNOWN_TABLES, Tool, split_name};
 
-use crate::text::{Unreadable, decode};
-use sha2::{Digest, Sha256, Sha384};
+use crate::text::{Unreadable, UpSection, decode};
+use layout::Objection;
+use sha2::{Digest, Sha256};
 
 /// A file of a migration directory.
 #[derive(Debug, Clone)]
@@ -27,19 +30,17 @@ pub struct File {
     pub name: String,
     pub text: String,
     pub checksum: String,
-    /// sqlx's checksum of the undecoded bytes, as the text of a `bytea`.
-    sqlx_checksum: String,
+    /// The checksum that the file's tool stores, as text.
+    tool_checksum: Option<String>,
 }
 
 impl File {
-    /// # Errors
-    /// Fails if `bytes` is not a script.
-    pub fn new(name: String, bytes: &[u8]) -> Result<File, Unreadable> {
+    fn new(name: &str, bytes: &[u8], tool: Tool) -> Result<File, Unreadable> {
         let text = decode(bytes)?;
         Ok(File {
-            name,
+            name: name.to_owned(),
             checksum: checksum(&text),
-            sqlx_checksum: format!("\\x{:x}", Sha384::digest(bytes)),
+            tool_checksum: tool.checksum(bytes),
             text,
         })
     }
@@ -60,6 +61,10 @@ pub fn checksum(text: &str) -> String {
 pub struct Migration {
     pub version: String,
     pub file: File,
+    /// What the tool runs. Without a tool, the file's own markers say that.
+    pub up: Option<UpSection>,
+    /// Why pgctl cannot run the file as its tool does. That no longer matters once the file is applied.
+    pub objection: Option<Objection>,
 }
 
 /// The reason why a directory or a database's records cannot be used.
@@ -67,24 +72,10 @@ pub struct Migration {
 pub enum Error {
     #[error("the files could belong to {0} or {1}; specify --tool")]
     AmbiguousTool(Tool, Tool),
-    #[error("file \"{0}\" does not have a name that {1} accepts")]
-    InvalidName(String, Tool),
-    #[error("files \"{0}\" and \"{1}\" have the same version")]
-    DuplicateVersion(String, String),
     #[error("the directory has no migration files for --tool {0}")]
     NoMigrations(Tool),
-    #[error("file \"{0}\" must have one \"-- {1}\" line, before its first statement")]
-    UpMarker(String, &'static str),
-    #[error(
-        "{0}:{1}: a comment here or below looks like an up or down marker that {2} does not use; reword it"
-    )]
-    ForeignMarker(String, usize, Tool),
-    #[error("{0}:{1}: unrecognized {2} annotation")]
-    UnknownAnnotation(String, usize, Tool),
-    #[error("cannot run file \"{0}\": {1} are not supported; run it with its own tool")]
-    Unsupported(String, &'static str),
-    #[error("cannot run file \"{0}\": {1}")]
-    Changeset(String, crate::text::UnsupportedChangeset),
+    #[error("cannot run file {0:?}: {1}")]
+    Unsupported(String, Objection),
     #[error("table {0} is not a version table of {1}; check --tool and --table")]
     WrongTable(String, Tool),
     #[error("the rollout role cannot read all rows of table {0}")]

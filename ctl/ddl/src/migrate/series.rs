@@ -1,19 +1,10 @@
 //! Compares the files of a directory with a database's version table and history.
 
-use super::{Entry, Error, History, Migration, Tool};
-use serde_json::Value;
+use super::layout::flyway::Version;
+use super::layout::{Directory, Objection};
+use super::rows::Row;
+use super::{Entry, Error, History, Migration, Tool, VersionTable};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// A version table as the rollout role sees it.
-#[derive(Debug, Clone, Default)]
-pub struct VersionTable {
-    /// The schema-qualified SQL name.
-    pub name: String,
-    /// Empty if the table does not exist.
-    pub columns: Vec<String>,
-    /// A JSON array, if the table is readable.
-    pub rows: Option<String>,
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
@@ -62,69 +53,112 @@ pub struct Status {
     pub state: State,
 }
 
-/// A version in a version table.
-#[derive(Debug, Clone)]
-pub(super) struct Row {
-    pub is_dirty: bool,
-    checksum: Option<String>,
-}
-
 /// The migrations of a directory, with their records in a database.
 #[derive(Debug, Clone)]
 pub struct Series {
+    /// The tool whose version table is maintained.
     pub tool: Tool,
     /// The name of the version table, or `none`.
     pub name: String,
+    /// The name in the history.
+    pub(super) key: String,
     pub migrations: Vec<Migration>,
     /// Whether the tool's version table has yet to be created.
     pub lacks_table: bool,
     pub(super) history: History,
+    /// The entries of this series, by version.
+    entries: BTreeMap<String, Entry>,
     pub(super) rows: BTreeMap<String, Row>,
+    /// The directory's files that are no migrations. An earlier release may have recorded some.
+    other_files: BTreeSet<String>,
 }
 
 pub(super) fn number(version: &str) -> Option<i64> {
     version.parse().ok()
 }
 
-/// Parses a version such as `1.2` or `1_02`.
-fn version_parts(version: &str) -> Option<Vec<i64>> {
-    version.split(['.', '_']).map(number).collect()
-}
-
-/// Returns the version of a file that is named like `V1.2__description.sql`.
-fn flyway_version(path: &str) -> Option<Vec<i64>> {
-    let name = path.rsplit('/').next()?;
-    version_parts(name.strip_prefix('V')?.split_once("__")?.0)
-}
-
 impl Series {
-    /// `table` is absent for `Tool::None`.
+    /// Without a `table`, only the history records the files. `schema` is the one that the files change, unless that is
+    /// the rollout role's default.
     ///
     /// # Errors
     /// Fails if the table is unreadable or belongs to another tool.
     pub fn new(
-        tool: Tool,
-        migrations: Vec<Migration>,
+        directory: &Directory,
         table: Option<&VersionTable>,
         history: History,
+        schema: Option<&str>,
     ) -> Result<Series, Error> {
-        let mut rows = BTreeMap::new();
-        if let Some(table) = table.filter(|table| !table.columns.is_empty()) {
-            let json = table
-                .rows
-                .as_ref()
-                .ok_or_else(|| Error::UnreadableTable(table.name.clone()))?;
-            let parsed = parse_rows(tool, json).filter(|_| tool.owns(table));
-            rows = parsed.ok_or_else(|| Error::WrongTable(table.name.clone(), tool))?;
+        let tool = table.map_or(Tool::None, |_| directory.tool);
+        let name = table.map_or(Tool::None.name(), |table| &table.name).to_owned();
+        let key = History::series_name(&name, schema);
+        let mut migrations = directory.migrations.clone();
+        for migration in migrations.iter_mut().filter(|_| tool == Tool::None) {
+            migration.version.clone_from(&migration.file.name);
         }
+        let entries = history.files.iter().filter(|entry| entry.series == key);
         Ok(Series {
             tool,
-            name: table.map_or(Tool::None.name(), |table| &table.name).to_owned(),
+            name,
             migrations,
             lacks_table: table.is_some_and(|table| table.columns.is_empty()),
+            rows: table
+                .map(|table| table.versions(tool))
+                .transpose()?
+                .unwrap_or_default(),
+            entries: entries
+                .map(|entry| (entry.version.clone(), entry.clone()))
+                .collect(),
+            other_files: directory.other_files().map(str::to_owned).collect(),
+            key,
             history,
-            rows,
         })
+    }
+
+    /// Returns the names of the files that the directory's tool has run, according to `table`.
+    ///
+    /// # Errors
+    /// Fails if the table is unreadable.
+    pub fn run_by_tool(directory: &Directory, table: &VersionTable) -> Result<BTreeSet<String>, Error> {
+        if !directory.tool.owns(table) {
+            return Ok(BTreeSet::new());
+        }
+        let series = Series::new(directory, Some(table), History::default(), None)?;
+        Ok(series
+            .select(|state| !state.is_pending())
+            .iter()
+            .map(|it| it.file.name.clone())
+            .collect())
+    }
+
+    /// Fails if running the pending files would not have the result that it has with their tool.
+    ///
+    /// # Errors
+    /// Names the first such file.
+    pub fn check_supported(&self, directory: &Directory) -> Result<(), Error> {
+        let pending = BTreeSet::from_iter(
+            self.select(State::is_pending)
+                .into_iter()
+                .map(|it| it.file.name.as_str()),
+        );
+        let recorded = BTreeSet::from_iter(self.entries().map(|entry| entry.file.as_str()));
+        directory.check(|name| pending.contains(name), &recorded, self.is_new())?;
+        let is_current = |it: &&Migration| {
+            let row = self.rows.get(&it.file.name);
+            recorded.contains(it.file.name.as_str())
+                || row.is_some_and(|row| row.checksum == it.file.tool_checksum)
+        };
+        match directory.repeatable.iter().find(|it| !is_current(it)) {
+            Some(due) => Err(Error::Unsupported(due.file.name.clone(), Objection::Repeatable)),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns whether this series has run a file, and no other series one of the same name.
+    #[must_use]
+    pub fn is_only_user_of_its_files(&self) -> bool {
+        let mut others = self.history.files.iter().filter(|entry| entry.series != self.key);
+        !self.entries.is_empty() && !others.any(|other| self.entries().any(|own| own.file == other.file))
     }
 
     /// Returns whether the database has no record of this series.
@@ -154,14 +188,24 @@ impl Series {
             .migrations
             .iter()
             .rposition(|migration| self.progress(&migration.version) != State::Pending);
-        let highest_absent = absent.iter().filter_map(|status| number(&status.version)).max();
+        // Drizzle skips a file whose time precedes that of any applied one.
+        let applied = self.rows.keys().filter(|_| self.tool == Tool::Drizzle);
+        let highest = absent
+            .iter()
+            .map(|status| &status.version)
+            .chain(applied)
+            .filter_map(|it| number(it))
+            .max();
         let files = self.migrations.iter().enumerate().map(|(at, migration)| Status {
             version: migration.version.clone(),
             file: Some(migration.file.name.clone()),
             state: match self.progress(&migration.version) {
                 State::Applied => self.compare_checksum(migration),
                 State::Pending if self.has_run_before(migration, &absent) => State::Repeated,
-                State::Pending if Some(at) < last_run || number(&migration.version) < highest_absent => {
+                State::Pending
+                    if Some(at) < last_run
+                        || number(&migration.version).is_some_and(|it| Some(it) < highest) =>
+                {
                     State::OutOfOrder
                 }
                 state => state,
@@ -177,29 +221,36 @@ impl Series {
             .collect()
     }
 
-    /// Returns the position of the only migration with this file name, number or Flyway version.
+    /// Returns the position of the only migration with this file name, directory name, version or number.
     #[must_use]
     pub fn position(&self, word: &str) -> Option<usize> {
-        let mut matches = self.migrations.iter().enumerate().filter(|(_, migration)| {
-            let digits = migration.file.name.split(|c: char| !c.is_ascii_digit()).next();
-            let flyway = flyway_version(&migration.file.name);
-            migration.file.name == word
-                || number(word).is_some() && digits.and_then(number) == number(word)
-                || flyway.is_some() && flyway == version_parts(word.strip_prefix('V').unwrap_or(word))
-        });
+        let mut matches =
+            self.migrations
+                .iter()
+                .enumerate()
+                .filter(|(_, Migration { version, file, .. })| {
+                    let digits = file.name.split(|c: char| !c.is_ascii_digit()).next();
+                    let flyway = Version::of_file(&file.name);
+                    [
+                        version.as_str(),
+                        &file.name,
+                        file.name.split('/').next().unwrap_or_default(),
+                    ]
+                    .contains(&word)
+                        || number(word).is_some() && digits.and_then(number) == number(word)
+                        || flyway.is_some()
+                            && flyway == Version::parse(word.strip_prefix('V').unwrap_or(word))
+                });
         let (at, _) = matches.next()?;
         matches.next().is_none().then_some(at)
     }
 
     fn entries(&self) -> impl Iterator<Item = &Entry> {
-        self.history
-            .files
-            .iter()
-            .filter(|entry| entry.series == self.name)
+        self.entries.values()
     }
 
     fn entry(&self, version: &str) -> Option<&Entry> {
-        self.entries().find(|entry| entry.version == version)
+        self.entries.get(version)
     }
 
     /// Returns `Applied`, `Dirty` or `Pending`.
@@ -217,6 +268,9 @@ impl Series {
     /// golang-migrate stores only the highest version, which implies the lower ones. The exception is a gap in the
     /// history: that file did not exist when pgctl recorded a later one.
     fn is_implied(&self, version: &str, is_recorded: bool) -> bool {
+        if self.tool == Tool::Flyway {
+            return self.is_below_baseline(version);
+        }
         let (version, highest) = (
             number(version),
             self.rows.keys().next().and_then(|highest| number(highest)),
@@ -227,9 +281,17 @@ impl Series {
             && (is_recorded || !self.entries().any(is_later))
     }
 
+    pub(super) fn is_below_baseline(&self, version: &str) -> bool {
+        let mut baselines = self.rows.iter().filter(|(_, row)| row.is_baseline);
+        baselines.any(|(baseline, _)| Version::parse(version) <= Version::parse(baseline))
+    }
+
     fn absent_status(&self, version: &str) -> Option<Status> {
+        let name = self.entry(version).map_or(version, |entry| &entry.file);
         let state = match self.progress(version) {
             State::Pending => return None,
+            State::Applied if self.other_files.contains(name) => return None,
+            State::Applied if self.rows.get(version).is_some_and(|row| row.is_baseline) => return None,
             State::Applied => State::Missing,
             state => state,
         };
@@ -241,11 +303,11 @@ impl Series {
         })
     }
 
-    fn compare_checksum(&self, Migration { version, file }: &Migration) -> State {
+    fn compare_checksum(&self, Migration { version, file, .. }: &Migration) -> State {
         let by_tool = self.rows.get(version).and_then(|row| row.checksum.as_ref());
         let entry = self.entry(version).filter(|entry| entry.complete);
         match (
-            by_tool.map(|checksum| *checksum == file.sqlx_checksum),
+            by_tool.map(|checksum| Some(checksum) == file.tool_checksum.as_ref()),
             entry.map(|entry| entry.checksum == file.checksum),
         ) {
             (Some(false), _) | (None, Some(false)) => State::Edited,
@@ -254,46 +316,17 @@ impl Series {
         }
     }
 
-    fn has_run_before(&self, Migration { version, file }: &Migration, absent: &[Status]) -> bool {
+    fn has_run_before(&self, Migration { version, file, .. }: &Migration, absent: &[Status]) -> bool {
         // If the table exists without the version, the tool has reverted the file.
         if self.entry(version).is_some() {
             return self.lacks_table;
         }
         self.history.files.iter().any(|entry| {
-            if entry.series == self.name {
+            if entry.series == self.key {
                 entry.checksum == file.checksum && absent.iter().any(|status| status.version == entry.version)
             } else {
-                entry.file == file.name
+                entry.file == file.name && entry.is_in_schema_of(&self.key)
             }
         })
     }
-}
-
-fn parse_rows(tool: Tool, json: &str) -> Option<BTreeMap<String, Row>> {
-    let mut values: Vec<Value> = serde_json::from_str(json).ok()?;
-    // Older versions of goose add a row when they revert a file. The last row of a version counts.
-    values.sort_by_key(|value| value["id"].as_i64());
-    let mut rows = BTreeMap::new();
-    for value in values {
-        let version = match tool {
-            Tool::Dbmate => value["version"].as_str()?.to_owned(),
-            Tool::Goose => value["version_id"].as_i64()?.to_string(),
-            _ => value["version"].as_i64()?.to_string(),
-        };
-        let (is_dirty, checksum) = match tool {
-            // goose creates its table with version 0.
-            Tool::Goose if version == "0" || !value["is_applied"].as_bool()? => {
-                rows.remove(&version);
-                continue;
-            }
-            Tool::GolangMigrate => (value["dirty"].as_bool()?, None),
-            Tool::Sqlx => (
-                !value["success"].as_bool()?,
-                Some(value["checksum"].as_str()?.to_owned()),
-            ),
-            _ => (false, None),
-        };
-        rows.insert(version, Row { is_dirty, checksum });
-    }
-    (tool != Tool::GolangMigrate || rows.len() <= 1).then_some(rows)
 }

@@ -44,10 +44,15 @@ pub struct Script {
 /// Parses a script. A statement that cannot be parsed becomes a `StatementKind::Unparsed`.
 #[must_use]
 pub fn script(text: &str) -> Script {
+    let (text, down_sections) = strip_down_sections(text);
+    all_statements(&text, down_sections)
+}
+
+/// Parses a script whose down sections are already removed.
+pub(crate) fn all_statements(text: &str, down_sections: Vec<usize>) -> Script {
     let mut statements = Vec::new();
     let mut comments = Vec::new();
-    let (text, down_sections) = strip_down_sections(text);
-    for piece in split(&text) {
+    for piece in split(text) {
         comments.push(owned_comments(&piece.comments));
         statements.push(statement(&piece));
     }

@@ -137,7 +137,7 @@ impl Cursor<'_, '_> {
         // Normalize the name, so that different spellings of one type are equal.
         let written = words.join(" ");
         let user_schema = schema.filter(|schema| schema != "public" && schema != "pg_catalog");
-        let base = match user_schema {
+        let mut base = match user_schema {
             Some(schema) => format!("{schema}.{written}"),
             None => TypeName::canonical(&written).to_owned(),
         };
@@ -145,9 +145,9 @@ impl Cursor<'_, '_> {
         if matches!(base.as_str(), "bpchar" | "bit") && mods.is_empty() && written != "bpchar" {
             mods.push(1);
         }
-        // The precision in `float(p)` is not a modifier of the resulting type.
-        if base == "float8" && written == "float" {
-            mods.clear();
+        // The precision in `float(p)` selects the type, and is not a modifier of it.
+        if base == "float8" && written == "float" && mods.pop().is_some_and(|bits| bits <= 24) {
+            "float4".clone_into(&mut base);
         }
         let consumed = tokens_at_start.len() - self.rest().len();
         Some(TypeName {

@@ -382,9 +382,9 @@ impl Cursor<'_, '_> {
             if self.eat("table") {
                 reads.extend(self.name());
             }
-            // Look for `FOR UPDATE`, `FOR SHARE` or `FOR NO KEY UPDATE`.
+            // Look for a locking clause, such as `FOR UPDATE`.
             let locking = self.rest().windows(2).any(|pair| {
-                pair[0].is("for") && (pair[1].is("update") || pair[1].is("share") || pair[1].is("no"))
+                pair[0].is("for") && ["update", "share", "no", "key"].iter().any(|it| pair[1].is(it))
             });
             return Some(StatementKind::Query {
                 reads,

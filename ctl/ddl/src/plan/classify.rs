@@ -35,18 +35,23 @@ const UNSUPPORTED_COMMANDS: [&str; 6] = [
     "create subscription",
 ];
 
+fn check_command(statement: &Statement) -> Result<(), Unsupported> {
+    let command = Vec::from_iter(statement.sql.split_whitespace().take(2)).join(" ");
+    match UNSUPPORTED_COMMANDS.contains(&command.to_ascii_lowercase().as_str()) {
+        true => Err(Unsupported::NotSchemaChange(command)),
+        false => Ok(()),
+    }
+}
+
+pub fn runs_in_any_transaction(statement: &Statement) -> bool {
+    let class = classify_non_transactional(&statement.kind, &statement.sql, &Catalog::default());
+    check_command(statement).is_ok() && matches!(class, Ok(None))
+}
+
 /// Classifies one statement, or returns the reason why a rollout cannot run it.
 pub fn classify(analyzed: &AnalyzedStatement, catalog: &Catalog) -> Result<Classification, Unsupported> {
     let statement = &analyzed.statement;
-    let command = statement
-        .sql
-        .split_whitespace()
-        .take(2)
-        .collect::<Vec<_>>()
-        .join(" ");
-    if UNSUPPORTED_COMMANDS.contains(&command.to_ascii_lowercase().as_str()) {
-        return Err(Unsupported::NotSchemaChange(command));
-    }
+    check_command(statement)?;
     let non_transactional = classify_non_transactional(&statement.kind, &statement.sql, catalog)?;
     if let Some((class, sql)) = non_transactional {
         return Ok(Classification {

@@ -2,9 +2,11 @@
 //! can resume after an interruption.
 //!
 //! * `transactions` reads a script as its migration tool would.
+//! * `rearrange` turns two common transactions into equivalent ones that can be divided.
 //! * `division` decides where a transaction may be divided, by the list in `separable`.
 //! * `online` finds the form of a statement that does not block other sessions.
 //! * `steps` builds the steps.
+//! * `unused_database` makes one step of a script that blocks nobody.
 //! * `classify` decides how a statement is resumed and whether it may wait for its locks.
 //! * `undo` generates the statement that reverts another.
 
@@ -13,14 +15,17 @@ mod classify;
 mod division;
 mod effects;
 mod online;
+mod rearrange;
 mod separable;
 mod steps;
 mod transactions;
 mod undo;
 mod unsupported;
+mod unused_database;
 
 pub use bookkeeping::append_record;
-pub use steps::{PlanError, PlanOptions, plan};
+pub use steps::{PlanError, PlanOptions, Planner, plan};
+pub use unused_database::single_transaction;
 
 use crate::analysis::Finding;
 

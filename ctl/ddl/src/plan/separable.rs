@@ -165,7 +165,7 @@ pub fn overwritten_default<'a>(earlier: &'a Statement, update: &Statement) -> Op
     })
 }
 
-fn updates_only_nulls(statement: &Statement, column: &str) -> bool {
+pub fn updates_only_nulls(statement: &Statement, column: &str) -> bool {
     update_parts(&statement.sql).is_some_and(|update| {
         update
             .filter

@@ -3,7 +3,8 @@
 use super::division::{self, Placement};
 use super::effects::{self, Words};
 use super::online::{OnlineForm, Purpose};
-use super::transactions::{self, Rejection, Source, Transaction};
+use super::rearrange;
+use super::transactions::{self, Rejection, Scope, Source, Transaction};
 use super::undo::{self, NOTHING_TO_UNDO};
 use super::unsupported::Unsupported;
 use super::{Class, Step, classify};
@@ -12,7 +13,6 @@ use crate::catalog::Catalog;
 use crate::expand::SUPPRESS_TRIGGERS;
 use crate::lint::{Options, Session};
 use crate::model::{Name, Statement, StatementKind};
-use crate::parse::script;
 
 /// Options for planning a rollout.
 #[derive(Debug, Clone, Default)]
@@ -42,21 +42,44 @@ pub fn plan(
     options: &PlanOptions,
 ) -> Result<Vec<Step>, Vec<PlanError>> {
     let (mut steps, mut errors) = (Vec::new(), Vec::new());
-    let mut catalog = catalog.clone();
-    // File number 0 stands for the existing schema, so this marks the objects created from here on as new.
-    catalog.file = 1;
+    let mut planner = Planner::new(catalog.clone());
     for (path, text) in files {
-        catalog.search_path.reset();
-        match plan_file(path, text, &mut catalog, options) {
+        match planner.plan(path, text, options) {
             Ok(planned) => steps.extend(planned),
-            Err(rejections) => errors.extend(rejections.into_iter().map(|(line, reason)| PlanError {
-                path: path.clone(),
-                line,
-                reason: reason.to_string(),
-            })),
+            Err(rejected) => errors.extend(rejected),
         }
     }
     if errors.is_empty() { Ok(steps) } else { Err(errors) }
+}
+
+/// Plans one script after another, each against the schema that the earlier ones are expected to leave.
+pub struct Planner(Catalog);
+
+impl Planner {
+    #[must_use]
+    pub fn new(mut catalog: Catalog) -> Planner {
+        // File number 0 stands for the existing schema, so this marks the objects created from here on as new.
+        catalog.file = 1;
+        Planner(catalog)
+    }
+
+    /// # Errors
+    /// Returns the statements that cannot be part of a rollout.
+    pub fn plan(
+        &mut self,
+        path: &str,
+        text: &str,
+        options: &PlanOptions,
+    ) -> Result<Vec<Step>, Vec<PlanError>> {
+        self.0.search_path.reset();
+        let error = |(line, reason): Rejection| PlanError {
+            path: path.to_owned(),
+            line,
+            reason: reason.to_string(),
+        };
+        plan_file(path, text, &mut self.0, options)
+            .map_err(|rejections| rejections.into_iter().map(error).collect())
+    }
 }
 
 fn plan_file(
@@ -65,7 +88,8 @@ fn plan_file(
     catalog: &mut Catalog,
     options: &PlanOptions,
 ) -> Result<Vec<Step>, Vec<Rejection>> {
-    let script = script(text);
+    let script = options.lint.script(path, text);
+    transactions::check_length(&script).map_err(|rejection| vec![rejection])?;
     let transactions = transactions::read((path, text), &script, catalog, &options.lint)?;
     let mut builder = StepBuilder {
         path,
@@ -109,13 +133,41 @@ struct StepBuilder<'a> {
 
 impl StepBuilder<'_> {
     fn add_transaction(&mut self, transaction: &Transaction, as_written: bool) -> Result<(), Rejection> {
+        const NOT_ONE: &str = "the file is not written as one transaction";
+        let divide = |builder: &Self, transaction: &Transaction| {
+            division::divide(
+                transaction,
+                builder.session.clone(),
+                builder.catalog.clone(),
+                as_written,
+            )
+        };
+        if !as_written && transaction.scope != Scope::Explicit {
+            if let Some(divided) = rearrange::fill_before_not_null(transaction, self.catalog) {
+                let reason = "the default is dropped after the column has been filled in batches";
+                return divided
+                    .iter()
+                    .try_for_each(|it| self.add_placed(it, divide(self, it)?, reason));
+            }
+            if let Some((rearranged, last_added)) = rearrange::replace_constraints(transaction, self.catalog)
+            {
+                let placements = divide(self, &rearranged)?;
+                if placements[last_added].online.is_some() {
+                    return self.add_placed(&rearranged, placements, NOT_ONE);
+                }
+            }
+        }
+        self.add_placed(transaction, divide(self, transaction)?, NOT_ONE)
+    }
+
+    /// `reason` says why the transaction is separate from an earlier one.
+    fn add_placed(
+        &mut self,
+        transaction: &Transaction,
+        placements: Vec<Placement>,
+        reason: &str,
+    ) -> Result<(), Rejection> {
         let first = self.steps.len();
-        let placements = division::divide(
-            transaction,
-            self.session.clone(),
-            self.catalog.clone(),
-            as_written,
-        )?;
         for (source, mut placement) in transaction.sources.iter().zip(placements) {
             let added = match placement.online.take() {
                 Some(form) => self.add_online(source, form),
@@ -130,8 +182,7 @@ impl StepBuilder<'_> {
             .get_mut(first)
             .filter(|step| first > 0 && step.atomicity.is_empty())
         {
-            step.atomicity
-                .push("commits separately: the file is not written as one transaction".to_owned());
+            step.atomicity.push(format!("commits separately: {reason}"));
         }
         Ok(())
     }

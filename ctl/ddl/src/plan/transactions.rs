@@ -48,12 +48,6 @@ pub fn read(
     catalog: &Catalog,
     options: &Options,
 ) -> Result<Vec<Transaction>, Vec<Rejection>> {
-    if let Some(excess) = script.statements.get(MAX_STATEMENTS) {
-        return Err(vec![(
-            excess.line,
-            Unsupported::TooManyStatements(MAX_STATEMENTS),
-        )]);
-    }
     let check = |statement: &Statement| Some((statement.line, check_statement(statement, options).err()?));
     let rejections: Vec<Rejection> = script.statements.iter().filter_map(check).collect();
     if !rejections.is_empty() {
@@ -65,7 +59,10 @@ pub fn read(
         || transaction_wrapping_tool(path, text, script, options).is_some_and(|tool| {
             !(needs_autocommit && (tool.version_dependent || script.statements.len() == 1))
         });
-    let opts_out = options.alone.contains(path) || has_no_transaction_marker(text);
+    let opts_out = match options.up_sections.get(path) {
+        Some(up) => up.wrapping == crate::text::Wrapping::Statements,
+        None => options.alone.contains(path) || has_no_transaction_marker(text),
+    };
     let autocommit =
         !wrapped && (opts_out || needs_autocommit || has(|kind| matches!(kind, StatementKind::Begin)));
     let block_scope = if is_generated(text, script) {
@@ -75,6 +72,9 @@ pub fn read(
     };
     let read = || {
         let mut transactions = blocks(script, block_scope, wrapped, options.transaction)?;
+        if autocommit || transactions.len() > 1 {
+            check_length(script)?;
+        }
         if autocommit {
             transactions = commit_each_statement(transactions, catalog)?;
         }
@@ -82,6 +82,13 @@ pub fn read(
         Ok(transactions)
     };
     read().map_err(|rejection| vec![rejection])
+}
+
+pub fn check_length(script: &Script) -> Result<(), Rejection> {
+    let excess = script.statements.get(MAX_STATEMENTS);
+    excess.map_or(Ok(()), |it| {
+        Err((it.line, Unsupported::TooManyStatements(MAX_STATEMENTS)))
+    })
 }
 
 /// Only a marker in the text keeps a file with Diesel's name from running in a transaction.

@@ -86,7 +86,12 @@ const TOOL_MARKERS: [ToolMarkers; 11] = [
     },
 ];
 /// Markers that disable the transaction, for tools that are recognized only by file name or not at all.
-const NO_TRANSACTION_MARKERS: [&str; 3] = ["no-transaction", "atlas:txmode none", "evolve-tx-off"];
+const NO_TRANSACTION_MARKERS: [&str; 4] = [
+    "no-transaction",
+    "transactional: false",
+    "atlas:txmode none",
+    "evolve-tx-off",
+];
 
 /// Returns the tool that runs this file in a transaction, or `None` if there is no sign of one.
 #[must_use]
@@ -128,7 +133,7 @@ pub fn detect_tool(path: &str, text: &str) -> Option<MigrationTool> {
 
 /// Recognizes a tool by its naming convention: `123_name/up.sql` (Diesel), `123_name/migration.sql` (Prisma),
 /// `name.up.sql` (sqlx and similar tools), and `V1__name.sql` or `R__name.sql` (Flyway).
-fn by_name(path: &str) -> Option<MigrationTool> {
+pub(super) fn by_name(path: &str) -> Option<MigrationTool> {
     let mut parts = path.rsplit(['/', '\\']);
     let (file, dir) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
     let numbered = dir.starts_with(|c: char| c.is_ascii_digit()) && dir.contains('_');

@@ -1,7 +1,7 @@
 //! Recognizes how migration tools order their files and mark down migrations, which revert a change. Covers goose,
 //! dbmate, sql-migrate, node-pg-migrate, shmig, MyBatis, tern, golang-migrate, sqlx, Diesel, Flyway, yoyo and Sqitch.
 
-use super::{NEWLINE, lines};
+use super::{blank, lines};
 use std::borrow::Cow;
 use std::cmp::Ordering;
 
@@ -43,11 +43,7 @@ pub fn strip_down_sections(script: &str) -> (Cow<'_, str>, Vec<usize>) {
             in_down_section = false;
         }
         if in_down_section {
-            kept.extend(
-                line.bytes()
-                    .map(char::from)
-                    .map(|c| if NEWLINE.contains(&c) { c } else { ' ' }),
-            );
+            kept.push_str(&blank(line));
         } else {
             kept.push_str(line);
         }

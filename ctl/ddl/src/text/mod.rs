@@ -6,6 +6,7 @@ mod liquibase;
 mod migration_tools;
 mod migrations;
 mod split;
+mod up_section;
 
 pub use decode::{BYTES_MAX, Unreadable, decode};
 pub use lines::lines;
@@ -14,3 +15,5 @@ pub use liquibase::{UnsupportedChangeset, check_changesets};
 pub use migration_tools::{MigrationTool, TransactionMode, detect_tool};
 pub use migrations::{is_down_migration, order, sqitch_order, strip_down_sections};
 pub use split::{Comment, Segment, SegmentKind, split};
+pub(crate) use up_section::blank;
+pub use up_section::{UpSection, Wrapping};

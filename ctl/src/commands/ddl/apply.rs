@@ -97,14 +97,19 @@ fn parse_cancel_target(text: &str) -> Result<CancelTarget, ArgError> {
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let (scripts, options) = (&args.scripts, &args.manner);
     let database = &scripts.database;
-    let texts = files::texts(&scripts.paths)?;
+    let runnable = files::runnable(&scripts.paths)?;
     let (session, any_agent) = (globals.session()?, agents::session_without_timeout(globals)?);
-    let directories = DirectoryFiles::load(&session, database, &scripts.paths, &texts).await?;
-    let texts = apply_once::pending(scripts, &texts, directories.as_ref())?;
+    let directories = DirectoryFiles::load(&session, scripts, &runnable).await?;
+    let texts = apply_once::pending(scripts, &runnable, directories.as_ref())?;
     let agent = directories
         .as_ref()
         .map_or(&any_agent, |files| &files.records.primary);
-    let mut planned = planning::plan_texts(planning::fetch_schema(agent, database).await?, scripts, texts)?;
+    let mut planned = planning::plan_texts(
+        planning::fetch_schema(agent, database).await?,
+        scripts,
+        texts,
+        runnable.options,
+    )?;
     if planned.steps.is_empty() {
         return if globals.output == Format::Json {
             output::json(&Status::default())
@@ -116,6 +121,10 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     if let Some(directories) = &directories {
         planned.steps = directories.with_records(&session, &planned.steps).await?;
     }
+    scripts
+        .search_path
+        .iter()
+        .for_each(|path| path.apply(&mut planned.steps));
     execute(globals, &planned.name, database, &planned.steps, options).await
 }
 
@@ -167,7 +176,9 @@ pub async fn submit(
         plan: Some(Plan {
             name: name.to_owned(),
             database: database.to_owned(),
-            steps: planning::steps_to_proto(steps),
+            steps: planning::steps_to_proto(
+                &super::stored_statements::store(session, database, steps).await?,
+            ),
             limits: Some(Limits {
                 lock_budget_s: options.lock_budget,
                 cancel_blockers_s: options.cancel_blockers_older_than.unwrap_or(0),
@@ -223,7 +234,7 @@ async fn review(globals: &Globals, steps: &[Step], database: &str, consent: Cons
 /// Prints progress until the rollout finishes, fails or is aborted.
 pub async fn follow(session: &Session, id: &str) -> Result<Status, Failure> {
     let mut last_line = String::new();
-    let mut last_response = Instant::now();
+    let (begun, mut last_response) = (Instant::now(), Instant::now());
     loop {
         let last_error = match agents::status(session).await {
             Ok(status) if status.rollout.as_ref().is_some_and(|rollout| rollout.id == id) => {
@@ -256,7 +267,7 @@ pub async fn follow(session: &Session, id: &str) -> Result<Status, Failure> {
                 hint: "The rollout continues in the background. Check `pgctl ddl status`.".to_owned(),
             });
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep((begun.elapsed() / 8).clamp(POLL_INTERVAL / 15, POLL_INTERVAL)).await;
     }
 }
 

@@ -1,15 +1,15 @@
 //! Keeps `pgctl ddl apply` from repeating the files of a directory. Files that are named individually always run.
 
-use super::flyway;
+use super::files::Runnable;
 use super::planning::Scripts;
 use super::records::{self, Records};
 use crate::failure::Failure;
 use crate::output::escape_control;
 use crate::session::Session;
-use ddl::migrate::{Entry, History, KNOWN_TABLES, checksum};
+use ddl::migrate::{Entry, History, Series, Tool, VersionTable, checksum};
 use ddl::plan::{Class, Step, append_record};
 use proto::rollout::MigrationsRequest;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 
 /// The series of the history in which `apply` records files.
@@ -21,26 +21,28 @@ pub struct DirectoryFiles {
     entries: HashMap<String, Entry>,
     request: MigrationsRequest,
     pub records: Records,
+    series: String,
+    /// The tool and the version table of each directory.
+    tables: Vec<Option<(Tool, VersionTable)>>,
 }
 
 impl DirectoryFiles {
     /// Returns `None` if there is nothing to record, or no way to do so.
     pub async fn load(
         session: &Session,
-        database: &str,
-        paths: &[PathBuf],
-        texts: &[(String, String)],
+        scripts: &Scripts,
+        runnable: &Runnable,
     ) -> Result<Option<DirectoryFiles>, Failure> {
-        let entries: HashMap<String, Entry> = texts
-            .iter()
-            .filter_map(|(path, text)| Some((path.clone(), entry(paths, path, text)?)))
-            .collect();
-        if entries.is_empty() {
+        if runnable.directories.is_empty() {
             return Ok(None);
         }
+        let (directories, search_path) = (
+            runnable.directories.iter().map(|(_, it)| it),
+            scripts.search_path.as_ref(),
+        );
         let request = MigrationsRequest {
-            database: database.to_owned(),
-            tables: KNOWN_TABLES.map(str::to_owned).into(),
+            database: scripts.database.clone(),
+            tables: records::tables(directories.clone(), search_path),
             prepare: false,
         };
         let Some(records) = records::read(session, &request).await? else {
@@ -52,19 +54,27 @@ impl DirectoryFiles {
         if let Some(rollout) = records.unfinished_rollout() {
             return Err(records::blocked_by(rollout));
         }
-        for table in records
+        let existing = records
             .reply
             .tables
             .iter()
-            .filter(|table| !table.columns.is_empty())
-        {
+            .filter(|table| !table.columns.is_empty());
+        for name in BTreeSet::from_iter(existing.map(|table| &table.name)) {
             eprintln!(
-                "warning: this command ignores table {}, and may repeat the files listed there; use `pgctl ddl migrate`",
-                escape_control(&table.name)
+                "warning: this command does not maintain table {}; use `pgctl ddl migrate`",
+                escape_control(name)
             );
         }
+        let series = History::series_name(SERIES, records.other_schema(search_path));
+        let entries = runnable
+            .texts
+            .iter()
+            .filter_map(|(path, text)| Some((path.clone(), entry(&series, &scripts.paths, path, text)?)));
+        let table_of = |tool| Some((tool, records.table(&records::default_table(tool, search_path)?)?));
         Ok(Some(DirectoryFiles {
-            entries,
+            entries: entries.collect(),
+            tables: directories.map(|it| table_of(it.tool)).collect(),
+            series,
             request,
             records,
         }))
@@ -80,7 +90,7 @@ impl DirectoryFiles {
             .history
             .files
             .iter()
-            .filter(|other| other.file == entry.file)
+            .filter(|other| other.file == entry.file && other.is_in_schema_of(&self.series))
             .collect();
         let path = escape_control(path);
         if earlier
@@ -114,18 +124,29 @@ impl DirectoryFiles {
                 ddl::migrate::CONCURRENT_CHANGE,
             ));
         }
-        let mut guarded = Vec::new();
+        let tables = self
+            .tables
+            .iter()
+            .flatten()
+            .filter(|(tool, table)| tool.owns(table) && table.rows.is_some());
+        let guards = tables
+            .map(|(_, table)| table.guard_sql())
+            .chain([Ok(history.guard_sql())]);
+        let (mut guarded, guards) = (Vec::new(), guards.collect::<Result<Vec<_>, _>>()?);
         match steps.first().filter(|first| first.class == Class::Transaction) {
             Some(first) => {
                 guarded.push(first.clone());
-                append_record(&mut guarded, &first.path, vec![history.guard_sql()]);
+                append_record(&mut guarded, &first.path, guards);
                 guarded[0].undo.clone_from(&first.undo);
                 guarded.extend_from_slice(&steps[1..]);
             }
             None => {
-                guarded.push(records::step(vec![history.guard_sql()], Vec::new()));
+                guarded.push(records::step(guards, Vec::new()));
                 guarded.extend_from_slice(steps);
             }
+        }
+        for (tool, table) in self.tables.iter().flatten() {
+            records::take_lock_of(*tool, &self.request.database, &table.name, &mut guarded);
         }
         Ok(guarded
             .chunk_by(|left, right| left.path == right.path)
@@ -151,7 +172,7 @@ impl DirectoryFiles {
         {
             last.undo = own_undo.unwrap_or_default();
             let mut entries = self.records.history.files.iter();
-            let earlier = entries.find(|other| other.series == SERIES && other.version == entry.version);
+            let earlier = entries.find(|other| other.series == self.series && other.version == entry.version);
             last.undo.extend([
                 "RESET ROLE".to_owned(),
                 earlier.map_or_else(|| entry.remove_sql(), store),
@@ -161,42 +182,56 @@ impl DirectoryFiles {
     }
 }
 
-/// Returns those of `texts` that are to run. Fails if Flyway would treat one of them differently.
+/// Returns the scripts that are to run. Fails if a directory's tool would treat one of them differently, or has run it.
 pub fn pending(
     scripts: &Scripts,
-    texts: &[(String, String)],
+    runnable: &Runnable,
     files: Option<&DirectoryFiles>,
 ) -> Result<Vec<(String, String)>, Failure> {
-    let is_pending = |path: &str| scripts.again || files.is_none_or(|files| files.is_pending(path));
-    let all = texts
-        .iter()
-        .map(|(path, text)| flyway::script(path, text, is_pending(path)));
-    let all = all.collect::<Result<Vec<_>, _>>()?;
-    let no_history = History::default();
-    let history = files.map_or(&no_history, |files| &files.records.history);
-    let mut named = Vec::new();
-    for argument in &scripts.paths {
-        let mut own = all.clone();
-        own.retain(|script| Path::new(script.path).starts_with(argument));
-        match argument.is_dir() {
-            true => flyway::check_directory(argument, &own, history)?,
-            false => named.extend(own),
+    let mut pending = runnable.texts.clone();
+    pending.retain(|(path, _)| scripts.again || files.is_none_or(|files| files.is_pending(path)));
+    let paths = BTreeSet::from_iter(pending.iter().map(|(path, _)| Path::new(path)));
+    let history = files.iter().flat_map(|files| {
+        files
+            .records
+            .history
+            .files
+            .iter()
+            .filter(|it| it.is_in_schema_of(&files.series))
+    });
+    let recorded = BTreeSet::from_iter(history.map(|entry| entry.file.as_str()));
+    for (number, (root, directory)) in runnable.directories.iter().enumerate() {
+        let is_pending = |name: &str| paths.contains(root.join(name).as_path());
+        let is_new = directory.migrations.iter().all(|it| is_pending(&it.file.name));
+        directory.check(is_pending, &recorded, is_new)?;
+        let table = files.and_then(|files| files.tables[number].as_ref());
+        let Some((_, table)) = table.filter(|(_, table)| table.rows.is_some() && !scripts.again) else {
+            continue;
+        };
+        if let Some(name) = Series::run_by_tool(directory, table)?
+            .iter()
+            .find(|name| is_pending(name))
+        {
+            return Err(Failure::Refused {
+                id: "migration-other-history".to_owned(),
+                message: format!(
+                    "file {name:?} is already applied, according to table {}",
+                    table.name
+                ),
+                hint: "Use `pgctl ddl migrate`. To run all files of the directory, add --again.".to_owned(),
+            });
         }
     }
-    ddl::migrate::flyway::check_named(&named)?;
-    let pending = all.iter().filter(|script| script.is_pending);
-    Ok(pending
-        .map(|script| (script.path.to_owned(), script.text.to_owned()))
-        .collect())
+    Ok(pending)
 }
 
 /// Returns the entry for the file at `path`, if it is in one of the directories among `arguments`.
-fn entry(arguments: &[PathBuf], path: &str, text: &str) -> Option<Entry> {
+fn entry(series: &str, arguments: &[PathBuf], path: &str, text: &str) -> Option<Entry> {
     let mut directories = arguments.iter().filter(|argument| argument.is_dir());
     let (directory, file) =
         directories.find_map(|directory| Some((directory, Path::new(path).strip_prefix(directory).ok()?)))?;
     Some(Entry {
-        series: SERIES.to_owned(),
+        series: series.to_owned(),
         // The directory's name keeps the entries of `a/1.sql` and `b/1.sql` apart.
         version: Path::new(directory.file_name().unwrap_or_default())
             .join(file)

@@ -142,7 +142,12 @@ fn read_change(args: &Args) -> Result<expand::Change, Failure> {
     if !args.widen.is_empty() {
         return expand::widening(&args.widen).map_err(report_errors);
     }
-    let texts = files::texts(&args.paths)?;
+    let files::Runnable {
+        texts, directories, ..
+    } = files::runnable(&args.paths)?;
+    for (_, directory) in directories {
+        directory.check(|_| true, &Default::default(), true)?;
+    }
     planning::with_large_stack(move || expand::changes(&texts))?.map_err(report_errors)
 }
 

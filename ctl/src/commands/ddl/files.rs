@@ -1,13 +1,17 @@
-//! Collects and reads the SQL files for `pgctl ddl`. Paths keep their command-line order, and the files of a directory
-//! are sorted in migration order. Down migrations, the scripts that revert a change, are normally skipped.
+//! Collects and reads the SQL files for `pgctl ddl`. Paths keep their command-line order, and `ddl::migrate::layout`
+//! selects and orders the files of a directory. Down migrations, the scripts that revert a change, are normally skipped.
 
 use crate::failure::Failure;
 use crate::output::escape_control;
 use ddl::lint::SKIPPED_DOWN_MIGRATION;
-use ddl::text::{check_changesets, is_down_migration, lines, order, sqitch_order, strip_down_sections};
-use std::collections::{BTreeSet, HashMap};
+use ddl::migrate::layout::{Directory, Objection, Tree, check_named, flyway};
+use ddl::text::{UpSection, check_changesets, is_down_migration, lines, strip_down_sections};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::path::{Path, PathBuf};
+
+/// The number of directory levels searched for `sqitch.plan`. `deploy` may be nested below the plan.
+const MAX_PLAN_SEARCH_DEPTH: usize = 4;
 
 /// A file's path, with its text or the error from reading it.
 pub struct Source {
@@ -40,6 +44,93 @@ pub struct CollectedFiles {
     pub skipped: Vec<String>,
     /// Files that an accompanying metadata file marks as non-transactional.
     pub non_transactional: BTreeSet<String>,
+    pub up_sections: BTreeMap<String, UpSection>,
+    pub directories: Vec<(PathBuf, Directory)>,
+}
+
+impl CollectedFiles {
+    fn add_directory(&mut self, root: &Path) -> Result<(), String> {
+        let tree = tree(root).map_err(|error| error.to_string())?;
+        let directory = tree.detect(|_| false).and_then(|tool| tree.read(tool));
+        let directory = directory.map_err(|error| match error {
+            ddl::migrate::Error::NoMigrations(_) if tree.files.keys().any(|it| Tree::needs_content(it)) => {
+                "the directory contains only down migrations; specify the files individually to read them"
+                    .to_owned()
+            }
+            ddl::migrate::Error::NoMigrations(_) => "the directory has no *.sql file".to_owned(),
+            other => other.to_string(),
+        })?;
+        let path_of = |name: &str| root.join(name).display().to_string();
+        for migration in directory.migrations.iter().chain(&directory.repeatable) {
+            let path = path_of(&migration.file.name);
+            let text = match &migration.objection {
+                Some(Objection::Unreadable { line, reason }) => Err(ReadError {
+                    line: *line,
+                    reason: reason.clone(),
+                }),
+                Some(objection @ Objection::Missing) => Err(ReadError::whole_file(objection)),
+                Some(Objection::Program) => Ok(String::new()),
+                _ => Ok(migration.file.text.clone()),
+            };
+            self.up_sections
+                .extend(migration.up.clone().map(|up| (path.clone(), up)));
+            self.sources.push(Source { path, text });
+        }
+        self.skipped
+            .extend(directory.down.iter().map(|name| path_of(name)));
+        report_ignored(&directory);
+        self.directories.push((root.to_owned(), directory));
+        Ok(())
+    }
+}
+
+pub fn report_ignored(directory: &Directory) {
+    for name in &directory.ignored {
+        let tool = Some(directory.tool).filter(|tool| *tool != ddl::migrate::Tool::None);
+        let tool = tool.map_or("its tool", ddl::migrate::Tool::name);
+        eprintln!(
+            "pgctl: {}: skipped, because {tool} does not run it",
+            escape_control(name)
+        );
+    }
+}
+
+/// Reads the files below `root`. Follows links, and skips the hidden names under which editors and Kubernetes volumes
+/// keep copies.
+pub fn tree(root: &Path) -> std::io::Result<Tree> {
+    fn add(tree: &mut Tree, root: &Path, prefix: &str, parents: &mut Vec<PathBuf>) -> std::io::Result<()> {
+        let real = root.join(prefix).canonicalize()?;
+        if parents.contains(&real) {
+            return Ok(());
+        }
+        parents.push(real);
+        for entry in std::fs::read_dir(root.join(prefix))? {
+            let entry = entry?;
+            let (name, path) = (format!("{prefix}{}", entry.file_name().display()), entry.path());
+            let read = || std::fs::File::open(&path).and_then(read_bounded);
+            match () {
+                () if entry.file_name().as_encoded_bytes().starts_with(b".") => {}
+                () if path.is_dir() => add(tree, root, &format!("{name}/"), parents)?,
+                () if Tree::needs_content(&name) => {
+                    let content =
+                        read().map_err(|error| std::io::Error::other(format!("{name}: {error}")))?;
+                    tree.files.insert(name, content);
+                }
+                () => drop(tree.files.insert(name, Vec::new())),
+            }
+        }
+        parents.pop();
+        Ok(())
+    }
+    let mut tree = Tree::default();
+    add(&mut tree, root, "", &mut Vec::new())?;
+    let plan = |ancestor: &Path| limits::read_to_string(ancestor.join("sqitch.plan")).ok();
+    tree.sqitch_plan = root
+        .canonicalize()?
+        .ancestors()
+        .take(MAX_PLAN_SEARCH_DEPTH)
+        .find_map(plan);
+    Ok(tree)
 }
 
 /// Reads all paths, with `-` for standard input.
@@ -57,27 +148,11 @@ pub fn read(paths: &[PathBuf]) -> CollectedFiles {
         if is_down && !only_down {
             found.skipped.push(path.display().to_string());
         } else if path.is_dir() {
-            let skipped_before = found.skipped.len();
-            let mut scripts = Vec::new();
-            let walked = walk(path, &mut scripts, &mut found.skipped);
-            let reason = match walked {
-                Ok(()) if !scripts.is_empty() => None,
-                Ok(()) if found.skipped.len() > skipped_before => Some(
-                    "the directory contains only down migrations; specify the files individually to read them"
-                        .to_owned(),
-                ),
-                Ok(()) => Some("the directory has no *.sql file".to_owned()),
-                Err(error) => Some(error.to_string()),
-            };
-            match reason {
-                None => {
-                    sort_by_sqitch_plan(path, &mut scripts);
-                    found.sources.extend(scripts.iter().map(|path| source(path)));
-                }
-                Some(reason) => found.sources.push(Source {
+            if let Err(reason) = found.add_directory(path) {
+                found.sources.push(Source {
                     path: path.display().to_string(),
                     text: Err(ReadError::whole_file(reason)),
-                }),
+                });
             }
         } else {
             found.sources.push(source(path));
@@ -92,7 +167,7 @@ pub fn read(paths: &[PathBuf]) -> CollectedFiles {
 }
 
 /// Returns whether a Diesel or Flyway metadata file disables the script's transaction.
-pub fn runs_without_transaction(script: &Path) -> bool {
+fn runs_without_transaction(script: &Path) -> bool {
     let flyway = PathBuf::from(format!("{}.conf", script.display()));
     let sidecars = [
         (script.with_file_name("metadata.toml"), "run_in_transaction=false"),
@@ -108,53 +183,46 @@ pub fn runs_without_transaction(script: &Path) -> bool {
     })
 }
 
-/// The number of directory levels searched for `sqitch.plan`. `deploy` may be nested below the plan and may have
-/// subdirectories.
-const MAX_PLAN_SEARCH_DEPTH: usize = 4;
-
-/// Sorts Sqitch's `deploy` scripts in plan order, and drops the `verify` scripts, which change nothing.
-pub fn sort_by_sqitch_plan(directory: &Path, scripts: &mut Vec<PathBuf>) {
-    let Ok(top) = directory.canonicalize() else { return };
-    let change = |script: &PathBuf| sqitch_change_name(&top.join(script.strip_prefix(directory).ok()?));
-    if !scripts.iter().any(|script| change(script).is_some()) {
-        return;
-    }
-    let plan = |ancestor: &Path| limits::read_to_string(ancestor.join("sqitch.plan")).ok();
-    let Some(plan) = top.ancestors().take(MAX_PLAN_SEARCH_DEPTH).find_map(plan) else {
-        return;
-    };
-    let planned: HashMap<String, usize> = sqitch_order(&plan)
-        .into_iter()
-        .enumerate()
-        .map(|(at, name)| (name, at))
-        .collect();
-    scripts.retain(|script| !script.iter().any(|part| part == "verify"));
-    // Scripts that are not in the plan come last, in their existing order.
-    scripts.sort_by_key(|script| {
-        let position = change(script).and_then(|name| planned.get(&name).copied());
-        position.unwrap_or(usize::MAX)
-    });
+/// The scripts to run.
+pub struct Runnable {
+    /// The path and text of each.
+    pub texts: Vec<(String, String)>,
+    /// The options that say how their tools run them.
+    pub options: ddl::lint::Options,
+    /// The caller must check these against the files that are pending.
+    pub directories: Vec<(PathBuf, Directory)>,
 }
 
-/// Returns the name of the Sqitch change that a script deploys: its path after `deploy`, without the extension.
-fn sqitch_change_name(script: &Path) -> Option<String> {
-    let parts: Vec<&str> = script.iter().filter_map(|part| part.to_str()).collect();
-    let deploy = parts.iter().rposition(|part| *part == "deploy")?;
-    let name = parts[deploy + 1..].join("/");
-    Some(name.strip_suffix(".sql").unwrap_or(&name).to_owned())
-}
-
-/// Returns the path and text of each script to run. Skipped down migrations are reported on standard error.
-pub fn texts(paths: &[PathBuf]) -> Result<Vec<(String, String)>, Failure> {
-    let found = read(paths);
+/// Reads the scripts to run. Skipped down migrations are reported on standard error.
+pub fn runnable(paths: &[PathBuf]) -> Result<Runnable, Failure> {
+    let mut found = read(paths);
     for path in &found.skipped {
         eprintln!("pgctl: {}: {SKIPPED_DOWN_MIGRATION}", escape_control(path));
     }
+    let is_named = |path: &str| paths.iter().any(|it| it == Path::new(path));
+    let is_among_flyway = found
+        .sources
+        .iter()
+        .any(|it| is_named(&it.path) && flyway::is_migration(&it.path));
     let mut texts = Vec::new();
     for Source { path, text } in found.sources {
         let text = text.map_err(|reason| Failure::usage(format!("{path}: {reason}")))?;
         check_changesets(&text).map_err(|reason| Failure::usage(format!("{path}: {reason}")))?;
-        for line in strip_down_sections(&text).1 {
+        if is_named(&path) {
+            let configuration = Some(format!("{path}.conf"))
+                .filter(|it| Path::new(it).exists())
+                .map(limits::read_to_string);
+            let configuration = configuration
+                .transpose()
+                .map_err(|error| Failure::usage(format!("{path}.conf: {error}")))?;
+            let up = check_named(&path, &text, configuration.as_deref(), is_among_flyway)?;
+            found.up_sections.extend(up.map(|up| (path.clone(), up)));
+        }
+        let known = found
+            .up_sections
+            .get(&path)
+            .map(|up| Vec::from_iter(up.down_line));
+        for line in known.unwrap_or_else(|| strip_down_sections(&text).1) {
             eprintln!(
                 "pgctl: {}:{line}: the following section is {SKIPPED_DOWN_MIGRATION}",
                 escape_control(&path)
@@ -162,7 +230,16 @@ pub fn texts(paths: &[PathBuf]) -> Result<Vec<(String, String)>, Failure> {
         }
         texts.push((path, text));
     }
-    Ok(texts)
+    let options = ddl::lint::Options {
+        alone: found.non_transactional,
+        up_sections: found.up_sections,
+        ..Default::default()
+    };
+    Ok(Runnable {
+        texts,
+        options,
+        directories: found.directories,
+    })
 }
 
 fn name(path: &Path) -> &str {
@@ -173,29 +250,6 @@ fn name(path: &Path) -> &str {
 
 fn is_down_path(path: &Path) -> bool {
     is_down_migration(name(path), |other| path.with_file_name(other).exists())
-}
-
-/// Collects the `*.sql` files under `directory` recursively, in migration order. Down migrations go to `skipped`.
-pub fn walk(directory: &Path, scripts: &mut Vec<PathBuf>, skipped: &mut Vec<String>) -> std::io::Result<()> {
-    let mut entries: Vec<PathBuf> = std::fs::read_dir(directory)?
-        .map(|entry| entry.map(|entry| entry.path()))
-        .collect::<Result<_, _>>()?;
-    entries.sort_by(|left, right| order(name(left), name(right)).then_with(|| left.cmp(right)));
-    for path in entries {
-        // Do not follow symbolic links to directories, which could form a cycle.
-        let is_directory = path.is_dir() && !path.is_symlink();
-        let script = path
-            .extension()
-            .is_some_and(|extension| extension.eq_ignore_ascii_case("sql"));
-        if (is_directory || script) && is_down_path(&path) {
-            skipped.push(path.display().to_string());
-        } else if is_directory {
-            walk(&path, scripts, skipped)?;
-        } else if script {
-            scripts.push(path);
-        }
-    }
-    Ok(())
 }
 
 /// Reads and decodes one file, or standard input for `-`.
@@ -219,7 +273,7 @@ pub fn source(path: &Path) -> Source {
 }
 
 /// Reads at most one byte more than the size limit, because a data dump may be larger than memory.
-pub fn read_bounded(from: impl Read) -> std::io::Result<Vec<u8>> {
+fn read_bounded(from: impl Read) -> std::io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     from.take(ddl::text::BYTES_MAX as u64 + 1)
         .read_to_end(&mut bytes)?;

@@ -117,7 +117,15 @@ pub fn run(format: output::Format, args: &Args) -> Result<ExitCode, Failure> {
     }
     // Treat the files as separately deployed migrations. `alone` lists those that run without a transaction.
     options.history = true;
-    options.alone = found.non_transactional;
+    (options.alone, options.up_sections) = (found.non_transactional, found.up_sections);
+    for (_, directory) in &found.directories {
+        if let Err(error) = directory.check(|_| true, &Default::default(), true) {
+            eprintln!(
+                "warning: pgctl can only check this directory: {}",
+                output::escape_control(&error.to_string())
+            );
+        }
+    }
     if let Some(since) = &args.since {
         options.deployed = count_deployed(since, &texts)?;
         // Deployed files are not reported, but a new file that cannot be read must fail the check.

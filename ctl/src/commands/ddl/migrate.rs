@@ -1,25 +1,29 @@
-//! `pgctl ddl migrate`: applies each pending file of a directory once, in a rollout of its own.
+//! `pgctl ddl migrate`: applies each pending file of a directory once, in a rollout of its own. A database
+//! without tables gets many files in one rollout, as they are written.
 //!
 //! The command keeps no state. Before each file, it reads the database's records again and derives the next action from
 //! them. The rollout's first step fails if they have changed since, and its last step records the file.
 
 mod checks;
 mod directory;
+mod files_to_steps;
 mod rollouts;
 
 use super::agents;
-use super::apply::{self, LimitOptions, NO_RESPONSE_TIMEOUT};
-use super::planning::{self, Scripts};
+use super::apply::{LimitOptions, NO_RESPONSE_TIMEOUT};
+use super::planning;
 use super::records::{self, Records};
+use super::search_path::SearchPath;
 use crate::failure::Failure;
 use crate::globals::Globals;
-use crate::output::{self, Format, confirm, escape_control};
+use crate::output::{self, Format, confirm};
 use crate::preflight::Preflight;
 use crate::session::Session;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use ddl::migrate::{File, Migration, Series, State, Tool};
-use ddl::plan::{Step, append_record};
-use proto::rollout::SchemaReply;
+use ddl::migrate::layout::{Directory, Tree};
+use ddl::migrate::{Migration, Series, State, Tool};
+use ddl::plan::append_record;
+use files_to_steps::Origin;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -31,7 +35,7 @@ const FILES_PER_RECORD: usize = 40;
 
 /// Apply the pending files of a migration directory, each exactly once
 ///
-/// Maintains the version table of golang-migrate, goose, sqlx or dbmate. Stops at edited, missing and out-of-order
+/// Maintains the version table of golang-migrate, goose, sqlx, dbmate, Flyway, Prisma, Diesel or Drizzle. Stops at edited, missing and out-of-order
 /// files, and before a file with a danger. After an interruption, run the command again.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -53,6 +57,10 @@ pub struct Args {
     /// Version table, if it does not have the tool's default name
     #[arg(long, value_name = "[SCHEMA.]NAME")]
     table: Option<String>,
+    /// Schemas for unqualified names; objects and the version table are created in the first [default: the rollout
+    /// role's]
+    #[arg(long, value_name = "SCHEMA,...")]
+    search_path: Option<SearchPath>,
     /// Accept the dangers of a lint rule, by ID or name, or one of: missing, out-of-order, repeated, other-history,
     /// published-table
     #[arg(long, value_name = "RULE", value_delimiter = ',', value_parser = checks::parse_allowed)]
@@ -102,16 +110,26 @@ impl Args {
 struct Run<'a> {
     args: &'a Args,
     session: Session,
-    files: Vec<File>,
+    tree: Tree,
+    /// The files as of the last reading of the records, which can decide between two tools.
+    directory: Directory,
+    /// What the database had before this invocation ran a file.
+    origin: Option<Origin>,
+    /// Whether the next file runs in a rollout of its own, because it has failed among others.
+    runs_alone: bool,
     is_confirmed: bool,
     /// The files that this invocation has run or marked.
     changed: BTreeSet<String>,
 }
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
+    let tree = directory::tree(args)?;
     let mut run = Run {
         args,
-        files: directory::read(&args.directory)?,
+        directory: directory::read(args, &tree, None)?,
+        tree,
+        origin: None,
+        runs_alone: false,
         session: globals.session()?,
         is_confirmed: args.yes,
         changed: BTreeSet::new(),
@@ -123,7 +141,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         .await
         .database(&args.database)
         .print();
-    directory::describe(&series, &run.files);
+    directory::describe(&series, &run.directory);
     if args.dry_run {
         run.report(globals.output, &series)?;
         return run.preview(&records, &series).await;
@@ -157,7 +175,7 @@ impl Run<'_> {
         if let Some(version) = self.args.marked_version() {
             return Ok(self.mark(&records, &series, version).await?.then_some(series));
         }
-        checks::check_series(self.args, &series, &records)?;
+        self.check_series(&records, &series).await?;
         let (unrecorded, pending) = (
             series.select(|state| state == State::Unrecorded),
             series.select(State::is_pending),
@@ -165,11 +183,71 @@ impl Run<'_> {
         if !unrecorded.is_empty() {
             self.record_as_applied(&records, &series, &unrecorded).await?;
         } else if let Some(migration) = pending.first() {
-            self.apply(&records, &series, migration).await?;
+            if self.runs_alone || !self.apply_batch(&records, &series, &pending).await? {
+                self.apply(&records, &series, migration).await?;
+                self.runs_alone = false;
+            }
         } else {
             return Ok(Some(series));
         }
         Ok(None)
+    }
+
+    async fn check_series(&mut self, records: &Records, series: &Series) -> Result<(), Failure> {
+        if self.origin.is_none() && !series.select(State::is_pending).is_empty() {
+            let origin = Origin::read(self.args, records, series).await?;
+            checks::check_schema(self.args, series, records, &origin.tables)?;
+            self.origin = Some(origin);
+        }
+        // Drizzle runs all files of a new database, whatever their times.
+        match self.origin.as_ref().is_some_and(|it| it.was_new)
+            && series.tool == Tool::Drizzle
+            && !series.is_new()
+        {
+            true => Ok(()),
+            false => checks::check_series(self.args, &self.directory, series, records),
+        }
+    }
+
+    /// Runs the leading files that are one transaction each, if nobody uses the database yet. Returns whether it did.
+    async fn apply_batch(
+        &mut self,
+        records: &Records,
+        series: &Series,
+        pending: &[&Migration],
+    ) -> Result<bool, Failure> {
+        let steps = self.batch_steps(series, pending)?;
+        let batch = &pending[..steps.len().saturating_sub(1)];
+        let Some(first) = batch.first().filter(|it| !self.changed.contains(&it.file.name)) else {
+            return Ok(false);
+        };
+        let files = counted(pending.len(), "file");
+        self.confirm_once(&format!(
+            "Apply {files} to the empty database {:?}?",
+            self.args.database
+        ))?;
+        for migration in batch {
+            eprintln!("{}", output::escape_control(&migration.file.name));
+        }
+        let result = self
+            .execute(
+                records,
+                series,
+                &rollouts::batch_name(&first.file, batch.len()),
+                steps,
+            )
+            .await;
+        let mut done = batch.len();
+        // The failed file is rolled back. Running it alone gives the usual error.
+        if matches!(&result, Err(Failure::Refused { id, .. }) if id == "migration-failed") {
+            let still_pending = self.settled_records().await?.1.select(State::is_pending).len();
+            (done, self.runs_alone) = (pending.len().saturating_sub(still_pending), true);
+        } else {
+            result?;
+        }
+        self.changed
+            .extend(batch.iter().take(done).map(|it| it.file.name.clone()));
+        Ok(true)
     }
 
     async fn apply(
@@ -189,7 +267,7 @@ impl Run<'_> {
         let schema = planning::fetch_schema(&records.primary, &self.args.database).await;
         // If another client has applied the file meanwhile, the dump and the plan could report false errors.
         self.ensure_unchanged(records, false).await?;
-        let mut steps = self.plan(schema?, series, file)?;
+        let mut steps = self.plan(schema?, &[migration])?;
         checks::check_dangers(self.args, &steps)?;
         confirm(
             &format!("Apply {:?} to database {:?}?", file.name, self.args.database),
@@ -200,7 +278,7 @@ impl Run<'_> {
         append_record(&mut own, &path, series.finish(migration));
         let start = series.start(migration, own.len() == 1);
         own.insert(0, records::step(start.sql, start.undo));
-        let result = self.execute(records, &rollouts::name(file), &own).await;
+        let result = self.execute(records, series, &rollouts::name(file), own).await;
         // If a second client applied the file first, a third may have discarded this rollout.
         if matches!(&result, Err(Failure::Refused { id, .. }) if id == "rollout-aborted") {
             let (_, now) = self.settled_records().await?;
@@ -217,41 +295,12 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Plans and prints a file's steps. The first is a placeholder, so that the numbers match those of the rollout.
-    fn plan(&self, schema: SchemaReply, series: &Series, file: &File) -> Result<Vec<Step>, Failure> {
-        let path = self.args.directory.join(&file.name);
-        let texts = vec![(path.display().to_string(), series.tool.script(file)?)];
-        let scripts = Scripts {
-            paths: vec![path],
-            database: self.args.database.clone(),
-            as_written: self.args.as_written,
-            transaction: false,
-            again: false,
-        };
-        let mut steps = planning::plan_texts(schema, &scripts, texts)?.steps;
-        steps.insert(
-            0,
-            records::step(vec!["(check that the file is pending)".to_owned()], Vec::new()),
-        );
-        eprintln!("{}:", escape_control(&file.name));
-        apply::print_plan(&steps);
-        Ok(steps)
-    }
-
     /// Plans each pending file against the schema that its predecessors are expected to leave.
-    async fn preview(&self, records: &Records, series: &Series) -> Result<(), Failure> {
+    async fn preview(&mut self, records: &Records, series: &Series) -> Result<(), Failure> {
         checks::check_publication(self.args, series, &records.reply)?;
-        checks::check_series(self.args, series, records)?;
-        let mut schema = planning::fetch_schema(&records.primary, &self.args.database).await?;
-        let mut steps = Vec::new();
-        for Migration { file, .. } in series.select(State::is_pending) {
-            steps.extend(self.plan(schema.clone(), series, file)?);
-            schema.dump.push_str("\n;RESET search_path;\n");
-            schema
-                .dump
-                .push_str(&ddl::text::strip_down_sections(&series.tool.script(file)?).0);
-        }
-        checks::check_dangers(self.args, &steps)
+        self.check_series(records, series).await?;
+        let schema = planning::fetch_schema(&records.primary, &self.args.database).await?;
+        checks::check_dangers(self.args, &self.plan(schema, &series.select(State::is_pending))?)
     }
 
     /// Runs one rollout for `--baseline`, `--mark-applied` or `--mark-pending`. Returns true if none was needed.
@@ -295,7 +344,6 @@ impl Run<'_> {
             .map(|at| &series.migrations[at])
             .collect();
         if self.args.baseline.is_some() {
-            checks::check_flyway(self.args, series, records)?;
             checks::check_states(&statuses[..=target], |state| {
                 !matches!(state, State::Dirty | State::Edited)
             })?;

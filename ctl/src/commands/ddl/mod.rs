@@ -8,7 +8,6 @@ mod contract;
 mod estimate;
 mod expand;
 mod files;
-mod flyway;
 mod janitor;
 mod lint;
 mod migrate;
@@ -16,6 +15,8 @@ mod plan;
 mod planning;
 mod records;
 mod rollout;
+mod search_path;
+mod stored_statements;
 mod versions;
 
 use crate::failure::Failure;

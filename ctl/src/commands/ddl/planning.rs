@@ -8,7 +8,6 @@ use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::output::escape_control;
 use crate::session::{Intent, Session};
-use agent_core::cluster::{ROLLOUT_BYTES_MAX, ROLLOUT_STEPS_MAX};
 use ddl::analysis::{Finding, Severity};
 use ddl::catalog::{Catalog, SearchPath};
 use ddl::lint::Options;
@@ -16,7 +15,6 @@ use ddl::plan::{Class, PlanOptions, Step};
 use proto::rollout as wire;
 use proto::rollout::{SchemaReply, SchemaRequest};
 use std::path::PathBuf;
-use units::Size;
 
 /// The parser recurses once per nesting level. This stack size is enough for the longest statement that it accepts.
 const STACK_BYTES: usize = 512 << 20;
@@ -38,6 +36,9 @@ pub struct Scripts {
     /// Include the files of a directory that are already applied
     #[arg(long)]
     pub again: bool,
+    /// Schemas for unqualified names; objects are created in the first [default: the rollout role's]
+    #[arg(long, value_name = "SCHEMA,...")]
+    pub search_path: Option<super::search_path::SearchPath>,
 }
 
 /// The planned steps, with the schema that they were planned against.
@@ -49,11 +50,11 @@ pub struct PlannedRollout {
 
 /// Reads the scripts, fetches the schema from an agent, and plans the steps.
 pub async fn plan(globals: &Globals, scripts: &Scripts) -> Result<PlannedRollout, Failure> {
-    let texts = files::texts(&scripts.paths)?;
+    let runnable = files::runnable(&scripts.paths)?;
     let session = agents::session_without_timeout(globals)?;
     let schema = fetch_schema(&session, &scripts.database).await?;
     // Planning is also possible during a rollout, and for roles that may not read the records.
-    let loaded = DirectoryFiles::load(&session, &scripts.database, &scripts.paths, &texts).await;
+    let loaded = DirectoryFiles::load(&session, scripts, &runnable).await;
     let files = loaded.unwrap_or_else(|failure| {
         eprintln!(
             "warning: the plan may include applied files: {}",
@@ -61,8 +62,13 @@ pub async fn plan(globals: &Globals, scripts: &Scripts) -> Result<PlannedRollout
         );
         None
     });
-    let texts = apply_once::pending(scripts, &texts, files.as_ref())?;
-    plan_texts(schema, scripts, texts)
+    let texts = apply_once::pending(scripts, &runnable, files.as_ref())?;
+    let mut planned = plan_texts(schema, scripts, texts, runnable.options)?;
+    scripts
+        .search_path
+        .iter()
+        .for_each(|path| path.apply(&mut planned.steps));
+    Ok(planned)
 }
 
 pub async fn fetch_schema(session: &Session, database: &str) -> Result<SchemaReply, Failure> {
@@ -80,80 +86,51 @@ pub fn plan_texts(
     schema: SchemaReply,
     scripts: &Scripts,
     texts: Vec<(String, String)>,
+    lint: Options,
 ) -> Result<PlannedRollout, Failure> {
-    let paths = texts.iter().map(|(path, _)| path.clone());
-    let alone = paths
-        .filter(|path| files::runs_without_transaction(path.as_ref()))
-        .collect();
-    let name = texts
-        .iter()
-        .map(|(path, _)| path.as_str())
-        .collect::<Vec<_>>()
-        .join(", ");
+    let name = Vec::from_iter(texts.iter().map(|(path, _)| path.as_str())).join(", ");
     let options = PlanOptions {
         lint: Options {
-            pg: u16::try_from(schema.server_version / 10_000).unwrap_or(ddl::lint::NEWEST),
+            pg: major_version(&schema),
             transaction: scripts.transaction,
-            alone,
-            ..Options::default()
+            ..lint
         },
         as_written: scripts.as_written,
     };
-    let reply = schema.clone();
-    let work = move || ddl::plan::plan(&texts, &catalog(&reply), &options);
-    let planned = with_large_stack(work)?;
-    let steps = planned.map_err(|errors| {
-        for error in &errors {
-            eprintln!(
-                "pgctl: {}:{}: {}",
-                escape_control(&error.path),
-                error.line,
-                escape_control(&error.reason)
-            );
-        }
-        Failure::usage(format!("{} statements cannot be part of a rollout", errors.len()))
-    })?;
-    check_size(&name, &scripts.database, &steps)?;
+    let (reply, search_path) = (schema.clone(), scripts.search_path.clone());
+    let work = move || ddl::plan::plan(&texts, &catalog(&reply, search_path.as_ref()), &options);
+    let steps = with_large_stack(work)?.map_err(report_errors)?;
+    super::stored_statements::shrink(&steps)?;
     Ok(PlannedRollout { name, schema, steps })
 }
 
-fn catalog(schema: &SchemaReply) -> Catalog {
+pub fn major_version(schema: &SchemaReply) -> u16 {
+    u16::try_from(schema.server_version / 10_000).unwrap_or(ddl::lint::NEWEST)
+}
+
+pub fn report_errors(errors: Vec<ddl::plan::PlanError>) -> Failure {
+    for error in &errors {
+        eprintln!(
+            "pgctl: {}:{}: {}",
+            escape_control(&error.path),
+            error.line,
+            escape_control(&error.reason)
+        );
+    }
+    Failure::usage(format!("{} statements cannot be part of a rollout", errors.len()))
+}
+
+/// Needs a large stack.
+pub fn catalog(schema: &SchemaReply, search_path: Option<&super::search_path::SearchPath>) -> Catalog {
     let mut catalog = ddl::lint::schema(&schema.dump);
-    catalog.search_path = SearchPath::new(&schema.search_path, &schema.role);
+    let search_path = search_path.map_or(schema.search_path.clone(), |path| path.value());
+    catalog.search_path = SearchPath::new(&search_path, &schema.role);
     catalog.sizes = schema
         .tables
         .iter()
         .map(|table| (table.table.clone(), table.bytes))
         .collect();
     catalog
-}
-
-/// Rejects a plan that the agents would not store.
-fn check_size(name: &str, database: &str, steps: &[Step]) -> Result<(), Failure> {
-    let step_bytes = |step: &Step| {
-        let class = class_to_proto(&step.class);
-        let texts = step.sql.iter().chain(&step.settings).chain(&step.undo);
-        let texts = texts.chain(step.locks.iter().flat_map(|(relation, mode)| [relation, mode]));
-        texts
-            .chain([&class.table, &class.object, &class.definition, &class.filter])
-            .map(String::len)
-            .sum::<usize>()
-    };
-    // The agents shorten the name to 200 characters.
-    let bytes = name.len().min(200) + database.len() + steps.iter().map(step_bytes).sum::<usize>();
-    if steps.len() <= ROLLOUT_STEPS_MAX && bytes <= ROLLOUT_BYTES_MAX {
-        return Ok(());
-    }
-    Err(Failure::Refused {
-        id: "bad-rollout".to_owned(),
-        message: format!(
-            "the rollout plan is too large: {} steps and {} (limits: {ROLLOUT_STEPS_MAX} and {})",
-            steps.len(),
-            Size(bytes as u64),
-            Size(ROLLOUT_BYTES_MAX as u64)
-        ),
-        hint: "Split the script, or apply a directory with `pgctl ddl migrate`.".to_owned(),
-    })
 }
 
 /// Runs `work` on a thread whose stack is large enough for the parser.
@@ -221,7 +198,7 @@ pub fn steps_to_proto(steps: &[Step]) -> Vec<wire::Step> {
 
 /// Flattens a step's class into one message whose fields are shared by all classes. `object` is the index, relation or
 /// partition that the step acts on.
-fn class_to_proto(step_class: &Class) -> wire::Class {
+pub fn class_to_proto(step_class: &Class) -> wire::Class {
     let kind = step_class.name().to_owned();
     let base = wire::Class {
         kind,

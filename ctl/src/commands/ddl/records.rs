@@ -3,9 +3,11 @@
 
 use super::agents::{self, call_rollout};
 use super::apply::NO_RESPONSE_TIMEOUT;
+use super::search_path::SearchPath;
 use crate::failure::Failure;
 use crate::session::{Intent, NO_TIMEOUT, Session};
-use ddl::migrate::History;
+use ddl::migrate::layout::{Directory, Objection};
+use ddl::migrate::{Error, History, KNOWN_TABLES, Tool, VersionTable};
 use ddl::plan::Step;
 use proto::rollout::{MigrationsReply, MigrationsRequest, RolloutState};
 use std::time::{Duration, Instant};
@@ -19,9 +21,76 @@ pub struct Records {
     pub reply: MigrationsReply,
     pub history: History,
     pub primary: Session,
+    /// The names under which the tables were requested.
+    requested: Vec<String>,
+}
+
+/// The name of no table. The reply qualifies it with the schema in which the rollout role creates objects.
+const PROBE: &str = "pgctl_no_such_table";
+
+/// Returns the name of `tool`'s version table, as its connection with that search path would find it.
+pub fn default_table(tool: Tool, search_path: Option<&SearchPath>) -> Option<String> {
+    let name = tool.default_table()?;
+    Some(match search_path.filter(|_| !name.contains('.')) {
+        Some(path) => format!("{}.{name}", pg_quote::identifier(path.first())),
+        None => name.to_owned(),
+    })
+}
+
+/// Returns the names of the version tables to read for these directories.
+pub fn tables<'a>(
+    directories: impl Iterator<Item = &'a Directory>,
+    search_path: Option<&SearchPath>,
+) -> Vec<String> {
+    let in_schema = search_path
+        .map(|path| format!("{}.", pg_quote::identifier(path.first())))
+        .unwrap_or_default();
+    let mut names = Vec::from_iter(KNOWN_TABLES.map(|name| format!("{in_schema}{name}")));
+    // The rollout role may have no access to the schemas of tools that are not in use.
+    for directory in directories {
+        names.extend(default_table(directory.tool, search_path));
+        names.extend(directory.other_tables.iter().map(|name| (*name).to_owned()));
+    }
+    names.push(PROBE.to_owned());
+    names
+}
+
+/// Has the agents hold the advisory locks of `tool` during the rollout of `steps`.
+pub fn take_lock_of(tool: Tool, database: &str, table: &str, steps: &mut [Step]) {
+    let keys = Vec::from_iter(tool.lock_keys(database, table).iter().map(i64::to_string));
+    if let Some(first) = steps.first_mut().filter(|_| !keys.is_empty()) {
+        first
+            .settings
+            .push(format!("{}'{}'", agent_core::rollout::TOOL_LOCKS, keys.join(",")));
+    }
 }
 
 impl Records {
+    pub fn table(&self, requested: &str) -> Option<VersionTable> {
+        let (_, table) = self
+            .requested
+            .iter()
+            .zip(&self.reply.tables)
+            .find(|(name, _)| *name == requested)?;
+        Some(VersionTable {
+            name: table.name.clone(),
+            columns: table.columns.clone(),
+            rows: table.rows.clone(),
+        })
+    }
+
+    /// Returns the schema in which the rollout role creates objects by default.
+    pub fn default_schema(&self) -> String {
+        self.table(PROBE).unwrap_or_default().schema()
+    }
+
+    /// Returns the first schema of `search_path`, unless that is the default.
+    pub fn other_schema<'a>(&self, search_path: Option<&'a SearchPath>) -> Option<&'a str> {
+        search_path
+            .map(SearchPath::first)
+            .filter(|schema| *schema != self.default_schema())
+    }
+
     /// Returns the rollout that keeps another from starting.
     pub fn unfinished_rollout(&self) -> Option<&RolloutState> {
         let rollout = self.reply.status.as_ref()?.rollout.as_ref();
@@ -31,7 +100,15 @@ impl Records {
 
 impl From<ddl::migrate::Error> for Failure {
     fn from(error: ddl::migrate::Error) -> Failure {
-        Failure::refused("invalid-migrations", error.to_string())
+        match &error {
+            Error::Unsupported(_, Objection::Unreadable { .. }) => Failure::usage(error.to_string()),
+            Error::Unsupported(_, objection) => Failure::Refused {
+                id: "invalid-migrations".to_owned(),
+                message: error.to_string(),
+                hint: objection.hint().to_owned(),
+            },
+            _ => Failure::refused("invalid-migrations", error.to_string()),
+        }
     }
 }
 
@@ -108,6 +185,7 @@ async fn ask(agent: Session, request: &MigrationsRequest) -> Result<Option<Recor
     Ok(Some(Records {
         history: History::parse(reply.history.as_deref())?,
         reply,
+        requested: request.tables.clone(),
         primary: agent.with_min_timeout(NO_TIMEOUT),
     }))
 }

@@ -34,13 +34,17 @@ pub(super) fn print_finished(state: &UpgradeState) -> Result<(), Failure> {
         ));
     }
     output::line(format!(
-        "upgrade finished. To replace the old agents with the new ones on port {}, run this on one node at a time:\n  cp {} /etc/pgctl/node.toml && systemctl restart pgctl-agent",
+        "upgrade finished. To replace the old agents with the new ones on port {}, run this on one node at a time:\n  cp {} {} && systemctl restart pgctl-agent",
         state
             .agents
             .first()
             .and_then(|agent| agent.rsplit(':').next())
             .unwrap_or("?"),
-        state.node_file
+        state.node_file,
+        // Agents before 0.6.0 do not report theirs.
+        Some(state.old_node_file.as_str())
+            .filter(|it| !it.is_empty())
+            .unwrap_or("/etc/pgctl/node.toml")
     ))
 }
 

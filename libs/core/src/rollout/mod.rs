@@ -12,3 +12,8 @@ pub use next_step::{RolloutAction, next_move};
 pub use throttle::{
     BatchTimeouts, INITIAL_BATCH_ROWS, ServerLoad, needs_vacuum, next_batch_size, throttle_reason,
 };
+
+/// Begins a step's setting whose value becomes the default of its session, to which `RESET` returns.
+pub const DEFAULT_SEARCH_PATH: &str = "/* default */ SET search_path = ";
+/// Begins a setting of the first step that lists the advisory locks of a migration tool, as a string with commas.
+pub const TOOL_LOCKS: &str = "SET pgctl.tool_locks = ";

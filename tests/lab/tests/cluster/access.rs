@@ -87,6 +87,7 @@ const ADMIN: &[&str] = &[
     "Rollout/Direct",
     "Rollout/Janitor",
     "Rollout/Migrations",
+    "Rollout/StoreStatements",
     "Upgrade/Start",
     "Upgrade/Direct",
 ];

@@ -2,6 +2,9 @@
 //! which therefore shows how often and in which order they ran.
 
 mod flyway;
+mod new_databases;
+mod tools;
+mod traffic;
 
 use crate::cli_helpers::{expect_error_id, run_pgctl};
 use crate::fixture::{RECOVERY_TIMEOUT, start_in_sync};
@@ -53,13 +56,18 @@ impl<'a> Project<'a> {
     }
 
     async fn create(cluster: &'a Cluster, database: &'a str) -> Result<Project<'a>> {
+        let project = Project::create_empty(cluster, database).await?;
+        project.sql(SETUP).await?;
+        Ok(project)
+    }
+
+    async fn create_empty(cluster: &'a Cluster, database: &'a str) -> Result<Project<'a>> {
         let project = Project::open(cluster, database);
         std::fs::create_dir(&project.directory)?;
         let admin = connect(project.address().await?, "postgres", "postgres").await?;
         admin
             .batch_execute(&format!("CREATE DATABASE {database} OWNER app"))
             .await?;
-        project.sql(SETUP).await?;
         Ok(project)
     }
 
@@ -84,7 +92,9 @@ impl<'a> Project<'a> {
     }
 
     fn write(&self, name: &str, text: &str) -> Result<()> {
-        Ok(std::fs::write(format!("{}/{name}", self.directory), text)?)
+        let path = std::path::Path::new(&self.directory).join(name);
+        path.parent().map(std::fs::create_dir_all).transpose()?;
+        Ok(std::fs::write(path, text)?)
     }
 
     fn args<'b>(&'b self, verb: &'b str, more: &[&'b str]) -> Vec<&'b str> {
@@ -333,6 +343,8 @@ async fn writes_the_rows_of_goose_and_sqlx() -> Result<()> {
             "sqlx",
             "--table",
             "meta.\"Versions\"",
+            "--search-path",
+            "public",
             "--allow",
             "other-history",
         ],

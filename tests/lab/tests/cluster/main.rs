@@ -126,6 +126,7 @@ mod upgrade_losses;
 mod upgrade_objects;
 mod upgrade_plan;
 mod upgrade_pooled;
+mod upgrade_privileges;
 mod upgrade_safety;
 mod upgrade_switchovers;
 mod upgrade_tablespaces;

@@ -29,6 +29,9 @@ CREATE TABLE without_a_key (x int);
 INSERT INTO without_a_key SELECT generate_series(1, 100);
 CREATE MATERIALIZED VIEW counted AS SELECT count(*) FROM without_a_key;
 SELECT lo_from_bytea(4711, 'a large object');
+CREATE TABLE days (day int) PARTITION BY LIST (day);
+CREATE TABLE other_days PARTITION OF days DEFAULT;
+INSERT INTO days SELECT generate_series(1, 100);
 ";
 const CONTENT_DIGEST: &str =
     "SELECT (SELECT count FROM counted) || ' ' || (SELECT count(*) FROM without_a_key)
@@ -85,6 +88,8 @@ async fn pg_upgrade_cuts_over_and_rolls_back() -> Result<()> {
         digest[0][0].as_deref() == Some("100 100 a large object 7MB"),
         "{digest:?}"
     );
+    let parent_statistics = "SELECT count(*) FROM pg_stats WHERE tablename = 'days'";
+    crate::fixture::wait_for_value(new_primary, parent_statistics, "1").await?;
     // Every row acknowledged so far must be present in the new version.
     let cutover_history = std::mem::replace(
         &mut fixture.writer,

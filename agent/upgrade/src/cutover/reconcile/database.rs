@@ -38,6 +38,34 @@ const MATERIALIZED_VIEWS: &str = "SET LOCAL search_path = pg_catalog; \
       WHERE d.refobjid <> source AND depth < 100) \
     SELECT view::regclass FROM reads GROUP BY view ORDER BY max(depth)";
 
+/// Identifies what was copied of the things that clients can change until the pause.
+pub(super) struct Versions {
+    pub large_objects: String,
+    pub privileges: String,
+}
+
+/// Returns a value that changes with any privilege on an object of the database.
+pub(super) async fn privileges_version(session: &Session) -> Result<String, UpgradeError> {
+    let catalogs = [
+        ("pg_class", "oid", "relacl"),
+        ("pg_attribute", "attrelid, attnum", "attacl"),
+        ("pg_proc", "oid", "proacl"),
+        ("pg_type", "oid", "typacl"),
+        ("pg_namespace", "oid", "nspacl"),
+        ("pg_language", "oid", "lanacl"),
+        ("pg_foreign_data_wrapper", "oid", "fdwacl"),
+        ("pg_foreign_server", "oid", "srvacl"),
+    ];
+    let lists = catalogs.map(|(catalog, key, acl)| {
+        format!("SELECT concat_ws(' ', tableoid, {key}, {acl}) FROM {catalog} WHERE {acl} IS NOT NULL")
+    });
+    let sql = format!(
+        "SET LOCAL search_path = pg_catalog; SELECT concat(sum(hashtextextended(list, 0))) FROM ({}) t (list)",
+        lists.join(" UNION ALL ")
+    );
+    query_value(session, &sql).await
+}
+
 /// Copies owners, privileges and comments, and returns the objects that still differ.
 pub(crate) async fn reconcile_objects(from: &Session, to: &Session) -> Result<Vec<Difference>, UpgradeError> {
     // Keep the application's event triggers from firing on the target. They have already run on the source.
@@ -57,14 +85,14 @@ pub(crate) async fn unreplicated_objects(
     Ok(objects)
 }
 
-/// Reconciles one database. Returns the differences that remain, the `large_objects::version` that was copied, and the
-/// extension tables that were copied.
+/// Reconciles one database. Returns the differences that remain, and the versions and extension tables that were copied.
 pub(super) async fn check(
     link: &ReplicationLink<'_>,
     direction: Direction,
-) -> Result<(Vec<Difference>, String, ExtensionRows), UpgradeError> {
+) -> Result<(Vec<Difference>, Versions, ExtensionRows), UpgradeError> {
     let name = &link.database.name;
     let (from, to) = tokio::try_join!(link.from.open(name), link.to.open(name))?;
+    let privileges = privileges_version(&from).await?;
     let has_extension_tables = "SELECT 1 FROM pg_catalog.pg_extension WHERE extconfig IS NOT NULL";
     if !query_without_timeout(&from, has_extension_tables)
         .await?
@@ -98,7 +126,10 @@ pub(super) async fn check(
     }
     Ok((
         differences.into_iter().map(|it| it.in_database(name)).collect(),
-        large_objects_version,
+        Versions {
+            large_objects: large_objects_version,
+            privileges,
+        },
         extension_rows,
     ))
 }

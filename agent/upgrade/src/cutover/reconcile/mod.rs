@@ -152,8 +152,8 @@ pub(crate) struct GateSnapshot {
     /// The session that read `globals`. Its catalog caches are warm, and reading through it does not delay the wait for
     /// replication, which uses other sessions.
     session: Session,
-    /// The version of each database's large objects, in the order of the databases.
-    large_objects: Vec<String>,
+    /// In the order of the databases.
+    versions: Vec<database::Versions>,
     /// The extension tables of each database, in the same order.
     pub extension_rows: Vec<ExtensionRows>,
     /// Notes for the operator about what differs but did not block the operation.
@@ -186,7 +186,7 @@ impl UpgradeGate<'_> {
         let (source, target) = (Endpoint::Primary(self.from), Endpoint::Primary(self.to));
         all_differences.extend(check_templates(source, target, self.direction, &programs).await?);
         // Reconcile the databases, four at a time.
-        let (mut large_objects, mut extension_rows) = (Vec::new(), Vec::new());
+        let (mut versions, mut extension_rows) = (Vec::new(), Vec::new());
         for batch in self.databases.chunks(4) {
             let check = |database| async move {
                 let (from, to) = (self.from, self.to);
@@ -194,7 +194,7 @@ impl UpgradeGate<'_> {
             };
             for (differences, version, rows) in try_join_all(batch.iter().map(check)).await? {
                 all_differences.extend(differences);
-                large_objects.push(version);
+                versions.push(version);
                 extension_rows.push(rows);
             }
         }
@@ -226,13 +226,13 @@ impl UpgradeGate<'_> {
         Ok(GateSnapshot {
             globals,
             session: from,
-            large_objects,
+            versions,
             extension_rows,
             remarks,
         })
     }
 
-    /// While clients are paused: copies the roles, settings and large objects that have changed since
+    /// While clients are paused: copies the roles, settings, privileges and large objects that have changed since
     /// [`UpgradeGate::pass`].
     pub async fn pass_while_paused(
         &self,
@@ -247,16 +247,19 @@ impl UpgradeGate<'_> {
                 differences = self.apply_globals(globals, &pair.to).await?;
             }
         }
-        // In each database, find the rows that were written meanwhile and cannot be copied. Copy the large objects if
-        // their version has changed.
+        // In each database, find the rows that were written meanwhile and cannot be copied. Copy the large objects and
+        // privileges if their version has changed.
         let copies = pairs
             .iter()
-            .zip(&snapshot.large_objects)
-            .map(|(pair, copied_version)| async move {
+            .zip(&snapshot.versions)
+            .map(|(pair, copied)| async move {
                 let mut remaining = query_differences(&pair.from, database::NOT_REPLICATED).await?;
                 remaining.extend(pair.extension_rows.late_losses(&pair.from, &pair.to).await?);
-                if large_objects::version(&pair.from).await? != *copied_version {
+                if large_objects::version(&pair.from).await? != copied.large_objects {
                     remaining.extend(large_objects::synchronize(&pair.from, &pair.to).await?);
+                }
+                if database::privileges_version(&pair.from).await? != copied.privileges {
+                    remaining.extend(database::reconcile_objects(&pair.from, &pair.to).await?);
                 }
                 Ok::<_, UpgradeError>(
                     remaining

@@ -10,6 +10,7 @@
 mod labeled_cases;
 mod linters;
 mod load;
+mod new_database;
 mod stalls;
 
 use anyhow::{Context, Result};
@@ -45,6 +46,8 @@ struct Report {
     linters: linters::Comparison,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     stalls: Vec<stalls::Measured>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    new_database: Option<new_database::Measured>,
 }
 
 #[derive(Serialize)]
@@ -94,11 +97,12 @@ async fn measure(args: &Args) -> Result<()> {
     let cases = labeled_cases::label_on_server(address).await?;
     let linters = linters::compare(&cases, args.squawk.as_deref())?;
     print!("{}", linters.table());
-    let stalls = if args.linters_only {
-        Vec::new()
-    } else {
-        stalls::measure(&mut cluster, args.rows).await?
-    };
+    let (mut stalls, mut new_database) = (Vec::new(), None);
+    if !args.linters_only {
+        lab::sql::query(address, "CREATE ROLE app LOGIN").await?;
+        new_database = Some(new_database::measure(&mut cluster, &postgres).await?);
+        stalls = stalls::measure(&mut cluster, args.rows).await?;
+    }
     print!("{}", stalls::table(&stalls));
     let report = Report {
         conditions: Conditions {
@@ -116,6 +120,7 @@ async fn measure(args: &Args) -> Result<()> {
         },
         linters,
         stalls,
+        new_database,
     };
     let mut text = serde_json::to_string_pretty(&report)?;
     text.push('\n');

@@ -122,7 +122,6 @@ pub async fn cluster(postgres: &Path) -> Result<Cluster> {
 pub async fn measure(cluster: &mut Cluster, rows: u64) -> Result<Vec<Measured>> {
     let primary = cluster.wait_all_in_sync(TIMEOUT).await?;
     let server = cluster.node(&primary).pg_address()?;
-    lab::sql::query(server, "CREATE ROLE app LOGIN").await?;
     lab::sql::query(server, "CREATE DATABASE app OWNER app").await?;
     let admin = connect(server, "postgres", "app").await?;
     admin.batch_execute("ALTER SCHEMA public OWNER TO app").await?;

@@ -22,6 +22,8 @@ CREATE TRIGGER audit AFTER UPDATE ON photos FOR EACH ROW EXECUTE FUNCTION audit(
 DO $$ DECLARE t record; BEGIN FOR t IN SELECT * FROM pg_trigger WHERE tgisinternal LOOP
 EXECUTE format('ALTER TRIGGER %I ON %s RENAME TO %I', t.tgname, t.tgrelid::regclass, replace(t.tgname, '_a_', '_a_9')); END LOOP; END $$;
 "#;
+const AUDIT: &str = "CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END'; \
+    CREATE TRIGGER audit AFTER UPDATE ON t FOR EACH ROW EXECUTE FUNCTION audit()";
 const PLAIN: &str = r#"ALTER TABLE users ALTER id TYPE bigint, ALTER boss TYPE bigint; ALTER SEQUENCE users_id_seq AS bigint;
 ALTER TABLE "Pro.files" ALTER id TYPE bigint; ALTER TABLE photos ALTER "user" TYPE bigint; ALTER TABLE keyless ALTER id TYPE bigint"#;
 
@@ -101,5 +103,23 @@ fn aborted_widening_can_be_undone_removed_or_contracted() {
             fixture.assert_dump(expected, &format!("{keep:?}")).await;
             assert_eq!(fixture.versions().await, []);
         }
+    });
+}
+
+#[test]
+fn updates_work_after_another_key_column_is_renamed_during_the_backfill() {
+    on_each_version(async |server| {
+        let setup = "CREATE TABLE t (id int PRIMARY KEY, n int, note text); INSERT INTO t VALUES (1, 1)";
+        let fixture = Fixture::new(&server, &format!("{setup}; {AUDIT}")).await;
+        let [expand, _] = plan(&fixture, "t.n")
+            .await
+            .expect("the column should be accepted");
+        let backfill = expand.iter().position(|it| it.class.name() == "backfill");
+        let before = &expand[..backfill.expect("a backfill")];
+        assert!(format!("{before:?}").contains(r#"OLD.id"#), "{before:?}");
+        fixture.complete(before).await;
+        fixture
+            .execute("UPDATE t SET note = 'a'; ALTER TABLE t RENAME id TO key; UPDATE t SET note = 'b'")
+            .await;
     });
 }

@@ -1,9 +1,10 @@
 //! The conditions under which `pgctl ddl migrate` stops, and the words of `--allow` that accept them.
 
+use super::super::planning;
 use super::super::records::Records;
-use super::super::{flyway, planning};
 use super::Args;
 use crate::failure::Failure;
+use ddl::migrate::layout::Directory;
 use ddl::migrate::{Series, State, Status, Tool};
 use ddl::plan::Step;
 use proto::rollout::MigrationsReply;
@@ -69,47 +70,107 @@ fn stop(condition: &str, message: String, hint: &str) -> Result<(), Failure> {
 }
 
 /// Fails unless the files agree with the records, and all pending files can be read as their tool reads them.
-pub fn check_series(args: &Args, series: &Series, records: &Records) -> Result<(), Failure> {
+pub fn check_series(
+    args: &Args,
+    directory: &Directory,
+    series: &Series,
+    records: &Records,
+) -> Result<(), Failure> {
     // This comes first, because a pending callback also looks like a file that is out of order.
-    check_flyway(args, series, records)?;
+    series.check_supported(directory)?;
     check_states(&series.statuses(), |state| args.allow.contains(&state.name()))?;
+    if let Some(table) = unmaintained_table(args, directory, series, records) {
+        let run = Series::run_by_tool(directory, &table)?;
+        if let Some(last) = series
+            .select(State::is_pending)
+            .iter()
+            .rfind(|it| run.contains(&it.file.name))
+        {
+            return stop(
+                OTHER_HISTORY,
+                format!(
+                    "file {:?} is already applied, according to table {}",
+                    last.file.name, table.name
+                ),
+                &format!(
+                    "Record it with --baseline {}, and add --tool {} to maintain that table.",
+                    last.file.name, directory.tool
+                ),
+            );
+        }
+    }
+    // With --search-path, the tables in other schemas are those of other tenants.
     let others = records.reply.tables.iter().flat_map(|table| {
         let is_used = !table.columns.is_empty() && table.rows.as_deref() != Some("[]");
-        is_used.then_some(&table.name).into_iter().chain(&table.namesakes)
+        let namesakes = table.namesakes.iter().filter(|_| args.search_path.is_none());
+        is_used.then_some(&table.name).into_iter().chain(namesakes)
     });
     let other = others.filter(|name| **name != series.name).min();
     if let Some(other) = other.filter(|_| series.is_new() && !args.allow.contains(&OTHER_HISTORY)) {
         return stop(
             OTHER_HISTORY,
             format!("no file is recorded as applied, but the database has the version table {other}"),
-            "Record the files that have run with --baseline VERSION. If golang-migrate, goose, sqlx or dbmate keeps that \
-             table, select it with --tool and --table instead. If it is unrelated, use --allow other-history.",
+            "Record the files that have run with --baseline VERSION. If the directory's tool keeps that \
+             table, select it with --tool, --table and --search-path instead. If it is unrelated, use --allow other-history.",
         );
-    }
-    for migration in series.select(State::is_pending) {
-        series.tool.script(&migration.file)?;
     }
     Ok(())
 }
 
-/// Fails if the pending files would not have Flyway's result. `--baseline` runs none, and depends only on their order.
-pub fn check_flyway(args: &Args, series: &Series, records: &Records) -> Result<(), Failure> {
-    if series.tool != Tool::None {
+/// Returns the table of the directory's tool, if only the history records the files.
+pub fn unmaintained_table(
+    args: &Args,
+    directory: &Directory,
+    series: &Series,
+    records: &Records,
+) -> Option<ddl::migrate::VersionTable> {
+    let table = super::directory::table_of(args, directory.tool, records)?;
+    (series.tool == Tool::None && table.rows.is_some() && !args.allow.contains(&OTHER_HISTORY))
+        .then_some(table)
+}
+
+/// Fails if the files could change another schema than the one whose version table records them. `tables` has the
+/// database's tables.
+pub fn check_schema(
+    args: &Args,
+    series: &Series,
+    records: &Records,
+    tables: &BTreeSet<String>,
+) -> Result<(), Failure> {
+    let (schema, default) = (ddl::migrate::split_name(&series.name).0, records.default_schema());
+    let has_shared_table = series.tool == Tool::Drizzle && args.table.is_none();
+    if has_shared_table && records.other_schema(args.search_path.as_ref()).is_some() {
+        let message = format!("table {} would record the files of every schema", series.name);
+        return stop(
+            "schema",
+            message,
+            "Give each schema its own version table with --table.",
+        );
+    }
+    let is_qualified = args
+        .table
+        .as_ref()
+        .is_some_and(|name| !ddl::migrate::split_name(name).0.is_empty());
+    // A schema that has only the version table of files that have run here is not their target.
+    let has_siblings = tables
+        .iter()
+        .any(|it| *it != series.name && ddl::migrate::split_name(it).0 == schema);
+    if !is_qualified
+        || schema == default
+        || args.search_path.is_some()
+        || series.is_only_user_of_its_files() && !has_siblings
+    {
         return Ok(());
     }
-    let files = series.migrations.iter().map(|migration| &migration.file);
-    let paths: Vec<String> = files
-        .clone()
-        .map(|file| args.directory.join(&file.name).display().to_string())
-        .collect();
-    let scripts = paths.iter().zip(files).zip(series.statuses());
-    let scripts =
-        scripts.map(|((path, file), status)| flyway::script(path, &file.text, status.state.is_pending()));
-    let scripts = scripts.collect::<Result<Vec<_>, _>>()?;
-    match args.baseline {
-        Some(_) => Ok(ddl::migrate::flyway::check_order(&scripts)?),
-        None => flyway::check_directory(&args.directory, &scripts, &records.history),
-    }
+    stop(
+        "schema",
+        format!(
+            "the version table is in schema \"{schema}\", but the files would change schema \"{default}\""
+        ),
+        &format!(
+            "Add --search-path {schema}. If only the version table is there, add --search-path {default}."
+        ),
+    )
 }
 
 pub fn check_states(statuses: &[Status], is_allowed: impl Fn(State) -> bool) -> Result<(), Failure> {

@@ -1,114 +1,92 @@
-//! Reads a migration directory, and finds its tool and version table.
+//! Finds the tool of a migration directory, and its version table.
 
 use super::super::files;
-use super::super::records::Records;
+use super::super::records::{self, Records};
 use super::Args;
 use crate::failure::Failure;
 use crate::output::escape_control;
-use ddl::migrate::{File, KNOWN_TABLES, Series, Tool, VersionTable};
-use std::path::{Path, PathBuf};
+use ddl::migrate::layout::{Directory, Tree};
+use ddl::migrate::{Error, Series, Tool, VersionTable};
 
-/// Reads the files that a tool could run, in the order of `pgctl ddl apply`.
-pub fn read(directory: &Path) -> Result<Vec<File>, Failure> {
+pub fn tree(args: &Args) -> Result<Tree, Failure> {
     let invalid =
-        |path: &Path, reason: &dyn std::fmt::Display| Failure::usage(format!("{}: {reason}", path.display()));
-    let mut found = Vec::new();
-    for path in list(directory).map_err(|error| invalid(directory, &error))? {
-        let name = path
-            .strip_prefix(directory)
-            .unwrap_or(&path)
-            .display()
-            .to_string();
-        // Editors and Kubernetes volumes keep copies under hidden names.
-        if !name.split('/').any(|part| part.starts_with('.')) {
-            let bytes = std::fs::File::open(&path)
-                .and_then(files::read_bounded)
-                .map_err(|error| invalid(&path, &error))?;
-            found.push(File::new(name, &bytes).map_err(|error| invalid(&path, &error))?);
-        }
+        |reason: &dyn std::fmt::Display| Failure::usage(format!("{}: {reason}", args.directory.display()));
+    let tree = files::tree(&args.directory).map_err(|error| invalid(&error))?;
+    match tree.detect(|_| false).and_then(|tool| tree.read(tool)) {
+        Err(Error::NoMigrations(_)) => Err(invalid(&"the directory has no migration files")),
+        _ => Ok(tree),
     }
-    if found.is_empty() {
-        return Err(invalid(directory, &"the directory has no migration files"));
-    }
-    Ok(found)
 }
 
-fn list(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
-    let (mut paths, mut skipped) = (Vec::new(), Vec::new());
-    files::walk(directory, &mut paths, &mut skipped)?;
-    files::sort_by_sqitch_plan(directory, &mut paths);
-    // golang-migrate accepts any extension, and goose numbers Go files together with the scripts.
-    for entry in std::fs::read_dir(directory)? {
-        let entry = entry?;
-        let name = entry.file_name().display().to_string();
-        let is_go = name
-            .strip_suffix(".go")
-            .is_some_and(|stem| !stem.ends_with("_test"))
-            && Tool::Goose.version(&name).is_some();
-        if (is_go || Tool::GolangMigrate.version(&name).is_some()) && !paths.contains(&entry.path()) {
-            paths.push(entry.path());
-        }
-    }
-    for path in skipped.iter().filter(|path| !path.ends_with("down.sql")) {
-        eprintln!(
-            "pgctl: {}: {}",
-            escape_control(path),
-            ddl::lint::SKIPPED_DOWN_MIGRATION
-        );
-    }
-    Ok(paths)
+/// Reads the directory as its tool does. `--tool none` selects only the record. Without `records`, it goes by the files.
+pub fn read(args: &Args, tree: &Tree, records: Option<&Records>) -> Result<Directory, Failure> {
+    let is_in_use = |tool: Tool| {
+        records
+            .and_then(|it| table_of(args, tool, it))
+            .is_some_and(|table| tool.owns(&table))
+    };
+    let tool = match args.tool {
+        Some(Tool::None) => tree.detect(|_| false).unwrap_or(Tool::None),
+        Some(tool) => tool,
+        None => tree.detect(is_in_use)?,
+    };
+    Ok(tree.read(tool)?)
 }
 
 /// Returns the names of the version tables to read.
-pub fn tables(args: &Args) -> Vec<String> {
-    KNOWN_TABLES
-        .into_iter()
-        .map(str::to_owned)
-        .chain(args.table.clone())
-        .collect()
+pub fn tables(args: &Args, directory: &Directory) -> Vec<String> {
+    let mut names = records::tables([directory].into_iter(), args.search_path.as_ref());
+    names.extend(requested_table(args));
+    names
+}
+
+fn requested_table(args: &Args) -> Option<String> {
+    let name = args.table.as_ref()?;
+    Some(
+        match args
+            .search_path
+            .as_ref()
+            .filter(|_| ddl::migrate::split_name(name).0.is_empty())
+        {
+            Some(path) => format!("{}.{name}", pg_quote::identifier(path.first())),
+            None => name.clone(),
+        },
+    )
+}
+
+pub fn table_of(args: &Args, tool: Tool, records: &Records) -> Option<VersionTable> {
+    let default = records::default_table(tool, args.search_path.as_ref())?;
+    records.table(&requested_table(args).unwrap_or(default))
 }
 
 /// Matches the files with their records.
-pub fn series(args: &Args, files: &[File], records: &Records) -> Result<Series, Failure> {
-    let table_of = |tool: Tool| {
-        let wanted = args.table.as_deref().unwrap_or(tool.default_table()?);
-        let (_, table) = tables(args)
-            .into_iter()
-            .zip(&records.reply.tables)
-            .find(|(name, _)| name == wanted)?;
-        Some(VersionTable {
-            name: table.name.clone(),
-            columns: table.columns.clone(),
-            rows: table.rows.clone(),
-        })
-    };
-    let is_in_use = |tool: Tool| match table_of(tool) {
-        Some(table) => tool.owns(&table),
-        None => {
-            args.table.is_none()
-                && records
-                    .history
-                    .files
-                    .iter()
-                    .any(|entry| entry.series == tool.name())
+pub fn series(args: &Args, directory: &Directory, records: &Records) -> Result<Series, Failure> {
+    let (tool, schema) = (directory.tool, records.other_schema(args.search_path.as_ref()));
+    let without_table = Series::new(directory, None, records.history.clone(), schema)?;
+    // A directory stays with the record that it has. Release 0.5.0 maintained the tables of four tools only.
+    let stays_without = |table: &VersionTable| match tool {
+        _ if args.tool.is_some() || args.table.is_some() => args.tool == Some(Tool::None),
+        Tool::GolangMigrate | Tool::Goose | Tool::Sqlx | Tool::Dbmate => {
+            !tool.owns(table) && !without_table.is_new()
         }
+        _ => !without_table.select(|state| !state.is_pending()).is_empty(),
     };
-    let tool = args.tool.map_or_else(|| Tool::detect(files, is_in_use), Ok)?;
-    if tool == Tool::None && args.table.is_some() {
-        return Err(Failure::usage(
+    match table_of(args, tool, records).filter(|table| !stays_without(table)) {
+        Some(table) => Ok(Series::new(
+            directory,
+            Some(&table),
+            records.history.clone(),
+            schema,
+        )?),
+        None if args.table.is_some() => Err(Failure::usage(
             "--table requires a tool that has a version table; specify --tool",
-        ));
+        )),
+        None => Ok(without_table),
     }
-    Ok(Series::new(
-        tool,
-        tool.migrations(files)?,
-        table_of(tool).as_ref(),
-        records.history.clone(),
-    )?)
 }
 
 /// Reports the tool, and the files that it ignores.
-pub fn describe(series: &Series, files: &[File]) {
+pub fn describe(series: &Series, directory: &Directory) {
     let (tool, table) = (series.tool, escape_control(&series.name));
     match tool {
         Tool::None => eprintln!("using only pgctl.migrations; specify --tool to maintain a version table"),
@@ -117,10 +95,12 @@ pub fn describe(series: &Series, files: &[File]) {
         }
         _ => eprintln!("using the {tool} table {table}"),
     }
-    for file in files.iter().filter(|file| tool.version(&file.name).is_none()) {
+    for name in directory.down.iter().filter(|name| !name.ends_with("down.sql")) {
         eprintln!(
-            "pgctl: {}: skipped, because {tool} does not run it",
-            escape_control(&file.name)
+            "pgctl: {}: {}",
+            escape_control(name),
+            ddl::lint::SKIPPED_DOWN_MIGRATION
         );
     }
+    files::report_ignored(directory);
 }

@@ -13,11 +13,17 @@ use proto::rollout::{DirectRequest, MigrationsRequest, RolloutState};
 
 /// The start of the names of this command's rollouts.
 const PREFIX: &str = "migrate: ";
+/// The same for those with several files, each of which is one step.
+const BATCH_PREFIX: &str = "migrate: batch of ";
 const CHANGED_ID: &str = "migrations-changed";
 
 /// Returns the name of a file's rollout, by which a later invocation recognizes the same contents.
 pub fn name(file: &File) -> String {
     format!("{PREFIX}{} ({:.12})", file.name, file.checksum)
+}
+
+pub fn batch_name(first: &File, count: usize) -> String {
+    format!("{BATCH_PREFIX}{count} from {}", first.name)
 }
 
 /// Returns whether another client caused the failure by changing the records.
@@ -31,11 +37,12 @@ fn changed() -> Failure {
 
 /// Returns whether no statement of the file has taken effect. An abort removes an unfinished index.
 fn has_no_effect(rollout: &RolloutState) -> bool {
-    rollout
-        .steps
-        .iter()
-        .skip(1)
-        .all(|step| step.state == "waiting" || step.state == "begun" && step.class == "create-index")
+    rollout.name.starts_with(BATCH_PREFIX)
+        || rollout
+            .steps
+            .iter()
+            .skip(1)
+            .all(|step| step.state == "waiting" || step.state == "begun" && step.class == "create-index")
 }
 
 fn partly_applied(rollout: &RolloutState) -> Failure {
@@ -52,7 +59,7 @@ impl Run<'_> {
     async fn read(&self, prepare: bool) -> Result<Records, Failure> {
         let request = MigrationsRequest {
             database: self.args.database.clone(),
-            tables: directory::tables(self.args),
+            tables: directory::tables(self.args, &self.directory),
             prepare,
         };
         let records = records::read(&self.session, &request).await?;
@@ -78,7 +85,8 @@ impl Run<'_> {
                 }
                 Some(rollout) => self.take_over(rollout, &records).await?,
                 None => {
-                    let series = directory::series(self.args, &self.files, &records)?;
+                    self.directory = directory::read(self.args, &self.tree, Some(&records))?;
+                    let series = directory::series(self.args, &self.directory, &records)?;
                     return Ok((records, series));
                 }
             }
@@ -98,7 +106,13 @@ impl Run<'_> {
         if rollout.database != self.args.database || self.args.marked_version().is_some() {
             return Err(records::blocked_by(rollout));
         }
-        let Some(file) = self.files.iter().find(|file| name(file) == rollout.name) else {
+        let Some(file) = self
+            .directory
+            .migrations
+            .iter()
+            .map(|it| it.file.clone())
+            .find(|file| name(file) == rollout.name)
+        else {
             return Err(partly_applied(rollout));
         };
         // A database that was restored from a dump lacks the steps that the rollout counts as done.
@@ -140,14 +154,36 @@ impl Run<'_> {
         sql: Vec<String>,
     ) -> Result<(), Failure> {
         let step = records::step([series.prepare(), sql].concat(), Vec::new());
-        self.execute(records, &format!("{PREFIX}record versions"), &[step])
+        self.execute(records, series, &format!("{PREFIX}record versions"), vec![step])
             .await
     }
 
     /// Runs steps that were planned from `records`.
-    pub(super) async fn execute(&self, records: &Records, name: &str, steps: &[Step]) -> Result<(), Failure> {
+    pub(super) async fn execute(
+        &self,
+        records: &Records,
+        series: &Series,
+        name: &str,
+        mut steps: Vec<Step>,
+    ) -> Result<(), Failure> {
+        let (args, tool) = (self.args, self.directory.tool);
+        if let Some(table) = super::checks::unmaintained_table(args, &self.directory, series, records) {
+            steps[0].sql.push(table.guard_sql()?);
+        }
+        if let Some(table) = directory::table_of(args, tool, records) {
+            records::take_lock_of(tool, &args.database, &table.name, &mut steps);
+        }
+        args.search_path.iter().for_each(|path| path.apply(&mut steps));
         self.ensure_unchanged(records, true).await?;
-        match apply::submit(&self.session, name, &self.args.database, steps, &self.args.limits).await {
+        match apply::submit(
+            &self.session,
+            name,
+            &self.args.database,
+            &steps,
+            &self.args.limits,
+        )
+        .await
+        {
             Ok((id, _)) => {
                 let result = self.finish(&id).await;
                 // Retry only if the records did change. A file that writes its own version would fail forever.
@@ -221,7 +257,7 @@ async fn command(session: &Session, rollout: &RolloutState, action: &str) -> Res
     let request = DirectRequest {
         request: Session::request_id(),
         order: action.to_owned(),
-        undo: action == "abort",
+        undo: action == "abort" && !rollout.name.starts_with(BATCH_PREFIX),
         rollout: rollout.id.clone(),
         ..DirectRequest::default()
     };

@@ -11,7 +11,7 @@ use std::path::Path;
 async fn expect_refusal(project: &Project<'_>, file: &str, runs: &str) -> Result<()> {
     let plan = vec!["ddl", "plan", "-d", project.database, &project.directory];
     for args in [project.args("migrate", &[]), project.args("apply", &[]), plan] {
-        expect_error_id(project.cluster, &args, "migration-flyway", &[file]).await?;
+        expect_error_id(project.cluster, &args, "invalid-migrations", &[file]).await?;
     }
     project.expect(RUNS, runs).await
 }
@@ -23,24 +23,15 @@ async fn files_that_flyway_treats_differently_are_refused_before_any_change() ->
     let project = Project::create(&cluster, "flyway").await?;
     let path = |name: &str| Path::new(&project.directory).join(name);
     project.write("V1__first.sql", &run(1))?;
-    project.migrate(&[], "1").await?;
+    project.migrate(&["--tool", "none"], "1").await?;
     project.write("V2__second.sql", &run(2))?;
 
-    fs::create_dir(path("A"))?;
-    fs::create_dir(lab.dir().join("linked"))?;
-    std::os::unix::fs::symlink(lab.dir().join("linked"), path("linked"))?;
     let placeholder = "INSERT INTO runs (n) VALUES (length('${env}'));";
-    let prose = format!("-- A\n-- down migration is not needed.\n{}", run(9));
     for (name, text, named) in [
-        ("beforeClean.sql", "TRUNCATE runs;", "beforeClean.sql"),
-        ("testdata.sql", &run(9), "testdata.sql"),
-        ("B2__all.sql", &run(9), "B2__all.sql"),
+        ("afterMigrate.sql", "TRUNCATE runs;", "afterMigrate.sql"),
         ("V2.0__again.sql", &run(9), "V2.0__again.sql"),
-        ("A/V3__early.sql", &run(9), "V3__early.sql"),
-        ("linked/V3__unread.sql", &run(9), "V3__unread.sql"),
         ("V3__program.py", "", "V3__program.py"),
         ("V3__placeholder.sql", placeholder, "${env}"),
-        ("V3__prose.sql", &prose, "V3__prose.sql"),
         ("V2__second.sql.conf", "shouldExecute=false", "shouldExecute"),
     ] {
         project.write(name, text)?;
@@ -54,18 +45,21 @@ async fn files_that_flyway_treats_differently_are_refused_before_any_change() ->
     fs::write(&literal, placeholder)?;
     let (callback, literal) = (callback.display().to_string(), literal.display().to_string());
     let apply = |file| ["ddl", "apply", "--yes", "-d", "flyway", file];
-    expect_error_id(&cluster, &apply(&literal), "migration-flyway", &[]).await?;
+    expect_error_id(&cluster, &apply(&literal), "invalid-migrations", &[]).await?;
     cluster.pgctl_ok(&apply(&callback)).await?;
 
-    // `--baseline` would record the wrong files.
+    // These are read as Flyway reads them.
+    fs::create_dir(lab.dir().join("linked"))?;
+    std::os::unix::fs::symlink(lab.dir().join("linked"), path("linked"))?;
     project.write("A/V3__early.sql", &run(3))?;
-    project.stops(&["--baseline", "2"], "flyway").await?;
-    fs::rename(path("A/V3__early.sql"), path("V3__early.sql"))?;
-    project.write("V4__renumbered.sql", &run(4))?;
+    project.write("linked/V4__linked.sql", &run(4))?;
     project.write(
-        "V5__reworded.sql",
-        &format!("-- This needs no down migration.\n{}", run(5)),
+        "V5__prose.sql",
+        &format!("-- A\n-- down migration is not needed.\n{}", run(5)),
     )?;
+    for ignored in ["testdata.sql", "B2__all.sql"] {
+        project.write(ignored, "TRUNCATE runs;")?;
+    }
     project.write("V6__literal.sql.conf", "placeholderReplacement=false\n")?;
     project.write("U6__undo.sql", "TRUNCATE runs;")?;
     project.migrate(&[], "1 7 2 3 4 5 6").await
@@ -78,18 +72,12 @@ async fn recorded_files_do_not_block_a_flyway_directory() -> Result<()> {
     let project = Project::create(&cluster, "recorded").await?;
     project.write("V1__placeholder.sql", "SELECT '${env}';")?;
     project.write("V2__second.sql", &run(2))?;
-    project.write("beforeClean.sql", "TRUNCATE runs;")?;
-    project.migrate(&["--baseline", "2"], "").await?;
-    // Release 0.5.0 left this record when it ran the callback.
-    project
-        .migrate(&["--mark-applied", "beforeClean.sql"], "")
-        .await?;
-    project.migrate(&[], "").await?;
+    project.migrate(&["--baseline", "1"], "").await?;
+    project.migrate(&[], "2").await?;
 
     project.write("V3__third.sql", &run(3))?;
     cluster.pgctl_ok(&project.args("apply", &[])).await?;
-    project.migrate(&["--baseline", "3"], "3").await?;
+    project.migrate(&["--baseline", "3"], "2 3").await?;
     project.write("V4__fourth.sql", &run(4))?;
-    fs::remove_file(format!("{}/beforeClean.sql", project.directory))?;
-    project.migrate(&["--allow", "missing"], "3 4").await
+    project.migrate(&[], "2 3 4").await
 }

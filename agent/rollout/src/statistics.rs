@@ -1,0 +1,53 @@
+//! Rebuilds the planner statistics that a step has discarded, or that a new expression index lacks. Autovacuum would wait
+//! until a tenth of the rows has changed, and never analyzes a partitioned table.
+
+use super::sql::{Db, field};
+use agent_ports::SqlError;
+
+/// Lists the relations on which the calling session has a lock that excludes writers.
+pub(super) const LOCKED_RELATIONS: &str = "SELECT pg_catalog.string_agg(relation::pg_catalog.text, ',') FROM pg_catalog.pg_locks \
+    WHERE pid = pg_catalog.pg_backend_pid() AND mode IN ('AccessExclusiveLock', 'ShareLock')";
+
+/// The columns of some tables that had statistics.
+pub(super) struct Analyzed(Option<String>);
+
+impl Analyzed {
+    /// Call this before the step commits. `relations` are OIDs with commas.
+    pub(super) async fn read(agent: &Db, relations: Option<String>) -> Result<Analyzed, SqlError> {
+        let is_valid = |list: &String| list.split(',').all(|oid| oid.parse::<u32>().is_ok());
+        let Some(relations) = relations.filter(is_valid) else {
+            return Ok(Analyzed(None));
+        };
+        let sql = format!(
+            "SELECT string_agg(format('(%s::oid, %s)', starelid, staattnum), ',') FROM pg_statistic WHERE starelid IN ({relations})"
+        );
+        Ok(Analyzed(agent.query_text(&sql).await?))
+    }
+
+    /// The step has taken effect, so a failure is only logged.
+    pub(super) async fn rebuild(self, agent: &Db) {
+        let Some(columns) = self.0 else { return };
+        let sql = format!(
+            "WITH had (rel, num) AS (VALUES {columns}), stale AS ( \
+               SELECT rel FROM had JOIN pg_attribute ON attrelid = rel AND attnum = num AND NOT attisdropped \
+               WHERE NOT EXISTS (SELECT FROM pg_statistic WHERE starelid = rel AND staattnum = num) \
+               UNION SELECT indrelid FROM pg_index WHERE indrelid IN (SELECT rel FROM had) AND indexprs IS NOT NULL AND indisvalid \
+               AND NOT EXISTS (SELECT FROM pg_statistic WHERE starelid = indexrelid)) \
+             SELECT rel::regclass FROM stale JOIN pg_class c ON c.oid = rel WHERE relkind IN ('r', 'p', 'm') AND NOT EXISTS ( \
+               SELECT FROM pg_partition_ancestors(rel) a WHERE a.relid <> rel AND a.relid IN (SELECT rel FROM stale))"
+        );
+        let analyze = async {
+            for row in agent.rows(&sql).await? {
+                agent.run(&format!("BEGIN; SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = '30s'; ANALYZE {}; COMMIT", field(&row, 0))).await?;
+            }
+            Ok::<(), SqlError>(())
+        };
+        if let Err(error) = analyze.await {
+            tracing::warn!(
+                error = error.message,
+                "could not rebuild the statistics of a changed table; run ANALYZE"
+            );
+            let _ = agent.rows("ROLLBACK").await;
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! Keeps statements that are too large for the replicated state in the database, as a large object. A table would join
+//! a publication for all tables.
+
+use super::job::StepFailure;
+use super::sql::{Db, field, literal};
+use agent_core::cluster::{Rollout, RolloutStep};
+use agent_ports::SqlError;
+
+/// This function does not exist, so the step fails on an agent that knows no stored statements.
+const REFERENCE: &str = "SELECT pgctl.stored_statements(";
+const COMMENT: &str = "pgctl: statements of a rollout";
+
+/// Returns the statement that stands for `sql`.
+pub(super) async fn store(agent: &Db, sql: &[String]) -> Result<String, SqlError> {
+    let statements = Vec::from_iter(sql.iter().map(|it| literal(it))).join(", ");
+    let content = format!("convert_to(to_json(ARRAY[{statements}]::text[])::text, 'UTF8')");
+    agent.rows("BEGIN").await?;
+    let row = agent
+        .rows(&format!("SELECT lo_from_bytea(0, it), md5(it) FROM {content} it"))
+        .await?
+        .concat();
+    let (oid, hash) = (field(&row, 0), field(&row, 1));
+    agent
+        .rows(&format!("COMMENT ON LARGE OBJECT {oid} IS '{COMMENT}'; COMMIT"))
+        .await?;
+    Ok(format!("{REFERENCE}{oid}, '{hash}')"))
+}
+
+/// Returns a query for the OID of the object that a step refers to, if it does.
+fn object_of(step: &RolloutStep) -> Option<String> {
+    let (oid, hash) = step.sql.first()?.strip_prefix(REFERENCE)?.split_once(", '")?;
+    Some(format!(
+        "SELECT objoid FROM pg_description WHERE classoid = 'pg_largeobject'::regclass AND objoid = {} \
+         AND CASE WHEN description = '{COMMENT}' THEN md5(lo_get(objoid)) = {} END",
+        oid.parse::<u32>().ok()?,
+        literal(hash.strip_suffix("')")?)
+    ))
+}
+
+/// Returns the step's statements.
+pub(super) async fn load(agent: &Db, step: &RolloutStep) -> Result<Vec<String>, StepFailure> {
+    let Some(object) = object_of(step) else {
+        return Ok(step.sql.clone());
+    };
+    let rows = agent
+        .rows(&format!(
+            "SELECT json_array_elements_text(convert_from(lo_get(({object})), 'UTF8')::json)"
+        ))
+        .await?;
+    match rows.is_empty() {
+        true => Err(StepFailure::Rejected(
+            "the database no longer has the step's statements; abort the rollout, and start it again"
+                .to_owned(),
+        )),
+        false => Ok(rows.iter().map(|row| field(row, 0).to_owned()).collect()),
+    }
+}
+
+pub(super) fn has_any(rollout: &Rollout) -> bool {
+    rollout.plan.steps.iter().any(|step| object_of(step).is_some())
+}
+
+/// Removes the statements of a rollout that is about to end.
+pub(super) async fn remove(agent: &Db, rollout: &Rollout) -> Result<(), SqlError> {
+    for object in rollout.plan.steps.iter().filter_map(object_of) {
+        agent
+            .rows(&format!("SELECT lo_unlink(objoid) FROM ({object}) it"))
+            .await?;
+    }
+    Ok(())
+}

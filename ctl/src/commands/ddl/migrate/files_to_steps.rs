@@ -1,0 +1,160 @@
+//! Plans the files of `pgctl ddl migrate`. Nobody uses the tables that this invocation has created.
+
+use super::super::records::{self, Records};
+use super::super::{apply, planning, stored_statements};
+use super::{Args, Run};
+use crate::failure::Failure;
+use crate::output::escape_control;
+use ddl::catalog::Catalog;
+use ddl::lint::Options;
+use ddl::migrate::{Migration, Series};
+use ddl::plan::{PlanOptions, Planner, Step, append_record, single_transaction};
+use proto::rollout::SchemaReply;
+use std::collections::BTreeSet;
+
+/// The room for the settings that each step of a batch gets later.
+const SETTINGS_BYTES: usize = 200;
+
+/// The database before the first file.
+#[derive(Clone)]
+pub(super) struct Origin {
+    /// The tables and views, without those of extensions.
+    pub tables: BTreeSet<String>,
+    pub was_new: bool,
+    is_empty: bool,
+    major_version: u16,
+}
+
+impl Origin {
+    pub(super) async fn read(args: &Args, records: &Records, series: &Series) -> Result<Origin, Failure> {
+        let schema = planning::fetch_schema(&records.primary, &args.database).await?;
+        let major_version = planning::major_version(&schema);
+        let names = move || {
+            BTreeSet::from_iter(
+                planning::catalog(&schema, None)
+                    .tables
+                    .keys()
+                    .map(|it| it.display_name()),
+            )
+        };
+        let tables = planning::with_large_stack(names)?;
+        Ok(Origin {
+            is_empty: series.is_new()
+                && tables
+                    .iter()
+                    .all(|it| it == ddl::model::display_name(&series.name)),
+            was_new: series.is_new(),
+            tables,
+            major_version,
+        })
+    }
+
+    /// Marks the tables that were created since as new. A large one may be in use under a new name.
+    fn mark_new_tables(&self, catalog: &mut Catalog) {
+        let mut new = Vec::from_iter(catalog.tables.keys().cloned());
+        new.retain(|name| {
+            !self.tables.contains(&name.display_name()) && (self.is_empty || catalog.is_small(name))
+        });
+        for name in new {
+            catalog
+                .tables
+                .entry(name)
+                .and_modify(|table| table.created_in = 1);
+        }
+    }
+}
+
+impl Run<'_> {
+    /// Returns the path and text of each migration, and the options that say how its tool runs it.
+    fn scripts(&self, migrations: &[&Migration], pg: u16) -> (Vec<(String, String)>, Options) {
+        let path = |it: &Migration| self.args.directory.join(&it.file.name).display().to_string();
+        let up_sections = migrations
+            .iter()
+            .filter_map(|it| Some((path(it), it.up.clone()?)))
+            .collect();
+        let texts = migrations
+            .iter()
+            .map(|it| (path(it), it.file.text.clone()))
+            .collect();
+        (
+            texts,
+            Options {
+                pg,
+                up_sections,
+                ..Options::default()
+            },
+        )
+    }
+
+    /// Plans and prints the files' steps. Each file's first is a placeholder, so that the numbers match its rollout's.
+    pub(super) fn plan(&self, schema: SchemaReply, migrations: &[&Migration]) -> Result<Vec<Step>, Failure> {
+        let (texts, lint) = self.scripts(migrations, planning::major_version(&schema));
+        let (origin, search_path) = (self.origin.clone(), self.args.search_path.clone());
+        let is_empty = origin.as_ref().is_some_and(|it| it.is_empty);
+        let runs_alone = self.runs_alone;
+        let options = PlanOptions {
+            lint,
+            as_written: self.args.as_written || is_empty,
+        };
+        let planned = planning::with_large_stack(move || {
+            let mut catalog = planning::catalog(&schema, search_path.as_ref());
+            origin
+                .iter()
+                .for_each(|origin| origin.mark_new_tables(&mut catalog));
+            let mut planner = Planner::new(catalog);
+            let plan = |(path, text): &(String, String)| {
+                let planned = planner.plan(path, text, &options);
+                // A file that has failed among others gets its real steps, and with them its real error.
+                let as_written = (is_empty && !runs_alone)
+                    .then(|| single_transaction(path, text, &options.lint))
+                    .flatten();
+                as_written.map_or(planned, |step| Ok(vec![step]))
+            };
+            Vec::from_iter(texts.iter().map(plan))
+        })?;
+        let mut all = Vec::new();
+        for (migration, steps) in migrations.iter().zip(planned) {
+            let mut steps = steps.map_err(planning::report_errors)?;
+            stored_statements::shrink(&steps)?;
+            steps
+                .iter_mut()
+                .filter(|_| is_empty)
+                .for_each(|step| step.findings.clear());
+            steps.insert(
+                0,
+                records::step(vec!["(check that the file is pending)".to_owned()], Vec::new()),
+            );
+            eprintln!("{}:", escape_control(&migration.file.name));
+            apply::print_plan(&steps);
+            all.extend(steps);
+        }
+        Ok(all)
+    }
+
+    /// Returns the step that checks the records, and one for each of the leading files that fit into a batch.
+    pub(super) fn batch_steps(&self, series: &Series, pending: &[&Migration]) -> Result<Vec<Step>, Failure> {
+        let Some((origin, first)) = self.origin.as_ref().filter(|it| it.is_empty).zip(pending.first()) else {
+            return Ok(Vec::new());
+        };
+        let pending = &pending[..pending.len().min(agent_core::cluster::ROLLOUT_STEPS_MAX - 1)];
+        let (texts, options) = self.scripts(pending, origin.major_version);
+        let records = Vec::from_iter(pending.iter().map(|it| series.finish(it)));
+        let mut steps = vec![records::step(series.start(first, true).sql, Vec::new())];
+        planning::with_large_stack(move || {
+            let mut bytes = 4096;
+            for ((path, text), record) in texts.iter().zip(records) {
+                let Some(step) = single_transaction(path, text, &options) else {
+                    break;
+                };
+                let mut own = vec![step];
+                append_record(&mut own, path, record);
+                bytes += stored_statements::size(&own[0]) + SETTINGS_BYTES;
+                if bytes > agent_core::cluster::ROLLOUT_BYTES_MAX && steps.len() > 1 {
+                    break;
+                }
+                steps.extend(own);
+            }
+            steps
+        })
+    }
+}
