@@ -65,6 +65,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .type_attribute(".pgctl.procedure.v1", "#[derive(serde::Serialize)]")
         .type_attribute(".pgctl.rollout.v1", "#[derive(serde::Serialize)]")
         .type_attribute(".pgctl.upgrade.v1", "#[derive(serde::Serialize)]")
+        .type_attribute(
+            ".pgctl.control.v1.DepartureStatus",
+            "#[derive(serde::Deserialize)] #[serde(default)]",
+        )
         .btree_map(".pgctl.control.v1")
         .compile_fds(descriptors)?;
     Ok(())

@@ -13,6 +13,7 @@
 //! * It waits for a stop request or a failure, and shuts down.
 
 mod consensus;
+mod exit;
 mod fences;
 mod health;
 mod integrations;
@@ -32,16 +33,15 @@ use crate::driver::{
 };
 use crate::guard_command::kill_callback;
 use crate::lease::Lease;
+use crate::node_file::Source;
 use crate::server_config::{credentials, member, server_config, server_names};
-use crate::shutdown::{
-    self, StopTargets, StopTrigger, consensus_failed, release_lease, unexpected_exit_error,
-};
-use crate::{endpoints, notify, telemetry, volumes};
+use crate::shutdown::{self, StopTargets, StopTrigger, consensus_failed, unexpected_exit_error};
+use crate::{endpoints, notify, reload, volumes};
 use agent_api::http::HttpServer;
 use agent_api::{RequestState, listen, take_over};
 use agent_archive::{self as archive, Archive, ArchiveConfig, ArchiveView};
 use agent_config::{NodeConfig, Postgres};
-use agent_consensus::{CloneError, ConsensusHandle, ConsensusStartup};
+use agent_consensus::{ConsensusHandle, ConsensusStartup};
 use agent_core::cluster::ClusterState;
 use agent_core::ids::Epoch;
 use agent_core::sabotage::Rule;
@@ -67,7 +67,7 @@ use trust::OptionalTlsAcceptor;
 /// Runs the agent until shutdown.
 ///
 /// PostgreSQL keeps running afterward. The next agent adopts it; until then, the guard kills it if its lease expires.
-pub fn run(file: &NodeFile) -> anyhow::Result<()> {
+pub fn run(file: &NodeFile, source: &Source) -> anyhow::Result<()> {
     // Besides signals, the agent of a major upgrade's new cluster stops when its parent, the old cluster's agent,
     // exits.
     let stop_trigger = major_upgrade::stop_trigger(file);
@@ -96,6 +96,7 @@ pub fn run(file: &NodeFile) -> anyhow::Result<()> {
         .context("could not start the runtime (check the thread limit)")?;
     let agent = Agent {
         file,
+        source,
         stop_trigger,
         config,
         incarnation,
@@ -111,6 +112,7 @@ pub fn run(file: &NodeFile) -> anyhow::Result<()> {
 struct Agent<'a> {
     /// The node's configuration, with the path of its file.
     file: &'a NodeFile,
+    source: &'a Source,
     /// What stops the agent, in addition to signals.
     stop_trigger: StopTrigger,
     config: &'a NodeConfig,
@@ -126,7 +128,12 @@ impl Agent<'_> {
         let clock = Clock::start();
         // `stop_targets` collects the components to stop on a host shutdown, each as soon as it exists.
         let stop_targets = StopTargets::default();
-        let mut stop = shutdown::on_signal(stop_targets.clone(), self.stop_trigger, self.file)?;
+        let mut stop = shutdown::on_signal(
+            stop_targets.clone(),
+            self.stop_trigger,
+            self.file,
+            &self.source.text,
+        )?;
         // Open the Raft state and start the lease. `server` is the local PostgreSQL server, if the node has one, and
         // `guards` are the fencing layers.
         let raft_startup = ConsensusStartup::open(self.consensus_config())?;
@@ -156,12 +163,13 @@ impl Agent<'_> {
         // Write the file from which `pgctl` learns the agents' addresses, and tell systemd that the agent has started.
         endpoints::publish(self.config);
         notify::ready(proto::STATUS_WAITING_FOR_CLUSTER);
+        self.confirm_configuration(&stop_targets);
         // Wait until this node is a member of a cluster. The ports already answer meanwhile. The agent refuses to start
         // if it is a clone: a second agent that runs from a copy of a node's state directory.
         let join = async {
             raft_startup.reject_if_clone(self.incarnation).await?;
             let handle = raft_startup.join_or_bootstrap().await?;
-            import_initial_state(&self.config.node.state_dir, &handle).await?;
+            import_initial_state(&self.config.node.state_dir, self.source, &handle).await?;
             anyhow::Ok(handle)
         };
         let handle = tokio::select! {
@@ -213,14 +221,40 @@ impl Agent<'_> {
         self.start_monitors(&node, &stop)?;
         let coordinator = Coordinator::new(node.clone());
         services.install_driver(&node, &handle, &coordinator, &request_state);
+        self.start_records(&node, &services);
         run_task(
             &mut tasks,
             request_state.track_revocations(node.consensus.clone(), stop.clone()),
         );
         run_task(&mut tasks, coordinator.run(stop.clone()));
         let result = self.wait_for_exit(&node, &handle, stop, &mut tasks).await;
-        shut_down(&node, &handle, &result, &mut tasks).await;
+        exit::shut_down(&node, &handle, &result, &mut tasks).await;
         result
+    }
+
+    /// Records that the agent has started with its configuration, and answers the reload that has restarted it.
+    fn confirm_configuration(&self, stop_targets: &StopTargets) {
+        if self.file.predecessor.is_none() {
+            self.source.record_as_valid();
+        }
+        let rejection = self.source.rejection.as_ref().map(|it| it.why.clone());
+        let state_dir = self.config.node.state_dir.clone();
+        tokio::spawn(reload::answer_after_start(
+            state_dir,
+            rejection,
+            stop_targets.clone(),
+        ));
+    }
+
+    /// Starts the tasks that follow the cluster: into the log, and out of pgctl.
+    fn start_records(&self, node: &Arc<Node>, services: &Services) {
+        tokio::spawn(crate::driver::journal::run(
+            node.clone(),
+            self.config.node.state_dir.clone(),
+        ));
+        let departure = crate::driver::departure::DepartureService::new(node.clone(), self.file);
+        services.install_departure(departure.clone());
+        tokio::spawn(departure.follow());
     }
 
     /// Serves gRPC on the peer port, and keeps the TLS certificates of both ports current.
@@ -515,38 +549,6 @@ impl Agent<'_> {
     }
 }
 
-/// Hands over the Raft leadership and stops Raft. After a failure, it first releases the lease.
-async fn shut_down(
-    node: &Arc<Node>,
-    handle: &ConsensusHandle,
-    result: &anyhow::Result<()>,
-    tasks: &mut JoinSet<anyhow::Result<()>>,
-) {
-    // To systemd, an agent that executes itself again keeps running.
-    let is_replaced = result.as_ref().is_err_and(shutdown::is_restart);
-    if !is_replaced {
-        notify::stopping();
-    }
-    if let Err(error) = result {
-        // An agent that cannot take part in decisions must not keep a lease, nor a writable server.
-        if !is_replaced {
-            tracing::error!("{error:#}; releasing the lease of this node");
-        }
-        release_lease(node).await;
-        if error.is::<CloneError>() {
-            // Otherwise the node loop would start the server again.
-            tasks.shutdown().await;
-            kill_displaced_server(node);
-        }
-    } else if let Some(watchdog) = &node.watchdog {
-        watchdog.stop();
-    }
-    handle.transfer_leadership().await;
-    telemetry::expect_raft_shutdown();
-    handle.shutdown().await;
-    fences::leave_kernel_lease(&node.kernel_lease).await;
-}
-
 /// Builds this node's executor for schema changes.
 fn rollouts(node: &Arc<Node>) -> Arc<Rollouts> {
     let server = node
@@ -574,14 +576,4 @@ fn run_task(tasks: &mut JoinSet<anyhow::Result<()>>, task: impl Future<Output = 
         task.await;
         Ok(())
     });
-}
-
-/// Kills the server of an agent that has been displaced by a clone, an agent that runs from a copy of its state
-/// directory. Even a standby must not keep running, because it could confirm commits under the node's name.
-fn kill_displaced_server(node: &Node) {
-    let Some(server) = &node.server else { return };
-    let killer = server.instance.killer();
-    if let Err(error) = killer.kill(Duration::from_secs(10)) {
-        tracing::error!(%error, "could not kill the server of the displaced node");
-    }
 }

@@ -66,15 +66,28 @@ impl Configuration for ConfigurationService {
 
 /// Commits the state that `pgctl init` has left in the state directory, if any. This must precede the first start of
 /// the server and the first API request, so that neither runs without the earlier settings and revocations.
-pub async fn import_initial_state(state_dir: &Path, consensus: &dyn Consensus) -> anyhow::Result<()> {
+pub async fn import_initial_state(
+    state_dir: &Path,
+    source: &crate::node_file::Source,
+    consensus: &dyn Consensus,
+) -> anyhow::Result<()> {
     let path = state_dir.join(InitialState::FILE);
     let context = || format!("could not import file \"{}\"", path.display());
     let json = match limits::read(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         read => read.with_context(context)?,
     };
+    let mut initial: Box<InitialState> = serde_json::from_slice(&json).with_context(context)?;
+    if initial.is_new {
+        // `[bootstrap]` takes precedence even with a default value, which the cluster state cannot tell from none.
+        let loaded = source.load()?;
+        initial
+            .state
+            .settings
+            .retain(|key, _| !loaded.is_set(&format!("bootstrap.{key}")));
+    }
     let command = Command::Import {
-        initial: serde_json::from_slice(&json).with_context(context)?,
+        initial,
         at: wall_time::stamp(),
     };
     consensus

@@ -24,18 +24,18 @@ const START_PERIOD: Duration = Duration::from_secs(5);
 /// After this many failed starts in a row the container exits, so that its engine shows the failure.
 const MAX_FAILED_STARTS: u32 = 5;
 
-/// Returns whether a supervisor restarts this process when it exits.
-#[must_use]
-pub fn is_supervised() -> bool {
-    std::env::var_os(SUPERVISED).is_some() || std::env::var_os("NOTIFY_SOCKET").is_some()
-}
-
 /// Runs the agent until the container stops or a restart cannot help. Returns the agent's exit code.
 ///
 /// `is_valid` checks the configuration first, and prints any errors.
 pub fn supervise(config: &NodeConfig, is_valid: impl FnOnce() -> bool) -> io::Result<u8> {
     nix::sys::prctl::set_child_subreaper(true)?;
-    let signals = SigSet::from_iter([Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
+    let signals = SigSet::from_iter([
+        Signal::SIGCHLD,
+        Signal::SIGALRM,
+        Signal::SIGTERM,
+        Signal::SIGINT,
+        Signal::SIGHUP,
+    ]);
     // Process 1 would discard these signals until they are blocked. Threads inherit the mask.
     signals.thread_block()?;
     let data_dir = config.postgres.as_ref().map(|it| it.data_dir.as_path());
@@ -69,12 +69,21 @@ fn restart_until_stopped(signals: &SigSet) -> io::Result<u8> {
             _ => {
                 is_stopping = true;
                 let _ = kill(agent, SHUTDOWN);
+                // An agent that is restarting misses the request, so it is repeated.
+                nix::unistd::alarm::set(1);
             }
         }
         loop {
             // Reap every child that has exited. Only the agent's own exit matters.
             let code = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
                 Ok(WaitStatus::Exited(pid, code)) if pid == agent => u8::try_from(code).unwrap_or(1),
+                // The agent had not installed its handler yet, so its server is still running.
+                Ok(WaitStatus::Signaled(pid, SHUTDOWN, _))
+                    if pid == agent && failed_starts < MAX_FAILED_STARTS =>
+                {
+                    (agent, failed_starts) = (start()?, failed_starts + 1);
+                    continue;
+                }
                 Ok(WaitStatus::Signaled(pid, ..)) if pid == agent => 1,
                 Ok(WaitStatus::StillAlive) | Err(Errno::ECHILD) => break,
                 other => {

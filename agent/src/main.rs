@@ -1,14 +1,15 @@
 //! Entry point of `pgctl-agent`: loads the configuration and runs the agent until shutdown.
 
 use agent::guard_command::GuardArguments;
+use agent::node_file::{START_ERROR_VARIABLE, Source};
 use agent::repository_check::RepositoryCheck;
-use agent::server_config::server_config;
-use agent::{app, container, credentials, telemetry, volumes};
+use agent::{
+    app, config_check, container, departure, notify, reload, shutdown, standalone, telemetry, volumes,
+};
 use agent_config::{ConfigError, Loaded};
 use agent_consensus::store::OpenError;
 use agent_consensus::{CloneError, TooOld};
 use agent_ports::service_manager::SUPERVISED;
-use agent_postgres::rejected_settings;
 use agent_upgrade::{NodeFile, PredecessorInfo, retire_old_server};
 use clap::{Parser, Subcommand};
 use std::io::{ErrorKind, Write};
@@ -41,6 +42,9 @@ struct Arguments {
     /// Check the configuration, report any errors, and exit
     #[arg(long)]
     check_config: bool,
+    /// Check the configuration, have the running agent apply it, and wait for the result
+    #[arg(long, value_name = "PID", value_parser = clap::value_parser!(i32).range(1..))]
+    reload: Option<i32>,
     /// Print the effective configuration with the source of each value, and exit
     #[arg(long)]
     dump_config: bool,
@@ -56,6 +60,12 @@ enum Command {
     /// Open each repository for writing, and exit (run by `pgctl init` and `pgctl join`)
     #[command(hide = true)]
     CheckRepositories(RepositoryCheck),
+    /// Start the last primary without an agent, and exit (run by `pgctl standalone`)
+    #[command(hide = true)]
+    Standalone {
+        #[arg(long, value_name = "FILE")]
+        config: PathBuf,
+    },
 }
 
 fn main() -> ExitCode {
@@ -80,8 +90,16 @@ fn main() -> ExitCode {
         let checked = check.run().map_err(telemetry::print_error);
         return checked.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
-    let loaded = match agent_config::load(&arguments.config, agent_config::process_environment()) {
-        Ok(loaded) => loaded,
+    if let Some(Command::Standalone { config }) = &arguments.command {
+        return exit_code_of(standalone::begin(config));
+    }
+    let is_check = arguments.check_config || arguments.reload.is_some();
+    let chosen = match is_check || arguments.dump_config || arguments.beside {
+        true => Source::read(&arguments.config),
+        false => Source::choose(&arguments.config),
+    };
+    let (source, loaded) = match chosen {
+        Ok(chosen) => chosen,
         Err(error) => {
             telemetry::print_error(error);
             return ExitCode::from(ConfigError::EXIT_CODE);
@@ -95,14 +113,15 @@ fn main() -> ExitCode {
     {
         telemetry::print_error(format!("pgctl-agent: {error}"));
         // Only `--check-config` fails here, because a member whose disk was replaced must still start and vote.
-        if arguments.check_config {
+        if is_check {
             return ExitCode::from(ConfigError::EXIT_CODE);
         }
     }
-    if arguments.check_config {
-        return match is_valid(&loaded) {
-            true => print(&format!("{}\n", loaded.summary())),
-            false => ExitCode::from(ConfigError::EXIT_CODE),
+    if is_check {
+        return match (config_check::is_valid(&loaded.config), arguments.reload) {
+            (true, Some(pid)) => exit_code_of(reload::request(&loaded.config.node.state_dir, pid)),
+            (true, None) => print(&format!("{}\n", loaded.summary())),
+            (false, _) => ExitCode::from(ConfigError::EXIT_CODE),
         };
     }
     if let Err(error) = telemetry::start(&loaded.config.log) {
@@ -112,7 +131,10 @@ fn main() -> ExitCode {
     // In a container, this process supervises the agent as its child. `SUPERVISED` is set for that child, so that it
     // does not become a supervisor too.
     if (arguments.container || std::process::id() == 1) && std::env::var_os(SUPERVISED).is_none() {
-        return container::supervise(&loaded.config, || is_valid(&loaded)).map_or_else(
+        return container::supervise(&loaded.config, || {
+            source.can_fall_back() || config_check::is_valid(&loaded.config)
+        })
+        .map_or_else(
             |error| {
                 telemetry::print_error(format!("pgctl-agent: could not supervise the agent: {error}"));
                 ExitCode::FAILURE
@@ -123,7 +145,13 @@ fn main() -> ExitCode {
     for warning in &loaded.warnings {
         tracing::warn!("{warning}");
     }
-    match run(arguments, loaded) {
+    if let Some(rejection) = &source.rejection {
+        tracing::error!(
+            "starting with the last valid node configuration: {}",
+            rejection.why
+        );
+    }
+    match run(&source, arguments.beside, loaded) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error:#}");
@@ -135,70 +163,60 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the agent. After a major upgrade or a recovery, restarts this program in the same process.
-fn run(arguments: Arguments, mut loaded: Loaded) -> anyhow::Result<()> {
+/// Runs the agent. To apply another configuration or role, it executes this program again in the same process.
+fn run(source: &Source, is_beside: bool, mut loaded: Loaded) -> anyhow::Result<()> {
     // The state directory can override the configuration, so that is loaded again once the directory is there.
-    if volumes::wait_for_state_volume(&arguments.config, &loaded.config.node.state_dir) {
-        loaded = agent_config::load(&arguments.config, agent_config::process_environment())?;
+    if volumes::wait_for_state_volume(&source.path, &loaded.config.node.state_dir) {
+        loaded = source.load()?;
+    }
+    if let Some(record) = departure::Record::read(&loaded.config.node.state_dir)? {
+        return departure::run(&loaded.config, record);
     }
     retire_old_server(&loaded)?;
+    standalone::end(&loaded.config)?;
     // With `--beside`, this is the new cluster's agent in a major upgrade, and the old cluster's agent has started it.
-    let predecessor = arguments
-        .beside
-        .then(|| PredecessorInfo::apply(&mut loaded.config));
+    let predecessor = is_beside.then(|| PredecessorInfo::apply(&mut loaded.config));
     let file = NodeFile {
-        path: arguments.config,
+        path: source.path.clone(),
         predecessor: predecessor.transpose()?,
         config: loaded.config,
     };
-    match app::run(&file) {
-        // `exec` returns only if it fails.
-        Err(error) if agent::shutdown::is_restart(&error) => {
+    match app::run(&file, source) {
+        Ok(()) if shutdown::is_restarting() => Err(execute_again(None)),
+        Err(error) if shutdown::is_restart(&error) => {
             tracing::info!("{error}");
-            let mut argv = std::env::args_os();
-            // Executing the real path preserves the process name, which `/proc/self/exe` would change.
-            let program = std::env::current_exe().ok().filter(|path| path.exists());
-            let mut command = std::process::Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
-            let error = command.arg0(argv.next().unwrap_or_default()).args(argv).exec();
-            Err(anyhow::Error::new(error).context("could not restart the agent"))
+            Err(execute_again(None))
         }
+        Err(error) if source.can_fall_back() => Err(execute_again(Some(format!("{error:#}")))),
         result => result,
     }
 }
 
-/// Validates the credentials and PostgreSQL settings, and prints any errors.
-fn is_valid(loaded: &Loaded) -> bool {
-    if let Err(error) = credentials::trust(&loaded.config.security) {
-        telemetry::print_error(format!("{error:#}"));
-        return false;
-    }
-    let node = &loaded.config.node;
-    if let Err(error) = agent_consensus::check_node_name(&node.state_dir, &node.name) {
-        telemetry::print_error(error);
-        return false;
-    }
-    let postgres = loaded.config.postgres.as_ref();
-    let rejected = postgres.map(|postgres| rejected_settings(&server_config(&loaded.config, postgres, None)));
-    match rejected {
-        Some(Ok(rejected)) if !rejected.is_empty() => {
-            telemetry::print_error(format!(
-                "PostgreSQL rejects these settings:\n  {}",
-                rejected.join("\n  ")
-            ));
-            return false;
-        }
-        Some(Err(error @ agent_postgres::PgError::UnsupportedVersion { .. })) => {
-            telemetry::print_error(error);
-            return false;
-        }
-        Some(Err(error)) => {
-            telemetry::print_error(format!(
-                "warning: could not validate the PostgreSQL settings: {error}"
-            ));
-        }
-        Some(Ok(_)) | None => {}
-    }
-    true
+/// Replaces this process with a new agent, and returns only if that fails. With a `start_error`, that agent uses the
+/// last valid configuration.
+fn execute_again(start_error: Option<String>) -> anyhow::Error {
+    notify::feed_watchdog();
+    let mut argv = std::env::args_os();
+    // Executing the real path preserves the process name, which `/proc/self/exe` would change. A package upgrade may have
+    // replaced the file.
+    let replaced = |path: PathBuf| path.to_str()?.strip_suffix(" (deleted)").map(PathBuf::from);
+    let program = std::env::current_exe()
+        .ok()
+        .map(|path| replaced(path.clone()).unwrap_or(path));
+    let program = program
+        .filter(|path| path.exists())
+        .unwrap_or_else(|| "/proc/self/exe".into());
+    let mut command = std::process::Command::new(program);
+    command
+        .env_remove(START_ERROR_VARIABLE)
+        .envs(start_error.map(|error| (START_ERROR_VARIABLE, error)));
+    let error = command.arg0(argv.next().unwrap_or_default()).args(argv).exec();
+    anyhow::Error::new(error).context("could not restart the agent")
+}
+
+fn exit_code_of(result: anyhow::Result<()>) -> ExitCode {
+    let result = result.map_err(|error| telemetry::print_error(format!("{error:#}")));
+    result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
 /// Writes to standard output. A broken pipe is not an error, because a reader such as `head` may exit early.

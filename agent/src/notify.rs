@@ -40,6 +40,11 @@ pub fn waiting(status: &str) {
     ]);
 }
 
+/// Feeds the watchdog once.
+pub fn feed_watchdog() {
+    send(&[NotifyState::Watchdog]);
+}
+
 /// Reports that the agent is stopping.
 pub fn stopping() {
     STOPPING.store(true, Ordering::Relaxed);

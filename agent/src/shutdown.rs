@@ -5,16 +5,22 @@
 //! after a switchover if it is the primary.
 
 use crate::driver::node::Node;
-use crate::{container, credentials, driver, notify};
+use crate::reload::{self, Change};
+use crate::{container, driver, notify};
 use agent_core::view::WatchdogState;
 use agent_ports::service_manager;
 use agent_postgres::Instance;
 use agent_upgrade::{NewAgentRequest, NodeFile};
-use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+
+const RESUME_TIMEOUT: Duration = Duration::from_secs(3);
+
+static RESTART_REQUEST: Notify = Notify::const_new();
+static IS_RESTARTING: AtomicBool = AtomicBool::new(false);
 
 /// The components to stop on a host shutdown. Each is set once it exists.
 #[derive(Clone, Default)]
@@ -33,12 +39,22 @@ impl StopTargets {
         let _ = self.new_agent.get().map(|requests| requests.send(request));
     }
 
-    async fn stop(&self) {
+    async fn stop(&self, why: &str) {
         let (done, is_done) = oneshot::channel();
         self.send_to_new_agent(NewAgentRequest::Shutdown(done));
         let _ = is_done.await;
+        // An agent that has just restarted needs a moment before it can switch over.
+        let started = tokio::time::Instant::now();
+        let is_starting = || {
+            self.node
+                .get()
+                .is_none_or(|it| it.clock.uptime() < RESUME_TIMEOUT && !it.has_resumed())
+        };
+        while self.server.get().is_some() && is_starting() && started.elapsed() < RESUME_TIMEOUT {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
         match (self.node.get(), self.server.get()) {
-            (Some(node), _) => driver::prepare_host_shutdown(node).await,
+            (Some(node), _) => driver::prepare_host_shutdown(node, why).await,
             (None, Some(server)) => driver::stop_instance(server).await,
             (None, None) => {}
         }
@@ -70,103 +86,96 @@ async fn wait_for_stdin_eof(trigger: StopTrigger) -> bool {
     }
 }
 
-/// Returns the settings that a reload never changes, as one string for comparison. A mistake in them passes validation,
-/// but keeps the agent from starting.
-fn unreloadable_settings(config: &agent_config::NodeConfig) -> String {
-    let server = config.postgres.as_ref().map(|postgres| {
-        (
-            &postgres.data_dir,
-            &postgres.bin_dir,
-            &postgres.os_user,
-            postgres.listen,
-        )
-    });
-    let names = (&config.cluster.name, &config.node.name, &config.node.state_dir);
-    format!(
-        "{:?}",
-        (
-            names,
-            config.peer.listen,
-            config.http.listen,
-            &config.http_tls,
-            server
-        )
-    )
-}
-
 /// Reloads the server's configuration on each SIGHUP. Returns when the agent should restart to apply a changed node
-/// file. `loaded_text` is the file at `path` as the agent first read it, and `fixed_settings` is the result of
-/// `unreloadable_settings` for it.
-async fn reload_on_sighup(
-    mut hangups: Signal,
-    targets: &StopTargets,
-    path: &Path,
-    loaded_text: Option<String>,
-    fixed_settings: String,
-) {
+/// file. `text` is what `file` was loaded from.
+async fn reload_on_sighup(mut hangups: Signal, targets: &StopTargets, file: &NodeFile, text: &str) {
     loop {
         hangups.recv().await;
         targets.send_to_new_agent(NewAgentRequest::Reload);
-        if let Some(server) = targets.server.get()
-            && let Err(error) = server.reloader().reload_configuration().await
+        let mut result = Ok(());
+        if let Some(server) = targets
+            .server
+            .get()
+            .filter(|it| it.postmaster().borrow().is_some())
         {
-            tracing::warn!(%error, "could not reload the PostgreSQL configuration");
+            let reloaded = server.reloader().reload_configuration().await;
+            result =
+                reloaded.map_err(|error| format!("could not reload the PostgreSQL configuration: {error}"));
         }
-        match agent_config::load(path, agent_config::process_environment()) {
-            Err(error) => tracing::error!("keeping the current node configuration: {error}"),
-            Ok(_) if limits::read_to_string(path).ok() == loaded_text => {
-                tracing::info!("reloaded the configuration")
-            }
-            // Restart only if a supervisor will start the agent again, and the new file will let it start.
-            Ok(new)
-                if container::is_supervised()
-                    && unreloadable_settings(&new.config) == fixed_settings
-                    && credentials::trust(&new.config.security).is_ok() =>
-            {
+        match reload::find_change(&file.path, text, &file.config) {
+            // The old cluster's agent restarts the new one when it changes that one's file.
+            Ok(Change::Restart) if file.predecessor.is_none() => {
                 return tracing::info!("restarting to apply the node configuration");
             }
-            Ok(_) => tracing::warn!("the node configuration has changed; restart the agent to apply it"),
+            Ok(Change::Restart | Change::None) => {}
+            Err(error) => result = Err(error),
         }
+        match &result {
+            Ok(()) => tracing::info!("reloaded the configuration"),
+            Err(error) => tracing::error!("{error}"),
+        }
+        reload::answer(&file.config.node.state_dir, &result);
     }
 }
 
-/// Installs the signal handlers. The returned value becomes true when the agent should exit.
+/// Makes the agent stop, and execute itself again. The server keeps running.
+pub fn request_restart() {
+    RESTART_REQUEST.notify_one();
+}
+
+/// Returns whether the agent is stopping only to execute itself again.
+#[must_use]
+pub fn is_restarting() -> bool {
+    IS_RESTARTING.load(Ordering::SeqCst)
+}
+
+/// Installs the signal handlers. The returned value becomes true when the agent should exit. `text` is what `file` was
+/// loaded from.
 pub fn on_signal(
     targets: StopTargets,
     trigger: StopTrigger,
     file: &NodeFile,
+    text: &str,
 ) -> anyhow::Result<watch::Receiver<bool>> {
     let (sender, receiver) = watch::channel(false);
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut shutdown = signal(SignalKind::from_raw(container::SHUTDOWN as i32))?;
     let hangups = signal(SignalKind::hangup())?;
-    let (path, loaded_text) = (file.path.clone(), limits::read_to_string(&file.path).ok());
-    let fixed_settings = unreloadable_settings(&file.config);
+    let (file, text) = (file.clone(), text.to_owned());
+    let restart = || {
+        IS_RESTARTING.store(true, Ordering::SeqCst);
+        None
+    };
     tokio::spawn(async move {
         // Wait for a reason to exit. `None` means that only the agent exits, and the server keeps running.
         let mut server_stop_reason = tokio::select! {
             _ = terminate.recv() => None,
             _ = interrupt.recv() => None,
-            _ = shutdown.recv() => Some("container is stopping"),
-            () = reload_on_sighup(hangups, &targets, &path, loaded_text, fixed_settings) => None,
-            stops_server = wait_for_stdin_eof(trigger) => stops_server.then_some("the old cluster's agent is stopping this node"),
+            _ = shutdown.recv() => Some("its container or its agent was being stopped"),
+            () = reload_on_sighup(hangups, &targets, &file, &text) => restart(),
+            () = RESTART_REQUEST.notified() => restart(),
+            stops_server = wait_for_stdin_eof(trigger) => stops_server.then_some("the old cluster's agent was stopping this node"),
         };
         if let Ok(true) = tokio::task::spawn_blocking(service_manager::is_host_shutting_down).await {
-            server_stop_reason = server_stop_reason.or(Some("host is shutting down"));
+            server_stop_reason = Some("its machine was shutting down");
         }
         if let Some(server_stop_reason) = server_stop_reason {
+            IS_RESTARTING.store(false, Ordering::SeqCst);
             tracing::info!(
-                "{server_stop_reason}: stopping PostgreSQL, after a switchover if it is the primary"
+                why = server_stop_reason,
+                "stopping PostgreSQL, after a switchover if it is the primary"
             );
             tokio::select! {
-                () = targets.stop() => {}
+                () = targets.stop(server_stop_reason) => {}
                 never = notify::extend_stop_timeout() => match never {},
             }
         } else {
-            tracing::info!(
-                "received stop request; PostgreSQL keeps running (a primary only until its lease expires)"
-            );
+            if !is_restarting() {
+                tracing::info!(
+                    "received stop request; PostgreSQL keeps running (a primary only until its lease expires)"
+                );
+            }
             // The agent of a primary may be restarting, so ask the other nodes to wait for it.
             if let Some(node) = targets.node.get().filter(|node| node.lease.status().valid())
                 && let Ok(false) = tokio::task::spawn_blocking(service_manager::is_service_stopping).await
@@ -175,7 +184,12 @@ pub fn on_signal(
             }
         }
         sender.send_replace(true);
-        sender.closed().await;
+        // A request to stop wins over a restart that has begun.
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+        IS_RESTARTING.store(false, Ordering::SeqCst);
     });
     Ok(receiver)
 }

@@ -3,9 +3,9 @@
 use crate::arg_error::ArgError;
 use crate::commands::{
     access, audit, backup, completions, config, context, ddl, doctor, dsn, dump, events, explain, failover,
-    fence, generate, history, import, list, logs, maintenance, man, member, pause, ping, procedure, psql,
-    publication, recover, reinit, reload, repo, report, restart, restore, resume, role, secret, setup, site,
-    status, subscription, switchover, top, topology, unfence, upgrade, version, wal,
+    fence, generate, history, import, leave, list, logs, maintenance, man, member, pause, ping, procedure,
+    psql, publication, recover, reinit, reload, repo, report, restart, restore, resume, role, secret, setup,
+    site, standalone, status, subscription, switchover, top, topology, unfence, upgrade, version, wal,
 };
 use crate::failure::EXIT_CODES;
 use crate::output::Format;
@@ -32,6 +32,7 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
         &[
             ("init", "Create a cluster with this machine as its first node"),
             ("join", "Add this machine to a cluster"),
+            ("leave", "Stop managing the servers, and keep them running"),
         ],
     ),
     (
@@ -60,6 +61,7 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
                 "recover",
                 "Continue with the surviving nodes after a lost majority",
             ),
+            ("standalone", "Run the primary without its agent in an emergency"),
             ("pause", "Disable automatic failover"),
             ("resume", "Enable automatic failover again"),
             ("fence", "Stop PostgreSQL on a node and prevent its promotion"),
@@ -134,7 +136,8 @@ const GROUPS: &[(&str, &[(&str, &str)])] = &[
 ];
 
 /// The commands that only `pgctl help --all` lists.
-const SPECIALIZED: [&str; 17] = [
+const SPECIALIZED: [&str; 18] = [
+    "standalone",
     "topology",
     "site",
     "reload",
@@ -183,11 +186,9 @@ pub fn help_template(listed: Listed) -> String {
 /// Manage a PostgreSQL high availability cluster
 ///
 /// pgctl can connect to any agent. Specify agents with --endpoint, or save them with `pgctl context set`.
-///
-/// To start or stop a single server manually, use PostgreSQL's `pg_ctl` instead.
 #[derive(Debug, Parser)]
 #[command(name = "pgctl", version = proto::version::text(), after_help = format!("{EXAMPLES}\n\n{EXIT_CODES}"))]
-#[command(help_template = help_template(Listed::Common))]
+#[command(help_template = help_template(Listed::Common), term_width = 0)]
 pub struct Cli {
     /// Comma-separated agent addresses, tried in order; the port is optional
     #[arg(
@@ -237,8 +238,9 @@ impl Cli {
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    Init(setup::InitArgs),
+    Init(Box<setup::InitArgs>),
     Join(setup::JoinArgs),
+    Leave(leave::Args),
     Logs(logs::Args),
     Report(report::Args),
     List(list::Args),
@@ -248,6 +250,7 @@ pub enum Command {
     Switchover(switchover::Args),
     Failover(failover::Args),
     Recover(recover::Args),
+    Standalone(standalone::Args),
     Restart(restart::Args),
     Reload(reload::Args),
     Reinit(reinit::Args),

@@ -194,6 +194,13 @@ fn connection_failure(tried: &[FailedAttempt]) -> (&'static str, &'static str) {
             "could not connect to any agent",
             "Renew the agents' certificates, or correct this machine's clock.",
         )
+    } else if !std::path::Path::new("/var/lib/pgctl").exists()
+        && tried.iter().all(|it| it.message.starts_with("127.0.0.1:7432"))
+    {
+        (
+            "could not connect to any agent",
+            "Specify an agent with --endpoint HOST:PORT or PGCTL_ENDPOINT. To set this machine up, run \"sudo pgctl init\".",
+        )
     } else {
         (
             "could not connect to any agent",

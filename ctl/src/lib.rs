@@ -44,6 +44,11 @@ use clap::{CommandFactory, FromArgMatches};
 use failure::Failure;
 use std::process::ExitCode;
 
+/// Returns the command line's definition, whose help wraps at the width of a terminal.
+fn command() -> clap::Command {
+    cli::Cli::command().term_width(output::terminal_width().unwrap_or(0))
+}
+
 /// Runs the command in the arguments of this process.
 #[must_use]
 pub fn main() -> ExitCode {
@@ -60,12 +65,21 @@ pub fn main() -> ExitCode {
     }
     if matches!(arguments.as_slice(), [_, help, all] if ["help", "--help"].contains(&help.as_str()) && all == "--all")
     {
-        let help = cli::Cli::command()
+        let help = command()
             .help_template(cli::help_template(cli::Listed::All))
             .print_help();
         return help.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
-    let parsed = cli::Cli::command().try_get_matches().and_then(|matches| {
+    // PostgreSQL's programs show their help for `-?`.
+    let own_words = std::env::args_os().take_while(|word| word != "--").count();
+    let words = std::env::args_os().enumerate().map(|(at, word)| {
+        if at < own_words && word == "-?" {
+            "--help".into()
+        } else {
+            word
+        }
+    });
+    let parsed = command().try_get_matches_from(words).and_then(|matches| {
         Ok((
             cli::Cli::from_arg_matches(&matches)?,
             globals::Globals::new(&matches),

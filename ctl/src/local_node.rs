@@ -1,8 +1,10 @@
 //! Reads the configuration of the node on this machine, from `node.toml` or the agent's environment variables.
 
 use crate::failure::Failure;
+use crate::session::Session;
 use nix::unistd::{Uid, User, seteuid};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use toml::{Table, Value};
 
 pub const DEFAULT_CONFIG: &str = "/etc/pgctl/node.toml";
@@ -10,12 +12,20 @@ pub const DEFAULT_CONFIG: &str = "/etc/pgctl/node.toml";
 /// passwords from any address.
 pub const NO_HBA_ENTRY: &str = "# Clients use the existing entries below.";
 
-/// Reads a `node.toml`. Like the agent, it uses `PGCTL_SECTION__KEY` variables if the default file does not exist.
+/// Reads a `node.toml` as the agent does: `PGCTL_SECTION__KEY` variables override it, or replace the default file.
 pub fn read(path: &Path) -> Result<Table, Failure> {
+    let is_replaced =
+        path == Path::new(DEFAULT_CONFIG) && !path.exists() && std::env::var_os("PGCTL_NODE__NAME").is_some();
+    Ok(with_environment(if is_replaced {
+        Table::new()
+    } else {
+        read_file(path)?
+    }))
+}
+
+/// Reads only what the file says.
+pub fn read_file(path: &Path) -> Result<Table, Failure> {
     let shown = path.display();
-    if path == Path::new(DEFAULT_CONFIG) && !path.exists() && std::env::var_os("PGCTL_NODE__NAME").is_some() {
-        return Ok(from_environment());
-    }
     let text = limits::read_to_string(path).map_err(|error| {
         let hint = match error.kind() {
             std::io::ErrorKind::PermissionDenied => "run pgctl with sudo, or specify a file with --config",
@@ -34,10 +44,9 @@ pub fn unparsable(path: &Path, error: &toml::de::Error) -> Failure {
     ))
 }
 
-/// Builds the equivalent of `node.toml` from `PGCTL_SECTION__KEY` variables. A value that starts with `[` or `{` is
-/// parsed as TOML if possible, and any other is a string.
-fn from_environment() -> Table {
-    let mut file = Table::new();
+/// Applies the `PGCTL_SECTION__KEY` variables. A value that starts with `[` or `{` is parsed as TOML if possible, and any
+/// other is a string.
+fn with_environment(mut file: Table) -> Table {
     for (name, text) in
         std::env::vars_os().filter_map(|(name, text)| name.into_string().ok().zip(text.into_string().ok()))
     {
@@ -87,6 +96,61 @@ pub fn warn_of_missing_state_volume() {
     {
         let state_dir = state_dir.display();
         eprintln!("warning: this machine's agent cannot use state directory \"{state_dir}\": {error}");
+    }
+}
+
+/// Returns whether something accepts TCP connections at `address`.
+pub fn is_listening(address: &str) -> bool {
+    let mut addresses = std::net::ToSocketAddrs::to_socket_addrs(address)
+        .into_iter()
+        .flatten();
+    addresses.any(|it| std::net::TcpStream::connect_timeout(&it, Duration::from_secs(2)).is_ok())
+}
+
+/// The identity of this machine's node.
+pub struct LocalNode {
+    pub name: String,
+    pub cluster: String,
+    /// As configured. See also [`LocalNode::current_state_dir`].
+    pub state_dir: PathBuf,
+    /// The address of its agent.
+    pub peer: String,
+    secret_file: Option<PathBuf>,
+}
+
+impl LocalNode {
+    pub fn read(path: &Path) -> Result<LocalNode, Failure> {
+        let file = read(path)?;
+        let required = |section, key| {
+            let missing = || Failure::usage(format!("file \"{}\" has no {section}.{key}", path.display()));
+            text(&file, section, key).map(str::to_owned).ok_or_else(missing)
+        };
+        Ok(LocalNode {
+            name: required("node", "name")?,
+            cluster: required("cluster", "name")?,
+            state_dir: text(&file, "node", "state_dir")
+                .unwrap_or("/var/lib/pgctl")
+                .into(),
+            peer: required("peer", "advertise").or_else(|_| required("peer", "listen"))?,
+            secret_file: text(&file, "security", "secret_file").map(PathBuf::from),
+        })
+    }
+
+    /// Returns the state directory in use, which each major upgrade moves into a subdirectory.
+    pub fn current_state_dir(&self) -> PathBuf {
+        let successor = |dir: &PathBuf| {
+            let file = read_file(&dir.join("successor.toml")).ok()?;
+            Some(PathBuf::from(file.get("state_dir")?.as_str()?)).filter(|it| it.parent() == Some(dir))
+        };
+        std::iter::successors(Some(self.state_dir.clone()), successor)
+            .last()
+            .unwrap_or_default()
+    }
+
+    /// Returns a session with the `agents` of this node's cluster.
+    pub fn session(&self, agents: Vec<String>, timeout: Duration) -> Result<Session, Failure> {
+        let trust = crate::credentials::trust(self.secret_file.as_deref(), None, self.secret_file.is_none())?;
+        Ok(Session::new(agents, timeout, trust))
     }
 }
 

@@ -88,6 +88,60 @@ pub fn table(headings: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> 
     line(format_table(headings, rows))
 }
 
+/// Returns the width of the terminal that standard output goes to.
+pub fn terminal_width() -> Option<usize> {
+    terminal_size::terminal_size_of(std::io::stdout()).map(|(width, _)| usize::from(width.0))
+}
+
+/// Like [`table`], but omits the `optional` columns, in this order, until the others fit a terminal.
+pub fn fitted_table(
+    headings: &[&str],
+    optional: &[&str],
+    rows: impl IntoIterator<Item = Vec<String>>,
+) -> Result<(), Failure> {
+    let (text, omitted) = fit(
+        headings,
+        optional,
+        rows.into_iter().collect(),
+        terminal_width().unwrap_or(usize::MAX),
+    );
+    line(text)?;
+    if !omitted.is_empty() {
+        eprintln!("(a wider terminal or -o json also shows {})", omitted.join(", "));
+    }
+    Ok(())
+}
+
+/// Returns the table, and the columns that it lacks.
+fn fit<'a>(
+    headings: &[&str],
+    optional: &'a [&'a str],
+    rows: Vec<Vec<String>>,
+    width: usize,
+) -> (String, &'a [&'a str]) {
+    let without = |omitted: &[&str]| {
+        let kept = Vec::from_iter(headings.iter().copied().filter(|it| !omitted.contains(it)));
+        let cells = |row: &Vec<String>| {
+            row.iter()
+                .zip(headings)
+                .filter(|(_, it)| kept.contains(it))
+                .map(|(cell, _)| cell.clone())
+                .collect()
+        };
+        format_table(&kept, rows.iter().map(cells))
+    };
+    // The last column is free text, which may continue on the next line.
+    let fits = |text: &String| {
+        text.lines()
+            .next()
+            .is_none_or(|first| first.chars().count() + 12 <= width)
+    };
+    let mut candidates = (0..optional.len()).map(|count| (without(&optional[..count]), &optional[..count]));
+    candidates
+        .find(|(text, _)| fits(text))
+        .unwrap_or_else(|| (without(optional), optional))
+}
+
 /// Formats rows as aligned columns under their headings.
 pub fn format_table(headings: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();

@@ -283,6 +283,7 @@ pub(crate) fn required_role(path: &str) -> (Role, String) {
             | "GetServerAuthorities",
         )
         | ("pgctl.control.v1.Recovery", "GetRecovery")
+        | ("pgctl.control.v1.Departure", "GetDeparture")
         | ("pgctl.archive.v1.Archive", "Status" | "Schedule" | "ListBackups")
         | ("pgctl.procedure.v1.Procedures", "List" | "Get" | "Watch" | "PlanRestart")
         | ("pgctl.rollout.v1.Rollout", "GetStatus" | "History")
@@ -304,6 +305,7 @@ pub(crate) fn required_role(path: &str) -> (Role, String) {
             | "ChangePasswords" | "DirectSite" | "CheckReachability",
         )
         | ("pgctl.control.v1.Diagnostics", "GetDiagnostics")
+        | ("pgctl.control.v1.Departure", "Leave")
         | ("pgctl.control.v1.Recovery", "PlanRecovery" | "Recover")
         | ("pgctl.archive.v1.Archive", "RestoreCluster")
         | ("pgctl.rollout.v1.Rollout", "Trace" | "Start" | "Direct" | "Janitor" | "Migrations" | "StoreStatements")

@@ -17,6 +17,7 @@ pub struct DeferredService<S> {
     service: Arc<OnceLock<S>>,
     waiting_for: watch::Receiver<Vec<String>>,
     freshness: Option<Freshness>,
+    refusal: Option<Status>,
 }
 
 impl<S> Clone for DeferredService<S> {
@@ -25,6 +26,7 @@ impl<S> Clone for DeferredService<S> {
             service: self.service.clone(),
             waiting_for: self.waiting_for.clone(),
             freshness: self.freshness.clone(),
+            refusal: self.refusal.clone(),
         }
     }
 }
@@ -37,6 +39,16 @@ impl<S> DeferredService<S> {
             service: Arc::default(),
             waiting_for,
             freshness: None,
+            refusal: None,
+        }
+    }
+
+    /// Creates a service that is never installed, and answers with `refusal`.
+    #[must_use]
+    pub fn refusing(refusal: Status) -> Self {
+        DeferredService {
+            refusal: Some(refusal),
+            ..Self::new(watch::channel(Vec::new()).1)
         }
     }
 
@@ -108,6 +120,7 @@ where
                          credentials; check the agent's log",
                     );
                 }
+                let status = self.refusal.clone().unwrap_or(status);
                 Box::pin(std::future::ready(Ok(status.into_http())))
             }
         }

@@ -33,7 +33,8 @@ pub(super) fn unknown_outcome(message: impl Into<String>) -> Status {
 }
 
 /// Converts the error of a failed proposal.
-pub(super) fn from_propose_error(error: ProposeError) -> Status {
+#[must_use]
+pub fn from_propose_error(error: ProposeError) -> Status {
     match error {
         ProposeError::Rejected(rejected) => from_rejection(rejected),
         ProposeError::NoLeader { waited, detail } => refuse(

@@ -42,6 +42,7 @@ mod http_tests;
 
 pub use authorize::Authorized;
 pub use deferred_service::DeferredService;
+pub use errors::from_propose_error;
 pub use freshness::Freshness;
 pub use listen::{BindError, listen, take_over};
 pub use procedures::ProcedureService;

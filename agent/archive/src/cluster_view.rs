@@ -56,6 +56,8 @@ pub struct ArchiveView {
     /// The reserved timelines, oldest first, each with the LSN recorded in its grant (the Raft entry that chose the
     /// primary). A timeline begins at or after that LSN.
     pub grants: Vec<(TimelineId, Lsn)>,
+    /// The same timelines, each with whether this node was its primary.
+    pub timeline_owners: Vec<(TimelineId, bool)>,
     /// The mark that each reserved timeline must have, if any. `None` if this cluster does not mark its timelines.
     pub marks: Option<TimelineMarks>,
     pub differences: Differences,
@@ -78,6 +80,11 @@ impl ArchiveView {
         let peers = standbys.chain(holder.filter(|_| !is_holder));
         ArchiveView {
             epoch: state.epoch.0,
+            timeline_owners: state
+                .history
+                .iter()
+                .map(|it| (it.timeline, it.holder == me))
+                .collect(),
             differences: Differences::of(state),
             packs_backups: state.level >= PACKED_BACKUP_LEVEL,
             last_backup_event: state

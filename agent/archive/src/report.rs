@@ -55,6 +55,10 @@ pub(super) async fn report_backlog(archive: Weak<Archive>) {
                 report.archived = counters.archived;
                 report.failed = counters.failed;
                 report.archiving_error = counters.current_error();
+                // A command that was removed reports no more results, so its error ends when its file is archived.
+                let still_waits =
+                    |error: &String| waiting.iter().any(|it| error.contains(&it.name.to_string()));
+                report.command_error = counters.command_error.clone().filter(still_waits);
                 report.quarantined = counters.quarantined;
                 report.damaged = counters.damaged;
                 report.discarded = counters.discarded;

@@ -64,6 +64,12 @@ pub struct Loaded {
 }
 
 impl Loaded {
+    /// Returns whether the file or the environment sets `key`, even if to its default.
+    #[must_use]
+    pub fn is_set(&self, key: &str) -> bool {
+        self.origins.contains_key(key)
+    }
+
     /// Returns the output of `--dump-config`: the effective configuration as TOML, with the source of each value. Apart
     /// from redacted secrets, it is a valid configuration file.
     #[must_use]
@@ -104,7 +110,20 @@ pub fn load(
         file: file.clone(),
         error,
     })?;
-    let mut loaded = successor::parse(&file, &text, environment.into_iter().collect())?;
+    load_text(path, &text, environment)
+}
+
+/// Like [`load`], with `text` as the content of the file.
+///
+/// # Errors
+/// Fails if the configuration is invalid.
+pub fn load_text(
+    path: &Path,
+    text: &str,
+    environment: impl IntoIterator<Item = (String, String)>,
+) -> Result<Loaded, ConfigError> {
+    let file = path.display().to_string();
+    let mut loaded = successor::parse(&file, text, environment.into_iter().collect())?;
     let permission_warnings = secrets::readable_files(path, &loaded);
     loaded.warnings.extend(permission_warnings);
     loaded

@@ -123,7 +123,14 @@ impl Reader {
     }
 
     fn reject_unknown_key(&mut self, key: &str, value: &Value) {
-        let text = match closest_match(key, self.known.iter().map(|known| known.name.as_str())) {
+        // A line that was appended to the file lands in its last section.
+        let leaf = key.rsplit('.').next().unwrap_or(key);
+        let names = || self.known.iter().map(|known| known.name.as_str());
+        let misplaced = names().find(|name| name.rsplit('.').next() == Some(leaf));
+        let text = match misplaced.or_else(|| closest_match(key, names())) {
+            _ if ["retention", "compression"].contains(&leaf) => {
+                "unrecognized key; it belongs in an [[archive.repositories]] entry".to_owned()
+            }
             Some(near) => format!("unrecognized key; did you mean {near}?"),
             None => "unrecognized key; see docs/config.md for valid keys".to_owned(),
         };

@@ -216,6 +216,14 @@ pub(super) fn safety(snapshot: &HealthSnapshot, now: RequestTime) -> Value {
         .iter()
         .rev()
         .filter(|event| !PRIVATE_EVENTS.iter().any(|it| event.kind.starts_with(it)));
+    let silent = state
+        .members
+        .iter()
+        .filter(|(node, _)| evidence.is_silent(**node));
+    let silent = silent.filter_map(|(node, member)| {
+        let (at, _) = snapshot.view.reports.get(node)?;
+        Some((member.name.clone(), json!(now.mono.since(*at).as_secs())))
+    });
     let events = events
         .take(12)
         .map(|event| json!({ "at_ms": event.at, "kind": event.kind }));
@@ -227,6 +235,7 @@ pub(super) fn safety(snapshot: &HealthSnapshot, now: RequestTime) -> Value {
         "warnings": assessment.warnings(),
         "problems": problems.collect::<Vec<_>>(),
         "roles": roles.collect::<Map<_, _>>(),
+        "silent_s": silent.collect::<Map<_, _>>(),
         "losses": losses.collect::<Vec<_>>(),
         "recoverable": assessment.backups.recoverable(),
         "no_backup": assessment.backups == super::Backups::None,

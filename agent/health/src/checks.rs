@@ -263,8 +263,10 @@ impl<'a> RequestContext<'a> {
                     .is_some_and(|lease| lease.epoch == last_streaming.epoch && lease.client_gate_open)
                 && self.reported_primary_lsn().is_some()
         });
-        (!same_primary_serves && self.now.mono.since(last_streaming.at) <= READER_GRACE)
-            .then_some(last_streaming)
+        // A standby that is cut off from the agents too cannot know that the primary has stopped.
+        let stopped_for = self.now.mono.since(last_streaming.at);
+        let is_isolated = stopped_for > self.max_age() && !self.evidence().reaches_majority();
+        (!same_primary_serves && !is_isolated && stopped_for <= READER_GRACE).then_some(last_streaming)
     }
 
     /// Checks that the standby is streaming, or is still within `READER_GRACE`.

@@ -34,13 +34,32 @@ pub fn is_host_shutting_down() -> bool {
 /// Returns whether systemd is stopping this process's service, as opposed to restarting it.
 #[must_use]
 pub fn is_service_stopping() -> bool {
-    let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let unit = groups.rsplit(['/', '\n']).find(|name| name.ends_with(".service"));
-    let jobs = unit
-        .filter(|_| is_systemd_booted())
-        .and_then(|unit| systemctl(&["list-jobs", "--no-legend", unit]));
+    let jobs = own_unit().and_then(|unit| systemctl(&["list-jobs", "--no-legend", &unit]));
     // The third column of `list-jobs` is the job's type.
     jobs.is_some_and(|jobs| jobs.split_whitespace().nth(2) == Some("stop"))
+}
+
+/// Returns the service that this process runs in.
+fn own_unit() -> Option<String> {
+    let groups = std::fs::read_to_string("/proc/self/cgroup")
+        .ok()
+        .filter(|_| is_systemd_booted())?;
+    groups
+        .rsplit(['/', '\n'])
+        .find(|name| name.ends_with(".service"))
+        .map(str::to_owned)
+}
+
+/// Returns the service of which this is the main process, if that service does not start at boot.
+#[must_use]
+pub fn disabled_unit() -> Option<String> {
+    let unit = own_unit()?;
+    let properties = systemctl(&["show", "--property=MainPID,UnitFileState", &unit])?;
+    let has = |property: &str| properties.lines().any(|line| line == property);
+    let is_disabled = ["disabled", "masked", "enabled-runtime"]
+        .iter()
+        .any(|it| has(&format!("UnitFileState={it}")));
+    (is_disabled && has(&format!("MainPID={}", std::process::id()))).then_some(unit)
 }
 
 /// Returns whether systemd delegates the control groups below `unit` to that unit.

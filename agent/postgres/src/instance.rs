@@ -94,12 +94,33 @@ impl Instance {
     ///
     /// Fails if there are no binaries of a suitable version, if the user is unusable, or if a setting is invalid.
     pub fn open(config: InstanceConfig, credentials: Credentials) -> Result<Instance, PgError> {
+        Instance::with_cgroup(config, credentials, |it| {
+            Cgroup::prepare(&it.cluster_name, &it.node_name, &it.data_dir)
+        })
+    }
+
+    /// Like [`Instance::open`], for a process that only runs checks.
+    ///
+    /// # Errors
+    /// As for [`Instance::open`].
+    pub fn inspect(config: InstanceConfig, credentials: Credentials) -> Result<Instance, PgError> {
+        Instance::with_cgroup(config, credentials, |_| None)
+    }
+
+    fn with_cgroup(
+        config: InstanceConfig,
+        credentials: Credentials,
+        cgroup: fn(&InstanceConfig) -> Option<Cgroup>,
+    ) -> Result<Instance, PgError> {
         config.check()?;
         let account = Account::resolve(&config)?;
         // `Binaries::find` runs a program as the server's OS user, so the account must be resolved first.
         let binaries = Binaries::find(config.bin_dir.as_deref(), &config.data_dir)?;
-        let cgroup = Cgroup::prepare(&config.cluster_name, &config.node_name, &config.data_dir);
-        let target = Arc::new(KillTarget::new(&config.data_dir, cgroup, &config.state_dir));
+        let target = Arc::new(KillTarget::new(
+            &config.data_dir,
+            cgroup(&config),
+            &config.state_dir,
+        ));
         Ok(Instance {
             inner: Arc::new(Inner {
                 process: Arc::new(ServerProcess::new(Arc::clone(&target))),

@@ -68,6 +68,6 @@ impl Agent<'_> {
             let _ = node.poolers.set(poolers.clone());
             run_task(tasks, poolers.run(stop.clone()));
         }
-        crate::readiness::start(node, self.file, stop);
+        crate::readiness::start(node, self.file, self.source.rejection.clone(), stop);
     }
 }

@@ -8,6 +8,7 @@
 use crate::cluster_record::ConfigurationService;
 use crate::diagnostics::DiagnosticsService;
 use crate::driver::coordinator::Coordinator;
+use crate::driver::departure::DepartureService;
 use crate::driver::node::Node;
 use crate::driver::recovery::RecoveryService;
 use crate::driver::supervision::SupervisionService;
@@ -23,6 +24,7 @@ use agent_upgrade::{UpgradeService, Upgrades};
 use anyhow::Context;
 use proto::archive::archive_server::ArchiveServer;
 use proto::control::control_server::ControlServer;
+use proto::control::departure_server::DepartureServer;
 use proto::control::diagnostics_server::DiagnosticsServer;
 use proto::control::recovery_server::RecoveryServer;
 use proto::procedure::procedures_server::ProceduresServer;
@@ -53,6 +55,7 @@ pub(super) struct Services {
     /// The status and control of long operations.
     procedures: DeferredService<ProceduresServer<ProcedureService>>,
     recovery: DeferredService<RecoveryServer<RecoveryService>>,
+    departure: DeferredService<DepartureServer<DepartureService>>,
     freshness: Freshness,
 }
 
@@ -69,6 +72,7 @@ impl Services {
             admission: DeferredService::new(raft.waiting_for()),
             procedures: DeferredService::new(raft.waiting_for()).with_freshness(&freshness),
             recovery: DeferredService::new(raft.waiting_for()),
+            departure: DeferredService::new(raft.waiting_for()),
             freshness,
         }
     }
@@ -96,6 +100,7 @@ impl Services {
             .add_service(Authorized::new(self.admission.clone(), request_state))
             .add_service(Authorized::new(self.procedures.clone(), request_state))
             .add_service(Authorized::new(self.recovery.clone(), request_state))
+            .add_service(Authorized::new(self.departure.clone(), request_state))
             .add_service(Authorized::new(diagnostics, request_state))
             .add_service(Authorized::new(reflection, request_state))
             .add_service(Authorized::new(legacy_reflection, request_state)))
@@ -109,6 +114,10 @@ impl Services {
     pub(super) fn install_configuration(&self, config: Arc<NodeConfig>, consensus: Arc<dyn Consensus>) {
         let service = ConfigurationService { config, consensus };
         self.configuration.install(ConfigurationServer::new(service));
+    }
+
+    pub(super) fn install_departure(&self, service: DepartureService) {
+        self.departure.install(DepartureServer::new(service));
     }
 
     pub(super) fn install_rollouts(&self, rollouts: Arc<Rollouts>) {

@@ -196,6 +196,11 @@ async fn create_database(node: Arc<Node>) -> Result<(), PerformError> {
     let _operation_guard = server.operation_lock.lock().await;
     let system_id = server.instance.data_directory().initdb().await?;
     tracing::info!(%system_id, "initialized the data directory");
+    // Without the marker, `pgctl leave --node` keeps the server running.
+    let _ = std::fs::write(
+        server.instance.state_dir().join(super::departure::INITDB_MARKER),
+        "",
+    );
     Ok(())
 }
 

@@ -51,18 +51,14 @@ enum NoSwitchover {
     RaftStopped,
 }
 
-/// Returns once the local server has stopped. It is not started again.
-pub async fn prepare_host_shutdown(node: &Arc<Node>) {
+/// Returns once the local server has stopped. It is not started again. `why` goes into the history.
+pub async fn prepare_host_shutdown(node: &Arc<Node>, why: &str) {
     let mut remaining = DEPARTURE_TIMEOUT;
     wait_until_dispensable(node, &mut remaining).await;
     let Some(server) = &node.server else { return };
     let me = node.id();
     if is_holder(&node.consensus.state(), me) {
-        super::stop_reason::propose(
-            node,
-            node.consensus.state().epoch,
-            "its machine was shutting down",
-        );
+        super::stop_reason::propose(node, node.consensus.state().epoch, why);
         match switch_over(node, server).await {
             Ok(to) => {
                 // The new primary may need this node for its first lease and its first commit.

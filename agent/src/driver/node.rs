@@ -49,6 +49,7 @@ pub struct Node {
     /// The latest status report of each node.
     pub reports: Reports,
     pub(super) report_codec: ReportCodec,
+    pub(super) standalone: super::standalone_primary::StandaloneWatch,
     /// The progress of the procedures that this node is executing.
     pub meters: agent_runner::Meters,
     /// `None` on a witness, which is a node without PostgreSQL.
@@ -168,6 +169,7 @@ impl Node {
             lease,
             reports: Reports::new(clock),
             report_codec: ReportCodec::default(),
+            standalone: Default::default(),
             meters: Default::default(),
             readiness: Results::new(clock, server.is_some()),
             server: server.map(|(instance, fencer)| ManagedServer {
@@ -252,6 +254,21 @@ impl Node {
         let epoch = self.consensus.state().epoch;
         let lease = self.lease.status();
         (self.gate_open(epoch) && lease.epoch == epoch && lease.valid()).then_some(epoch)
+    }
+
+    /// Returns whether the server, if it runs, has the settings that this agent has loaded.
+    pub(crate) fn has_applied_settings(&self) -> bool {
+        self.server.is_none() || self.lock_state().applied.progress.settings_version.is_some()
+    }
+
+    /// Returns whether this agent has caught up with a Raft leader and the other nodes, and serves if it is the primary.
+    pub(crate) fn has_resumed(&self) -> bool {
+        let (state, view) = (self.consensus.state(), self.reports.view());
+        let leader = self.consensus.raft_leader().and_then(|id| view.reports.get(&id));
+        let is_current = leader.is_some_and(|(_, report)| report.applied <= self.consensus.applied_index());
+        is_current
+            && self.consensus.is_in_contact()
+            && (state.holder != Some(self.id()) || self.writable().is_some())
     }
 
     /// Returns whether the write gate is open for `epoch`.

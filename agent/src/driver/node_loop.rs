@@ -110,6 +110,7 @@ pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
             server.instance.standby().interrupt_restore_command();
         }
         update_memory(&node, server, &cluster_state, &pg, running_actions.is_some());
+        super::start::record_control(&node, server, &cluster_state, &pg);
         // Catch up on a demotion hook that did not run when the server stopped being the primary.
         let is_not_primary = matches!(pg.server, Server::Down | Server::NoData | Server::Standby(_));
         if is_not_primary && node.hooks.get().is_some_and(|hooks| hooks.take_missed_demotion()) {

@@ -52,6 +52,11 @@ impl Peers {
 
     /// Returns a lazily connecting client for the agent of `node`, or `None` if its address is unknown or invalid.
     pub(super) fn client(&self, state: &ClusterState, node: NodeId) -> Option<SupervisionClient<Channel>> {
+        self.channel(state, node).map(SupervisionClient::new)
+    }
+
+    /// Like [`Peers::client`], for another service.
+    pub(super) fn channel(&self, state: &ClusterState, node: NodeId) -> Option<Channel> {
         let peer = &state.members.get(&node)?.peer;
         let mut channels = self.channels.lock();
         let cached = channels
@@ -74,7 +79,7 @@ impl Peers {
             }
         };
         drop(channels);
-        Some(SupervisionClient::new(channel))
+        Some(channel)
     }
 }
 

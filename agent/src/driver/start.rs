@@ -1,11 +1,15 @@
 //! Starts the local PostgreSQL server, and completes a pending restart.
 
+use super::actions::background::spawn_background;
 use super::actions::stop::{STOP_STALL_TIMEOUT, stop_locked};
 use super::error::PerformError;
 use super::node::{AppliedConf, ManagedServer, Node, startup_conf};
 use super::restore;
+use super::state::BackgroundTask;
 use crate::integrations::HookEvent;
+use agent_core::cluster::ClusterState;
 use agent_core::ids::RequestId;
+use agent_core::view::{PgObservation, Server};
 use agent_decide::node::{Conf, Outcome};
 use agent_postgres::PgError;
 use pg_formats::Position;
@@ -148,5 +152,35 @@ fn begin_requested_start(node: &Node, server: &ManagedServer, request: &RequestI
     drop(driver_state);
     if is_first {
         server.instance.user_settings().retry_wanted_settings();
+    }
+}
+
+/// Records that the running server is under this agent's control, once the cluster is known to have all its commits: it
+/// is the primary and a commit has been acknowledged, or it streams the primary's timeline.
+pub(super) fn record_control(
+    node: &Arc<Node>,
+    server: &ManagedServer,
+    state: &ClusterState,
+    pg: &PgObservation,
+) {
+    let is_controlled = match &pg.server {
+        Server::Primary(_) => node.writable().is_some(),
+        Server::Standby(standby) => {
+            let is_current = state.is_standby_cluster() || standby.position.timeline == state.timeline;
+            !pg.has_outside_writes || (is_current && standby.receiver.as_ref().is_some_and(|it| it.streaming))
+        }
+        _ => false,
+    };
+    // A later promotion of a standby is under this agent's control too, whoever has started it.
+    let is_recorded = !pg.has_outside_writes && node.lock_state().controlled_postmaster == pg.postmaster_pid;
+    if is_controlled && !is_recorded {
+        let (task_node, instance, pid) = (node.clone(), server.instance.clone(), pg.postmaster_pid);
+        spawn_background(node, BackgroundTask::RecordControl, async move {
+            instance.data_directory().record_control().await?;
+            task_node.lock_state().controlled_postmaster = pid;
+            // The next observation may still be one that has found the marker.
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            Ok(())
+        });
     }
 }

@@ -5,7 +5,9 @@ use super::results::remedy;
 use crate::driver::node::Node;
 use crate::driver::reporter::fencing_report;
 use crate::integrations::VirtualIp;
+use crate::node_file::{Rejection, Source};
 use agent_config::NodeConfig;
+use agent_core::catalog::check;
 use agent_core::outage_risks::expiring_certificate;
 use agent_core::readiness::{
     Check, Problem, Readiness, Verdict, VolumeSpace, check_fencing, check_state_volume,
@@ -26,6 +28,7 @@ use trust::OptionalTlsAcceptor;
 
 pub(super) const NAME: &str = "ready-local";
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+const ENABLED_UNITS: &str = "/etc/systemd/system/multi-user.target.wants";
 const PROBE_FILE: &str = "write-probe";
 /// The kernel reads this much of a script to find its interpreter.
 const SCRIPT_HEADER_BYTES: u64 = 256;
@@ -34,7 +37,9 @@ pub(super) struct LocalChecks {
     config: NodeConfig,
     /// `None` if the configuration came from a pipe, which cannot be read again.
     path: Option<PathBuf>,
-    node_file: Cached<()>,
+    rejection: Option<Rejection>,
+    node_file: Cached<Option<Reason>>,
+    unit: Cached<Option<Reason>>,
     credentials: Cached<()>,
     expiring: Cached<Vec<Reason>>,
     write_probe: Cached<()>,
@@ -42,10 +47,12 @@ pub(super) struct LocalChecks {
 }
 
 impl LocalChecks {
-    pub(super) fn new(file: &NodeFile) -> LocalChecks {
+    pub(super) fn new(file: &NodeFile, rejection: Option<Rejection>) -> LocalChecks {
         LocalChecks {
             config: file.config.clone(),
-            path: Some(file.path.clone()).filter(|path| path.is_file()),
+            path: Some(file.path.clone()).filter(|path| path.is_file() || rejection.is_some()),
+            rejection,
+            unit: Cached::new(RECHECK_INTERVAL * 5),
             node_file: Cached::new(RECHECK_INTERVAL),
             credentials: Cached::new(RECHECK_INTERVAL),
             expiring: Cached::new(RECHECK_INTERVAL),
@@ -118,29 +125,30 @@ impl LocalChecks {
         self.write_probe.get((), Vec::new, write).copied()
     }
 
-    fn check_node_file(&mut self) -> Verdict {
-        let Some(path) = &self.path else { return Ok(()) };
-        let load = || {
-            agent_config::load(path, agent_config::process_environment())
-                .map_err(|error| error.to_string())
-                .and_then(|loaded| {
-                    let node = &loaded.config.node;
-                    agent_consensus::check_node_name(&node.state_dir, &node.name)
-                        .map_err(|error| error.to_string())
-                })
-                .map_err(|error| {
-                    let error = limits::one_line(&Vec::from_iter(error.lines().map(str::trim)).join(" "));
-                    let file = pg_quote::shell_word(&path.to_string_lossy());
-                    Problem::failed(
-                        format!(
-                            "the agent would not start with file \"{}\": {error}",
-                            path.display()
-                        ),
-                        format!("Correct the file, and verify it with \"pgctl-agent --check-config --config {file}\"."),
-                    )
-                })
+    /// Reports what the next start of the agent would not apply, or would not happen.
+    fn publish_start_risks(&mut self, node: &Node) {
+        let rejection = self.rejection.as_ref();
+        let file = self.path.as_ref().and_then(|path| {
+            let risk = self
+                .node_file
+                .get((), || vec![path.clone()], || Ok(node_file_risk(path, rejection)));
+            risk.ok()?.clone()
+        });
+        let unit_risk = || {
+            Ok(agent_ports::service_manager::disabled_unit().map(|unit| {
+                let hint = format!("Run \"sudo systemctl enable {unit}\".");
+                check::AGENT_STARTS_AT_BOOT.blocked(format!("unit {unit} is not enabled"), hint)
+            }))
         };
-        self.node_file.get((), || vec![path.clone()], load).copied()
+        let unit = self
+            .unit
+            .get((), || vec![ENABLED_UNITS.into()], unit_risk)
+            .ok()
+            .cloned()
+            .flatten();
+        let risks = [file, unit, node.standalone_primary()];
+        node.readiness
+            .set_risks("start", risks.into_iter().flatten().collect());
     }
 
     fn check_credentials(&mut self) -> Verdict {
@@ -181,10 +189,10 @@ impl Group for LocalChecks {
             self.write_probe.clear();
         }
         self.publish_digests(node);
+        self.publish_start_risks(node);
         self.publish_expiring_certificates(node);
         let mut readiness = Readiness::default();
         readiness.record(Check::StateVolume, self.check_state_dir());
-        readiness.record(Check::Configuration, self.check_node_file());
         readiness.record(Check::Tls, self.check_credentials());
         if self.config.is_witness() {
             return readiness;
@@ -213,6 +221,29 @@ impl Group for LocalChecks {
         }
         readiness
     }
+}
+
+/// Returns the blocked check if the agent would not start with the file at `path`, or has not.
+fn node_file_risk(path: &Path, rejection: Option<&Rejection>) -> Option<Reason> {
+    let check = || {
+        let (source, loaded) = Source::read(path)?;
+        if let Some(rejection) = rejection.filter(|it| it.text.as_ref() == Some(&source.text)) {
+            anyhow::bail!(rejection.why.clone());
+        }
+        Ok(agent_consensus::check_node_name(
+            &loaded.config.node.state_dir,
+            &loaded.config.node.name,
+        )?)
+    };
+    let error = check().err()?.to_string();
+    let error = limits::one_line(&Vec::from_iter(error.lines().map(str::trim)).join(" "));
+    Some(check::NODE_FILE_IS_VALID.blocked(
+        format!(
+            "the agent cannot use file \"{}\", and keeps its last valid version: {error}",
+            path.display()
+        ),
+        "Correct the file, and run \"sudo systemctl reload pgctl-agent\".",
+    ))
 }
 
 fn write_and_remove(path: &Path) -> io::Result<()> {

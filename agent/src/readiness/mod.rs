@@ -20,6 +20,7 @@ mod server;
 pub use results::Results;
 
 use crate::driver::node::Node;
+use crate::node_file::Rejection;
 use agent_core::readiness::Readiness;
 use agent_upgrade::NodeFile;
 use std::sync::Arc;
@@ -39,9 +40,9 @@ trait Group: Send + 'static {
     fn run(&mut self, node: &Arc<Node>, afresh: bool) -> Readiness;
 }
 
-/// Starts the checks. They run until `stop`.
-pub fn start(node: &Arc<Node>, file: &NodeFile, stop: &watch::Receiver<bool>) {
-    spawn(node, local::LocalChecks::new(file), stop);
+/// Starts the checks. They run until `stop`. `rejection` is why the agent has not started with `node.toml`.
+pub fn start(node: &Arc<Node>, file: &NodeFile, rejection: Option<Rejection>, stop: &watch::Receiver<bool>) {
+    spawn(node, local::LocalChecks::new(file, rejection), stop);
     if let Some((server, postgres)) = node.server.as_ref().zip(file.config.postgres.as_ref()) {
         spawn(
             node,

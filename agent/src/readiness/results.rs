@@ -29,8 +29,6 @@ struct Inner {
     /// The errors that occurred in actual use.
     errors: BTreeMap<Check, String>,
     settling: Settling,
-    /// The checks whose failure has been logged.
-    logged: Vec<Check>,
     profile: Option<Shared<ServerProfile>>,
     config_digests: Option<Shared<ConfigDigests>>,
     /// The parameters from `ALTER SYSTEM`, or `None` while they are unknown.
@@ -58,27 +56,12 @@ impl Results {
         results
     }
 
-    /// Returns the results to report, and logs the checks that have begun or ceased to fail.
+    /// Returns the results to report.
     #[must_use]
     pub fn current(&self) -> Readiness {
         let (mut inner, now) = (self.inner.lock(), self.clock.now());
         let latest = inner.combined(now);
-        let current = inner.settling.update(now, latest);
-        let logged = std::mem::replace(
-            &mut inner.logged,
-            current.failures().map(|(check, ..)| check).collect(),
-        );
-        drop(inner);
-        for (check, cause, remedy) in current.failures().filter(|(check, ..)| !logged.contains(check)) {
-            tracing::warn!(check = check.name(), cause, remedy, "a takeover check failed");
-        }
-        for check in logged
-            .iter()
-            .filter(|check| current.failures().all(|(failed, ..)| failed != **check))
-        {
-            tracing::info!(check = check.name(), "a takeover check no longer fails");
-        }
-        current
+        inner.settling.update(now, latest)
     }
 
     /// Makes `check` fail because of an `error` in actual use, until this is called with `None`.
@@ -117,18 +100,7 @@ impl Results {
     }
 
     pub(super) fn set_risks(&self, group: &'static str, risks: Vec<Reason>) {
-        let previous = self
-            .inner
-            .lock()
-            .risks
-            .insert(group, risks.clone())
-            .unwrap_or_default();
-        for risk in risks
-            .iter()
-            .filter(|risk| previous.iter().all(|it| it.id != risk.id))
-        {
-            tracing::warn!(check = risk.id, hint = risk.next, "{}", risk.found);
-        }
+        self.inner.lock().risks.insert(group, risks);
     }
 
     pub(super) fn set_config_digests(&self, digests: Option<Shared<ConfigDigests>>) {

@@ -16,6 +16,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 
+/// The feature level from which the parameters in `postgresql.conf` are compared between nodes.
+const FILE_PARAMETERS_LEVEL: u64 = 6;
 pub(super) const NAME: &str = "ready-server";
 /// How long a change of primary can postpone the checks.
 const MAX_POSTPONEMENT: Duration = Duration::from_millis(500);
@@ -191,9 +193,13 @@ impl Group for ServerGroup {
         let server = pg.as_ref().map_or(&Server::NoData, |pg| &pg.server);
         // A data directory that is being copied or restored does not have its final settings yet.
         let running = node.server.as_ref().filter(|_| server.answers_queries());
-        let alter_system = running.map(|it| it.instance.user_settings().alter_system_values());
-        node.readiness.set_alter_system(alter_system);
         let state = node.consensus.state();
+        // Older agents report only the values from ALTER SYSTEM, and would seem to differ.
+        let from_files = running.map(|it| match state.level >= FILE_PARAMETERS_LEVEL {
+            true => self.checks.file_parameters(),
+            false => it.instance.user_settings().alter_system_values(),
+        });
+        node.readiness.set_alter_system(from_files);
         let primary = self.primary_profile(node, &state, &node.reports.view());
         let known_primary = primary.as_ref().ok().and_then(Option::as_deref);
         let mut readiness = Readiness::default();

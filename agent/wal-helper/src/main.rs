@@ -1,7 +1,7 @@
 //! `pgctl-wal`, which PostgreSQL runs as `archive_command`, and as `restore_command` if an agent serves the WAL.
 //!
 //! ```text
-//! pgctl-wal SOCKET push %p
+//! pgctl-wal SOCKET push %p [--also COMMAND]
 //! pgctl-wal SOCKET get %f %p
 //! pgctl-wal SOCKET get-or-stream %f %p
 //! pgctl-wal SOCKET get-or-wait %f %p
@@ -19,6 +19,8 @@
 //!   promoted.
 //! * `get-or-wait` is for a server that is restored as a standby. It also exits with 1 on errors, after which the
 //!   server retries indefinitely.
+
+mod kept_command;
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -73,6 +75,9 @@ fn main() -> ExitCode {
             writeln!(io::stdout(), "pgctl-wal {}{commit}", env!("CARGO_PKG_VERSION")).map_or(FAILED, |()| 0)
         }
         [socket, "push", path] => push(Path::new(socket), path),
+        [socket, "push", path, "--also", command] => {
+            kept_command::push_and_run(Path::new(socket), path, command)
+        }
         [socket, "get", name, path] => get(
             Path::new(socket),
             &format!("get {name}"),
@@ -99,7 +104,7 @@ fn main() -> ExitCode {
         }
         _ => {
             log_error(
-                "usage: pgctl-wal SOCKET push %p | get %f %p | get-or-stream %f %p | get-or-wait %f %p",
+                "usage: pgctl-wal SOCKET push %p [--also COMMAND] | get %f %p | get-or-stream %f %p | get-or-wait %f %p",
             );
             // A mistyped `get` must stop the server too, instead of ending its recovery.
             return ExitCode::from(if words.get(1) == Some(&"get") { STOP } else { USAGE });

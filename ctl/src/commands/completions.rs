@@ -8,10 +8,13 @@ use crate::cli::Cli;
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::output;
-use agent_core::cluster::SETTING_KEYS;
+use crate::session::Intent;
+use agent_core::cluster::{KNOWN_TAGS, SETTING_KEYS};
 use clap::CommandFactory;
 use clap_complete::env::Shells;
 use clap_complete::{ArgValueCandidates, CompleteEnv, CompletionCandidate, Shell};
+use proto::archive::ListBackupsRequest;
+use proto::archive::archive_client::ArchiveClient;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -23,7 +26,7 @@ const ZSH_AUTOLOAD: &str = "\n[[ $funcstack[1] != _pgctl ]] || _clap_dynamic_com
 
 /// Print a shell completion script
 ///
-/// Node names and the PostgreSQL parameters that are set are offered if the user may contact an agent.
+/// Node names, backups and the PostgreSQL parameters that are set are offered if the user may contact an agent.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -64,6 +67,8 @@ fn with_candidates(command: clap::Command) -> clap::Command {
         Some([name]) if name == "NODE" => arg.add(ArgValueCandidates::new(nodes)),
         Some([name]) if name == "KEY" => arg.add(ArgValueCandidates::new(|| settings(""))),
         Some([name]) if name == "KEY=VALUE" => arg.add(ArgValueCandidates::new(|| settings("="))),
+        Some([name]) if name == "BACKUP" => arg.add(ArgValueCandidates::new(backups)),
+        _ if arg.get_id() == "tags" => arg.add(ArgValueCandidates::new(tags)),
         _ => arg,
     });
     command.mut_subcommands(with_candidates)
@@ -75,10 +80,40 @@ fn nodes() -> Vec<CompletionCandidate> {
     names.map(CompletionCandidate::new).collect()
 }
 
+fn backups() -> Vec<CompletionCandidate> {
+    let list = async |ctx: &CommandContext| {
+        let rpc = async |channel| {
+            ArchiveClient::new(channel)
+                .list_backups(ListBackupsRequest::default())
+                .await
+        };
+        Ok(ctx.session.call_with_channel(Intent::Read, rpc).await?.backups)
+    };
+    ask(list)
+        .into_iter()
+        .flatten()
+        .map(|backup| CompletionCandidate::new(backup.id))
+        .collect()
+}
+
+fn tags() -> Vec<CompletionCandidate> {
+    let names = KNOWN_TAGS.iter().filter(|_| !is_typing_a_value());
+    names
+        .map(|tag| CompletionCandidate::new(format!("{}=", tag.name)))
+        .collect()
+}
+
+/// bash splits `KEY=VALUE` into three words. Keys must not be offered as the value.
+fn is_typing_a_value() -> bool {
+    Vec::from_iter(std::env::args_os())
+        .iter()
+        .rev()
+        .take(2)
+        .any(|word| word == "=")
+}
+
 fn settings(suffix: &str) -> Vec<CompletionCandidate> {
-    // bash splits `KEY=VALUE` into three words. Keys must not be offered as the value.
-    let typed: Vec<_> = std::env::args_os().collect();
-    if typed.iter().rev().take(2).any(|word| word == "=") {
+    if is_typing_a_value() {
         return Vec::new();
     }
     let stored = ask(async |ctx| config::read(ctx).await).map(|stored| stored.settings);

@@ -5,6 +5,7 @@ mod edit;
 mod get;
 mod history;
 mod outcome;
+mod shadowed_rejects;
 
 use super::CommandContext;
 use crate::failure::Failure;
@@ -271,6 +272,18 @@ fn read_value(key: &str, text: &str) -> Result<String, Failure> {
 
 fn parse(given: &[String]) -> Result<Vec<Assignment>, Failure> {
     let assignment = |text: &String| match text.split_once('=') {
+        Some((key, _)) if key.starts_with("postgresql.") => {
+            let name = key
+                .trim_start_matches("postgresql.")
+                .trim_start_matches("parameters.");
+            let name = name
+                .strip_prefix("pg_")
+                .filter(|it| ["hba", "ident"].contains(it))
+                .unwrap_or(name);
+            Err(Failure::usage(format!(
+                "\"{key}\" is Patroni's key; did you mean postgres.{name}?"
+            )))
+        }
         Some((key, value)) if !key.trim().is_empty() => Ok(Assignment {
             key: key.trim().to_owned(),
             value: read_value(key.trim(), value.trim())?,

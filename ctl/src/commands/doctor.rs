@@ -209,7 +209,10 @@ const CHECKS: &[Check] = &[
         finding::SEQUENCE_END.id,
         Severity::Danger,
         "SELECT format('sequence %I.%I has used %s%% of its range', schemaname, sequencename, round(100 * last_value::numeric / max_value)),
-                format('First change each column that uses it to bigint. Then run \"ALTER SEQUENCE %I.%I AS bigint NO MAXVALUE\".', schemaname, sequencename)
+                CASE WHEN max_value = 9223372036854775807 THEN 'No larger type exists. Renumber the keys, or restart the sequence in an unused range, such as the negative one.'
+                     WHEN (data_type::text, max_value) IN (('integer', 2147483647), ('smallint', 32767))
+                     THEN format('First change each column that uses it to bigint. Then run \"ALTER SEQUENCE %I.%I AS bigint NO MAXVALUE\".', schemaname, sequencename)
+                     ELSE format('Its MAXVALUE is set to %s. If the application allows larger values, raise that with ALTER SEQUENCE.', max_value) END
          FROM pg_sequences WHERE increment_by > 0 AND NOT cycle AND last_value::numeric - greatest(min_value, 0) > 0.8 * (max_value::numeric - greatest(min_value, 0))",
     ),
 ];

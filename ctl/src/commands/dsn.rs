@@ -66,7 +66,7 @@ pub struct DsnOptions {
     #[arg(long = "database", short = 'd', alias = "dbname", value_name = "NAME")]
     pub(super) dbname: Option<String>,
     /// Database user name
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, short = 'U', value_name = "NAME")]
     pub(super) user: Option<String>,
     /// Require TLS with server verification, and add the cluster's CA certificates to this file
     #[arg(long, value_name = "FILE")]
@@ -167,6 +167,18 @@ async fn servers(ctx: &CommandContext, options: &DsnOptions) -> Result<Vec<(Stri
             hint: "Check the members with \"pgctl list\".".to_owned(),
         });
     }
+    // libpq tries no further host after one that rejects the login.
+    for member in cluster
+        .members
+        .iter()
+        .filter(|it| !options.is_primary() && it.kind == "data" && is_never_promoted(it))
+    {
+        eprintln!(
+            "warning: the login rules of node \"{}\" are not compared with the primary's, because it is never promoted \
+             automatically; a client that it rejects tries no other host",
+            member.name
+        );
+    }
     if let Some(file) = &options.tls {
         ca_file::write(ctx, &cluster, file).await?;
     }
@@ -174,7 +186,7 @@ async fn servers(ctx: &CommandContext, options: &DsnOptions) -> Result<Vec<(Stri
 }
 
 /// Returns the host and port of every data node. The primary comes first, so that clients that need it find it on the
-/// first attempt.
+/// first attempt. Standbys that may have their own login rules come last, so that those clients never get to them.
 pub(super) fn hosts(cluster: &Cluster) -> Vec<(String, String)> {
     let mut members: Vec<_> = cluster
         .members
@@ -182,7 +194,7 @@ pub(super) fn hosts(cluster: &Cluster) -> Vec<(String, String)> {
         .filter(|member| member.kind == "data")
         .collect();
     // `holder` marks the lease holder, which is the primary.
-    members.sort_by_key(|member| !member.holder);
+    members.sort_by_key(|member| (!member.holder, is_never_promoted(member)));
     let address = |text: &str| {
         text.rsplit_once(':')
             .map(|(host, port)| (host.to_owned(), port.to_owned()))
@@ -191,6 +203,16 @@ pub(super) fn hosts(cluster: &Cluster) -> Vec<(String, String)> {
         .into_iter()
         .filter_map(|member| address(&member.postgres))
         .collect()
+}
+
+fn is_never_promoted(member: &proto::control::Member) -> bool {
+    let tag = |name: &str| member.tags.get(name).map(String::as_str);
+    let is_delayed = tag("delay")
+        .and_then(agent_core::cluster::parse_delay_ms)
+        .is_some_and(|ms| ms > 0);
+    let is_excluded =
+        member.nofailover || tag("nofailover") == Some("true") || tag("failover_priority") == Some("0");
+    !member.holder && (is_excluded || is_delayed)
 }
 
 fn target_session_attrs(role: Role) -> &'static str {

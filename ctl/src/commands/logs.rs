@@ -77,23 +77,45 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     print_server_log(&data_dir, args).await
 }
 
+/// Prints the last lines, and with `--follow` the later ones.
 async fn print_journal(args: &Args) -> Result<(), Failure> {
+    let print = |line: &str| output::one_line(format!("agent  | {line}"));
+    // The journal is read backward, because it is not known how many of its lines are omitted.
+    let mut recent = Vec::new();
+    read_journal(&["--reverse"], |line| {
+        recent.push(line.to_owned());
+        Ok(recent.len() < args.lines)
+    })
+    .await?;
+    recent
+        .iter()
+        .take(args.lines)
+        .rev()
+        .try_for_each(|line| print(line))?;
+    match args.follow {
+        true => read_journal(&["--follow", "--lines=0"], |line| print(line).map(|()| true)).await,
+        false => Ok(()),
+    }
+}
+
+/// Passes each relevant line to `take`, for as long as that returns true.
+async fn read_journal(
+    options: &[&str],
+    mut take: impl FnMut(&str) -> Result<bool, Failure>,
+) -> Result<(), Failure> {
     let failed = |why: String| {
         Failure::local(format!(
             "could not read the journal: {why}; without systemd, the agent logs to its standard error"
         ))
     };
-    let mut journal = tokio::process::Command::new("journalctl");
-    journal.args([
-        "--quiet",
-        "--no-pager",
-        "--output=short-iso",
-        "--unit=pgctl-agent",
-    ]);
-    journal
-        .arg(format!("--lines={}", args.lines))
-        .args(args.follow.then_some("--follow"));
-    let mut journal = journal
+    let mut journal = tokio::process::Command::new("journalctl")
+        .args([
+            "--quiet",
+            "--no-pager",
+            "--output=short-iso",
+            "--unit=pgctl-agent",
+        ])
+        .args(options)
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
@@ -101,13 +123,26 @@ async fn print_journal(args: &Args) -> Result<(), Failure> {
     if let Some(output) = journal.stdout.take() {
         let mut lines = BufReader::new(output).split(b'\n');
         while let Ok(Some(line)) = lines.next_segment().await {
-            output::one_line(format!("agent  | {}", String::from_utf8_lossy(&line)))?;
+            let line = String::from_utf8_lossy(&line);
+            if !is_about_leftover_processes(&line) && !take(&line)? {
+                return Ok(());
+            }
         }
     }
     match journal.wait().await.map_err(|error| failed(error.to_string()))? {
         status if status.success() => Ok(()),
         status => Err(failed(status.to_string())),
     }
+}
+
+/// At each restart of the agent, systemd logs these lines for each process of the server, which is meant to keep running.
+fn is_about_leftover_processes(line: &str) -> bool {
+    let texts = [
+        "Found left-over process",
+        "remains running after unit stopped",
+        "This usually indicates unclean termination",
+    ];
+    line.contains(" systemd[1]: ") && texts.iter().any(|text| line.contains(text))
 }
 
 /// Returns the data directory, or `None` on a witness, which runs no server.

@@ -135,15 +135,9 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
         Verb::Remove { name, yes } => {
             super::slot_warnings::before_discarding(&ctx.session.cluster().await?, name);
             confirm(&format!("Remove {name} from the cluster permanently?"), *yes)?;
-            let request = RemoveMemberRequest {
-                request: Session::request_id(),
-                name: name.clone(),
-            };
-            let rpc = async |mut client: Client| client.remove_member(request.clone()).await;
-            let session = ctx.session.clone().with_min_timeout(REMOVAL_TIMEOUT);
-            let change = session.call(Intent::Write, rpc).await?;
+            let change = remove(&ctx.session, name).await?;
             let message = format!(
-                "node \"{name}\" removed; stop its agent, and empty its state directory before adding it again"
+                "node \"{name}\" removed; to use its machine again, run \"sudo pgctl leave --node\" there"
             );
             report(ctx, &change, &message, "the node is not a member")
         }
@@ -257,9 +251,31 @@ async fn list(ctx: &CommandContext) -> Result<(), Failure> {
     output::table(&headings, members.iter().map(row))
 }
 
+pub(super) async fn remove(session: &Session, name: &str) -> Result<proto::control::Change, Failure> {
+    let request = RemoveMemberRequest {
+        request: Session::request_id(),
+        name: name.to_owned(),
+    };
+    let rpc = async |mut client: Client| client.remove_member(request.clone()).await;
+    session
+        .clone()
+        .with_min_timeout(REMOVAL_TIMEOUT)
+        .call(Intent::Write, rpc)
+        .await
+}
+
 fn parse_tag(text: &str) -> Result<(String, String), Failure> {
     match text.split_once('=') {
-        Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
+        Some((name, value)) if !name.is_empty() => {
+            let names = agent_core::cluster::KNOWN_TAGS.map(|tag| tag.name);
+            let is_close = |known: &&&str| strsim::damerau_levenshtein(known, name) <= known.len() / 4;
+            if let Some(known) = names.iter().find(is_close).filter(|_| !names.contains(&name)) {
+                effect::warn(&format!(
+                    "tag \"{name}\" has no effect on the agents; did you mean \"{known}\"?"
+                ));
+            }
+            Ok((name.to_owned(), value.to_owned()))
+        }
         _ => Err(Failure::usage(format!(
             "invalid tag {text:?}: expected NAME=VALUE"
         ))),

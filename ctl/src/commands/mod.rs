@@ -19,6 +19,7 @@ pub mod fence;
 pub mod generate;
 pub mod history;
 pub mod import;
+pub mod leave;
 pub mod list;
 pub mod logs;
 pub mod maintenance;
@@ -44,6 +45,7 @@ mod select_agent;
 pub mod setup;
 pub mod site;
 mod slot_warnings;
+pub mod standalone;
 pub mod status;
 pub mod subscription;
 pub mod switchover;
@@ -98,7 +100,7 @@ fn select_data_nodes<'a>(cluster: &'a Cluster, named: &[String]) -> Result<Vec<&
 pub async fn run(globals: &Globals, command: Command) -> Result<ExitCode, Failure> {
     // These commands use an option without creating a session from it.
     let other_uses: &[&str] = match command {
-        Command::Init(_) | Command::Join(_) => &["timeout"],
+        Command::Init(_) | Command::Join(_) | Command::Leave(_) => &["timeout"],
         Command::Context(_) => &["secret_file"],
         _ => &[],
     };
@@ -129,8 +131,10 @@ async fn dispatch(globals: &Globals, command: Command) -> Result<ExitCode, Failu
         Command::Status(args) if args.nagios => {
             return safety::check(async { safety::settled_cluster(&ctx()?.session).await }.await);
         }
-        Command::Init(args) => setup::init(globals, &args).await,
-        Command::Join(args) => setup::join(globals, &args).await,
+        Command::Init(args) => setup::init(globals, *args).await,
+        Command::Join(args) => setup::join(globals, args).await,
+        Command::Leave(args) => leave::run(globals, &args).await,
+        Command::Standalone(args) => standalone::run(globals, &args).await,
         Command::Logs(args) => logs::run(globals, &args).await,
         Command::Report(args) => report::run(&ctx()?, &args).await,
         Command::Man(args) => man::run(&args, Cli::command()),

@@ -5,6 +5,7 @@
 //! it is dropped unless `finish` has been called.
 
 mod backups;
+mod checklist;
 mod machine;
 mod network;
 mod node_file;
@@ -12,7 +13,7 @@ mod prerequisites;
 mod previous_settings;
 mod rebuild;
 mod repositories;
-mod service;
+pub(super) mod service;
 mod shared;
 mod token;
 mod volumes;
@@ -39,7 +40,7 @@ use std::path::{Path, PathBuf};
 /// only starts the agent and prints a new join command.
 ///
 /// With --repository, it schedules backups, verification and a restore drill, and backs up a new database. Nothing is
-/// deleted until you set a retention policy.
+/// deleted without --retention. The archive_command of an adopted database keeps running.
 ///
 /// With --from-repository, it rebuilds a lost cluster: it restores the database, the settings and the shared
 /// configuration, takes over the archive, and lists what it could not restore. With --clone, it creates an independent
@@ -49,6 +50,7 @@ use std::path::{Path, PathBuf};
 Examples:
   pgctl init
   pgctl init --repository /srv/backups --initdb-option=--locale=en_US.UTF-8
+  pgctl init --repository /srv/backups --retention 14d --server-name db.example.com --rollout-role app_owner
   pgctl init --data-dir /var/lib/postgresql/15/main
   pgctl init --from-repository /srv/backups --repository-key-file repository.key
   pgctl init --from-repository s3://backups/pg --clone --to-time '2026-11-21 14:02:59+01'")]
@@ -59,6 +61,8 @@ pub struct InitArgs {
     /// Number of times that the printed join token can fetch the cluster secret [default: no limit]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..))]
     token_uses: Option<u8>,
+    #[command(flatten)]
+    checklist: checklist::ChecklistArgs,
     #[command(flatten)]
     options: Options,
     #[command(flatten)]
@@ -152,6 +156,17 @@ struct NodeOptions {
     replaced_state_files: &'static [&'static str],
 }
 
+impl Options {
+    /// Prepares a machine that has left its cluster for a new setup, which by default `adopts` its server again.
+    fn reuse_node_that_has_left(&mut self, adopts: bool) -> Result<(), Failure> {
+        let data_dir = super::leave::set_aside_if_left(&self.config)?;
+        if adopts && !self.node.witness && self.node.data_dir.is_none() {
+            self.node.data_dir = data_dir;
+        }
+        Ok(())
+    }
+}
+
 impl NodeOptions {
     fn state_dir(&self) -> Result<PathBuf, Failure> {
         absolute(self.state_dir.as_deref().unwrap_or(Path::new("/var/lib/pgctl")))
@@ -167,7 +182,10 @@ fn setup_error(message: String, hint: &str) -> Failure {
 }
 
 /// Runs `pgctl init`: writes the configuration unless it exists, starts the agent, and prints the join command.
-pub async fn init(globals: &Globals, args: &InitArgs) -> Result<(), Failure> {
+pub async fn init(globals: &Globals, mut args: InitArgs) -> Result<(), Failure> {
+    args.options
+        .reuse_node_that_has_left(args.rebuild.from_repository.is_none())?;
+    let args = &args;
     let Options { node, config, .. } = &args.options;
     if node.witness {
         return Err(Failure::usage(
@@ -187,6 +205,7 @@ pub async fn init(globals: &Globals, args: &InitArgs) -> Result<(), Failure> {
         let (file, rebuilt) = Box::pin(rebuild::run(globals.output, args, location)).await?;
         (file, Some(rebuilt))
     } else if let Some(file) = NodeFile::existing(config, node, args.cluster_name.as_deref())? {
+        args.checklist.require_in(&file)?;
         (file, None)
     } else {
         (configure_first_node(args).await?, None)
@@ -220,7 +239,7 @@ pub async fn init(globals: &Globals, args: &InitArgs) -> Result<(), Failure> {
         // An adopted database may take hours to back up, and may need a restart before it archives.
         let backs_up = waits && !has_data && !node.no_repository_check;
         let has_backup = backs_up && backups::take_first(&session, file.name()?).await;
-        backups::print_schedules(&file, settings.as_ref());
+        backups::print_schedules(&file, settings.as_ref(), args.checklist.has_retention());
         if !has_backup {
             backups::print_missing_backup(has_data);
         }
@@ -265,6 +284,7 @@ async fn configure_first_node(args: &InitArgs) -> Result<NodeFile, Failure> {
     let cluster_name = args.cluster_name.as_deref().unwrap_or("main");
     // Each `None` here and in the next call means that there is no existing cluster to join.
     let mut file = NodeFile::new(config, node, cluster_name, machine::address(node, None)?, None)?;
+    args.checklist.apply(&mut file)?;
     network::check_ports(&file, None).await?;
     prerequisites::check(&file, &BTreeMap::new())?;
     let expected = repositories::Expected {
@@ -273,11 +293,6 @@ async fn configure_first_node(args: &InitArgs) -> Result<NodeFile, Failure> {
         may_initialize: true,
     };
     repositories::check(&file, node, &expected)?;
-    if expected.system_id.is_some() && node.repository.is_some() {
-        eprintln!(
-            "warning: the repository replaces any archive_command, so another backup tool would receive no more WAL"
-        );
-    }
     // A restored database may be meant to replace its source, which needs the new cluster's ID.
     if let Some(system_id) = &expected.system_id {
         match repositories::find_owned_archive(&file, node, system_id).await {
@@ -296,7 +311,9 @@ async fn configure_first_node(args: &InitArgs) -> Result<NodeFile, Failure> {
     initial.is_new = initial.state.settings.is_empty();
     file.move_hba_entries(&mut initial.state.settings);
     if node.repository.is_some() {
-        backups::add_schedules(&mut initial.state.settings);
+        backups::add_schedules(&mut initial.state.settings, args.checklist.has_retention());
+        args.checklist
+            .keep_archive_command(&file, &mut initial.state.settings)?;
     }
     if !initial.state.settings.is_empty() {
         new_files.push(initial_state_file(node, &initial)?);
@@ -347,7 +364,8 @@ async fn configure_joining_node(
 }
 
 /// Runs `pgctl join`: fetches the cluster secret, writes the configuration, registers the node and starts the agent.
-pub async fn join(globals: &Globals, args: &JoinArgs) -> Result<(), Failure> {
+pub async fn join(globals: &Globals, mut args: JoinArgs) -> Result<(), Failure> {
+    args.options.reuse_node_that_has_left(true)?;
     let Options { node, config, .. } = &args.options;
     // Parse the argument as an agent's address. `parse` takes and returns a list, which here has one element.
     let member = crate::context::parse([args.member.as_str()])?.concat();
@@ -362,7 +380,18 @@ pub async fn join(globals: &Globals, args: &JoinArgs) -> Result<(), Failure> {
         secret = new_secret_file(config, &fetch_secret(globals, &member, &token, config).await?)?;
     }
     let session = open_session(globals, &member, &secret_file)?;
-    let cluster = session.cluster().await?;
+    let cluster = session.cluster().await.map_err(|failure| match failure {
+        Failure::Unreachable { tried }
+            if secret.is_none() && tried.iter().any(|it| it.is_authentication_error) =>
+        {
+            let text = format!(
+                "this machine is set up for another cluster, with the secret \"{}\"",
+                secret_file.display()
+            );
+            setup_error(text, node_file::UNDO_HINT)
+        }
+        failure => failure,
+    })?;
     if globals.is_typed("cluster")
         && let Some(selected) = globals.selected_cluster().await?
     {

@@ -112,6 +112,11 @@ pub fn patronictl_hint(arguments: &[String], error: &clap::Error) -> Option<Stri
         _ => word,
     };
     let is_among = |commands: &[&str]| arguments.iter().any(|it| commands.contains(&it.as_str()));
+    if is_among(&["psql"]) && word.starts_with('-') && !["-r", "--member", "-m"].contains(&word.as_str()) {
+        return Some(format!(
+            "Put psql's own options after \"--\": pgctl psql -- {word} ..."
+        ));
+    }
     let advice = if context == ContextKind::InvalidSubcommand {
         // Only a top-level command counts: `pgctl backup remove` is a different mistake.
         let before = arguments.iter().skip(1).take_while(|it| *it != word);

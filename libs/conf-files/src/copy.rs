@@ -38,10 +38,11 @@ pub const COPY_FILE: &str = "pgctl.copy.conf";
 pub const PRELOADED: &str = "shared_preload_libraries";
 pub(crate) const WORKERS: &str = "max_logical_replication_workers";
 
-const CORE: [(Activity, &str, &str); 5] = [
+const CORE: [(Activity, &str, &str); 6] = [
     (Activity::Subscriptions, WORKERS, "0"),
     (Activity::Archiving, "archive_mode", "off"),
     (Activity::Archiving, "archive_command", ""),
+    (Activity::Archiving, "pgctl.archive_command", ""),
     (Activity::Archiving, "archive_cleanup_command", ""),
     (Activity::Archiving, "recovery_end_command", ""),
 ];

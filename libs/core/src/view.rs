@@ -78,6 +78,9 @@ pub struct PgObservation {
     /// Set if `pg_resetwal` has run on the data directory, and no server has since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wal_reset: Option<WalReset>,
+    /// Whether the server has run as a primary outside the agent's control, and may have commits that no other node has.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_outside_writes: bool,
     /// Whether the data directory was set up as a standby by something other than pgctl.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub external_standby: bool,
@@ -472,6 +475,7 @@ impl PgObservation {
             data: None,
             diverged: None,
             unrecovered: false,
+            has_outside_writes: false,
             external_standby: false,
             slot_names: None,
             disk_age_ms: None,

@@ -33,6 +33,8 @@ pub(crate) struct ArchiveCounters {
     pub last_archived: Option<(String, u64)>,
     /// The error message, and the Unix time in milliseconds.
     pub last_error: Option<(String, u64)>,
+    /// The error of the operator's archive command, unless its last run succeeded.
+    pub command_error: Option<String>,
     /// The last file that was reported as blocking the archiver.
     pub blocked_by: Option<String>,
 }

@@ -7,6 +7,7 @@
 //! Standbys archive too, but let the primary (`view.is_holder`) go first. An `incarnation` is this cluster's part of a
 //! repository.
 
+mod kept_command;
 mod outage;
 
 use crate::ArchiveConfig;

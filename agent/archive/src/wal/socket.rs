@@ -4,6 +4,9 @@
 //! The requests are `push PATH` (archive a file), `get NAME` (fetch a file and wait for it) and `follow NAME` (fetch
 //! for a standby, without a long wait). The reply is `ok`, `absent`, `content LENGTH` or an error message.
 //!
+//! For the operator's own archive command, `wrote NAME` asks whether it must run, and `command-result` reports `ok` or
+//! its error.
+//!
 //! A fetch may have a second line, `into PATH`, in the same write. The agent can then put the file there itself, and
 //! reply `linked LENGTH`. Earlier releases neither send nor read that line.
 
@@ -114,6 +117,18 @@ async fn handle_connection(
             Ok(()) => "ok".to_owned(),
             Err(error) => error.to_string(),
         },
+        Some(("wrote", name)) => {
+            let name = WalName::parse(name).filter(|_| !restore_source.is_active());
+            let pusher = Arc::clone(pusher);
+            let is_own = tokio::task::spawn_blocking(move || pusher.is_own_file(name?)).await?;
+            is_own
+                .map_or("unknown", |is_own| if is_own { "yes" } else { "no" })
+                .to_owned()
+        }
+        Some(("command-result", result)) => {
+            pusher.record_command_result((result != "ok").then(|| redact::text(result)));
+            "ok".to_owned()
+        }
         Some((verb @ ("get" | "follow"), name)) => {
             let Some(name) = WalName::parse(name) else {
                 return send_line(&mut writer, "absent").await;

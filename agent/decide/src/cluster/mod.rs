@@ -185,6 +185,9 @@ pub fn decide(view: &CoordinatorView<'_>) -> Decision<ClusterAction> {
     if view.state.cluster_id.is_empty() {
         return Decision::idle("not-founded");
     }
+    if view.state.departure.is_some() {
+        return Decision::idle("leaving");
+    }
     if let Some(decision) = pauses::decide(view).or_else(|| leadership::decide(view)) {
         return decision;
     }

@@ -22,6 +22,7 @@ mod former_primary;
 mod later_timelines;
 mod memory;
 mod not_streaming;
+mod outside_writes;
 mod paused;
 mod primary;
 mod promotion;
@@ -333,7 +334,7 @@ pub fn decide(view: &NodeView<'_>) -> Decision<NodeAction> {
     }
     let tenure = tenure::assess(view, None);
     let release = tenure.as_ref().and_then(|tenure| tenure.decision(view));
-    let mut decision = decide_with_divergence(view, release);
+    let mut decision = outside_writes::protect(view, decide_with_divergence(view, release));
     decision.reasons.extend(tenure.map(|tenure| tenure.reason()));
     decision.reasons.extend(unhealthy::reasons(view));
     decision.reasons.extend(config_alerts::reasons(view));

@@ -13,7 +13,7 @@ mod supervisor;
 mod wire;
 
 pub use process::{Freezer, GuardError, GuardHooks, run};
-pub use supervisor::{Guard, GuardProgram, receive, send};
+pub use supervisor::{Guard, GuardProgram, receive, retire, send};
 pub use wire::{FRAME_LEN, Frame};
 
 use socket2::{Domain, SockAddr, Socket, Type};

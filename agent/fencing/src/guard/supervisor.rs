@@ -241,6 +241,24 @@ impl GuardSupervisor {
     }
 }
 
+/// Ends the guard of `state_dir`, if there is one, so that it no longer kills the server. No agent may be running there.
+///
+/// # Errors
+/// Fails if the directory cannot be opened, or the guard does not exit.
+pub fn retire(state_dir: &std::path::Path) -> io::Result<()> {
+    let (path, begun) = (SocketPath::open(state_dir)?, Instant::now());
+    while let Ok(socket) = connect(&path) {
+        match begun.elapsed() {
+            waited if waited > START_TIMEOUT => return Err(io::ErrorKind::TimedOut.into()),
+            waited if waited > PING_TIMEOUT => terminate(&socket),
+            // The next round shows whether it has arrived.
+            _ => drop(send(&socket, Frame::Retire)),
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    Ok(())
+}
+
 /// Returns whether the guard answers a ping in time.
 fn responds(socket: &Socket) -> bool {
     if send(socket, Frame::Ping).is_err() {

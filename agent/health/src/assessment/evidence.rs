@@ -114,7 +114,7 @@ impl<'a> Evidence<'a> {
     }
 
     /// Returns whether this agent has fresh reports from a majority of the voters, counting itself.
-    pub(super) fn reaches_majority(&self) -> bool {
+    pub(crate) fn reaches_majority(&self) -> bool {
         let mut reached = self.responding();
         reached.insert(self.me);
         self.state.voters.is_majority(&reached)

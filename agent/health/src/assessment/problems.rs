@@ -124,9 +124,12 @@ impl NodeProblems<'_> {
     /// Reports the node's blocked checks, and a standby that is not streaming.
     fn blocked_checks(&mut self) {
         let report = self.report;
-        // Maintenance mode is a problem only if it makes a loss fatal.
         if let Some(fence) = self.evidence.state.fenced.get(&report.node) {
             self.add(problem::FENCED, &fence.reason);
+        }
+        let state = self.evidence.state;
+        if state.holder == Some(report.node) && state.maintenance.contains(&report.node) {
+            self.add(problem::PRIMARY_IN_MAINTENANCE, "");
         }
         // One slow observation of a loaded server is harmless. The probes show whether it lasts.
         let answers_probes = report.pg.as_ref().is_some_and(|pg| pg.probes.none_late());
@@ -196,7 +199,8 @@ impl NodeProblems<'_> {
             .unknowns()
             .map(|(check, why)| format!("{}: {why}", check.name()))
             .collect();
-        if !unknowns.is_empty() {
+        // The server of a fenced node is stopped, so some of its checks cannot run.
+        if !unknowns.is_empty() && !self.evidence.state.fenced.contains_key(&report.node) {
             self.add_unknown(problem::TAKEOVER_UNKNOWN, &unknowns.join("; "));
         }
     }
@@ -262,7 +266,14 @@ impl NodeProblems<'_> {
         } else if let Some(error) = &archive.record_error {
             self.add(problem::CONFIGURATION_NOT_STORED, error);
         }
+        if let Some(error) = &archive.command_error {
+            self.add(
+                problem::ARCHIVE_COMMAND_FAILS,
+                &format!("{error}; files waiting: {}", archive.ready),
+            );
+        }
         let (limit, cause) = match &archive.archiving_error {
+            None if archive.command_error.is_some() => return,
             Some(error) => (FAILING_ARCHIVER_DELAY, error.as_str()),
             None if archive.failed > 0 => (
                 DELAY_AFTER_ERRORS,

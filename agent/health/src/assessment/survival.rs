@@ -258,10 +258,12 @@ impl Remaining<'_> {
             let takes_logins = pg.server.answers_queries()
                 || pg.server.phase() == Some(ServerPhase::RefusingAgent)
                 || matches!(pg.server, Server::Unresponsive { .. });
-            let readiness = evidence.report(node).and_then(|it| it.readiness.as_ref());
-            let is_unchecked =
-                readiness.is_none_or(|it| it.unknowns().any(|(check, _)| check == Check::Clients));
-            if takes_logins && pg.probes.connections.is_some_and(|it| it.are_exhausted()) {
+            let is_unchecked = evidence.passes(node, Check::Clients) == Answer::Unknown;
+            // A client that verifies certificates gives up at an expired one.
+            let has_bad_certificate = evidence.passes(node, Check::Tls) == Answer::No;
+            if takes_logins
+                && (has_bad_certificate || pg.probes.connections.is_some_and(|it| it.are_exhausted()))
+            {
                 rejecting.insert(node);
             } else if takes_logins && is_unchecked {
                 unchecked.insert(node);

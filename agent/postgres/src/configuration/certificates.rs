@@ -31,6 +31,11 @@ pub(crate) fn remove_snakeoil(user_settings: &mut BTreeMap<String, String>) {
     }
 }
 
+/// Returns whether `file` is where some agent has stored a certificate that it derived from its cluster secret.
+pub(super) fn is_derived(file: &str) -> bool {
+    Path::new(file).is_absolute() && file.ends_with(&format!("{TLS_DIR_SUFFIX}/server.crt"))
+}
+
 /// The server's certificate and the verifier for other servers, if the cluster has a secret.
 #[derive(Default)]
 pub(crate) struct Certificates(Mutex<Option<LoadedCertificate>>);

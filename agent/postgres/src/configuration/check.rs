@@ -5,8 +5,10 @@ use crate::configuration::conf_text::quote_setting;
 use crate::configuration::config_errors::parse_problems;
 use crate::configuration::owned_settings::{managed_settings, same_value};
 use crate::configuration::rejected_settings::{config_check_output, with_suggestion};
+use crate::configuration::user_settings::OperatorSettings;
 use crate::processes::account::Account;
 use crate::processes::binaries::Binaries;
+use crate::readiness::proposed;
 use crate::{ConfigFiles, InstanceConfig, PgError, ServerConf};
 use agent_core::cluster::ServerSettings;
 use std::io::Write;
@@ -33,6 +35,18 @@ pub fn rejected_settings(config: &InstanceConfig) -> Result<Vec<String>, PgError
 }
 
 impl ConfigFiles<'_> {
+    /// Returns a message for each setting of `node.toml` with which this server would not start.
+    ///
+    /// # Errors
+    /// As for [`rejected_settings`].
+    pub fn validate_node_settings(self) -> Result<Vec<String>, PgError> {
+        let mut rejected = rejected_settings(self.config)?;
+        if rejected.is_empty() {
+            rejected = proposed::obstacles(self.instance, &self.config.parameters);
+        }
+        Ok(rejected)
+    }
+
     /// Returns a message for each of the cluster-wide `settings` that this server would reject or the agent would
     /// override.
     pub fn validate_settings(self, settings: &ServerSettings) -> Result<Vec<String>, PgError> {
@@ -44,6 +58,10 @@ impl ConfigFiles<'_> {
             ..self.config.clone()
         };
         let mut rejected = rejected_settings(&config)?;
+        if rejected.is_empty() {
+            let merged = OperatorSettings::merged(settings, &self.config.parameters, &[]);
+            rejected = proposed::obstacles(self.instance, &merged.parameters);
+        }
         // Also report parameters that the agent manages itself and would set to another value.
         let conf = ServerConf {
             settings: settings.clone(),
@@ -86,8 +104,25 @@ impl ConfigFiles<'_> {
 pub(crate) struct ScratchDir(pub std::path::PathBuf);
 
 impl ScratchDir {
+    const PREFIX: &str = "pgctl-check-";
+    /// No check takes this long.
+    const ABANDONED_AFTER: std::time::Duration = std::time::Duration::from_secs(600);
+
+    /// Removes the directories that killed processes have left, as far as the server's account may.
+    fn remove_abandoned(parent: &Path) {
+        for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
+            let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
+            if entry.file_name().to_string_lossy().starts_with(Self::PREFIX)
+                && age() > Some(Self::ABANDONED_AFTER)
+            {
+                let _ = os_account::remove_dir_all(entry.path());
+            }
+        }
+    }
+
     pub(crate) fn create_in(parent: &Path) -> Result<ScratchDir, PgError> {
-        let path = parent.join(format!("pgctl-check-{}", uuid::Uuid::new_v4()));
+        ScratchDir::remove_abandoned(parent);
+        let path = parent.join(format!("{}{}", ScratchDir::PREFIX, uuid::Uuid::new_v4()));
         os_account::managed::create_dir(&path, 0o700).map_err(PgError::file("create", &path))?;
         Ok(ScratchDir(path))
     }

@@ -224,6 +224,7 @@ impl ConfigFiles<'_> {
             return Ok(());
         };
         self.import_external_configuration()?;
+        self.remove_settings_of_departure()?;
         let managed = self.owned_settings(conf);
         let keep = |name: &str| {
             // A restored copy may have a recovery target here, which it has already passed.
@@ -362,7 +363,7 @@ impl ConfigFiles<'_> {
 
     /// Returns the password file for the WAL receiver. It has entries only for the upstreams of `conf`, so that a WAL
     /// receiver with an older configuration cannot log in again.
-    fn passfile_content(self, conf: &ServerConf) -> String {
+    pub(super) fn passfile_content(self, conf: &ServerConf) -> String {
         let Some(upstream) = &conf.upstream else {
             return String::new();
         };
@@ -454,13 +455,13 @@ fn append_section<'a>(text: &mut String, title: &str, settings: impl Iterator<It
     let _ = write!(text, "\n# {title}\n{lines}");
 }
 
-pub(super) fn settings_in(path: &Path) -> BTreeMap<String, String> {
+pub(crate) fn settings_in(path: &Path) -> BTreeMap<String, String> {
     let content = os_account::read(path).unwrap_or_default();
     parse_settings(&String::from_utf8_lossy(&content))
 }
 
 /// Returns the lines for which `keep` is true. Their bytes are preserved, because comments may be in any encoding.
-fn filter_lines(content: &[u8], keep: impl Fn(&str) -> bool) -> Vec<u8> {
+pub(crate) fn filter_lines(content: &[u8], keep: impl Fn(&str) -> bool) -> Vec<u8> {
     let mut kept = Vec::with_capacity(content.len());
     for line in content.split_inclusive(|byte| *byte == b'\n') {
         if keep(&String::from_utf8_lossy(line)) {
@@ -473,11 +474,12 @@ fn filter_lines(content: &[u8], keep: impl Fn(&str) -> bool) -> Vec<u8> {
     kept
 }
 
+pub(super) fn is_agent_include(line: &str) -> bool {
+    parse_setting(line).is_some_and(|(name, value)| name == "include" && value == INCLUDE_FILE)
+}
+
 /// Returns `content` with the agent's include line at the end and nowhere else.
 pub(crate) fn with_include_last(content: &[u8]) -> Vec<u8> {
-    let is_agent_include = |line: &str| {
-        parse_setting(line).is_some_and(|(name, value)| name == "include" && value == INCLUDE_FILE)
-    };
     let mut text = filter_lines(content, |line| !is_agent_include(line));
     text.extend_from_slice(INCLUDE_LINE.as_bytes());
     text.push(b'\n');

@@ -87,6 +87,33 @@ pub fn hba_entries(
     block
 }
 
+/// Returns the entries of [`hba_entries`] that remain without an agent: those of the superuser, standbys and clients.
+pub fn plain_hba_entries(credentials: &Credentials, superuser: &str, operator_lines: &[String]) -> String {
+    let (superuser, replication) = (format_role(superuser), quote_name(&credentials.replication_user));
+    let default = operator_lines
+        .is_empty()
+        .then_some("host all all all scram-sha-256");
+    let clients = Vec::from_iter(operator_lines.iter().map(String::as_str).chain(default)).join("\n");
+    format!(
+        "local all {superuser} peer map=pgctl\n\
+         local replication {superuser} peer map=pgctl\n\
+         host replication {replication} all scram-sha-256\n\
+         host {SLOT_SYNC_DATABASE} {replication} all scram-sha-256\n\
+         {clients}\n"
+    )
+}
+
+/// Returns `content` with `entries` in place of the agent's block. A later copy of one of them has no effect, and is
+/// omitted.
+pub fn with_plain_entries(content: &[u8], entries: &str) -> Vec<u8> {
+    let is_new = |line: &str| entries.lines().all(|entry| entry != line.trim_end());
+    [
+        entries.as_bytes(),
+        &super::conf::filter_lines(&without_block(content), is_new),
+    ]
+    .concat()
+}
+
 /// Returns the agent's block for `pg_ident.conf`. It maps root and the OS users of the server and the agent to the
 /// superuser, the rollout role, which executes schema changes, and the role of comparisons. The operator's entries follow.
 pub fn ident_entries(

@@ -21,6 +21,7 @@ pub(crate) mod node_files;
 pub(crate) mod operator_files;
 pub(crate) mod owned_settings;
 pub(crate) mod pending_restart;
+pub(crate) mod plain;
 mod publisher_block;
 pub(crate) mod rejected_settings;
 pub(crate) mod reload;

@@ -11,6 +11,7 @@ use crate::configuration::member_timeout::{self, MEMBER_TIMEOUT};
 use crate::data_directory::control_file::ControlData;
 use crate::replication::logical_slots::SlotSettings;
 use crate::{Credentials, InstanceConfig, ServerConf};
+use agent_core::cluster::KEPT_ARCHIVE_COMMAND;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
@@ -72,7 +73,7 @@ const REASON_IDENTITY: &str = "the agents use it to locate the server";
 const REASON_CAPACITY: &str = "standbys, backups and pg_rewind need enough connections and slots";
 const REASON_PRIMARY_LIMIT: &str = "a standby cannot start with a lower value than the primary's; \"pgctl restart --pending\" lowers \
      it on the primary first";
-const REASON_ARCHIVE: &str = "the agent archives WAL to the configured repositories";
+const REASON_ARCHIVE: &str = "the agent archives WAL to the configured repositories; a command in pgctl.archive_command runs in addition";
 const REASON_NO_UPSTREAM: &str = "a server without an upstream must not restore WAL from the archive";
 const REASON_TIMEOUT: &str = "a lost connection must be noticed within seconds";
 
@@ -311,13 +312,28 @@ pub fn managed_settings(
     }
 
     // Archiving. `wal_commands` is set if the agent archives WAL itself. Its `push` command archives one file.
+    let kept_command = user_settings
+        .get(KEPT_ARCHIVE_COMMAND)
+        .filter(|it| !it.trim().is_empty());
+    if let Some(command) = kept_command.filter(|_| config.wal_commands.is_none()) {
+        manage(
+            "archive_command",
+            command.clone(),
+            "pgctl.archive_command sets it",
+        );
+    }
     if let Some(commands) = &config.wal_commands {
         manage(
             "archive_mode",
             text("always"),
             "a standby archives the WAL that a failed primary had not archived yet",
         );
-        manage("archive_command", commands.push.clone(), REASON_ARCHIVE);
+        let also = kept_command.map(|it| format!(" --also {}", pg_quote::wal_command_word(it)));
+        manage(
+            "archive_command",
+            commands.push.clone() + &also.unwrap_or_default(),
+            REASON_ARCHIVE,
+        );
         if major >= 15 {
             manage("archive_library", String::new(), REASON_ARCHIVE);
         }

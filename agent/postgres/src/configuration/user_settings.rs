@@ -118,6 +118,16 @@ impl UserSettings<'_> {
         }
     }
 
+    /// Returns whether WAL goes to an archive that the operator manages, if archiving is on.
+    pub(crate) fn has_external_archive(self) -> bool {
+        let kept = || {
+            self.last_operator_settings()
+                .parameters
+                .remove(agent_core::cluster::KEPT_ARCHIVE_COMMAND)
+        };
+        self.config.wal_commands.is_none() || kept().is_some_and(|command| !command.trim().is_empty())
+    }
+
     /// Reads the values that were set with `ALTER SYSTEM`, except those that the next start moves to `postgresql.conf`.
     #[must_use]
     pub fn alter_system_values(self) -> BTreeMap<String, String> {

@@ -12,6 +12,7 @@ pub(crate) mod directories;
 pub(crate) mod durable_file;
 pub(crate) mod fork_point;
 pub(crate) mod initdb;
+mod outside_writes;
 pub(crate) mod replacement;
 pub(crate) mod restored;
 pub(crate) mod rewind;

@@ -17,6 +17,7 @@ mod directories;
 mod libraries;
 mod locales;
 mod primary_facts;
+pub(crate) mod proposed;
 mod replay;
 mod running_server;
 mod trial_start;
@@ -56,6 +57,8 @@ struct Settings {
     values: BTreeMap<String, String>,
     /// Those that are wanted, but are not in the files because the server has failed to start with them.
     withheld: BTreeMap<String, String>,
+    /// Those whose value comes from a file of the operator.
+    from_operator: BTreeMap<String, String>,
 }
 
 impl Settings {
@@ -63,8 +66,17 @@ impl Settings {
         // The login block names no real library.
         let mut lines = pg_conf_files::server_lines(data_dir);
         lines.retain(|line| !line.file.ends_with(crate::LOGIN_BLOCK_FILE));
+        let last = BTreeMap::from_iter(lines.into_iter().map(|line| (line.name.clone(), line)));
+        let is_agents = |file: &Path| {
+            file.file_name()
+                .is_some_and(|name| name.to_string_lossy().starts_with("pgctl."))
+        };
+        let operators = last.values().filter(|line| !is_agents(&line.file));
         Settings {
-            values: lines.into_iter().map(|line| (line.name, line.value)).collect(),
+            from_operator: operators
+                .map(|line| (line.name.clone(), line.value.clone()))
+                .collect(),
+            values: last.into_values().map(|line| (line.name, line.value)).collect(),
             withheld: BTreeMap::new(),
         }
     }
@@ -235,6 +247,11 @@ impl ServerChecks {
             Err(Problem::Failed { cause, .. }) => Some(cause),
             Ok(()) | Err(Problem::Unknown { .. }) => None,
         })
+    }
+
+    /// Returns the parameters that take their value from `postgresql.conf`, its includes or `ALTER SYSTEM`.
+    pub fn file_parameters(&mut self) -> BTreeMap<String, String> {
+        self.read_settings().from_operator
     }
 
     fn read_settings(&mut self) -> Settings {

@@ -90,6 +90,14 @@ impl Lifecycle<'_> {
         if self.instance.logical_slots().stage_missing_slots(conf).await {
             prepare(true).await?;
         }
+        self.launch(conf).await
+    }
+
+    /// Starts a server on the prepared data directory, and waits until it has locked it.
+    pub(super) async fn launch(self, conf: &ServerConf) -> Result<(), PgError> {
+        self.instance
+            .run_blocking(|instance| instance.data_directory().forget_known_start())
+            .await?;
         let pid = self.spawn_server(conf)?;
         if let Err(source) = self.record_identity(pid, true, STARTUP_TIMEOUT).await {
             // The server serves no writes yet, and must not survive without a recorded identity.
@@ -125,6 +133,7 @@ impl Lifecycle<'_> {
         if let Some(why) = crate::data_directory::data_id::exclusive_backup_obstacle(data_dir) {
             return Err(unusable(why));
         }
+        self.instance.data_directory().keep_evidence_of_outside_writes()?;
         self.remove_stale_locks()?;
         crate::replication::logical_slots::remove_damaged_own_slots(data_dir)?;
         self.prepare_socket_dir()?;

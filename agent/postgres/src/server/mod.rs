@@ -15,6 +15,7 @@ mod promotion_record;
 pub(crate) mod replay;
 pub(crate) mod shutdown;
 pub(crate) mod socket_dir;
+pub(crate) mod unmanaged;
 
 use crate::{Instance, InstanceConfig};
 

@@ -117,8 +117,7 @@ impl WalArchiver<'_> {
             })
         };
         self.instance.run_blocking(remove_marks).await?;
-        // With `wal_commands`, pgctl archives the WAL itself.
-        if self.config.wal_commands.is_some() {
+        if !self.instance.user_settings().has_external_archive() {
             return Ok(());
         }
         let session = self

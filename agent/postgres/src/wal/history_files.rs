@@ -111,12 +111,11 @@ impl WalFiles<'_> {
         self,
         timelines: impl Iterator<Item = TimelineId>,
     ) -> Result<(), PgError> {
-        // `wal_commands` is set if pgctl archives the WAL, and `None` if that is left to the operator.
-        let content = match self.config.wal_commands {
+        let content = match self.instance.user_settings().has_external_archive() {
             // Agents of earlier releases recognize only this form as a placeholder, and keep it out of their
             // repositories.
-            Some(_) => TimelineHistory::PLACEHOLDER,
-            None => TimelineHistory::PORTABLE_PLACEHOLDER,
+            false => TimelineHistory::PLACEHOLDER,
+            true => TimelineHistory::PORTABLE_PLACEHOLDER,
         };
         let path = |timeline| wal_files::history_path(&self.config.data_dir, timeline);
         durable_file::replace_all(&timelines.map(path).collect::<Vec<_>>(), content, 0o600)

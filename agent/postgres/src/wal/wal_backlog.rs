@@ -171,9 +171,12 @@ impl WalArchiver<'_> {
         if command.is_empty() || !setting("archive_library").is_empty() {
             return Ok(());
         }
+        // Standbys do not run a kept command, so only this node can give it the segments that it wrote.
+        let others_archive = mode_is_always && setting(agent_core::cluster::KEPT_ARCHIVE_COMMAND).is_empty();
         let mut failures = Vec::new();
         for segment in waiting {
-            if !backlog.includes(segment.timeline, segment.end, mode_is_always) {
+            let includes = |others_archive| backlog.includes(segment.timeline, segment.end, others_archive);
+            if !includes(mode_is_always) && !includes(others_archive) {
                 continue;
             }
             match self.archive_segment(command, &segment, mode_is_always).await {

@@ -4,7 +4,7 @@
 use crate::driver::error::TaskError;
 use crate::driver::node::Node;
 use crate::driver::retry_log::{Failures, warn_if};
-use agent_core::cluster::Command;
+use agent_core::cluster::{Command, Rejected};
 use agent_ports::ProposeError;
 use agent_ports::wall_time::stamp as wall;
 use std::sync::Arc;
@@ -32,8 +32,16 @@ pub async fn propose_until_committed(node: &Arc<Node>, command: Command) -> Resu
 
 /// Proposes `command` once.
 pub(super) async fn propose(node: Arc<Node>, command: Command) -> Result<(), TaskError> {
-    node.consensus.propose(command, PROPOSAL_TIMEOUT).await?;
-    Ok(())
+    match node.consensus.propose(command, PROPOSAL_TIMEOUT).await {
+        // The state has moved on since the decision, and the next one uses it.
+        Err(ProposeError::Rejected(Rejected::Conflict { id, .. }))
+            if ["sync-walk-overtaken", "leaving"].contains(&id.as_str()) =>
+        {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            Ok(())
+        }
+        result => Ok(result.map(drop)?),
+    }
 }
 
 /// Records a cluster event for operators, in the background. `kind` is its machine-readable ID, and `text` gets this

@@ -29,6 +29,8 @@ pub(super) struct DriverState {
     pub memory: Memory,
     pub applied: applied::AppliedState,
     pub backup_search: backup_search::BackupSearch,
+    /// The last postmaster that was recorded as being under the agent's control.
+    pub controlled_postmaster: Option<i32>,
     pub explanation: explanation::Explanation,
     /// When and why the latest pledge could not be written.
     pub pledge_error: Option<(MonoTime, String)>,

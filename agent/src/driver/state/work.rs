@@ -85,6 +85,8 @@ pub enum BackgroundTask {
     RestoreAgentLines,
     /// Finds the end of WAL during bootstrap.
     ScanWal,
+    /// Records that the running server is under the agent's control.
+    RecordControl,
     /// Stops the server so that it cannot acknowledge writes.
     Fence,
 }
@@ -106,6 +108,7 @@ impl BackgroundTask {
             BackgroundTask::ReplayConflicts => "terminate the sessions that block replay",
             BackgroundTask::RestoreAgentLines => "restore the agent's lines in the configuration files",
             BackgroundTask::ScanWal => "find the end of WAL",
+            BackgroundTask::RecordControl => "record the start of the server",
             BackgroundTask::Fence => "fence the server",
         }
     }

@@ -56,6 +56,9 @@ pub enum ReleaseError {
     /// The node cannot write its Raft log, so it would never learn of a grant.
     #[error("{0}")]
     RaftLog(String),
+    /// The primary runs without its agent, so nothing would stop it.
+    #[error("{0}")]
+    StandalonePrimary(String),
     #[error(transparent)]
     Interrupted(#[from] tokio::task::JoinError),
     #[error(transparent)]
@@ -82,6 +85,9 @@ pub async fn release(node: &Arc<Node>, request: PledgeRequest) -> Result<Release
     }
     if let Some(error) = node.consensus.write_error() {
         return Err(ReleaseError::RaftLog(error));
+    }
+    if let Some(reason) = crate::driver::standalone_primary::obstacle(node).await {
+        return Err(ReleaseError::StandalonePrimary(reason.found));
     }
     if let (Some(lsn), Some(server)) = (wait_for, &node.server) {
         wait_for_wal(server, lsn).await;

@@ -36,7 +36,8 @@ pub(crate) const CONFIG_FILE: &str = "node.toml";
 /// The file with the ID of the upgrade that owns the directories. Only what an upgrade has created is ever removed.
 pub(crate) const OWNER_FILE: &str = "upgrade.id";
 /// Environment variables that are meant for this agent only.
-const UNINHERITED_VARIABLES: [&str; 4] = [
+const UNINHERITED_VARIABLES: [&str; 5] = [
+    "STATE_DIRECTORY",
     "NOTIFY_SOCKET",
     "WATCHDOG_USEC",
     "RUNTIME_DIRECTORY",

@@ -95,7 +95,11 @@ pub async fn list(globals: &Globals, which: &Repositories) -> Result<(), Failure
             note(backup),
         ]
     });
-    output::table(&headings, rows)
+    output::fitted_table(
+        &headings,
+        &["STOP", "TIMELINE", "DURATION", "STORED", "NODE", "SIZE"],
+        rows,
+    )
 }
 
 pub async fn show(globals: &Globals, which: &Repositories, id: &str) -> Result<(), Failure> {

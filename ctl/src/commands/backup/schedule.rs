@@ -68,14 +68,22 @@ fn print(format: Format, reply: &ScheduleReply) -> Result<(), Failure> {
         return output::json(reply);
     }
     let headings = ["JOB", "SCHEDULE", "NEXT", "RUNNING", "LAST SUCCESS", "NODE"];
-    output::table(&headings, reply.work.iter().map(job_row))?;
+    output::fitted_table(
+        &headings,
+        &["NODE", "RUNNING", "NEXT"],
+        reply.work.iter().map(job_row),
+    )?;
     if reply.records.is_empty() {
         return Ok(());
     }
     output::line("")?;
     let headings = ["ENDED", "JOB", "OUTCOME", "ATTEMPT", "NODE", "DURATION", "DETAIL"];
     let skipped = reply.records.len().saturating_sub(MAX_TABLE_RECORDS);
-    output::table(&headings, reply.records.iter().skip(skipped).map(record_row))
+    output::fitted_table(
+        &headings,
+        &["ATTEMPT", "DURATION", "NODE"],
+        reply.records.iter().skip(skipped).map(record_row),
+    )
 }
 
 fn job_row(work: &ScheduledWork) -> Vec<String> {

@@ -48,6 +48,11 @@ pub(super) async fn confirm(ctx: &CommandContext, assignments: &[Assignment]) ->
     if !changes_postgres {
         return Ok(());
     }
+    for list in assigned.iter().filter(|it| it.key == "postgres.hba") {
+        super::shadowed_rejects::find(&list.value)
+            .iter()
+            .for_each(|warning| effect::warn(warning));
+    }
     let servers: Vec<&Member> = cluster
         .members
         .iter()

@@ -145,7 +145,9 @@ pub(super) async fn hand_over(setup: &RecoverySetup<'_>, account: &Account) -> R
     let must_copy_wal = setup.copies_wal();
     if must_copy_wal {
         let (user, repository) = (account.name(), &setup.config.name);
-        eprintln!("copying WAL into \"{data}\": user \"{user}\" cannot read repository \"{repository}\"");
+        eprintln!(
+            "copying WAL into \"{data}\", so that user \"{user}\" needs no access to repository \"{repository}\""
+        );
     }
     let copied = setup.hand_over().await.map_err(repository_failure)?;
     if must_copy_wal {

@@ -23,8 +23,18 @@ const SCHEDULES: [(&str, &str, &str); 4] = [
     ),
 ];
 
-pub(super) fn add_schedules(settings: &mut BTreeMap<String, String>) {
-    settings.extend(SCHEDULES.map(|(key, value, _)| (key.to_owned(), value.to_owned())));
+const EXPIRATION: (&str, &str, &str) = (
+    "expire_schedule",
+    "0 3 * * *",
+    "expiration every day at 03:00 UTC",
+);
+
+fn schedules(has_retention: bool) -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
+    SCHEDULES.into_iter().chain(has_retention.then_some(EXPIRATION))
+}
+
+pub(super) fn add_schedules(settings: &mut BTreeMap<String, String>, has_retention: bool) {
+    settings.extend(schedules(has_retention).map(|(key, value, _)| (key.to_owned(), value.to_owned())));
 }
 
 /// Takes the first backup, and returns whether it is complete. The cluster exists either way, so a failure is a warning.
@@ -43,19 +53,22 @@ pub(super) async fn take_first(session: &Session, node: &str) -> bool {
 }
 
 /// `settings` are the cluster's, if it is running.
-pub(super) fn print_schedules(file: &NodeFile, settings: Option<&Settings>) {
+pub(super) fn print_schedules(file: &NodeFile, settings: Option<&Settings>, has_retention: bool) {
     eprintln!("These jobs are scheduled; change them with \"pgctl config set\":");
-    for (key, initial, meaning) in SCHEDULES {
+    for (key, initial, meaning) in schedules(has_retention) {
         let setting = settings.and_then(|all| all.settings.iter().find(|it| it.key == key));
         let value = setting.map_or(initial, |it| &it.value);
         let meaning = if value == initial { meaning } else { "" };
         eprintln!("  {:<30}{meaning}", format!("{key}='{value}'"));
     }
+    if has_retention {
+        return;
+    }
     eprintln!(
         "Nothing is ever deleted, so the repository grows. To keep 14 days, add\n  \
          retention = {{ within = \"14d\" }}\n\
          to [[archive.repositories]] in {} on every node, and run\n  \
-         sudo systemctl restart pgctl-agent\n  \
+         sudo systemctl reload pgctl-agent\n  \
          sudo pgctl config set expire_schedule='0 3 * * *'",
         file.path().display()
     );

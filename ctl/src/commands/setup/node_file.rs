@@ -4,7 +4,7 @@
 
 use super::{NodeOptions, absolute, machine, private_file, repositories, service, setup_error, volumes};
 use crate::failure::Failure;
-use crate::local_node::{self, text};
+use crate::local_node::{self, is_listening, text};
 use crate::new_file::NewFile;
 use crate::pg_tools::PostgresSection;
 use agent_core::cluster::InitialState;
@@ -23,6 +23,8 @@ const OWN_SUBNETS: &str = "samenet";
 /// from being empty, because the agent would then accept passwords from any address.
 const NO_NETWORK: &str = "none";
 pub(super) const HBA: &str = "postgres.hba";
+pub(super) const UNDO_HINT: &str =
+    "To undo that setup without deleting data, run \"sudo pgctl leave --node\". Then repeat the command.";
 const HEADER: &str = "# Written by pgctl init or join. docs/config.md describes every key.\n\n";
 
 /// The content of a `node.toml`, which need not have been written yet.
@@ -38,13 +40,6 @@ pub(super) struct NodeFile {
 /// Returns the default path of the cluster secret, next to the configuration file `config`.
 pub(super) fn secret_file(config: &Path) -> PathBuf {
     std::path::absolute(config.with_file_name("cluster.key")).unwrap_or_default()
-}
-
-fn is_listening(address: &str) -> bool {
-    let mut addresses = std::net::ToSocketAddrs::to_socket_addrs(address)
-        .into_iter()
-        .flatten();
-    addresses.any(|it| std::net::TcpStream::connect_timeout(&it, std::time::Duration::from_secs(2)).is_ok())
 }
 
 fn path_string(path: &Path) -> String {
@@ -66,7 +61,7 @@ impl NodeFile {
         ) {
             return Ok(None);
         }
-        let table = local_node::read(path)?;
+        let table = local_node::read_file(path)?;
         // The file must have pgctl's header, and no comment. A `#` in a value is not one.
         let count_hashes = |text: &str| text.matches('#').count();
         let is_generated = content.is_ok_and(|text| {
@@ -396,7 +391,7 @@ impl NodeFile {
     /// Whether the agent would create a new cluster if it lost its state. This reads the file on disk, which differs
     /// from `table` if `install` had to leave it unchanged.
     pub(super) fn could_bootstrap_alone(&self) -> Result<bool, Failure> {
-        let written = local_node::read(&self.path)?;
+        let written = local_node::read_file(&self.path)?;
         let key = |key: &str| written.get("cluster")?.get(key);
         let is_alone = key("members")
             .and_then(Value::as_array)
@@ -457,10 +452,7 @@ impl NodeFile {
         if configured_cluster != cluster.name || (is_first_node && has_state && !is_listed) {
             let message =
                 format!("this node is already set up for another cluster, named \"{configured_cluster}\"");
-            return Err(setup_error(
-                message,
-                "Stop its agent, and move node.toml and its directories away.",
-            ));
+            return Err(setup_error(message, UNDO_HINT));
         }
         // The agent would keep its old identity, which the cluster never accepts again.
         if state_dir.join("removed").exists() || (!is_listed && state_dir.join("identity.json").exists()) {
@@ -469,7 +461,7 @@ impl NodeFile {
                     "state directory \"{}\" belongs to a node that is no longer a member",
                     state_dir.display()
                 ),
-                "Stop the agent, move that directory away, and repeat the command.",
+                UNDO_HINT,
             ));
         }
         // Every agent creates its lock before it listens.

@@ -212,6 +212,35 @@ pub(super) fn start(options: &Options) -> Result<bool, Failure> {
     Ok(true)
 }
 
+/// Stops the service that uses the file `config`, if there is one. `for_good` also keeps it from starting at boot.
+pub fn stop(config: &Path, for_good: bool) -> Result<(), Failure> {
+    let systemctl = |arguments: &[&str]| run(Command::new("systemctl").args(arguments).arg("pgctl-agent"));
+    if !Path::new(SYSTEMD_RUNS).exists()
+        || absolute(config)? != Path::new(DEFAULT_CONFIG)
+        || systemctl(&["cat"]).is_err()
+    {
+        return Ok(());
+    }
+    let stopped = systemctl(if for_good {
+        &["disable", "--now"]
+    } else {
+        &["stop"]
+    });
+    stopped
+        .map(drop)
+        .map_err(|error| Failure::local(format!("could not stop the service: {error}")))
+}
+
+/// Has the agent's program start the server of the node `config`, without an agent.
+pub fn start_standalone(config: &Path) -> Result<(), Failure> {
+    let started = run(Command::new(program("pgctl-agent")?)
+        .args(["standalone", "--config"])
+        .arg(config));
+    started
+        .map(drop)
+        .map_err(|error| Failure::local(error.to_string()))
+}
+
 /// Returns false only if the agent's systemd status says that it is still waiting for a cluster.
 fn has_cluster() -> bool {
     let status = Command::new("systemctl")

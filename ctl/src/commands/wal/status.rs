@@ -46,7 +46,11 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
         "FAILED",
         "QUARANTINED",
     ];
-    output::table(&headings, answers.iter().map(row))?;
+    output::fitted_table(
+        &headings,
+        &["ALREADY STORED", "ARCHIVED", "QUARANTINED", "AT"],
+        answers.iter().map(row),
+    )?;
     for status in &answers {
         if status.archiving == Some(false) {
             output::line(format!(

@@ -81,17 +81,52 @@ defaults
     srvtcpka-intvl 1s
     srvtcpka-cnt 30
 
-listen primary
+frontend read_write
     bind :5000
-    option httpchk GET /primary
-    http-check expect status 200 error-status L7OKC
+    tcp-request inspect-delay 250ms
+    tcp-request content accept if { var(proc.primary) -m found } || WAIT_END
+    default_backend primary
+
+backend primary
+    use-server %[var(proc.primary)] if { nbsrv(agents) gt 0 }
+    option httpchk
+    http-check connect addr abns@pgctl
+    http-check send meth GET uri-lf /%[srv_name]
+    http-check disable-on-404
+    http-check expect status 200
     retries 40
     server pgctl:hold 127.0.0.1:1 backup
-    # `fall 20` allows 9.5 s, which exceeds the lease of every timing profile.
-    default-server resolvers services init-addr none inter 200ms fastinter 500ms fall 20 rise 1 on-marked-down shutdown-sessions
+    default-server resolvers services init-addr none inter 50ms fall 2 rise 1 on-marked-down shutdown-sessions
     {{- range until (int .Values.replicas) }}
     server {{ $.Release.Name }}-{{ . }} {{ $.Release.Name }}-{{ . }}.{{ include "pgctl.domain" $ }}:5432 check port 8008
     {{- end }}
+
+backend agents
+    option httpchk
+    http-check connect
+    http-check send meth GET uri /primary
+    http-check expect status 200 error-status L7OKC
+    http-check set-var(proc.primary) srv_name
+    http-check connect addr abns@pgctl
+    http-check send meth PUT uri-lf /%[srv_name]
+    http-check expect status 200
+    # `fall 20` allows 9.5 s, which exceeds the lease of every timing profile.
+    default-server resolvers services init-addr none inter 200ms fastinter 500ms fall 20 rise 1
+    {{- range until (int .Values.replicas) }}
+    server {{ $.Release.Name }}-{{ . }} {{ $.Release.Name }}-{{ . }}.{{ include "pgctl.domain" $ }}:5432 check port 8008
+    {{- end }}
+
+frontend roles
+    mode http
+    bind abns@pgctl
+    stick-table type string len 80 size 1k expire 1s
+    http-request track-sc0 path if { method PUT }
+    http-request return status 200 if { method PUT }
+    acl is_known var(proc.primary) -m found
+    acl is_last_primary path,bytes(1),strcmp(proc.primary) eq 0
+    http-request return status 200 if is_last_primary { nbsrv(agents) gt 0 }
+    http-request return status 404 if is_last_primary || !is_known || { path,in_table }
+    http-request return status 503
 
 listen standbys
     bind :5001

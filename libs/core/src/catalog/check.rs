@@ -7,6 +7,8 @@ entries! {
     /// Every commit that may have been acknowledged is on a node that has pledged. Bring back one of the named nodes,
     /// or [fail over manually](failover.md#manual-failover).
     ACKNOWLEDGED_COMMITS_ARE_KEPT = "acknowledged-commits-are-kept", [WaitForWork, Command, Manual];
+    /// The agent's systemd unit is enabled. Run `sudo systemctl enable pgctl-agent`.
+    AGENT_STARTS_AT_BOOT = "agent-starts-at-boot", [Manual], "would not return after a reboot";
     /// Another node can take over before the primary restarts. Fix the reported cause. Or run `pgctl restart --cancel`
     /// and repeat the restart with `--in-place`, which interrupts writes while the primary restarts.
     ANOTHER_NODE_TAKES_OVER = "another-node-takes-over", [WaitForChecks, Command];
@@ -131,6 +133,9 @@ entries! {
     /// return to this cluster, run `pgctl upgrade abort` before the new version serves clients, or `pgctl upgrade
     /// rollback` afterward.
     NO_UPGRADE_IN_THE_WAY = "no-upgrade-in-the-way", [Command, Manual];
+    /// The agent can start with `node.toml`. Meanwhile it uses the [last valid file](operations.md#change-nodetoml).
+    /// Correct the file, and run `sudo systemctl reload pgctl-agent`.
+    NODE_FILE_IS_VALID = "node-file-is-valid", [Manual], "has an invalid node.toml";
     /// The node has not been removed from the cluster. Stop its agent. To add the node again, empty its `state_dir` and
     /// run `pgctl member add`.
     NODE_IS_A_MEMBER = "node-is-a-member", [Manual];
@@ -152,6 +157,11 @@ entries! {
     /// At bootstrap, one data directory contains the WAL of all others. Decide which one to keep. On the other nodes,
     /// stop PostgreSQL and move the data directory away.
     ONE_TIMELINE_HISTORY = "one-timeline-history", [Manual];
+    /// The node is not rewound after its server has [run as a primary without the
+    /// agent](disaster-recovery.md#run-the-primary-without-its-agent). Copy the rows that you need from it, and run
+    /// `pgctl reinit NODE`.
+    OUTSIDE_WRITES_ARE_KEPT = "outside-writes-are-kept", [Command, Manual],
+        "may have commits that the primary lacks";
     /// The agents' roles have their current passwords, attributes and privileges. The primary's agent [repairs
     /// them](files.md#inside-the-data-directory).
     PASSWORDS_APPLIED = "passwords-applied", [Manual], "cannot set the passwords of the agents' roles";
@@ -166,6 +176,9 @@ entries! {
     /// The new primary has completed the checkpoint that `pg_rewind` needs to see its timeline. Wait. The checkpoint
     /// starts right after promotion.
     PRIMARY_CHECKPOINTED = "primary-checkpointed", [WaitForWork];
+    /// The last primary is not accepting commits without its agent. No node is promoted meanwhile. Start that agent,
+    /// or stop that server.
+    PRIMARY_HAS_ITS_AGENT = "primary-has-its-agent", [Manual], "finds the primary running without its agent";
     /// The primary has a free connection for the standby. Terminate unneeded WAL senders (see `pg_stat_replication`),
     /// or raise `max_wal_senders` or `max_connections`.
     PRIMARY_HAS_ROOM = "primary-has-room", [Manual];

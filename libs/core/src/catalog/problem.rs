@@ -4,6 +4,9 @@
 use super::Remedy::{Command, Manual, Wait, WaitForChecks};
 
 entries! {
+    /// The repositories keep receiving WAL, but the server keeps it until the command succeeds too.
+    ARCHIVE_COMMAND_FAILS = "archive-command-fails", [Manual], "cannot archive with \"pgctl.archive_command\"",
+        "Fix the cause. PostgreSQL retries within a minute.";
     /// `pgctl wal holes` lists them.
     ARCHIVE_GAPS = "archive-gaps", [Command], "the WAL archive has gaps",
         "Run \"pgctl backup create\", so that later times can be restored. The gap is reported until the older \
@@ -33,7 +36,7 @@ entries! {
     /// Two nodes differ in a [shared key](config.md) of `node.toml`.
     CONFIGURATION_DIFFERS = "configuration-differs", [Command, Manual], "differs from",
         "Make these keys of node.toml, and the files that they name, equal on both nodes, and run \"sudo systemctl \
-         reload pgctl-agent\". A parameter can also come from ALTER SYSTEM: remove it from postgresql.auto.conf, run \
+         reload pgctl-agent\". A parameter can also come from postgresql.conf or postgresql.auto.conf: remove it there, run \
          \"pgctl reload\", and use \"pgctl config set\". List an intended difference in \"node.overrides\".";
     CONFIGURATION_NOT_STORED = "configuration-not-stored", [Manual],
         "could not store the cluster's configuration in a repository",
@@ -90,6 +93,9 @@ entries! {
     /// During a rolling upgrade of the agents, this raises no alarm.
     OLDER_AGENT = "older-agent", [Manual], "does not report takeover checks", "Upgrade its agent.";
     PAUSED = "paused", [Command], "automatic failover is paused", "Run \"pgctl resume\".";
+    /// Its server is not replaced if it hangs.
+    PRIMARY_IN_MAINTENANCE = "primary-in-maintenance", [Command], "is the primary, but is in maintenance mode",
+        "Run \"pgctl switchover\", or \"pgctl member maintenance {node} off\".";
     /// See [failure detection](failover.md#failure-detection).
     PRIMARY_IS_SLOW = "primary-is-slow", [Command, Manual], "serves slowly",
         "Fix the cause. If it is confined to this machine, run \"pgctl switchover\".";

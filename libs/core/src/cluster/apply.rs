@@ -64,6 +64,7 @@ impl ClusterState {
     }
 
     fn execute(&mut self, command: &Command) -> Outcome {
+        self.check_not_leaving(command)?;
         match command {
             Command::Bootstrap {
                 cluster_id,
@@ -198,6 +199,7 @@ impl ClusterState {
                 keeps_slots,
             } => self.start_switchover(request, *to, *keeps_slots, *at),
             Command::StopForSwitchover { request, .. } => self.stop_for_switchover(request),
+            Command::Leave { departure } => self.depart(departure),
             Command::EndChange { request } => Ok(self.end_change(request)),
             Command::EndSwitchover { request, why, at } => self.abort_switchover(request, why, *at),
             Command::CancelSwitchover { at, .. } => self.cancel_switchover(*at),
@@ -534,6 +536,7 @@ impl Command {
             | Command::RaiseLevel { .. }
             | Command::Inherit { .. }
             | Command::Import { .. }
+            | Command::Leave { .. }
             | Command::RecordRepository { .. }
             | Command::RecordSlots { .. }
             | Command::EndChange { .. }

@@ -356,6 +356,10 @@ pub enum Command {
     EndChange {
         request: RequestId,
     },
+    /// Ends the management of the servers permanently. Requires feature level 6.
+    Leave {
+        departure: Box<super::Departure>,
+    },
 }
 
 /// Why an epoch was granted.
@@ -503,6 +507,7 @@ impl Command {
             | Command::RecordRepository { .. }
             | Command::RecordSlots { .. }
             | Command::EndChange { .. }
+            | Command::Leave { .. }
             | Command::RecordPoolerPause { .. }
             | Command::RecordPoolerResume { .. }
             | Command::VotersSettled { .. } => None,
@@ -523,6 +528,7 @@ impl Command {
             | Command::RecordRepository { .. }
             | Command::RecordSlots { .. }
             | Command::EndChange { .. }
+            | Command::Leave { .. }
             | Command::RecordPoolerPause { .. }
             | Command::RecordPoolerResume { .. }
             | Command::VotersSettled { .. } => {}

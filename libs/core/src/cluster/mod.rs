@@ -19,6 +19,7 @@ mod catch_up;
 mod client_admission;
 mod command;
 mod comparisons;
+mod departure;
 mod failover_risk;
 mod feature_level;
 mod fencing;
@@ -72,6 +73,7 @@ pub use command::{Cause, Command, EpochChange, Release, UNKNOWN_LOSS};
 pub use comparisons::{
     COMPARE_ROLE, COMPARISON_LEVEL, ComparisonRecord, DataDifference, Rotation, TablePosition,
 };
+pub use departure::{Departure, LastPrimary};
 pub use failover_risk::{FailoverRisk, failover_risk};
 pub use feature_level::{FEATURE_LEVEL, GateDecision};
 pub use fencing::self_fencing_proof;
@@ -122,6 +124,9 @@ pub use upgrade_in_place::TransferMode;
 pub use upgrade_inheritance::{ARCHIVE_PARAMETERS, Inheritance, Predecessor};
 pub use upgrade_options::{NO_BACKUP, UPGRADE_OPTIONS_LEVEL, UpgradeHealth, UpgradeOptions, UpgradeUpdate};
 pub use voters::LeaseVoters;
+
+/// The parameter with the operator's `archive_command`, which runs in addition to pgctl's own archiving.
+pub const KEPT_ARCHIVE_COMMAND: &str = "pgctl.archive_command";
 
 /// A JSON object with a label for each event kind and cause whose ID does not explain itself. Any other ID is shown
 /// with spaces for its hyphens.

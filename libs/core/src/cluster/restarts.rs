@@ -184,11 +184,16 @@ impl ClusterState {
                     .into_iter()
                     .map(|node| self.name_of(node))
                     .collect();
-                self.end_restart(
-                    false,
-                    format!("{why}; not restarted: {}", remaining.join(", ")),
-                    at,
-                );
+                // `why` tells what has become of a node that was restarted and has not come back.
+                let is_told =
+                    |name: &&String| self.level >= 6 && why.contains(&format!("\"{name}\" was restarted"));
+                let remaining =
+                    Vec::from_iter(remaining.iter().filter(|name| !is_told(name)).map(String::as_str));
+                let message = match remaining.is_empty() {
+                    true => why.clone(),
+                    false => format!("{why}; not restarted: {}", remaining.join(", ")),
+                };
+                self.end_restart(false, message, at);
                 Ok(Applied::Done)
             }
         }

@@ -169,6 +169,9 @@ pub struct ClusterState {
     /// A requested change of primary that has not led to writes yet. Requires feature level 6.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requested_change: Option<super::RequestedChange>,
+    /// Set once the cluster leaves pgctl. Requires feature level 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub departure: Option<super::Departure>,
 }
 
 /// Fields that older agents do not know are serialized only if they differ from their default.

@@ -16,7 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The parameters that are not inherited. Two clusters must not write to one WAL archive, so the operator sets these
 /// separately for the new version.
-pub const ARCHIVE_PARAMETERS: [&str; 5] = [
+pub const ARCHIVE_PARAMETERS: [&str; 6] = [
+    super::KEPT_ARCHIVE_COMMAND,
     "archive_mode",
     "archive_command",
     "archive_library",
@@ -150,6 +151,7 @@ impl ClusterState {
             events: _,
             next_event: _,
             last_switchover: _,
+            departure: _,
             last_restart: _,
             past_settings: _,
             aborted_upgrades: _,

@@ -17,6 +17,9 @@ pub struct ArchiveReport {
     /// The error of the last attempt to archive a file, unless that attempt succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archiving_error: Option<String>,
+    /// The error of the operator's command in `pgctl.archive_command`, unless its last run succeeded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub command_error: Option<String>,
     /// The number of segments discarded since the agent started because the queue was too long.
     #[serde(rename = "given_up", default)]
     pub discarded: u64,

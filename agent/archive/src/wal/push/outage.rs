@@ -87,12 +87,19 @@ impl Pusher {
     /// Archives the waiting files into the other repositories while `failing` rejects writes. The server is not
     /// informed, and retries each file until all repositories have it.
     pub(super) fn drain_to_other_repositories(self: &Arc<Self>, failing: &str) {
-        if self.repository_set.count() < 2 || self.is_draining.swap(true, Ordering::Relaxed) {
+        if self.repository_set.count() > 1 {
+            self.drain(Some(failing.to_owned()));
+        }
+    }
+
+    /// Archives the waiting files into every repository except `failing`.
+    pub(super) fn drain(self: &Arc<Self>, failing: Option<String>) {
+        if self.is_draining.swap(true, Ordering::Relaxed) {
             return;
         }
-        let (pusher, failing) = (Arc::clone(self), failing.to_owned());
+        let pusher = Arc::clone(self);
         tokio::spawn(async move {
-            let mut excluded = BTreeSet::from([failing]);
+            let mut excluded = BTreeSet::from_iter(failing);
             let waiting = ready_files(&pusher.config.data_dir);
             let names: BTreeSet<String> = waiting.iter().map(|it| it.name.to_string()).collect();
             pusher.partly_archived.lock().retain(|name| names.contains(name));

@@ -332,7 +332,10 @@ fn switch_over(view: &CoordinatorView<'_>, rolling: &RollingRestart) -> Step {
     if let Some(last_switchover) =
         last_switchover.filter(|last_switchover| last_switchover.request == request)
     {
-        return Step::Fail(format!("could not switch over: {}", last_switchover.message));
+        return Step::Fail(match last_switchover.succeeded {
+            true => "the node has become the primary again after its switchover".to_owned(),
+            false => format!("could not switch over: {}", last_switchover.message),
+        });
     }
     // A repeated request gets its first result, so the switchover cannot be requested again.
     match view

@@ -31,6 +31,7 @@ pub(super) struct DiskObservation {
     /// Whether the directory is a backup that no server has recovered yet.
     pub(super) unrecovered: bool,
     pub(super) wal_reset: Option<WalReset>,
+    pub(super) has_outside_writes: bool,
     /// Whether a tool other than pgctl set the directory up as a standby.
     pub(super) external_standby: bool,
     /// The names of the replication slots on disk. `None` if they could not be listed.
@@ -69,12 +70,15 @@ impl Observer<'_> {
                 }
                 let consumer_slots = consumer_slots(data_dir, instance.major(), control.as_ref());
                 let wal_reset = control.and_then(|it| instance.memory().resets.observe(data_dir, &it));
+                let stopped = control.as_ref().filter(|_| postmaster.is_none());
+                let has_outside_writes = instance.data_directory().has_outside_writes(stopped);
                 // A running server's data directory gets an ID if it has none. The remaining fields describe a stopped
                 // one.
                 if let Some(pid) = postmaster {
                     let data_identity = identity_of_running_server(data_dir, control.is_some());
                     return DiskObservation {
                         stamps,
+                        has_outside_writes,
                         wal_reset,
                         control,
                         data_identity,
@@ -98,6 +102,7 @@ impl Observer<'_> {
                     unexpected_exit,
                     data_identity: data_id::read(data_dir),
                     unrecovered: data_id::is_unrecovered(data_dir),
+                    has_outside_writes,
                     wal_reset,
                     external_standby,
                     slot_names,
@@ -121,6 +126,7 @@ impl Observer<'_> {
             control: last.control,
             data_identity: last.data_identity,
             unrecovered: last.unrecovered,
+            has_outside_writes: last.has_outside_writes,
             slot_names: last.slot_names,
             consumer_slots: last.consumer_slots,
             alter_system: last.alter_system,

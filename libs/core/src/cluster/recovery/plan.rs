@@ -75,6 +75,9 @@ pub fn plan(mut survivors: Surveys, options: Options) -> Result<Plan, Refusal> {
     if state.upgrade.is_some() {
         return Err(Refusal::Upgrade);
     }
+    if state.departure.is_some() {
+        return Err(Refusal::Departed);
+    }
     let marks = granted_marks(&state, &survivors);
     let granted = granted_timelines(&state, &survivors, &marks);
     exclude_ambiguous_data(&mut survivors, &granted, &marks);

@@ -12,6 +12,8 @@ pub enum Refusal {
     NotBootstrapped,
     #[error("the cluster is part of a major upgrade, so the other version may have the latest data")]
     Upgrade,
+    #[error("the cluster has left pgctl")]
+    Departed,
     #[error("no surviving node has usable data: {0}")]
     NoData(String),
     #[error("could not read repository \"{name}\": {error}")]
@@ -39,6 +41,7 @@ impl Refusal {
                 "upgrade-under-way",
                 "Bring a majority back, or run \"pgctl init --from-repository\" on an empty machine.",
             ),
+            Refusal::Departed => ("leaving", "Promote a standby with PostgreSQL's own tools."),
             Refusal::NoData(_) => (
                 "no-surviving-data",
                 "Start the agent of a data node, or run \"pgctl init --from-repository\" on an empty machine.",

@@ -1,0 +1,192 @@
+//! Converts the configuration of a managed server into one that needs nothing of pgctl, for `pgctl leave`.
+//!
+//! The result is computed once and stored, because the conversion changes the files that it is computed from. Writing
+//! it can be repeated.
+
+use super::certificates::is_derived;
+use super::conf::{CLIENTS_FILE, FILE_MODE, INCLUDE_FILE, filter_lines, settings_in};
+use super::conf_text::{parse_conninfo, parse_setting, quote_setting, write_conninfo};
+use super::hba;
+use super::owned_settings::{log_defaults, passfile};
+use crate::data_directory::durable_file;
+use crate::{ConfigFiles, PgError, ServerConf};
+use agent_core::cluster::KEPT_ARCHIVE_COMMAND;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+const HEADING: &str = "# The settings that were in effect when pgctl stopped managing this server.";
+/// The WAL receiver's password file, in the data directory.
+pub(crate) const PASSWORD_FILE: &str = "standby.pgpass";
+/// The managed settings that only an agent needs. The operator's own values apply again.
+const ENDED: [&str; 9] = [
+    "allow_alter_system",
+    "hot_standby_feedback",
+    "recovery_init_sync_method",
+    "restart_after_crash",
+    "restore_command",
+    "synchronized_standby_slots",
+    "synchronous_commit",
+    "wal_receiver_timeout",
+    "wal_retrieve_retry_interval",
+];
+/// PostgreSQL's own tools put these in `postgresql.auto.conf`.
+const UPSTREAM: [&str; 2] = ["primary_conninfo", "primary_slot_name"];
+
+/// The configuration of a server without an agent.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct PlainServer {
+    pub is_primary: bool,
+    pub(crate) settings: BTreeMap<String, String>,
+    /// The slots of the standbys that stream from this server.
+    pub(crate) slots: Vec<String>,
+    passwords: String,
+    hba: String,
+    ident: String,
+}
+
+impl ConfigFiles<'_> {
+    /// Returns the configuration that keeps `conf` in effect without an agent.
+    #[must_use]
+    pub fn plain_server(self, conf: &ServerConf, slots: Vec<String>) -> PlainServer {
+        let operator = self.instance.user_settings().operator_settings(conf);
+        let in_files = settings_in(&self.config.data_dir.join("postgresql.conf"));
+        let defaults = log_defaults(self.config)
+            .into_iter()
+            .filter(|(name, _)| !in_files.contains_key(*name));
+        let mut settings = BTreeMap::from_iter(defaults.map(|(name, value)| (name.to_owned(), value)));
+        let accepted = operator
+            .parameters
+            .iter()
+            .filter(|(name, value)| !self.rejected.has_parameter(name, value));
+        settings.extend(accepted.map(|(name, value)| (name.to_ascii_lowercase(), value.clone())));
+        for managed in self.owned_settings(conf) {
+            let is_default =
+                matches!(managed.name, "hba_file" | "ident_file") && !in_files.contains_key(managed.name);
+            if !is_default && !ENDED.contains(&managed.name) {
+                settings.insert(managed.name.to_owned(), managed.value);
+            }
+        }
+        // PostgreSQL keeps synchronizing its own copies of logical slots.
+        if settings
+            .get("sync_replication_slots")
+            .is_some_and(|it| it == "on")
+        {
+            settings.insert("hot_standby_feedback".to_owned(), "on".to_owned());
+        }
+        if self.config.wal_commands.is_some() {
+            let kept = settings.get(KEPT_ARCHIVE_COMMAND).filter(|it| !it.is_empty());
+            // `archive_mode` stays `always` until a restart, so a standby still runs the command.
+            let (mode, command) = match kept {
+                Some(command) => ("on", format!("test -f standby.signal && exit 0; {command}")),
+                None => ("off", "true".to_owned()),
+            };
+            settings.insert("archive_mode".to_owned(), mode.to_owned());
+            settings.insert("archive_command".to_owned(), command);
+        }
+        if let Some(conninfo) = settings.get_mut("primary_conninfo").filter(|it| !it.is_empty()) {
+            let mut pairs = parse_conninfo(conninfo);
+            pairs.remove("options");
+            let passwords = self.config.data_dir.join(PASSWORD_FILE);
+            pairs.insert("passfile".to_owned(), passwords.display().to_string());
+            *conninfo = write_conninfo(&Vec::from_iter(
+                pairs.iter().map(|(key, value)| (key.as_str(), value.as_str())),
+            ));
+        }
+        settings.retain(|name, _| !name.starts_with("pgctl."));
+        let mut entries = operator.hba;
+        entries.retain(|line| !self.rejected.has_hba_entry(line));
+        let (superuser, account) = (&self.config.superuser, &self.instance.account().name);
+        PlainServer {
+            is_primary: conf.upstream.is_none(),
+            settings,
+            slots,
+            passwords: self.passfile_content(conf),
+            hba: hba::plain_hba_entries(&self.instance.credentials(), superuser, &entries),
+            ident: hba::ident_entries(account, superuser, None, &operator.ident),
+        }
+    }
+
+    /// Writes the files of `plain`, and removes those of the agent. The server can start after each step.
+    pub(crate) fn write_plain(self, plain: &PlainServer) -> Result<(), PgError> {
+        let data_dir = &self.config.data_dir;
+        let rewrite = |name: &str, change: &dyn Fn(&[u8]) -> Vec<u8>| {
+            let path = data_dir.join(name);
+            let content = os_account::read(&path).map_err(PgError::file("read", &path))?;
+            durable_file::replace(&path, change(&content), FILE_MODE)
+        };
+        let lines = |is_upstream: bool| -> Vec<u8> {
+            let selected = plain
+                .settings
+                .iter()
+                .filter(|(name, _)| UPSTREAM.contains(&name.as_str()) == is_upstream);
+            selected
+                .flat_map(|(name, value)| format!("{name} = {}\n", quote_setting(value)).into_bytes())
+                .collect()
+        };
+        rewrite("pg_hba.conf", &|content| {
+            hba::with_plain_entries(content, &plain.hba)
+        })?;
+        rewrite("pg_ident.conf", &|content| {
+            hba::with_plain_entries(content, &plain.ident)
+        })?;
+        if !plain.is_primary {
+            durable_file::replace(&data_dir.join(PASSWORD_FILE), &plain.passwords, FILE_MODE)?;
+            rewrite("postgresql.auto.conf", &|content| {
+                let is_kept = |line: &str| {
+                    parse_setting(line).is_none_or(|(name, _)| !UPSTREAM.contains(&name.as_str()))
+                };
+                [filter_lines(content, is_kept), lines(true)].concat()
+            })?;
+        }
+        rewrite("postgresql.conf", &|content| {
+            let rest = filter_lines(content, |line| !super::conf::is_agent_include(line));
+            match rest.len() < content.len() {
+                true => [rest, format!("\n{HEADING}\n").into_bytes(), lines(false)].concat(),
+                false => content.to_vec(),
+            }
+        })?;
+        let names = [
+            INCLUDE_FILE,
+            CLIENTS_FILE,
+            hba::REFUSED_FILE,
+            "pgctl.data",
+            "pgctl.imported",
+            "pgctl.slots",
+        ];
+        let siblings = [".pgctl-probe", ".pgctl-ballast"].map(|suffix| self.config.sibling_path(suffix));
+        let files = names
+            .iter()
+            .map(|name| data_dir.join(name))
+            .chain(siblings)
+            .chain([passfile(self.config)]);
+        files.into_iter().try_for_each(|path| durable_file::remove(&path))
+    }
+
+    /// Removes the settings of an earlier `pgctl leave` that would be mistaken for the operator's choice, and would not
+    /// suit another node.
+    pub(super) fn remove_settings_of_departure(self) -> Result<(), PgError> {
+        let path = self.config.data_dir.join("postgresql.conf");
+        let content = os_account::read(&path).map_err(PgError::file("read", &path))?;
+        let Some(start) = content
+            .windows(HEADING.len())
+            .position(|it| it == HEADING.as_bytes())
+        else {
+            return Ok(());
+        };
+        let (before, section) = content.split_at(start);
+        let has_derived_certificate = settings_in(&path)
+            .get("ssl_cert_file")
+            .is_some_and(|it| is_derived(it));
+        let defaults = log_defaults(self.config);
+        let is_own = |(name, value): (String, String)| match name.as_str() {
+            "ssl" | "ssl_cert_file" | "ssl_key_file" => has_derived_certificate,
+            "archive_command" => value == "true",
+            name => defaults.get(name) == Some(&value),
+        };
+        let kept = filter_lines(section, |line| {
+            !line.starts_with(HEADING) && !parse_setting(line).is_some_and(is_own)
+        });
+        durable_file::replace(&path, [before, &kept].concat(), FILE_MODE)?;
+        durable_file::remove(&self.config.data_dir.join(PASSWORD_FILE))
+    }
+}

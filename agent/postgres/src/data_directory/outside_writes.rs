@@ -1,0 +1,109 @@
+//! Detects that a server has run as a primary outside the agent's control.
+//!
+//! Each postmaster rewrites `postmaster.opts`. The agent records the time of that file for each start that it answers
+//! for, so a newer file shows another start. The next start would erase this evidence, so it is then kept as a marker.
+
+use super::control_file::ControlData;
+use super::durable_file;
+use crate::configuration::conf::settings_in;
+use crate::{DataDirectory, PgError};
+use pg_formats::ControlState;
+use std::path::PathBuf;
+use std::time::UNIX_EPOCH;
+
+/// In the data directory. Base backups omit files with this prefix.
+const MARKER: &str = "pgsql_tmp.pgctl-outside-writes";
+/// In the state directory. It is absent from a start by the agent until that server responds.
+const KNOWN_START: &str = "known-start";
+
+impl DataDirectory<'_> {
+    fn options_file(self) -> PathBuf {
+        self.config.data_dir.join("postmaster.opts")
+    }
+
+    /// Returns when the last postmaster started, in nanoseconds.
+    fn last_start(self) -> Option<u128> {
+        let modified = std::fs::metadata(self.options_file()).and_then(|it| it.modified());
+        Some(modified.ok()?.duration_since(UNIX_EPOCH).ok()?.as_nanos())
+    }
+
+    fn was_started_by_another_program(self) -> bool {
+        let Ok(options) = os_account::read_to_string(self.options_file()) else {
+            return false;
+        };
+        // pg_upgrade accepts no clients.
+        if options.contains("\"-b\"") {
+            return false;
+        }
+        let known = std::fs::read_to_string(self.config.state_dir.join(KNOWN_START));
+        match known.ok().and_then(|text| text.parse::<u128>().ok()) {
+            Some(known) => self.last_start() > Some(known),
+            None => {
+                let main_file = self.config.data_dir.join("postgresql.conf");
+                !options.contains(&format!("\"config_file={}\"", main_file.display()))
+            }
+        }
+    }
+
+    /// Returns whether the data directory may have such commits. `stopped` is the control file if no server is running.
+    pub(crate) fn has_outside_writes(self, stopped: Option<&ControlData>) -> bool {
+        let was_primary = stopped.is_some_and(|control| {
+            matches!(
+                control.file.state,
+                ControlState::InProduction | ControlState::ShuttingDown | ControlState::ShutDown
+            )
+        });
+        // A standby that was promoted manually acknowledges commits once this setting is cleared.
+        let waits_for_no_standby = || {
+            let altered = settings_in(&self.config.data_dir.join("postgresql.auto.conf"));
+            altered
+                .get("synchronous_standby_names")
+                .is_some_and(|names| names.trim().is_empty())
+        };
+        self.config.data_dir.join(MARKER).exists()
+            || (was_primary && (self.was_started_by_another_program() || waits_for_no_standby()))
+    }
+
+    pub(crate) fn mark_outside_writes(self) -> Result<(), PgError> {
+        durable_file::replace(&self.config.data_dir.join(MARKER), "", 0o600).map(drop)
+    }
+
+    /// Keeps the evidence of the last start, before the agent starts the server.
+    pub(crate) fn keep_evidence_of_outside_writes(self) -> Result<(), PgError> {
+        match self.has_outside_writes(Some(&self.existing_control()?)) {
+            true => self.mark_outside_writes(),
+            false => Ok(()),
+        }
+    }
+
+    /// Forgets the last start, which the agent is about to supersede. Recording the new server flushes the directory.
+    pub(crate) fn forget_known_start(self) -> Result<(), PgError> {
+        let path = self.config.state_dir.join(KNOWN_START);
+        match std::fs::remove_file(&path) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                Err(PgError::file("remove", &path)(error))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Records that the agent controls the running server, and that the cluster has all its commits.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub async fn record_control(self) -> Result<(), PgError> {
+        let record = |instance: &crate::Instance| {
+            if let Some(start) = instance.data_directory().last_start() {
+                let path = instance.state_dir().join(KNOWN_START);
+                agent_ports::durable::replace(&path, start.to_string().as_bytes())
+                    .map_err(PgError::file("write", &path))?;
+            }
+            let marker = instance.data_dir().join(MARKER);
+            match marker.exists() {
+                true => durable_file::remove(&marker),
+                false => Ok(()),
+            }
+        };
+        self.instance.run_blocking(record).await
+    }
+}

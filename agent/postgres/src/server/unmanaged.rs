@@ -1,0 +1,246 @@
+//! Hands the server over to its operator: permanently for `pgctl leave`, or temporarily for `pgctl standalone`.
+//!
+//! The caller has ended every mechanism that fences the server, and knows that no other node is the primary.
+
+use super::lifecycle::STANDBY_SIGNAL;
+use crate::configuration::conf::INCLUDE_FILE;
+use crate::configuration::owned_settings::SLOT_SYNC_VERSION;
+use crate::configuration::plain::{PASSWORD_FILE, PlainServer};
+use crate::data_directory::data_dir::{DataDirCondition, NO_DATA};
+use crate::data_directory::{data_id, durable_file};
+use crate::replication::logical_slots::is_copy;
+use crate::sql::session::Session;
+use crate::{Instance, Lifecycle, PgError, SLOT_PREFIX, ServerConf, StopMode, quote_name, sql_literal};
+use pg_formats::TimelineId;
+use pg_quote::shell_word;
+use std::time::Duration;
+
+const ACTION: &str = "run the server without an agent";
+const SQL_TIMEOUT: Duration = Duration::from_secs(5);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// A placeholder parameter, which is on while a primary runs without its agent.
+pub const STANDALONE_PARAMETER: &str = "pgctl.standalone";
+
+impl Lifecycle<'_> {
+    /// Writes the configuration of `plain`, and has a running server load it.
+    ///
+    /// # Errors
+    /// Fails on an I/O error. The call can be repeated.
+    pub async fn configure_plain(self, plain: &PlainServer) -> Result<(), PgError> {
+        let plain = plain.clone();
+        self.instance
+            .run_blocking(move |instance| instance.config_files().write_plain(&plain))
+            .await?;
+        match self.adopt().await {
+            Some(_) => self.instance.reloader().signal_reload(),
+            None => Ok(()),
+        }
+    }
+
+    /// Verifies that the server commits or streams as `plain` says, and drops the slots that nothing maintains any more.
+    /// A server that is stopped or in the wrong role is started only if it `may_start`.
+    ///
+    /// # Errors
+    /// Fails until the server is in that state. The call can be repeated.
+    pub async fn complete_plain(self, plain: &PlainServer, may_start: bool) -> Result<(), PgError> {
+        let unexpected = |why: &str| Err(PgError::unexpected(ACTION, why));
+        if self.adopt().await.is_none() {
+            if !may_start {
+                return unexpected("it is stopped; start it, if no other server has taken its role");
+            }
+            self.start_unmanaged(plain.is_primary).await?;
+        }
+        let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
+        let holds = async |condition: &str| {
+            let value = session
+                .text(ACTION, &format!("SELECT {condition}"), SQL_TIMEOUT)
+                .await?;
+            Ok::<_, PgError>(value.as_deref() == Some("t"))
+        };
+        match (plain.is_primary, holds("pg_is_in_recovery()").await?) {
+            (true, true) if may_start => {
+                self.stop_completely().await?;
+                return unexpected("it is restarting as the primary");
+            }
+            (true, true) => {
+                return unexpected("it is a standby; promote it, if no other server is the primary");
+            }
+            (false, false) => return unexpected("it has been promoted"),
+            (true, false) | (false, true) => {}
+        }
+        if !holds("coalesce(current_setting('pgctl.clients', true), '') = ''").await? {
+            return unexpected("it has not loaded its new configuration; see its log");
+        }
+        if plain.is_primary {
+            // This also proves that commits are acknowledged.
+            let role = quote_name(&self.instance.credentials().rewind_user);
+            session
+                .execute(
+                    ACTION,
+                    &format!("ALTER ROLE {role} NOLOGIN PASSWORD NULL"),
+                    SQL_TIMEOUT,
+                )
+                .await?;
+        } else {
+            let streams = format!(
+                "EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming' AND strpos(conninfo, '{PASSWORD_FILE}') > 0)"
+            );
+            if !holds(&streams).await? {
+                return unexpected("it is not streaming; see its log");
+            }
+        }
+        self.drop_unmaintained_slots(&session, plain).await
+    }
+
+    async fn drop_unmaintained_slots(self, session: &Session, plain: &PlainServer) -> Result<(), PgError> {
+        let sql = "SELECT slot_name FROM pg_replication_slots s \
+                   WHERE NOT temporary AND to_jsonb(s) ->> 'synced' IS DISTINCT FROM 'true'";
+        for name in session
+            .rows(ACTION, sql, SQL_TIMEOUT)
+            .await?
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
+            let is_agents =
+                name.starts_with(SLOT_PREFIX) || (!plain.is_primary && is_copy(&self.config.data_dir, &name));
+            if is_agents && !plain.slots.contains(&name) {
+                let sql = format!("SELECT pg_drop_replication_slot({})", sql_literal(&name));
+                session.execute(ACTION, &sql, SQL_TIMEOUT).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops the server if it runs, and waits until its processes have exited.
+    ///
+    /// # Errors
+    /// Fails if the shutdown stalls.
+    pub async fn stop_completely(self) -> Result<(), PgError> {
+        self.adopt().await;
+        self.stop(StopMode::Fast, STALL_TIMEOUT).await?;
+        self.wait_exit(STALL_TIMEOUT).await
+    }
+
+    fn require_usable_data(self) -> Result<(), PgError> {
+        let why = match self.instance.observer().condition() {
+            DataDirCondition::Usable => data_id::read(&self.config.data_dir).diverged,
+            DataDirCondition::Absent => Some(NO_DATA.to_owned()),
+            DataDirCondition::HalfRewound(why) | DataDirCondition::Unusable(why) => Some(why),
+        };
+        why.map_or(Ok(()), |why| {
+            Err(PgError::Unusable {
+                path: self.config.data_dir.clone(),
+                why,
+            })
+        })
+    }
+
+    async fn start_unmanaged(self, is_primary: bool) -> Result<(), PgError> {
+        let prepare = move |instance: &Instance| {
+            let lifecycle = instance.lifecycle();
+            lifecycle.require_usable_data()?;
+            lifecycle.kill_leftover_processes()?;
+            lifecycle.remove_stale_locks()?;
+            lifecycle.prepare_socket_dir()?;
+            let signal = instance.data_dir().join(STANDBY_SIGNAL);
+            match is_primary {
+                true => durable_file::remove(&signal),
+                false => durable_file::replace(&signal, "", 0o600).map(drop),
+            }
+        };
+        self.instance.run_blocking(prepare).await?;
+        self.launch(&ServerConf::standalone()).await
+    }
+
+    /// Starts the server as a primary on `timeline` that waits for no standby, and verifies that it commits. The next
+    /// agent undoes the settings.
+    ///
+    /// # Errors
+    /// Fails if the data is not that of this timeline's primary, or if the server does not start.
+    pub async fn start_standalone(self, timeline: TimelineId) -> Result<(), PgError> {
+        self.require_usable_data()?;
+        let found = self.instance.wal_files().scan_wal().await?.position().timeline;
+        if found != timeline {
+            let why = format!(
+                "its data is on timeline {found}, but the last known primary was on timeline {timeline}"
+            );
+            return Err(PgError::unexpected(ACTION, why));
+        }
+        self.stop_completely().await?;
+        self.instance.data_directory().mark_outside_writes()?;
+        self.instance
+            .config_files()
+            .write_admission_files(&ServerConf::standalone())?;
+        let mut overrides = format!(
+            "\n# pgctl standalone\n{STANDALONE_PARAMETER} = on\nsynchronous_standby_names = ''\nrestart_after_crash = on\n"
+        );
+        if self.instance.major() >= SLOT_SYNC_VERSION {
+            overrides.push_str("synchronized_standby_slots = ''\n");
+        }
+        let path = self.config.data_dir.join(INCLUDE_FILE);
+        let content = os_account::read(&path).map_err(PgError::file("read", &path))?;
+        durable_file::replace(&path, [content, overrides.into_bytes()].concat(), 0o600)?;
+        self.start_unmanaged(true).await?;
+        self.wait_for_primary(STALL_TIMEOUT).await?;
+        let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
+        let commit = "SELECT pg_logical_emit_message(true, 'pgctl', 'standalone')";
+        session.execute(ACTION, commit, SQL_TIMEOUT).await
+    }
+
+    /// Returns whether the server has no database or relation besides those of `initdb` and the agent.
+    ///
+    /// # Errors
+    /// Fails if the server does not respond.
+    pub async fn is_unused(self) -> Result<bool, PgError> {
+        let sql = "SELECT NOT EXISTS (SELECT FROM pg_database WHERE datname NOT IN ('postgres', 'template0', 'template1')) \
+                   AND NOT EXISTS (SELECT FROM pg_class WHERE oid >= 16384 \
+                                   AND relnamespace::regnamespace::text NOT IN ('pgctl', 'pg_toast'))";
+        let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
+        Ok(session.text(ACTION, sql, SQL_TIMEOUT).await?.as_deref() == Some("t"))
+    }
+
+    /// Returns a systemd unit that starts the server at boot. It accepts a server that is already running.
+    #[must_use]
+    pub fn systemd_unit(self) -> String {
+        let word = |path: &std::path::Path| shell_word(&path.to_string_lossy());
+        let shell = |script: String| {
+            let escaped = script
+                .replace('\\', "\\\\")
+                .replace('"', "\\\"")
+                .replace('%', "%%")
+                .replace('$', "$$");
+            format!("/bin/sh -c \"{escaped}\"")
+        };
+        let (config, user) = (self.config, &self.instance.account().name);
+        let pg_ctl = format!(
+            "{} -D {}",
+            word(&self.instance.binaries().program("pg_ctl")),
+            word(&config.data_dir)
+        );
+        let (sockets, log) = (
+            word(&config.socket_dir),
+            word(&self.instance.server_logs().log_path()),
+        );
+        let environment = config
+            .environment_file
+            .iter()
+            .map(|path| format!("EnvironmentFile={}\n", path.display()));
+        format!(
+            "[Unit]\nDescription=PostgreSQL cluster {}\nAfter=network-online.target remote-fs.target\n\
+             Wants=network-online.target\n\n\
+             [Service]\nType=oneshot\nRemainAfterExit=yes\nUser={user}\n{}ExecStartPre=+{}\nExecStart={}\n\
+             ExecReload={}\nExecStop={}\nTimeoutStopSec=1h\n\n\
+             [Install]\nWantedBy=multi-user.target\n",
+            config.cluster_name,
+            String::from_iter(environment),
+            shell(format!(
+                "test -d {sockets} || install -d -o {} {sockets}",
+                shell_word(user)
+            )),
+            shell(format!("{pg_ctl} status || {pg_ctl} -l {log} -t 3600 start")),
+            shell(format!("{pg_ctl} reload")),
+            shell(format!("! {pg_ctl} status || {pg_ctl} -m fast -t 3600 stop")),
+        )
+    }
+}

@@ -1,0 +1,317 @@
+//! The gRPC service behind `pgctl leave`, and the task that takes this node out once its cluster is leaving.
+//!
+//! The primary goes first, because it needs the others' votes for its lease until its guard has ended.
+
+use super::node::{Node, run_blocking, server_conf};
+use super::peers::{Peers, call_with_timeout};
+use crate::departure::{Record, Work};
+use agent_config::NodeConfig;
+use agent_core::cluster::{ClusterState, Command, Departure, Membership};
+use agent_core::ids::NodeId;
+use agent_core::view::REPORT_MAX_AGE;
+use agent_decide::node::Conf;
+use agent_ports::ProposeError;
+use agent_ports::grpc_error::refuse;
+use agent_upgrade::NodeFile;
+use proto::control::departure_client::DepartureClient;
+use proto::control::{DepartureStatus, GetDepartureRequest, LeaveRequest, departure_server};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tonic::{Code, Request, Response, Status};
+
+/// The file in the state directory that shows that this agent has run `initdb`.
+pub(super) const INITDB_MARKER: &str = "ran-initdb";
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+const PRIMARY_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How often an agent without a Raft leader asks whether the others have left.
+const INQUIRY_INTERVAL: Duration = Duration::from_secs(3);
+
+#[derive(Clone)]
+pub struct DepartureService {
+    node: Arc<Node>,
+    file: Arc<NodeFile>,
+    peers: Arc<Peers>,
+}
+
+impl DepartureService {
+    #[must_use]
+    pub fn new(node: Arc<Node>, file: &NodeFile) -> DepartureService {
+        let peers = Arc::new(Peers::new(&node.connector));
+        DepartureService {
+            node,
+            file: Arc::new(file.clone()),
+            peers,
+        }
+    }
+
+    /// Waits until the cluster leaves, and restarts the agent as one that has left.
+    pub async fn follow(self) {
+        let departure = self.wait_for_departure().await;
+        let (state, started) = (self.node.consensus.state(), Instant::now());
+        while departure.primary != self.node.id()
+            && started.elapsed() < PRIMARY_TIMEOUT
+            && !self
+                .ask(&state, departure.primary)
+                .await
+                .is_some_and(|it| it.has_left)
+        {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        while let Err(error) = self.hand_over(Some(&departure)).await {
+            tracing::error!(%error, "could not record that this node leaves; retrying");
+            tokio::time::sleep(INQUIRY_INTERVAL).await;
+        }
+    }
+
+    async fn wait_for_departure(&self) -> Departure {
+        let mut states = self.node.consensus.watch();
+        loop {
+            // Raft only stops together with the agent.
+            let _ = tokio::time::timeout(INQUIRY_INTERVAL, async {
+                if states.wait_for(|state| state.departure.is_some()).await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            })
+            .await;
+            let state = self.node.consensus.state();
+            if let Some(departure) = &state.departure {
+                return departure.clone();
+            }
+            // An agent that has missed the log entry can no longer get it from Raft.
+            let others = state
+                .members
+                .keys()
+                .filter(|it| **it != self.node.id() && !self.node.consensus.is_in_contact());
+            for other in Vec::from_iter(others) {
+                let roles = self
+                    .ask(&state, *other)
+                    .await
+                    .and_then(|it| serde_json::from_str::<Departure>(&it.roles).ok());
+                let has_role = |it: &Departure| {
+                    self.node.server.is_none()
+                        || it.primary == self.node.id()
+                        || it.upstreams.contains_key(&self.node.id())
+                };
+                if let Some(departure) = roles.filter(has_role) {
+                    return departure;
+                }
+            }
+        }
+    }
+
+    async fn ask(&self, state: &ClusterState, member: NodeId) -> Option<DepartureStatus> {
+        let mut client = DepartureClient::new(self.peers.channel(state, member)?);
+        let status = call_with_timeout(REQUEST_TIMEOUT, client.get_departure(GetDepartureRequest {})).await;
+        status.ok().filter(|it| it.cluster_id == state.cluster_id)
+    }
+
+    /// Writes the record and restarts the agent. Without a `departure`, only this node leaves.
+    async fn hand_over(&self, departure: Option<&Departure>) -> std::io::Result<()> {
+        let (state, me) = (self.node.consensus.state(), self.node.id());
+        let mut record = Record {
+            status: DepartureStatus {
+                has_begun: true,
+                has_left: true,
+                ..self.describe(&state, departure)
+            },
+            work: Work::SetAside,
+            data_dir: None,
+        };
+        let mut operation = None;
+        if let Some((server, departure)) = self
+            .node
+            .server
+            .as_ref()
+            .zip(departure.filter(|it| !it.sets_data_aside))
+        {
+            operation = Some(server.operation_lock.lock().await);
+            let upstream = departure.upstreams.get(&me).cloned();
+            let conf = Conf {
+                slot: upstream.as_ref().map(|_| state.slot_name(me)),
+                synchronous_standby_names: match upstream {
+                    Some(_) => String::new(),
+                    None => departure.synchronous_standby_names(&state),
+                },
+                upstream,
+                ..Conf::without_upstream(&state, me)
+            };
+            server
+                .instance
+                .set_credentials(crate::server_config::credentials(&state));
+            let (instance, slots) = (server.instance.clone(), departure.slots_on(&state, me));
+            let plain =
+                run_blocking(move || Ok(instance.config_files().plain_server(&server_conf(&conf), slots)))
+                    .await?;
+            record.work = Work::Convert {
+                plain,
+                since: departure.since,
+            };
+            record.data_dir = Some(server.instance.data_dir().to_owned());
+        }
+        let state_dir = self.file.config.node.state_dir.clone();
+        run_blocking(move || record.write(&state_dir)).await?;
+        drop(operation);
+        crate::shutdown::request_restart();
+        Ok(())
+    }
+
+    fn describe(&self, state: &ClusterState, departure: Option<&Departure>) -> DepartureStatus {
+        let kept = departure.filter(|it| !it.sets_data_aside);
+        DepartureStatus {
+            node: self.file.config.node.name.clone(),
+            cluster: state.name.clone(),
+            cluster_id: state.cluster_id.clone(),
+            primary: kept.map(|it| state.name_of(it.primary)).unwrap_or_default(),
+            members: state
+                .members
+                .values()
+                .map(|it| (it.name.clone(), it.peer.clone()))
+                .collect(),
+            has_begun: state.departure.is_some(),
+            notes: kept
+                .map(|it| notes(state, it, &self.file.config))
+                .unwrap_or_default(),
+            roles: departure
+                .and_then(|it| serde_json::to_string(it).ok())
+                .unwrap_or_default(),
+            ..DepartureStatus::default()
+        }
+    }
+
+    async fn plan(&self, state: &ClusterState, only_this_node: bool) -> Result<Departure, Status> {
+        let refusal = |id, text: &str, hint| Err(refuse(Code::FailedPrecondition, id, text, hint));
+        if self.file.predecessor.is_some() {
+            return refusal(
+                "upgrade-under-way",
+                "a major upgrade is in progress",
+                "Finish or roll back the upgrade first.",
+            );
+        }
+        if only_this_node && state.members.len() > 1 {
+            return refusal(
+                "still-a-member",
+                "this node is still a member",
+                "Run \"pgctl member remove\" first.",
+            );
+        }
+        let (view, now) = (self.node.reports.view(), self.node.clock.now());
+        let report = |node| view.fresh(node, now, REPORT_MAX_AGE).map(|it| &**it);
+        let planned = state.plan_departure(report, agent_ports::wall_time::stamp());
+        let mut departure =
+            planned.map_err(|it| agent_api::from_propose_error(ProposeError::Rejected(it)))?;
+        let is_own = only_this_node && self.file.config.node.state_dir.join(INITDB_MARKER).exists();
+        if let Some(server) = self.node.server.as_ref().filter(|_| is_own) {
+            let is_unused = server.instance.lifecycle().is_unused().await;
+            departure.sets_data_aside = is_unused.map_err(|error| Status::unavailable(error.to_string()))?;
+        }
+        Ok(departure)
+    }
+}
+
+#[tonic::async_trait]
+impl departure_server::Departure for DepartureService {
+    async fn leave(&self, request: Request<LeaveRequest>) -> Result<Response<DepartureStatus>, Status> {
+        let LeaveRequest {
+            dry_run,
+            only_this_node,
+        } = request.into_inner();
+        let state = self.node.consensus.state();
+        let is_removed =
+            self.node.consensus.membership() == Membership::Removed || state.was_removed(self.node.id());
+        let departure = match &state.departure {
+            _ if only_this_node && is_removed => None,
+            Some(departure) => Some(departure.clone()),
+            None => Some(self.plan(&state, only_this_node).await?),
+        };
+        match departure.clone() {
+            _ if dry_run => {}
+            Some(departure) => {
+                let command = Command::Leave {
+                    departure: Box::new(departure),
+                };
+                self.node
+                    .consensus
+                    .propose(command, PROPOSAL_TIMEOUT)
+                    .await
+                    .map_err(agent_api::from_propose_error)?;
+            }
+            None => self
+                .hand_over(None)
+                .await
+                .map_err(|error| Status::internal(error.to_string()))?,
+        }
+        let has_begun = !dry_run || state.departure.is_some();
+        Ok(Response::new(DepartureStatus {
+            has_begun,
+            ..self.describe(&state, departure.as_ref())
+        }))
+    }
+
+    async fn get_departure(
+        &self,
+        _: Request<GetDepartureRequest>,
+    ) -> Result<Response<DepartureStatus>, Status> {
+        let state = self.node.consensus.state();
+        Ok(Response::new(self.describe(&state, state.departure.as_ref())))
+    }
+}
+
+/// Lists what ends when the cluster leaves.
+fn notes(state: &ClusterState, departure: &Departure, config: &NodeConfig) -> Vec<String> {
+    let primary = state
+        .members
+        .get(&departure.primary)
+        .map_or("", |it| &it.postgres);
+    let mut notes = vec![
+        "automatic failover and fencing: nothing replaces a failed primary".to_owned(),
+        format!(
+            "health checks on the HTTP ports: HAProxy will find no server, so point clients at {primary}"
+        ),
+    ];
+    let names = departure.synchronous_standby_names(state);
+    notes.extend((!departure.upstreams.is_empty()).then(|| match names.is_empty() {
+        true => "synchronous replication: a promoted standby may lack the latest commits".to_owned(),
+        false => format!("changes of the synchronous set: commits keep waiting for {names}"),
+    }));
+    let keeps_command = state
+        .settings
+        .postgres
+        .parameters
+        .contains_key(agent_core::cluster::KEPT_ARCHIVE_COMMAND);
+    let archiving = match keeps_command {
+        true => "backups and WAL archiving to pgctl's repositories; your archive command continues",
+        false => "backups and WAL archiving; only pgctl can restore the existing backups",
+    };
+    let optional = [
+        (
+            !state.repositories.is_empty() || !config.repositories.is_empty(),
+            archiving,
+        ),
+        (config.addresses.is_some(), "the virtual IP"),
+        (
+            !config.poolers.is_empty() || !config.hooks.is_empty(),
+            "hooks and the control of PgBouncer",
+        ),
+        (
+            !config.cluster.forward_port_offsets.is_empty(),
+            "the forwarding of the ports from before the major upgrade",
+        ),
+        (
+            !state.logical_slots.is_empty(),
+            "the standbys' copies of logical slots, unless PostgreSQL synchronizes them",
+        ),
+        (
+            config.security.secret_file.is_some(),
+            "the renewal of the server certificates that pgctl has issued",
+        ),
+    ];
+    notes.extend(
+        optional
+            .iter()
+            .filter(|(applies, _)| *applies)
+            .map(|(_, text)| (*text).to_owned()),
+    );
+    notes
+}

@@ -1,0 +1,89 @@
+//! Keeps this node from helping to replace a primary that accepts commits without its agent.
+//!
+//! An operator starts such a server while a majority of the agents is down, so every later majority without that node
+//! has an agent which has not heard from it since its own start. Only such an agent looks at the server.
+
+use super::node::Node;
+use crate::server_config::credentials;
+use agent_core::catalog::check;
+use agent_core::cluster::ClusterState;
+use agent_core::ids::NodeId;
+use agent_core::reason::Reason;
+use agent_core::time::MonoTime;
+use agent_postgres::{DEFAULT_DATABASE, STANDALONE_PARAMETER};
+use pg_client::Target;
+use std::sync::Arc;
+use std::time::Duration;
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+/// How long the server's agent gets to stop it, and to report its position.
+const RETURN_TIME: Duration = Duration::from_secs(20);
+
+#[derive(Default)]
+pub(super) struct StandaloneWatch {
+    /// When the last probe ended. It is locked during a probe.
+    probed: tokio::sync::Mutex<Option<MonoTime>>,
+    /// The last node whose server was found running alone, and when.
+    found: parking_lot::Mutex<Option<(NodeId, MonoTime)>>,
+}
+
+/// Returns why this node must not pledge now.
+pub(super) async fn obstacle(node: &Arc<Node>) -> Option<Reason> {
+    let state = node.consensus.state();
+    let holder = state.holder.filter(|holder| *holder != node.id())?;
+    let (view, now) = (node.reports.view(), node.clock.now());
+    if view.fresh(holder, now, node.clock.uptime()).is_none() {
+        let node = node.clone();
+        // The result must be kept even if the request that waits for it is canceled.
+        let _ = tokio::spawn(async move { probe(&node, &state, holder).await }).await;
+    }
+    node.standalone_primary()
+}
+
+async fn probe(node: &Node, state: &ClusterState, holder: NodeId) {
+    let mut probed = node.standalone.probed.lock().await;
+    if probed.is_some_and(|at| node.clock.now().since(at) < PROBE_INTERVAL) {
+        return;
+    }
+    if tokio::time::timeout(PROBE_TIMEOUT, commits_alone(state, holder)).await == Ok(Some(true)) {
+        *node.standalone.found.lock() = Some((holder, node.clock.now()));
+    }
+    *probed = Some(node.clock.now());
+}
+
+async fn commits_alone(state: &ClusterState, holder: NodeId) -> Option<bool> {
+    let ((host, port), credentials) = (state.members.get(&holder)?.server()?, credentials(state));
+    let target = Target::tcp(host, port, &credentials.rewind_user)
+        .with("password", credentials.rewind_password.expose())
+        .with("require_auth", "!password,!md5")
+        .with("dbname", DEFAULT_DATABASE)
+        .with("application_name", "pgctl-observer");
+    let mut connection = Box::pin(target.connect()).await.ok()?;
+    let should_wait = state.sync_rule().is_some_and(|rule| rule.k > 0);
+    let sql = format!(
+        "SELECT NOT pg_catalog.pg_is_in_recovery() AND (pg_catalog.current_setting('{STANDALONE_PARAMETER}', true) = 'on' \
+         OR {should_wait} AND pg_catalog.current_setting('synchronous_standby_names') = '')"
+    );
+    let rows = connection.command(&sql).await.ok()?;
+    connection.close().await;
+    Some(rows.concat() == [Some("t".to_owned())])
+}
+
+impl Node {
+    /// Returns the blocked check while the primary runs without its agent, or that agent is taking it back.
+    pub(crate) fn standalone_primary(&self) -> Option<Reason> {
+        let (state, view, now) = (self.consensus.state(), self.reports.view(), self.clock.now());
+        let (holder, at) =
+            (*self.standalone.found.lock()).filter(|(holder, _)| state.holder == Some(*holder))?;
+        let report = view.fresh(holder, now, now.since(at));
+        let is_back = report.is_some_and(|it| it.pg.as_ref().is_some_and(|pg| pg.position().is_some()));
+        let name = state.name_of(holder);
+        (!is_back && now.since(at) < RETURN_TIME).then(|| {
+            check::PRIMARY_HAS_ITS_AGENT.blocked(
+                format!("node \"{name}\" accepts commits without its agent, so no other node is promoted"),
+                format!("Start the agent on node \"{name}\", or stop its server."),
+            )
+        })
+    }
+}

@@ -1,0 +1,198 @@
+//! Chooses the `node.toml` that the agent starts with. A mistake in that file must not take a running server down, so
+//! the agent keeps a copy of the last one that it has started with, and falls back on it.
+
+use agent_config::{ConfigError, Loaded, NodeConfig, process_environment};
+use agent_consensus::IDENTITY_FILE;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// The copy, in the state directory. Its first line names the original.
+const COPY_FILE: &str = "node.last-valid.toml";
+const DEFAULT_STATE_DIR: &str = "/var/lib/pgctl";
+/// Passes the error of a failed start to the agent that replaces this process.
+pub const START_ERROR_VARIABLE: &str = "PGCTL_START_ERROR";
+
+/// The text that this agent was configured from.
+pub struct Source {
+    pub path: PathBuf,
+    pub text: String,
+    /// Set if `text` is that of the copy.
+    pub rejection: Option<Rejection>,
+    /// Whether a start that fails can be repeated with the copy.
+    can_fall_back: AtomicBool,
+}
+
+/// Why the file is not in use.
+#[derive(Clone)]
+pub struct Rejection {
+    /// `None` if the file is unreadable.
+    pub text: Option<String>,
+    pub why: String,
+}
+
+impl Source {
+    /// Loads the file itself.
+    ///
+    /// # Errors
+    /// The file is unreadable or invalid.
+    pub fn read(path: &Path) -> Result<(Source, Loaded), ConfigError> {
+        let file = path.display().to_string();
+        let text = limits::read_to_string(path).map_err(|error| ConfigError::Unreadable { file, error })?;
+        let source = Source {
+            path: path.to_owned(),
+            text,
+            rejection: None,
+            can_fall_back: false.into(),
+        };
+        let loaded = source.load()?;
+        Ok((source, loaded))
+    }
+
+    /// Loads the file, or else its copy.
+    ///
+    /// # Errors
+    /// The file is unreadable or invalid, and this machine has no member that has started with an earlier version.
+    pub fn choose(path: &Path) -> Result<(Source, Loaded), ConfigError> {
+        let current = Source::read(path);
+        let text = path
+            .is_file()
+            .then(|| limits::read_to_string(path).ok())
+            .flatten();
+        let Some((mut copy, last)) =
+            find_copy(path, text.as_deref()).filter(|(it, _)| Some(&it.text) != text.as_ref())
+        else {
+            return current;
+        };
+        let why = match current {
+            Err(error) => error.to_string(),
+            Ok((source, loaded)) => {
+                match std::env::var(START_ERROR_VARIABLE)
+                    .ok()
+                    .or_else(|| abandons_server(&last.config, &loaded.config))
+                {
+                    Some(why) => why,
+                    None => {
+                        return Ok((
+                            Source {
+                                can_fall_back: true.into(),
+                                ..source
+                            },
+                            loaded,
+                        ));
+                    }
+                }
+            }
+        };
+        copy.rejection = Some(Rejection { text, why });
+        Ok((copy, last))
+    }
+
+    /// Parses the text again, with what the state directory overrides now.
+    ///
+    /// # Errors
+    /// The configuration is invalid.
+    pub fn load(&self) -> Result<Loaded, ConfigError> {
+        agent_config::load_text(&self.path, &self.text, process_environment())
+    }
+
+    #[must_use]
+    pub fn can_fall_back(&self) -> bool {
+        self.can_fall_back.load(Ordering::Relaxed)
+    }
+
+    /// Stores the copy, once the agent has started with this text.
+    pub fn record_as_valid(&self) {
+        self.can_fall_back.store(false, Ordering::Relaxed);
+        if self.rejection.is_some() || !self.path.is_file() {
+            return;
+        }
+        // Unlike `load`, this ignores the directories of major upgrades, which an invalid file does not lead to.
+        let configured =
+            agent_config::parse("", &self.text, process_environment()).map(|it| it.config.node.state_dir);
+        let content = header(&self.path) + &self.text;
+        for path in configured
+            .into_iter()
+            .chain(unit_state_dir())
+            .map(|dir| dir.join(COPY_FILE))
+        {
+            if limits::read_to_string(&path).ok().as_ref() != Some(&content)
+                && let Err(error) = agent_ports::durable::replace(&path, content.as_bytes())
+            {
+                tracing::warn!(%error, "could not keep a copy of the node configuration in \"{}\"", path.display());
+            }
+        }
+    }
+}
+
+fn header(path: &Path) -> String {
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    format!("# The last valid version of {path:?}\n")
+}
+
+fn unit_state_dir() -> Option<PathBuf> {
+    std::env::split_paths(&std::env::var_os("STATE_DIRECTORY")?).next()
+}
+
+/// Finds the copy of the file at `path`, whose invalid `text` may still name the state directory.
+fn find_copy(path: &Path, text: Option<&str>) -> Option<(Source, Loaded)> {
+    let named = text.unwrap_or_default().lines().filter_map(|line| {
+        let (key, value) = line.split_once('=')?;
+        key.trim()
+            .ends_with("state_dir")
+            .then(|| value.split(['"', '\'']).nth(1))?
+    });
+    let overridden = std::env::var_os("PGCTL_NODE__STATE_DIR").map(PathBuf::from);
+    let directories = overridden.into_iter().chain(named.map(PathBuf::from));
+    directories
+        .chain(unit_state_dir())
+        .chain([DEFAULT_STATE_DIR.into()])
+        .find_map(|dir| {
+            let text = limits::read_to_string(dir.join(COPY_FILE))
+                .ok()?
+                .strip_prefix(&header(path))?
+                .to_owned();
+            let source = Source {
+                path: path.to_owned(),
+                text,
+                rejection: None,
+                can_fall_back: false.into(),
+            };
+            // Without its identity, the node would start as a new one.
+            let loaded = source
+                .load()
+                .ok()
+                .filter(|it| it.config.node.state_dir.join(IDENTITY_FILE).exists())?;
+            Some((source, loaded))
+        })
+}
+
+/// Returns why `new` would leave the running server of `old` without its agent.
+fn abandons_server(old: &NodeConfig, new: &NodeConfig) -> Option<String> {
+    let data_dir = old.postgres.as_ref()?.data_dir.canonicalize().ok()?;
+    let lock_file = std::fs::symlink_metadata(data_dir.join("postmaster.pid"))
+        .ok()
+        .filter(std::fs::Metadata::is_file);
+    let lock_file = limits::read_to_string(lock_file.map(|_| data_dir.join("postmaster.pid"))?).ok()?;
+    let pid: u32 = lock_file.lines().next()?.parse().ok()?;
+    std::fs::read_link(format!("/proc/{pid}/cwd"))
+        .ok()
+        .filter(|directory| *directory == data_dir)?;
+    let differs =
+        |old: &Path, new: Option<&Path>| new.and_then(|it| it.canonicalize().ok()) != old.canonicalize().ok();
+    let changes = [
+        (
+            "postgres.data_dir",
+            differs(&data_dir, new.postgres.as_ref().map(|it| it.data_dir.as_path())),
+        ),
+        (
+            "node.state_dir",
+            differs(&old.node.state_dir, Some(&new.node.state_dir)),
+        ),
+        ("cluster.name", old.cluster.name != new.cluster.name),
+    ];
+    let (key, _) = changes.iter().find(|(_, has_changed)| *has_changed)?;
+    Some(format!(
+        "\"{key}\" cannot change while the server in \"{}\" is running",
+        data_dir.display()
+    ))
+}

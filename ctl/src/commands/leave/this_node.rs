@@ -1,0 +1,186 @@
+//! `pgctl leave --node`: removes this machine from its cluster, and sets its files aside.
+
+use super::{Args, print_consequences, request, wait_for};
+use crate::commands::member;
+use crate::commands::setup::service;
+use crate::failure::Failure;
+use crate::globals::Globals;
+use crate::local_node::{self, LocalNode};
+use crate::output::{self, Format};
+use crate::preflight::{Preflight, Unattended};
+use agent_core::cluster::Departure;
+use proto::control::{DepartureStatus, LeaveRequest};
+use serde::Deserialize;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// How long an agent may take to learn of its removal, or to exit.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The part of the agent's record that matters here.
+#[derive(Deserialize)]
+struct Record {
+    status: DepartureStatus,
+    data_dir: Option<PathBuf>,
+}
+
+fn finished_record(node: &LocalNode) -> Option<Record> {
+    let record: Record =
+        serde_json::from_slice(&limits::read(node.current_state_dir().join(Departure::FILE)).ok()?).ok()?;
+    record.status.result.is_some().then_some(record)
+}
+
+pub(super) async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
+    let node = LocalNode::read(&args.config)?;
+    let files = format!(
+        "\"{}\", its cluster secret and \"{}\"",
+        args.config.display(),
+        node.state_dir.display()
+    );
+    let preflight = Preflight::of(&node.cluster).server(&node.name);
+    let confirm = |preflight: Preflight| {
+        let question = format!("Undo the setup of node \"{}\"?", node.name);
+        preflight
+            .change("rename", &files)
+            .pass(globals.output, args.consent, &question, Unattended::Refuse)
+    };
+    // An agent that has never become a member has not touched any data.
+    let mut result = finished_record(&node).map(|it| it.status);
+    if result.is_some() || !node.current_state_dir().join("identity.json").exists() {
+        confirm(preflight)?;
+    } else {
+        result = Some(
+            Box::pin(end_membership(globals, args, &node, |changes| {
+                confirm(preflight.clone().changes("end", changes))
+            }))
+            .await?,
+        );
+    }
+    let aside = set_aside(&args.config, &node)?;
+    if let Some(unit) = result.as_mut().and_then(|it| it.unit_file.as_mut()) {
+        *unit = unit.replacen(&*node.state_dir.to_string_lossy(), &aside.to_string_lossy(), 1);
+    }
+    if globals.output == Format::Json {
+        return output::json(&result);
+    }
+    if let Some(result) = &result {
+        output::one_line(format!("{}: {}", node.name, result.result()))?;
+    }
+    if let Some(result) = result.filter(|it| it.unit_file.is_some()) {
+        print_consequences(&result)?;
+    }
+    output::line("This machine is ready for \"pgctl init\" or \"pgctl join\".")
+}
+
+/// Has the running agent leave its cluster. `confirm` gets the list of what ends.
+async fn end_membership(
+    globals: &Globals,
+    args: &Args,
+    node: &LocalNode,
+    confirm: impl Fn(Vec<String>) -> Result<(), Failure>,
+) -> Result<DepartureStatus, Failure> {
+    let session = node.session(vec![node.peer.clone()], globals.timeout)?;
+    let leave = async |dry_run| {
+        request(
+            &session,
+            LeaveRequest {
+                dry_run,
+                only_this_node: true,
+            },
+        )
+        .await
+    };
+    let is_member =
+        |failure: &Failure| matches!(failure, Failure::Refused { id, .. } if id == "still-a-member");
+    let stops = "its server, whose data directory is renamed".to_owned();
+    match leave(true).await {
+        Ok(plan) if plan.primary.is_empty() => confirm(vec![stops])?,
+        Ok(plan) => confirm(plan.notes)?,
+        Err(failure) if is_member(&failure) => {
+            let cluster = session.cluster().await?;
+            if cluster.holder == node.name {
+                return Err(Failure::Refused {
+                    id: "is-primary".to_owned(),
+                    message: format!("node \"{}\" is the primary", node.name),
+                    hint: "Run \"pgctl switchover\" first. For the whole cluster to leave, omit --node."
+                        .to_owned(),
+                });
+            }
+            crate::commands::slot_warnings::before_discarding(&cluster, &node.name);
+            confirm(vec!["its membership".to_owned(), stops])?;
+            let others = cluster
+                .members
+                .iter()
+                .filter(|it| it.name != node.name)
+                .map(|it| it.peer.clone());
+            member::remove(&node.session(others.collect(), globals.timeout)?, &node.name).await?;
+        }
+        Err(failure) => return Err(failure),
+    }
+    let started = Instant::now();
+    while let Err(failure) = leave(false).await {
+        if !is_member(&failure) || started.elapsed() > AGENT_TIMEOUT {
+            return Err(failure);
+        }
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+    let agents = [(node.name.clone(), node.peer.clone())].into();
+    Ok(wait_for(&session, &agents, args.wait).await?.remove(0))
+}
+
+/// Sets the files of a node that has left aside, so that it can be set up again. Returns its data directory, if that is
+/// still in use.
+pub fn set_aside_if_left(config: &Path) -> Result<Option<PathBuf>, Failure> {
+    let Some((node, record)) = LocalNode::read(config)
+        .ok()
+        .and_then(|it| finished_record(&it).map(|record| (it, record)))
+    else {
+        return Ok(None);
+    };
+    set_aside(config, &node)?;
+    if let Some(data_dir) = &record.data_dir {
+        eprintln!(
+            "This node has left its cluster. Its data directory is \"{}\" (--data-dir).",
+            data_dir.display()
+        );
+    }
+    Ok(record.data_dir)
+}
+
+/// Stops the agent, and renames its files. Returns the new path of the state directory.
+fn set_aside(config: &Path, node: &LocalNode) -> Result<PathBuf, Failure> {
+    service::stop(config, true)?;
+    let has_left = node.current_state_dir().join(Departure::FILE).exists();
+    if !has_left && local_node::is_listening(&node.peer) {
+        return Err(Failure::local(
+            "the agent is running, and has not joined a cluster; stop it, and repeat the command",
+        ));
+    }
+    let suffix = format!("left-{}", crate::wall_time::now_ms() / 1000);
+    let rename = |path: &Path| {
+        let aside = PathBuf::from(format!("{}.{suffix}", path.display()));
+        match std::fs::rename(path, &aside) {
+            Ok(()) => eprintln!("renamed \"{}\" to \"{}\"", path.display(), aside.display()),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            Err(error) => {
+                return Err(Failure::local(format!(
+                    "could not rename \"{}\": {error}",
+                    path.display()
+                )));
+            }
+        }
+        Ok(aside)
+    };
+    // The configuration goes last, because a repeated command needs it.
+    let aside = rename(&node.state_dir)?;
+    for name in ["cluster.key", "cluster.tokens", "node.volumes"] {
+        rename(&config.with_file_name(name))?;
+    }
+    rename(config)?;
+    // An agent that has left exits when its record is gone.
+    let started = Instant::now();
+    while local_node::is_listening(&node.peer) && started.elapsed() < AGENT_TIMEOUT {
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    Ok(aside)
+}
