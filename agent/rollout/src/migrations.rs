@@ -71,18 +71,32 @@ pub(super) async fn collect(
         &["row_security=off", "bytea_output=hex"],
     )
     .await?;
+    let mut advisory_locks = advisory_locks_in(&agent).await?;
     let mut tables = Vec::new();
     for table in &request.tables {
         tables.push(version_table(&reader, table).await?);
     }
+    advisory_locks.extend(advisory_locks_in(&agent).await?);
     Ok(wire::MigrationsReply {
         history: history(&agent).await?,
         tables,
+        advisory_locks,
         publishes_all_tables: agent
             .query_bool("SELECT EXISTS (SELECT FROM pg_publication WHERE puballtables)")
             .await?,
         ..Default::default()
     })
+}
+
+async fn advisory_locks_in(agent: &Db) -> Result<Vec<i64>, SqlError> {
+    let sql = "SELECT DISTINCT classid::int8 << 32 | objid::int8 FROM pg_locks WHERE locktype = 'advisory' AND granted \
+               AND objsubid = 1 AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
+    Ok(agent
+        .rows(sql)
+        .await?
+        .iter()
+        .filter_map(|row| field(row, 0).parse().ok())
+        .collect())
 }
 
 async fn history(agent: &Db) -> Result<Option<String>, SqlError> {

@@ -275,6 +275,17 @@ impl Wire for RolloutService {
         let mut reply = wire::MigrationsReply::default();
         if !migrations::is_changing(&before, &before) {
             if request.prepare {
+                if before.upgrade.is_some()
+                    && let Err(conflict) = before.may_start(agent_core::cluster::ProcedureKind::Rollout)
+                {
+                    let hint = "Finish the upgrade first. GRANT and REVOKE can be run directly meanwhile.";
+                    return Err(refuse(
+                        Code::FailedPrecondition,
+                        "upgrade-under-way",
+                        conflict.to_string(),
+                        hint,
+                    ));
+                }
                 let prepared = migrations::prepare(server, &request.database).await;
                 prepared.map_err(|failure| match failure {
                     StepFailure::Rejected(why) => {

@@ -161,10 +161,16 @@ impl Series {
         !self.entries.is_empty() && !others.any(|other| self.entries().any(|own| own.file == other.file))
     }
 
+    /// Returns whether pgctl has recorded a file of this series.
+    #[must_use]
+    pub fn has_history(&self) -> bool {
+        self.entries().next().is_some()
+    }
+
     /// Returns whether the database has no record of this series.
     #[must_use]
     pub fn is_new(&self) -> bool {
-        self.rows.is_empty() && self.entries().next().is_none()
+        self.rows.is_empty() && !self.has_history()
     }
 
     /// Returns the state of each migration, in order, followed by the recorded versions that have no file.

@@ -13,7 +13,9 @@ use std::time::Duration;
 
 const COLUMNS: usize = 1500;
 const PRIVILEGES: &str = "SELECT concat(has_table_privilege('reader', 'wide', 'INSERT'), \
-    has_function_privilege('reader', 'f()', 'EXECUTE'), has_schema_privilege('reader', 's', 'USAGE'))";
+    has_function_privilege('reader', 'f()', 'EXECUTE'), has_schema_privilege('reader', 's', 'USAGE'), \
+    has_table_privilege('owner', 'audit', 'DELETE'), has_table_privilege('guest', 'audit', 'SELECT'), \
+    has_database_privilege('guest', 'postgres', 'CREATE'))";
 
 /// Grants a privilege on one column after another until the session ends, and returns the acknowledged number.
 async fn grant_until_disconnected(server: SocketAddr, privilege: &str) -> Result<usize> {
@@ -38,6 +40,8 @@ async fn every_acknowledged_grant_and_revoke_holds() -> Result<()> {
     let columns = Vec::from_iter((0..COLUMNS).map(|it| format!("c{it} int"))).join(", ");
     let setup = format!(
         "ALTER TABLE lab_writes REPLICA IDENTITY FULL; CREATE ROLE reader; CREATE SCHEMA s; \
+         CREATE ROLE owner; CREATE ROLE lead; CREATE ROLE guest; CREATE TABLE audit (id int PRIMARY KEY); \
+         ALTER TABLE audit OWNER TO owner; \
          CREATE TABLE wide (id int PRIMARY KEY, {columns}); CREATE FUNCTION f() RETURNS int LANGUAGE sql AS 'SELECT 1'"
     );
     sql::query(writable_server(&servers).await?, &setup).await?;
@@ -48,15 +52,20 @@ async fn every_acknowledged_grant_and_revoke_holds() -> Result<()> {
             "cutover",
             "switched",
             "SELECT",
-            "GRANT INSERT ON wide TO reader; REVOKE ALL ON FUNCTION f FROM PUBLIC; GRANT USAGE ON SCHEMA s TO reader",
-            "tft",
+            "GRANT INSERT ON wide TO reader; REVOKE ALL ON FUNCTION f FROM PUBLIC; GRANT USAGE ON SCHEMA s TO reader; \
+             REVOKE DELETE ON audit FROM owner; GRANT SELECT ON audit TO lead WITH GRANT OPTION; \
+             GRANT CREATE ON DATABASE postgres TO lead WITH GRANT OPTION; \
+             SET ROLE lead; GRANT SELECT ON audit TO guest; GRANT CREATE ON DATABASE postgres TO guest",
+            "tftftt",
         ),
         (
             "rollback",
             "following",
             "UPDATE",
-            "REVOKE INSERT ON wide FROM reader; GRANT ALL ON ALL FUNCTIONS IN SCHEMA public TO reader",
-            "ftt",
+            "REVOKE INSERT ON wide FROM reader; GRANT ALL ON ALL FUNCTIONS IN SCHEMA public TO reader; \
+             GRANT DELETE ON audit TO owner; REVOKE SELECT ON audit FROM lead CASCADE; \
+             SET ROLE lead; REVOKE CREATE ON DATABASE postgres FROM guest",
+            "ftttff",
         ),
     ] {
         let source = writable_server(&servers).await?;

@@ -187,6 +187,11 @@ async fn copy_ledger(from: &Session, to: &Session) -> Result<Vec<Difference>, Up
             &format!("SELECT coalesce(json_agg(t), '[]') FROM {table} t"),
         )
         .await?;
+        // A schema change that the upgrade has refused leaves empty tables on one cluster only.
+        let exists = format!("SELECT to_regclass('{table}') IS NOT NULL");
+        if rows == "[]" && query_value(to, &exists).await? != "t" {
+            continue;
+        }
         let write = format!(
             "DELETE FROM {table}; INSERT INTO {table} SELECT * FROM json_populate_recordset(NULL::{table}, {})",
             sql_literal(&rows)

@@ -6,6 +6,9 @@ WITH roles AS (
     SELECT * FROM pg_authid WHERE rolname !~ '^pg_' AND rolname NOT IN ('pgctl_replication', 'pgctl_rewind', 'pgctl_upgrade')
 ), databases AS (
     SELECT * FROM pg_database WHERE datname <> 'template0'
+), acls (object, owner, acl, kind) AS (
+    SELECT format('DATABASE %I', datname), datdba, coalesce(datacl, acldefault('d', datdba)), 'd'::"char" FROM databases
+    UNION ALL SELECT format('TABLESPACE %I', spcname), spcowner, spcacl, 't' FROM pg_tablespace WHERE spcacl IS NOT NULL
 )
 SELECT 1, 'role:' || rolname, attributes,
     format('DO %L; ALTER ROLE %I %s', format('BEGIN CREATE ROLE %I; EXCEPTION WHEN duplicate_object THEN END', rolname),
@@ -50,15 +53,21 @@ UNION ALL
 SELECT 2, 'tablespace:' || spcname, spcowner::regrole::text, format('ALTER TABLESPACE %I OWNER TO %s', spcname, spcowner::regrole), NULL
 FROM pg_tablespace WHERE spcname !~ '^pg_'
 UNION ALL
-SELECT 3, format('privilege:%s:%s:%s', lower(object), lower(privilege_type), role), bool_or(is_grantable)::text,
-    format(CASE WHEN bool_or(is_grantable) THEN 'GRANT %1$s ON %2$s TO %3$s WITH GRANT OPTION'
-        ELSE 'GRANT %1$s ON %2$s TO %3$s; REVOKE GRANT OPTION FOR %1$s ON %2$s FROM %3$s' END, privilege_type, object, role),
-    format('REVOKE %s ON %s FROM %s', privilege_type, object, role)
-FROM (
-    SELECT format('DATABASE %I', datname), datdba, coalesce(datacl, acldefault('d', datdba)) FROM databases
-    UNION ALL SELECT format('TABLESPACE %I', spcname), spcowner, spcacl FROM pg_tablespace) o (object, owner, acl),
-    aclexplode(acl), coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') role
-WHERE grantee <> owner GROUP BY object, privilege_type, role
+-- objects.sql explains the owner's and the delegated privileges.
+SELECT 3, format('owner-lacks:%s:%s', lower(object), lower(privilege_type)), '',
+    format('REVOKE %s ON %s FROM %s', privilege_type, object, owner::regrole), format('GRANT %s ON %s TO %s', privilege_type, object, owner::regrole)
+FROM acls, aclexplode(acldefault(kind, owner)) initial
+WHERE initial.grantee = owner AND NOT EXISTS (
+    SELECT FROM unnest(acl) item, aclexplode(ARRAY[item]) held WHERE (held.grantee, held.privilege_type) = (owner, initial.privilege_type))
+UNION ALL
+SELECT CASE WHEN delegate IS NULL THEN 3 ELSE 4 END,
+    concat(format('privilege:%s:%s:%s', lower(object), lower(privilege_type), role), ':by:' || delegate), is_grantable::text,
+    concat('SET LOCAL ROLE ' || delegate || '; ', format(CASE WHEN is_grantable THEN 'GRANT %1$s ON %2$s TO %3$s WITH GRANT OPTION'
+        ELSE 'GRANT %1$s ON %2$s TO %3$s; REVOKE GRANT OPTION FOR %1$s ON %2$s FROM %3$s' END, privilege_type, object, role)),
+    concat('SET LOCAL ROLE ' || delegate || '; ', format('REVOKE %s ON %s FROM %s', privilege_type, object, role))
+FROM acls, unnest(acl) item, aclexplode(ARRAY[item]), coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') role,
+    cast(nullif(grantor, owner)::regrole AS text) delegate
+WHERE grantee <> owner
 UNION ALL
 -- The elements of a few list settings are stored as quoted identifiers, and must be passed as separate literals.
 SELECT 3, format('default:%s:%s:%s', coalesce(d.datname, 'all'), coalesce(r.rolname, 'all'), lower(name)), literal,

@@ -9,6 +9,8 @@ use crate::primary::query_without_timeout;
 use agent_postgres::Session;
 use std::collections::BTreeMap;
 
+const MAX_PASSES: usize = 8;
+
 /// One row of a query such as `globals.sql`. It can contain a password, so it has no `Debug`.
 #[derive(Clone, Default, PartialEq, Eq)]
 struct Item {
@@ -116,9 +118,9 @@ impl Inventory {
     pub async fn apply_to(&self, target: &Session, sql: &str) -> Result<Vec<Difference>, UpgradeError> {
         let mut present = Inventory::read(target, sql).await?;
         let mut errors = BTreeMap::new();
-        // Make two passes, because one statement can change other items: a new owner takes over the former owner's
-        // privileges.
-        for _ in 0..2 {
+        // Repeat while that helps, because one statement can change other items: a new owner takes over the former
+        // owner's privileges, and a grant option allows the next grant.
+        for _ in 0..MAX_PASSES {
             let mut changed = false;
             for mismatch in self.mismatches(&present) {
                 let Some(statement) = mismatch.statement() else {
@@ -137,7 +139,9 @@ impl Inventory {
             if !changed {
                 break;
             }
-            present = Inventory::read(target, sql).await?;
+            if std::mem::replace(&mut present, Inventory::read(target, sql).await?) == present {
+                break;
+            }
         }
         let mut remaining = self.differences(&present);
         for difference in &mut remaining {

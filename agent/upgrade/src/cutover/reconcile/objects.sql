@@ -52,6 +52,16 @@ WITH candidates (classid, objid, relid, owner, acl, definition) AS (
             WHERE r.oid = c.relid AND n.nspname ~ '^(pg_|pgctl$|pgctl_upgrade$)')
         -- Row types, array types and similar types are created and dropped with another object.
         AND NOT EXISTS (SELECT FROM pg_depend d WHERE (d.classid, d.objid, d.objsubid, d.deptype) = (c.classid, c.objid, 0, 'i'))
+), acls AS (
+    SELECT o.*, concat(keyword, ' ', identity) AS object, kind::"char"
+    FROM (
+        SELECT exempt, type, identity, owner, acl, '' FROM objects WHERE acl IS NOT NULL
+        UNION ALL SELECT exempt, 'table', identity, owner, attacl, format(' (%I)', attname)
+        FROM objects JOIN pg_attribute ON attrelid = objid WHERE classid = 'pg_class'::regclass AND attacl IS NOT NULL AND NOT attisdropped
+    ) o (exempt, type, identity, owner, acl, columns), LATERAL (
+        SELECT keyword, kind FROM (VALUES ('{function,procedure,aggregate}'::text[], 'ROUTINE', 'f'), ('{server}', 'FOREIGN SERVER', 'S'),
+            ('{sequence}', 'SEQUENCE', 's'), ('{schema}', 'SCHEMA', 'n'), ('{type}', 'TYPE', 'T'), (NULL, 'TABLE', 'r')) k (types, keyword, kind)
+        WHERE type = ANY (types) OR types IS NULL ORDER BY types LIMIT 1) k
 ), items (exempt, rank, name, definition, establish, remove) AS (
     SELECT exempt, 0, replace(type, ' ', '-') || ':' || identity, definition, NULL, NULL FROM objects
     UNION ALL
@@ -59,21 +69,26 @@ WITH candidates (classid, objid, relid, owner, acl, definition) AS (
         format('ALTER %s %s OWNER TO %s', type, identity, owner::regrole), NULL
     FROM objects WHERE owner IS NOT NULL
     UNION ALL
+    -- An owner starts with every privilege, so only those that it lacks are listed.
+    SELECT exempt, 2, format('owner-lacks:%s:%s', identity, lower(privilege_type)), '',
+        format('REVOKE %s ON %s FROM %s', privilege_type, object, owner::regrole),
+        format('GRANT %s ON %s TO %s', privilege_type, object, owner::regrole)
+    FROM acls, aclexplode(acldefault(kind, owner)) initial
+    WHERE columns = '' AND initial.grantee = owner AND privilege_type <> 'MAINTAIN' AND NOT EXISTS (
+        SELECT FROM unnest(acl) item, aclexplode(ARRAY[item]) held
+        WHERE (held.grantee, held.privilege_type) = (owner, initial.privilege_type))
+    UNION ALL
     -- An extension grants only to PUBLIC and predefined roles, so other grants on its members are the operator's.
-    SELECT exempt AND role ~ '^(PUBLIC$|pg_)', 2, format('privilege:%s:%s:%s', identity, lower(privilege), role), bool_or(is_grantable)::text,
-        format(CASE WHEN bool_or(is_grantable) THEN 'GRANT %1$s ON %2$s TO %3$s WITH GRANT OPTION'
-            ELSE 'GRANT %1$s ON %2$s TO %3$s; REVOKE GRANT OPTION FOR %1$s ON %2$s FROM %3$s' END, privilege, object, role),
-        format('REVOKE %s ON %s FROM %s', privilege, object, role)
-    FROM (
-        SELECT exempt, type, identity, owner, acl, '' FROM objects
-        UNION ALL SELECT exempt, 'table', identity, owner, attacl, format(' (%I)', attname)
-        FROM objects JOIN pg_attribute ON attrelid = objid WHERE classid = 'pg_class'::regclass AND attacl IS NOT NULL AND NOT attisdropped
-    ) o (exempt, type, identity, owner, acl, columns),
-        aclexplode(acl), coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') role, concat(privilege_type, columns) privilege,
-        concat(CASE WHEN type IN ('function', 'procedure', 'aggregate') THEN 'ROUTINE' WHEN type = 'server' THEN 'FOREIGN SERVER'
-            WHEN type IN ('sequence', 'schema', 'type') THEN type ELSE 'TABLE' END, ' ', identity) object
+    -- Only its grantor can give or take a privilege that was passed on with a grant option.
+    SELECT exempt AND role ~ '^(PUBLIC$|pg_)', CASE WHEN delegate IS NULL THEN 2 ELSE 3 END,
+        concat(format('privilege:%s:%s:%s', identity, lower(privilege), role), ':by:' || delegate), is_grantable::text,
+        concat('SET LOCAL ROLE ' || delegate || '; ', format(CASE WHEN is_grantable THEN 'GRANT %1$s ON %2$s TO %3$s WITH GRANT OPTION'
+            ELSE 'GRANT %1$s ON %2$s TO %3$s; REVOKE GRANT OPTION FOR %1$s ON %2$s FROM %3$s' END, privilege, object, role)),
+        concat('SET LOCAL ROLE ' || delegate || '; ', format('REVOKE %s ON %s FROM %s', privilege, object, role))
+    FROM acls, unnest(acl) item, aclexplode(ARRAY[item]), coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') role,
+        concat(privilege_type, columns) privilege, cast(nullif(grantor, owner)::regrole AS text) delegate
     -- MAINTAIN is new in version 17.
-    WHERE grantee <> owner AND privilege_type <> 'MAINTAIN' GROUP BY exempt, identity, object, privilege, role
+    WHERE (grantee <> owner OR columns <> '') AND privilege_type <> 'MAINTAIN'
     UNION ALL
     SELECT exempt, 2, 'comment:' || object, md5(description), format('COMMENT ON %s IS %L', object, description),
         format('COMMENT ON %s IS NULL', object)

@@ -69,7 +69,11 @@ pub fn series(args: &Args, directory: &Directory, records: &Records) -> Result<S
         Tool::GolangMigrate | Tool::Goose | Tool::Sqlx | Tool::Dbmate => {
             !tool.owns(table) && !without_table.is_new()
         }
-        _ => !without_table.select(|state| !state.is_pending()).is_empty(),
+        _ => {
+            let with_table = Series::new(directory, Some(table), records.history.clone(), schema);
+            let is_adopted = with_table.is_ok_and(|it| it.has_history());
+            !is_adopted && !without_table.select(|state| !state.is_pending()).is_empty()
+        }
     };
     match table_of(args, tool, records).filter(|table| !stays_without(table)) {
         Some(table) => Ok(Series::new(

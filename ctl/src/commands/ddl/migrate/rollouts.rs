@@ -7,7 +7,7 @@ use super::{Run, directory};
 use crate::failure::Failure;
 use crate::output::confirm;
 use crate::session::{Intent, Session};
-use ddl::migrate::{CONCURRENT_CHANGE, File, Series};
+use ddl::migrate::{CONCURRENT_CHANGE, File, Series, State};
 use ddl::plan::Step;
 use proto::rollout::{DirectRequest, MigrationsRequest, RolloutState};
 
@@ -87,7 +87,16 @@ impl Run<'_> {
                 None => {
                     self.directory = directory::read(self.args, &self.tree, Some(&records))?;
                     let series = directory::series(self.args, &self.directory, &records)?;
-                    return Ok((records, series));
+                    // Some tools record a file before they run it.
+                    let keys = series.tool.lock_keys(&self.args.database, &series.name);
+                    let is_running = keys.iter().any(|key| records.reply.advisory_locks.contains(key));
+                    if !is_running || series.select(|state| state == State::Dirty).is_empty() {
+                        return Ok((records, series));
+                    }
+                    if awaited.replace(series.name.clone()).as_ref() != Some(&series.name) {
+                        eprintln!("waiting for {}, which is running a file", series.tool);
+                    }
+                    tokio::time::sleep(records::RETRY_DELAY).await;
                 }
             }
         }

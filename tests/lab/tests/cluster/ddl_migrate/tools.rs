@@ -139,3 +139,37 @@ async fn changes_and_their_record_go_to_the_same_schema() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_file_that_the_tool_is_running_is_awaited_and_not_called_dirty() -> Result<()> {
+    let lab = Lab::new()?;
+    let cluster = one_node(&lab).await?;
+    let app = Project::create(&cluster, "app").await?;
+    app.write("1_a/migration.sql", &run(1))?;
+    app.migrate(&[], "1").await?;
+    app.write("2_b/migration.sql", &run(2))?;
+    let prisma = app.client(OWNER).await?;
+    let begin = "SELECT pg_advisory_lock(72707369); INSERT INTO _prisma_migrations (id, checksum, migration_name) \
+                 VALUES ('x', encode(sha256(convert_to(E'INSERT INTO runs (n) VALUES (2);\\n', 'UTF8')), 'hex'), '2_b')";
+    prisma.batch_execute(begin).await?;
+    let finish = "SELECT pg_sleep(3); UPDATE _prisma_migrations SET finished_at = now() WHERE id = 'x';";
+    let run_file = async {
+        prisma.batch_execute(&(run(2) + finish)).await?;
+        Ok(prisma.batch_execute("SELECT pg_advisory_unlock_all()").await?)
+    };
+    tokio::try_join!(app.migrate(&[], "1 2"), run_file).map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_version_table_is_maintained_once_it_is_adopted() -> Result<()> {
+    let lab = Lab::new()?;
+    let cluster = one_node(&lab).await?;
+    let app = Project::create(&cluster, "app").await?;
+    app.write("V1__a.sql", &run(1))?;
+    app.migrate(&["--tool", "none"], "1").await?;
+    app.migrate(&["--tool", "flyway", "--baseline", "1"], "1").await?;
+    app.write("V2__b.sql", &run(2))?;
+    app.migrate(&[], "1 2").await?;
+    app.expect("SELECT max(version) FROM flyway_schema_history", "2")
+        .await
+}
