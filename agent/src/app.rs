@@ -252,7 +252,7 @@ impl Agent<'_> {
             node.clone(),
             self.config.node.state_dir.clone(),
         ));
-        let departure = crate::driver::departure::DepartureService::new(node.clone(), self.file);
+        let departure = crate::departure::DepartureService::new(node.clone(), self.file);
         services.install_departure(departure.clone());
         tokio::spawn(departure.follow());
     }

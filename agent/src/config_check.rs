@@ -2,9 +2,9 @@
 
 use crate::server_config::{credentials, server_config};
 use crate::telemetry::print_error;
-use agent_config::NodeConfig;
+use agent_config::{NodeConfig, Postgres};
 use agent_core::cluster::ClusterState;
-use agent_postgres::Instance;
+use agent_postgres::{Instance, PgError};
 use anyhow::Context;
 use std::io::ErrorKind;
 
@@ -14,6 +14,14 @@ pub fn is_valid(config: &NodeConfig) -> bool {
     check(config)
         .map_err(|error| print_error(format!("{error:#}")))
         .is_ok()
+}
+
+/// Opens the server without touching it.
+pub(crate) fn inspect(config: &NodeConfig, postgres: &Postgres) -> Result<Instance, PgError> {
+    Instance::inspect(
+        server_config(config, postgres, None),
+        credentials(&ClusterState::default()),
+    )
 }
 
 fn check(config: &NodeConfig) -> anyhow::Result<()> {
@@ -44,11 +52,7 @@ fn check(config: &NodeConfig) -> anyhow::Result<()> {
     let Some(postgres) = &config.postgres else {
         return Ok(());
     };
-    let instance = Instance::inspect(
-        server_config(config, postgres, None),
-        credentials(&ClusterState::default()),
-    )?;
-    match instance.config_files().validate_node_settings() {
+    match inspect(config, postgres)?.config_files().validate_node_settings() {
         Ok(rejected) if rejected.is_empty() => {}
         Ok(rejected) => anyhow::bail!("PostgreSQL rejects these settings:\n  {}", rejected.join("\n  ")),
         Err(error) => print_error(format!(

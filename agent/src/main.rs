@@ -118,6 +118,10 @@ fn main() -> ExitCode {
         }
     }
     if is_check {
+        if let Some(why) = source.obstacle(&loaded.config) {
+            telemetry::print_error(why);
+            return ExitCode::from(ConfigError::EXIT_CODE);
+        }
         return match (config_check::is_valid(&loaded.config), arguments.reload) {
             (true, Some(pid)) => exit_code_of(reload::request(&loaded.config.node.state_dir, pid)),
             (true, None) => print(&format!("{}\n", loaded.summary())),

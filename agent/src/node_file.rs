@@ -68,7 +68,7 @@ impl Source {
             Ok((source, loaded)) => {
                 match std::env::var(START_ERROR_VARIABLE)
                     .ok()
-                    .or_else(|| abandons_server(&last.config, &loaded.config))
+                    .or_else(|| endangers_server(&last.config, &loaded.config))
                 {
                     Some(why) => why,
                     None => {
@@ -85,6 +85,12 @@ impl Source {
         };
         copy.rejection = Some(Rejection { text, why });
         Ok((copy, last))
+    }
+
+    /// Returns why a start would prefer the copy to this text, which is that of the file.
+    #[must_use]
+    pub fn obstacle(&self, config: &NodeConfig) -> Option<String> {
+        endangers_server(&find_copy(&self.path, Some(&self.text))?.1.config, config)
     }
 
     /// Parses the text again, with what the state directory overrides now.
@@ -164,6 +170,19 @@ fn find_copy(path: &Path, text: Option<&str>) -> Option<(Source, Loaded)> {
                 .filter(|it| it.config.node.state_dir.join(IDENTITY_FILE).exists())?;
             Some((source, loaded))
         })
+}
+
+/// Returns why the server of `old` could not continue with `new`.
+fn endangers_server(old: &NodeConfig, new: &NodeConfig) -> Option<String> {
+    abandons_server(old, new).or_else(|| {
+        let postgres = new.postgres.as_ref().filter(|it| {
+            old.postgres
+                .as_ref()
+                .is_some_and(|old| old.socket_dir != it.socket_dir)
+        })?;
+        let instance = crate::config_check::inspect(new, postgres).ok()?;
+        Some(instance.lifecycle().check_socket_dir().err()?.to_string())
+    })
 }
 
 /// Returns why `new` would leave the running server of `old` without its agent.

@@ -109,6 +109,12 @@ pub(crate) fn find_change(path: &Path, text: &str, config: &NodeConfig) -> Resul
     if source.text == text {
         return Ok(Change::None);
     }
+    if let Some(why) = source
+        .obstacle(&new.config)
+        .filter(|_| fixed_key_that_differs(config, &new.config).is_none())
+    {
+        return Err(keeping(why));
+    }
     crate::credentials::trust(&new.config.security).map_err(|error| keeping(format!("{error:#}")))?;
     match fixed_key_that_differs(config, &new.config) {
         Some(key) => Err(format!(

@@ -52,7 +52,7 @@ AREAS = {
         lost_disks membership lost_majority partition production promotion receipts rejoin service stalls standby stuck_servers
         suspension switchover witness"""),
     "operations": "package(ctl) | "
-    + cluster("""assessment combinations integrations operator procedures requests adoption settings delayed_standby
+    + cluster("""assessment combinations integrations operator procedures requests adoption settings delayed_standby departure
         effects idle lab_defaults node_changes outage_risks remedies restart_in_place shared_config takeover_checks visibility
         without_logins"""),
     "backup": "package(repository) | package(wal-helper) | package(agent-archive) | binary(/^archive_/) | "

@@ -184,6 +184,9 @@ pub enum PgError {
     /// The data directory has no timeline history in common with the server that it should replicate from.
     #[error("data directory \"{path}\" has no timeline in common with its source and must be reinitialized")]
     Unrelated { path: PathBuf },
+    /// The data directory has WAL that was written without a grant, at positions that the source's history also has.
+    #[error("a rewind cannot repair the data directory: {why}")]
+    NotRewindable { why: String },
     /// A page that the source of a copy has sent is corrupt.
     #[error("checksum verification failed in file \"{path}\", block {block} of the source server")]
     DamagedPage { path: String, block: u32 },
@@ -212,7 +215,10 @@ impl PgError {
         match self {
             // `rewind` has already reported failures of the source as other errors.
             PgError::Program { disk_full, .. } => !disk_full,
-            PgError::Unrelated { .. } | PgError::ControlFile { .. } | PgError::ChecksumsDiffer => true,
+            PgError::Unrelated { .. }
+            | PgError::NotRewindable { .. }
+            | PgError::ControlFile { .. }
+            | PgError::ChecksumsDiffer => true,
             _ => false,
         }
     }
@@ -281,6 +287,7 @@ impl PgError {
             | PgError::NotAcknowledged { .. }
             | PgError::Program { .. }
             | PgError::Unrelated { .. }
+            | PgError::NotRewindable { .. }
             | PgError::DamagedPage { .. }
             | PgError::NoSpaceForCopy { .. }
             | PgError::Busy { .. } => ErrorClass::Retry,

@@ -6,9 +6,9 @@
 //! Invariant: every service is wrapped in [`Authorized`].
 
 use crate::cluster_record::ConfigurationService;
+use crate::departure::DepartureService;
 use crate::diagnostics::DiagnosticsService;
 use crate::driver::coordinator::Coordinator;
-use crate::driver::departure::DepartureService;
 use crate::driver::node::Node;
 use crate::driver::recovery::RecoveryService;
 use crate::driver::supervision::SupervisionService;

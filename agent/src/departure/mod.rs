@@ -4,8 +4,10 @@
 //! a lease, so it promotes and kills nothing. Once the record has a result, it no longer touches the server.
 
 mod record;
+mod service;
 
 pub use record::{Record, Work};
+pub(crate) use service::DepartureService;
 
 use crate::server_config::server_config;
 use crate::{container, notify};

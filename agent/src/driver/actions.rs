@@ -197,10 +197,7 @@ async fn create_database(node: Arc<Node>) -> Result<(), PerformError> {
     let system_id = server.instance.data_directory().initdb().await?;
     tracing::info!(%system_id, "initialized the data directory");
     // Without the marker, `pgctl leave --node` keeps the server running.
-    let _ = std::fs::write(
-        server.instance.state_dir().join(super::departure::INITDB_MARKER),
-        "",
-    );
+    let _ = std::fs::write(server.instance.state_dir().join(super::INITDB_MARKER), "");
     Ok(())
 }
 

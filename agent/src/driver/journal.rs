@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const INTERVAL: Duration = Duration::from_secs(2);
-/// How long a problem must last, so that the steps of a switchover or a start are not reported as problems.
+/// How long a problem must last or be gone, so that the steps of a switchover or a start are not reported as problems.
 const SETTLING_TIME: Duration = Duration::from_secs(3);
 /// The same for missing evidence.
 const UNKNOWN_SETTLING_TIME: Duration = Duration::from_secs(15);
@@ -96,40 +96,44 @@ enum Change {
     Cleared(Problem),
 }
 
-/// The current problems: since when each exists, and how it was logged.
+struct Sighting {
+    first: MonoTime,
+    last: MonoTime,
+    logged: Option<Problem>,
+}
+
+/// The current problems, by ID and node.
 #[derive(Default)]
-struct ProblemLog(BTreeMap<(String, Option<NodeId>), (MonoTime, Option<Problem>)>);
+struct ProblemLog(BTreeMap<(String, Option<NodeId>), Sighting>);
 
 impl ProblemLog {
     fn update(&mut self, problems: Vec<Problem>, now: MonoTime) -> Vec<Change> {
         // An agent without a majority cannot tell whether the other problems have ended.
         let is_blind = problems.iter().any(|it| it.id == NO_MAJORITY.id);
-        let (mut previous, mut changes) = (std::mem::take(&mut self.0), Vec::new());
+        let mut changes = Vec::new();
         for problem in problems {
-            let key = (problem.id.clone(), problem.node);
-            let entry = previous.remove(&key).unwrap_or((now, None));
-            let (since, logged) = self.0.entry(key).or_insert(entry);
-            let settling = if problem.severity == Severity::Unknown {
-                UNKNOWN_SETTLING_TIME
-            } else {
-                SETTLING_TIME
+            let new = Sighting {
+                first: now,
+                last: now,
+                logged: None,
             };
-            if logged.is_none() && now.since(*since) >= settling {
-                *logged = Some(problem.clone());
+            let sighting = self.0.entry((problem.id.clone(), problem.node)).or_insert(new);
+            sighting.last = now;
+            let settling = match problem.severity {
+                Severity::Unknown => UNKNOWN_SETTLING_TIME,
+                _ => SETTLING_TIME,
+            };
+            if sighting.logged.is_none() && now.since(sighting.first) >= settling {
+                sighting.logged = Some(problem.clone());
                 changes.push(Change::Appeared(problem));
             }
         }
-        match is_blind {
-            true => self
-                .0
-                .extend(previous.into_iter().filter(|(_, (_, logged))| logged.is_some())),
-            false => changes.extend(
-                previous
-                    .into_values()
-                    .filter_map(|(_, logged)| logged)
-                    .map(Change::Cleared),
-            ),
-        }
+        self.0.retain(|_, sighting| {
+            let may_remain = is_blind || now.since(sighting.last) < SETTLING_TIME;
+            let remains = sighting.last == now || (sighting.logged.is_some() && may_remain);
+            changes.extend(sighting.logged.take_if(|_| !remains).map(Change::Cleared));
+            remains
+        });
         changes
     }
 }
@@ -160,8 +164,9 @@ mod tests {
         };
         assert_eq!(at(0, &["brief", "lasting"]), []);
         assert_eq!(at(4, &["lasting"]), [Change::Appeared(problem("lasting"))]);
+        assert_eq!(at(6, &[]), []);
         assert_eq!(at(8, &["lasting"]), []);
-        assert_eq!(at(10, &[NO_MAJORITY.id]), []);
-        assert_eq!(at(12, &[]), [Change::Cleared(problem("lasting"))]);
+        assert_eq!(at(12, &[NO_MAJORITY.id]), []);
+        assert_eq!(at(14, &[]), [Change::Cleared(problem("lasting"))]);
     }
 }

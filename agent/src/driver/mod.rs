@@ -17,7 +17,6 @@ mod consumer_slots;
 pub mod coordinator;
 mod copy;
 mod data_state;
-pub mod departure;
 mod error;
 pub mod health_monitor;
 mod host_shutdown;
@@ -28,7 +27,7 @@ pub mod node_loop;
 pub mod observer;
 mod overview;
 pub mod passwords;
-mod peers;
+pub(crate) mod peers;
 mod promote;
 pub mod publisher;
 pub mod recovery;
@@ -65,6 +64,9 @@ pub use stonith::DriverDevices;
 
 use agent_core::time::MonoTime;
 use std::time::{Duration, Instant};
+
+/// The file in the state directory that shows that this agent has run `initdb`.
+pub(crate) const INITDB_MARKER: &str = "ran-initdb";
 
 /// The agent's monotonic clock, used for everything except leases.
 #[derive(Debug, Clone, Copy)]

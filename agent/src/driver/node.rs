@@ -115,7 +115,7 @@ pub struct ManagedServer {
     /// The latest results of the health probes.
     pub probe_results: watch::Sender<ProbeResults>,
     /// Held during each operation on the server. It protects the record of the applied configuration.
-    pub(super) operation_lock: tokio::sync::Mutex<AppliedConf>,
+    pub(crate) operation_lock: tokio::sync::Mutex<AppliedConf>,
     /// Lets concurrent requests for the same pledge share one disconnection of the standby from its upstream, and its
     /// result.
     pub(super) pledging: SingleFlight<Epoch, Release>,
@@ -127,7 +127,7 @@ pub struct ManagedServer {
 
 /// The configuration that was last applied to the server, or `None` if it is unknown.
 #[derive(Default)]
-pub(super) struct AppliedConf {
+pub(crate) struct AppliedConf {
     pub conf: Option<Conf>,
 }
 
@@ -377,7 +377,7 @@ pub(super) fn server_of(node: &Node) -> Result<&ManagedServer, PgError> {
 }
 
 /// Runs disk I/O on a blocking thread, so that only the caller waits for it.
-pub(super) async fn run_blocking<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> std::io::Result<T> {
     tokio::task::spawn_blocking(work)
@@ -405,7 +405,7 @@ impl Node {
 }
 
 /// Converts the core's configuration to the form that `agent_postgres` uses.
-pub(super) fn server_conf(conf: &Conf) -> ServerConf {
+pub(crate) fn server_conf(conf: &Conf) -> ServerConf {
     startup_conf(conf, None)
 }
 

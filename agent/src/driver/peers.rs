@@ -14,7 +14,7 @@ use units::HumanDuration;
 
 /// The reason why a request to another agent had no result.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum PeerError {
+pub(crate) enum PeerError {
     #[error("the node's address is unknown")]
     UnknownAddress,
     #[error("{}", .0.message())]
@@ -34,7 +34,7 @@ pub(super) enum PeerError {
 }
 
 /// A cache of one connection to each agent.
-pub(super) struct Peers {
+pub(crate) struct Peers {
     connector: Connector,
     /// Each channel with the address it was opened for, so that it is replaced when the member's address changes.
     channels: Mutex<BTreeMap<NodeId, (String, Channel)>>,
@@ -43,7 +43,7 @@ pub(super) struct Peers {
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Peers {
-    pub(super) fn new(connector: &Connector) -> Peers {
+    pub(crate) fn new(connector: &Connector) -> Peers {
         Peers {
             connector: connector.clone(),
             channels: Mutex::default(),
@@ -56,7 +56,7 @@ impl Peers {
     }
 
     /// Like [`Peers::client`], for another service.
-    pub(super) fn channel(&self, state: &ClusterState, node: NodeId) -> Option<Channel> {
+    pub(crate) fn channel(&self, state: &ClusterState, node: NodeId) -> Option<Channel> {
         let peer = &state.members.get(&node)?.peer;
         let mut channels = self.channels.lock();
         let cached = channels
@@ -93,7 +93,7 @@ pub(super) fn envelope(state: &ClusterState, from: NodeId, to: NodeId) -> Envelo
 }
 
 /// Awaits a gRPC call for at most `deadline`.
-pub(super) async fn call_with_timeout<T>(
+pub(crate) async fn call_with_timeout<T>(
     deadline: Duration,
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 ) -> Result<T, PeerError> {

@@ -14,18 +14,34 @@ use agent_postgres::{DEFAULT_DATABASE, STANDALONE_PARAMETER};
 use pg_client::Target;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::timeout;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// How long the server's agent gets to stop it, and to report its position.
 const RETURN_TIME: Duration = Duration::from_secs(20);
+/// How long a server that accepts connections, but does not show its role, is assumed to be running alone.
+const DOUBT_TIME: Duration = Duration::from_secs(30);
+const TOO_MANY_CONNECTIONS: &str = "53300";
 
 #[derive(Default)]
 pub(super) struct StandaloneWatch {
-    /// When the last probe ended. It is locked during a probe.
-    probed: tokio::sync::Mutex<Option<MonoTime>>,
-    /// The last node whose server was found running alone, and when.
-    found: parking_lot::Mutex<Option<(NodeId, MonoTime)>>,
+    /// It is locked during a probe.
+    probes: tokio::sync::Mutex<Probes>,
+    /// The last node whose server was found running alone, when, and for how long that counts.
+    found: parking_lot::Mutex<Option<(NodeId, MonoTime, Duration)>>,
+}
+
+#[derive(Default)]
+struct Probes {
+    last: Option<MonoTime>,
+    first_doubt: Option<MonoTime>,
+}
+
+enum Finding {
+    Alone,
+    Unclear,
+    NotAlone,
 }
 
 /// Returns why this node must not pledge now.
@@ -42,46 +58,77 @@ pub(super) async fn obstacle(node: &Arc<Node>) -> Option<Reason> {
 }
 
 async fn probe(node: &Node, state: &ClusterState, holder: NodeId) {
-    let mut probed = node.standalone.probed.lock().await;
-    if probed.is_some_and(|at| node.clock.now().since(at) < PROBE_INTERVAL) {
+    let mut probes = node.standalone.probes.lock().await;
+    if probes
+        .last
+        .is_some_and(|at| node.clock.now().since(at) < PROBE_INTERVAL)
+    {
         return;
     }
-    if tokio::time::timeout(PROBE_TIMEOUT, commits_alone(state, holder)).await == Ok(Some(true)) {
-        *node.standalone.found.lock() = Some((holder, node.clock.now()));
+    let (finding, now) = (examine(state, holder).await, node.clock.now());
+    let period = match finding {
+        Finding::Alone => Some(RETURN_TIME),
+        Finding::Unclear if now.since(*probes.first_doubt.get_or_insert(now)) < DOUBT_TIME => {
+            Some(PROBE_INTERVAL)
+        }
+        Finding::Unclear | Finding::NotAlone => None,
+    };
+    if let Some(period) = period {
+        *node.standalone.found.lock() = Some((holder, now, period));
     }
-    *probed = Some(node.clock.now());
+    probes.last = Some(now);
 }
 
-async fn commits_alone(state: &ClusterState, holder: NodeId) -> Option<bool> {
-    let ((host, port), credentials) = (state.members.get(&holder)?.server()?, credentials(state));
+async fn examine(state: &ClusterState, holder: NodeId) -> Finding {
+    let Some((host, port)) = state.members.get(&holder).and_then(|it| it.server()) else {
+        return Finding::NotAlone;
+    };
+    if !matches!(
+        timeout(PROBE_TIMEOUT, tokio::net::TcpStream::connect((host, port))).await,
+        Ok(Ok(_))
+    ) {
+        return Finding::NotAlone;
+    }
+    match timeout(PROBE_TIMEOUT, commits_alone(state, host, port)).await {
+        Ok(Ok(true)) => Finding::Alone,
+        Ok(Ok(false)) => Finding::NotAlone,
+        Ok(Err(error)) if error.sqlstate() == Some(TOO_MANY_CONNECTIONS) => Finding::Alone,
+        Ok(Err(_)) | Err(_) => Finding::Unclear,
+    }
+}
+
+async fn commits_alone(state: &ClusterState, host: &str, port: u16) -> Result<bool, pg_client::Error> {
+    let credentials = credentials(state);
     let target = Target::tcp(host, port, &credentials.rewind_user)
         .with("password", credentials.rewind_password.expose())
         .with("require_auth", "!password,!md5")
         .with("dbname", DEFAULT_DATABASE)
         .with("application_name", "pgctl-observer");
-    let mut connection = Box::pin(target.connect()).await.ok()?;
+    let mut connection = Box::pin(target.connect()).await.map_err(|error| error.last)?;
     let should_wait = state.sync_rule().is_some_and(|rule| rule.k > 0);
     let sql = format!(
         "SELECT NOT pg_catalog.pg_is_in_recovery() AND (pg_catalog.current_setting('{STANDALONE_PARAMETER}', true) = 'on' \
          OR {should_wait} AND pg_catalog.current_setting('synchronous_standby_names') = '')"
     );
-    let rows = connection.command(&sql).await.ok()?;
+    let rows = connection.command(&sql).await?;
     connection.close().await;
-    Some(rows.concat() == [Some("t".to_owned())])
+    Ok(rows.concat() == [Some("t".to_owned())])
 }
 
 impl Node {
     /// Returns the blocked check while the primary runs without its agent, or that agent is taking it back.
     pub(crate) fn standalone_primary(&self) -> Option<Reason> {
         let (state, view, now) = (self.consensus.state(), self.reports.view(), self.clock.now());
-        let (holder, at) =
-            (*self.standalone.found.lock()).filter(|(holder, _)| state.holder == Some(*holder))?;
+        let (holder, at, period) =
+            (*self.standalone.found.lock()).filter(|(holder, ..)| state.holder == Some(*holder))?;
         let report = view.fresh(holder, now, now.since(at));
         let is_back = report.is_some_and(|it| it.pg.as_ref().is_some_and(|pg| pg.position().is_some()));
         let name = state.name_of(holder);
-        (!is_back && now.since(at) < RETURN_TIME).then(|| {
+        (!is_back && now.since(at) <= period).then(|| {
             check::PRIMARY_HAS_ITS_AGENT.blocked(
-                format!("node \"{name}\" accepts commits without its agent, so no other node is promoted"),
+                format!(
+                    "node \"{name}\" may be accepting commits without its agent, so no other node is promoted"
+                ),
                 format!("Start the agent on node \"{name}\", or stop its server."),
             )
         })

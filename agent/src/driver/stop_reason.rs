@@ -55,8 +55,8 @@ impl StopReason {
 
     /// Adds what the stopped server has left behind, and starts the proposal.
     pub(super) async fn record(mut self, node: &Arc<Node>, server: &ManagedServer) {
-        // The guard's kill at the end of the lease would look like a failure of the server.
-        if ![LEASE_EXPIRED, GUARD_KILLED].contains(&self.why.as_str())
+        // The guard's kill at the end of the lease would look like a failure of the server, and other data would mislead.
+        if ![LEASE_EXPIRED, GUARD_KILLED, agent_decide::node::REPLACED_DATA].contains(&self.why.as_str())
             && let Some(cause) = cause_on_server(node, server).await
         {
             self.why = format!("{}: {cause}", self.why);

@@ -60,7 +60,8 @@ fn send(socket: &Path, name: &str, template: &str) -> bool {
     }
     let ask = |request: &str| send_request(socket, request, None, REPLY_TIMEOUT).map(|(reply, _)| reply);
     let result = match ask(&format!("wrote {name}")).as_deref() {
-        Ok("yes") => run(name, template),
+        // Without the agent's record, the file may be sent again after a rewind.
+        Ok("yes") => run(name, template).inspect(|()| drop(ask(&format!("sent {name}")))),
         Ok("no") => Ok(()),
         _ => return false,
     };

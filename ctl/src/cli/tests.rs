@@ -124,7 +124,8 @@ const DESTRUCTIVE: &str = "init, restore, dump restore, backup delete, backup ex
     upgrade finish, ddl apply, ddl migrate, ddl expand, ddl contract, ddl abort, ddl janitor";
 
 /// All other commands. A change of primary empties unlogged tables, as a crash of PostgreSQL does.
-const NOT_DESTRUCTIVE: &str = "join, logs, report, list, topology, status, top, switchover, restart, reload, \
+const NOT_DESTRUCTIVE: &str = "join, leave, standalone, logs, report, list, topology, status, top, \
+    switchover, restart, reload, \
     procedure list, procedure show, procedure watch, procedure pause, procedure resume, fence, fence test, fence confirm, \
     unfence, explain, history, events, pause, resume, config show, config get, config set, config unset, config history, \
     config diff, config rollback, config edit, config check, member list, member add, member remove, member maintenance, \

@@ -166,14 +166,7 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
         }
         Verb::Maintenance { name, switch, ends } => {
             let on = *switch == Switch::On;
-            let request = MaintenanceRequest {
-                request: Session::request_id(),
-                name: name.clone(),
-                on,
-                until_unix_ms: ends.unix_ms()?,
-            };
-            let rpc = async |mut client: Client| client.maintenance(request.clone()).await;
-            let change = ctx.session.call(Intent::Write, rpc).await?;
+            let change = set_maintenance(&ctx.session, name, on, ends.unix_ms()?).await?;
             effect::confirm(&ctx.session, |node| {
                 match node.member.holder && node.member.name != *name {
                     true => node.replication(),
@@ -262,6 +255,22 @@ pub(super) async fn remove(session: &Session, name: &str) -> Result<proto::contr
         .with_min_timeout(REMOVAL_TIMEOUT)
         .call(Intent::Write, rpc)
         .await
+}
+
+pub(super) async fn set_maintenance(
+    session: &Session,
+    name: &str,
+    on: bool,
+    until_unix_ms: u64,
+) -> Result<proto::control::Change, Failure> {
+    let request = MaintenanceRequest {
+        request: Session::request_id(),
+        name: name.to_owned(),
+        on,
+        until_unix_ms,
+    };
+    let rpc = async |mut client: Client| client.maintenance(request.clone()).await;
+    session.call(Intent::Write, rpc).await
 }
 
 fn parse_tag(text: &str) -> Result<(String, String), Failure> {

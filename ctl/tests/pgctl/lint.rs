@@ -313,11 +313,6 @@ fn reads_directory_in_migration_order_without_down_migrations() {
     write("m/V10__index.sql", "CREATE INDEX i ON new (a);");
     write("m/V2__table.sql", "CREATE TABLE new (a int);");
     write("m/U2__table.sql", "DROP TABLE old;");
-    write(
-        "m/V11/up.sql",
-        "-- migrate:up\nSELECT 1;\n-- migrate:down\nDROP TABLE old;",
-    );
-    write("m/V11/down.sql", "DROP TABLE old;");
     let document = json(&lint(dir.path(), &["-o", "json", "m"]));
     let reported = |list: &str| -> Vec<(String, u64)> {
         let list = document[list].as_array().expect("a list").iter();
@@ -330,35 +325,25 @@ fn reads_directory_in_migration_order_without_down_migrations() {
     let at = |file: &str, line| (file.to_owned(), line);
     assert_eq!(
         reported("statements"),
-        [
-            at("m/V2__table.sql", 1),
-            at("m/V10__index.sql", 1),
-            at("m/V11/up.sql", 2)
-        ],
+        [at("m/V2__table.sql", 1), at("m/V10__index.sql", 1)],
         "{document}"
     );
-    assert_eq!(
-        reported("remarks"),
-        [
-            at("m/V11/up.sql", 3),
-            at("m/U2__table.sql", 1),
-            at("m/V11/down.sql", 1)
-        ],
-        "{document}"
-    );
+    assert_eq!(reported("remarks"), [at("m/U2__table.sql", 1)], "{document}");
     // A later migration must assume that the table is in use.
     assert_eq!(
         document["statements"][1]["findings"].as_array().map(Vec::len),
         Some(1)
     );
+    write("11/up.sql", "SELECT 1;");
+    write("11/down.sql", "DROP TABLE old;");
     // A down migration is skipped when listed with other files, as by `*.sql`, and read when given alone.
-    let all = out(&lint(dir.path(), &["m/V11/down.sql", "m/V11/up.sql"]));
+    let all = out(&lint(dir.path(), &["11/down.sql", "11/up.sql"]));
     assert!(
-        !all.contains("DROP TABLE") && all.contains("m/V11/down.sql:1: note: skipped"),
+        !all.contains("DROP TABLE") && all.contains("11/down.sql:1: note: skipped"),
         "{all}"
     );
     // Rule H63 reports the `DROP TABLE`.
-    let down_only = out(&lint(dir.path(), &["m/V11/down.sql"]));
+    let down_only = out(&lint(dir.path(), &["11/down.sql"]));
     assert!(down_only.contains("H63"), "{down_only}");
 }
 

@@ -20,9 +20,11 @@ use std::path::{Path, PathBuf};
 const LEVEL_0_RELEASE: &str = include_str!("released/0b0d566.txt");
 
 /// Variants that are written only above feature level 0. The comments name the code that enforces this.
-const LATER_VARIANTS: [&str; 24] = [
+const LATER_VARIANTS: [&str; 25] = [
     // Raises the level. Proposed only when every agent has reported that it supports the new level.
     "Command::RaiseLevel",
+    // From level 6 on: planning and applying it check the level.
+    "Command::Leave",
     // From level 2 on: the upgrade services check the level.
     "Command::AdmitClients",
     "Cause::Adoption",

@@ -4,8 +4,8 @@
 //! The requests are `push PATH` (archive a file), `get NAME` (fetch a file and wait for it) and `follow NAME` (fetch
 //! for a standby, without a long wait). The reply is `ok`, `absent`, `content LENGTH` or an error message.
 //!
-//! For the operator's own archive command, `wrote NAME` asks whether it must run, and `command-result` reports `ok` or
-//! its error.
+//! For the operator's own archive command, `wrote NAME` asks whether it must run, `sent NAME` records that it has, and
+//! `command-result` reports `ok` or its error.
 //!
 //! A fetch may have a second line, `into PATH`, in the same write. The agent can then put the file there itself, and
 //! reply `linked LENGTH`. Earlier releases neither send nor read that line.
@@ -124,6 +124,12 @@ async fn handle_connection(
             is_own
                 .map_or("unknown", |is_own| if is_own { "yes" } else { "no" })
                 .to_owned()
+        }
+        Some(("sent", name)) => {
+            let (name, pusher) = (WalName::parse(name), Arc::clone(pusher));
+            let record = move || name.map_or(Ok(()), |name| pusher.record_sent(name));
+            let recorded = tokio::task::spawn_blocking(record).await?;
+            recorded.map_or_else(|error| error.to_string(), |()| "ok".to_owned())
         }
         Some(("command-result", result)) => {
             pusher.record_command_result((result != "ok").then(|| redact::text(result)));

@@ -222,18 +222,28 @@ fn follows_aborted_restore(view: &CoordinatorView<'_>) -> bool {
     })
 }
 
-/// Returns the last primary while it should be promoted again for the sake of its logical slots: for a short time after
-/// the whole cluster was stopped or a restore was aborted, or after a crash if no standby has all of them.
+/// Returns whether the last primary has run without its agent, so that it alone may have some acknowledged commits.
+fn has_run_alone(view: &CoordinatorView<'_>) -> bool {
+    let report = view.state.holder.and_then(|holder| view.fresh_report(holder));
+    report
+        .and_then(|it| it.pg.as_ref())
+        .is_some_and(|pg| pg.has_outside_writes)
+}
+
+/// Returns the last primary while it should be promoted again. That is for the sake of its commits if it has run alone.
+/// It is for the sake of its logical slots for a short time after the whole cluster was stopped or a restore was aborted,
+/// or after a crash if no standby has all of them.
 pub(super) fn returning_primary(view: &CoordinatorView<'_>) -> Option<NodeId> {
     view.state.history.back()?;
-    let after_abort = follows_aborted_restore(view);
-    let after_stop = view.memory.was_stopped
-        && view
-            .memory
-            .round
-            .as_ref()
-            .is_none_or(|round| view.now.0.saturating_sub(round.started.0) < RETURN_TIMEOUT_MS);
-    let is_needed = after_abort || after_stop || slot_keeper::only_crashed_primary_has_slots(view);
+    let round = view.memory.round.as_ref();
+    let is_early = round.is_none_or(|round| view.now.0.saturating_sub(round.started.0) < RETURN_TIMEOUT_MS);
+    let has_position = round
+        .zip(view.state.holder)
+        .is_some_and(|(round, it)| round.position_of(it).is_some());
+    let is_needed = follows_aborted_restore(view)
+        || (view.memory.was_stopped && is_early)
+        || (has_run_alone(view) && (is_early || has_position))
+        || slot_keeper::only_crashed_primary_has_slots(view);
     let holder = view
         .state
         .holder

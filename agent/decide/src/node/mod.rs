@@ -55,6 +55,7 @@ pub use reinit::REINIT_REQUESTED;
 pub use replay::{ReplayUrgency, replay_urgency};
 pub use stall::StallDetector;
 pub use standby_liveness::StandbyLiveness;
+pub use tenure::REPLACED_DATA;
 pub use upkeep::Upkeep;
 
 mod grants;

@@ -316,6 +316,9 @@ fn bounded(view: &NodeView<'_>, name: &str, problem: &str, limit: Duration) -> T
     }
 }
 
+/// The reason for a stop, if the control file is from before the promotion. It then says nothing about that stop.
+pub const REPLACED_DATA: &str = "PostgreSQL has stopped, and its data directory was replaced with older data";
+
 /// A stopped server keeps the lease only to be started for its promotion.
 fn when_down(view: &NodeView<'_>) -> Tenure {
     let pg = &view.pg;
@@ -329,7 +332,8 @@ fn when_down(view: &NodeView<'_>) -> Tenure {
             .control
             .is_some_and(|control| control.state == ControlState::ShutDown)
         {
-            true => ("server-died", "PostgreSQL was shut down"),
+            true if was_promoted => ("server-died", "PostgreSQL was shut down"),
+            true => ("server-died", REPLACED_DATA),
             false => ("server-died", "PostgreSQL exited unexpectedly"),
         }
     } else if view.data_is_damaged() {

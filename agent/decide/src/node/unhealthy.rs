@@ -262,8 +262,8 @@ pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
                 "settings have no effect: {}",
                 view.pg.ineffective_settings.join("; ")
             ),
-            "Correct or remove each setting where it is defined. Changes to \"postgres.parameters\" in \
-             node.toml require an agent restart.",
+            "Correct or remove each setting where it is defined. After a change of node.toml, run \
+             \"sudo systemctl reload pgctl-agent\".",
         ));
     }
     reasons

@@ -8,11 +8,13 @@
 
 use crate::fixtures::{N1, N2, N3, bootstrapped, member, nodes, pledged_at, request, rule, serving};
 use agent_core::cluster::{
-    Applied, Cause, ClusterState, Command, EpochChange, JobCommand, JobKind, JobOutcome, JobRecord, JobRun,
-    MemberKind, Rejected, Secrets, Settings, StonithProof, SyncMode, SyncRule, UPGRADE_LEVEL,
+    Applied, Cause, ClusterState, Command, Departure, EpochChange, JobCommand, JobKind, JobOutcome,
+    JobRecord, JobRun, MemberKind, Rejected, Secrets, Settings, StonithProof, SyncMode, SyncRule,
+    UPGRADE_LEVEL,
 };
 use agent_core::ids::{Epoch, NodeId, RequestId};
 use agent_core::time::WallTime;
+use agent_core::view::Upstream;
 use pg_formats::{Lsn, SystemId, TimelineId};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -65,6 +67,31 @@ fn grant_increments_epoch_and_reserves_new_timeline() {
         2,
         "the old rule must remain until its commits satisfy the new one"
     );
+}
+
+#[test]
+fn of_a_departure_and_a_grant_only_the_first_applies() {
+    let upstream: Upstream =
+        serde_json::from_str(r#"{"host": "n1", "port": 5432, "application_name": ""}"#).unwrap();
+    let upstream = |node| (node, upstream.clone());
+    let leave = Command::Leave {
+        departure: Box::new(Departure {
+            epoch: Epoch(1),
+            primary: N1,
+            upstreams: [N2, N3].map(upstream).into(),
+            sets_data_aside: false,
+            since: WallTime(0),
+        }),
+    };
+    let mut leaving = serving(SyncMode::Quorum);
+    leaving.level = 6;
+    leaving.apply(&leave).expect("the cluster leaves");
+    assert_eq!(conflict(leaving.apply(&grant(N2, 1, 300))), "leaving");
+
+    let mut failed_over = serving(SyncMode::Quorum);
+    failed_over.apply(&grant(N2, 1, 300)).expect("the grant applies");
+    failed_over.level = 6;
+    assert_eq!(conflict(failed_over.apply(&leave)), "no-primary");
 }
 
 /// Both grants end epoch 1, so the second fails the checks for a promotion (`Rejected::Gate`).

@@ -47,6 +47,23 @@ fn starts_once_the_new_primary_has_committed_or_needs_it() {
 }
 
 #[test]
+fn writes_outside_pgctl_are_neither_rewound_nor_set_aside() {
+    let state = serving(SyncMode::Quorum);
+    let mut view = node_view(N2, &state, down());
+    view.holder = Some(report(N1, crate::fixtures::primary(at(2, 300), 100, 1, &[])).into());
+    view.memory.diverged = Some(Epoch(1));
+    for rewind_failed in [None, Some(Epoch(1))] {
+        (view.memory.rewind_failed, view.pg.has_outside_writes) = (rewind_failed, false);
+        assert!(matches!(
+            decide(&view).actions[..],
+            [NodeAction::Rewind { .. } | NodeAction::SetDataAside { .. }]
+        ));
+        view.pg.has_outside_writes = true;
+        assert_eq!(decide(&view).actions, []);
+    }
+}
+
+#[test]
 fn without_a_packet_filter_it_listens_only_for_a_failover_or_once_admitted() {
     let first = serving(SyncMode::Quorum);
     let mut second = first.clone();

@@ -151,7 +151,7 @@ impl NodeProblems<'_> {
                 None => others.push(reason),
             }
         }
-        match self.should_stream().then(|| self.evidence.streams(report.node)) {
+        match (self.should_stream() && !self.is_kept_stopped()).then(|| self.evidence.streams(report.node)) {
             Some(Answer::No) => return self.not_streaming(&others),
             Some(Answer::Unknown) => self.add_unknown(problem::NOT_OBSERVED, ""),
             Some(Answer::Yes) | None => {}
@@ -166,6 +166,13 @@ impl NodeProblems<'_> {
             cause: reason.found.clone(),
             remedy: reason.next.clone(),
         }));
+    }
+
+    /// Returns whether the server stays stopped until an operator acts, which another problem says.
+    fn is_kept_stopped(&self) -> bool {
+        let keeps_data = |it: &Reason| !it.open && it.id == check::OUTSIDE_WRITES_ARE_KEPT.id;
+        self.evidence.state.fenced.contains_key(&self.report.node)
+            || self.report.explain.iter().any(keeps_data)
     }
 
     fn not_streaming(&mut self, blocked: &[&Reason]) {
@@ -199,8 +206,7 @@ impl NodeProblems<'_> {
             .unknowns()
             .map(|(check, why)| format!("{}: {why}", check.name()))
             .collect();
-        // The server of a fenced node is stopped, so some of its checks cannot run.
-        if !unknowns.is_empty() && !self.evidence.state.fenced.contains_key(&report.node) {
+        if !unknowns.is_empty() && !self.is_kept_stopped() {
             self.add_unknown(problem::TAKEOVER_UNKNOWN, &unknowns.join("; "));
         }
     }

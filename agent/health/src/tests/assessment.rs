@@ -51,10 +51,12 @@ impl Scene {
             };
             let mut report = report(*node, server);
             report.readiness = Some(Readiness {
-                results: vec![CheckResult {
-                    check: Check::StateVolume,
-                    outcome: CheckOutcome::Passed,
-                }],
+                results: [Check::StateVolume, Check::Clients]
+                    .map(|check| CheckResult {
+                        check,
+                        outcome: CheckOutcome::Passed,
+                    })
+                    .into(),
                 ..Readiness::default()
             });
             (*node, (Duration::ZERO, report))
@@ -364,7 +366,7 @@ fn a_failover_needs_a_proven_successor() {
         ("unreadable key", |it| it.fail(N2, Check::Tls), Outcome::AtRisk),
         (
             "n3 is not promoted anyway",
-            |it| it.fail(N3, Check::Tls),
+            |it| it.fail(N3, Check::Hooks),
             Outcome::Survives,
         ),
         (
@@ -454,7 +456,8 @@ fn an_asynchronous_successor_must_be_within_the_lag_limit() {
 fn a_standby_that_cannot_pledge_puts_the_failover_at_risk() {
     let outcome = |check| Scene::after(|it| it.fail(N3, check)).outcomes()[0];
     assert_eq!(outcome(Check::Configuration), Outcome::AtRisk);
-    assert_eq!(outcome(Check::Tls), Outcome::Survives);
+    assert_eq!(outcome(Check::Tls), Outcome::AtRisk);
+    assert_eq!(outcome(Check::Hooks), Outcome::Survives);
 }
 
 #[test]

@@ -72,11 +72,20 @@ fn slow_probes_do_not_make_a_read_only_primary_pass() {
 #[test]
 fn standby_without_primary_serves_reads_during_grace_period() {
     let mut node = standby_snapshot();
-    // No other node reports, so there is no known primary.
-    node.view = Arc::default();
+    Arc::make_mut(&mut node.state)
+        .voters
+        .install(1, &[[N1, N2].into()], false);
     for (seconds, expected) in [(1, 200), (30, 200), (31, 503)] {
         let now = later(Duration::from_secs(seconds));
         node = after_probe(&node, disconnected(), now);
+        // The primary's agent reports, but its server is down.
+        let mut reports = view();
+        let stopped = agent_core::view::NodeReport {
+            holder: None,
+            ..report(N1, Server::Down)
+        };
+        reports.reports.insert(N1, (now.mono, stopped.into()));
+        node.view = Arc::new(reports);
         assert_eq!(http_get(READERS, &node, now).0, expected, "{seconds}");
         // A limit of one byte on the lag is not met, and the standby does not count as synchronous.
         assert_eq!(http_get("/replica?lag=1", &node, now).0, 503);
@@ -88,9 +97,18 @@ fn standby_without_primary_serves_reads_during_grace_period() {
 fn the_grace_period_ends_if_the_same_primary_keeps_serving() {
     let now = later(Duration::from_secs(4));
     let mut node = after_probe(&standby_snapshot(), disconnected(), now);
-    assert_eq!(http_get(READERS, &node, now).0, 200);
     refresh_primary_report(&mut node, now);
     assert_eq!(http_get(READERS, &node, now).0, 503);
+}
+
+#[test]
+fn the_grace_period_ends_if_the_standby_reaches_no_majority() {
+    for (seconds, expected) in [(1, 200), (4, 503)] {
+        let now = later(Duration::from_secs(seconds));
+        let mut node = after_probe(&standby_snapshot(), disconnected(), now);
+        node.view = Arc::default();
+        assert_eq!(http_get(READERS, &node, now).0, expected, "{seconds}");
+    }
 }
 
 #[test]

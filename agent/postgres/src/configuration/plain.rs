@@ -10,7 +10,7 @@ use super::hba;
 use super::owned_settings::{log_defaults, passfile};
 use crate::data_directory::durable_file;
 use crate::{ConfigFiles, PgError, ServerConf};
-use agent_core::cluster::KEPT_ARCHIVE_COMMAND;
+use agent_core::cluster::{KEPT_ARCHIVE_COMMAND, LEFT_ARCHIVE_PREFIX};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -75,9 +75,8 @@ impl ConfigFiles<'_> {
         }
         if self.config.wal_commands.is_some() {
             let kept = settings.get(KEPT_ARCHIVE_COMMAND).filter(|it| !it.is_empty());
-            // `archive_mode` stays `always` until a restart, so a standby still runs the command.
             let (mode, command) = match kept {
-                Some(command) => ("on", format!("test -f standby.signal && exit 0; {command}")),
+                Some(command) => ("on", format!("{LEFT_ARCHIVE_PREFIX}{command}")),
                 None => ("off", "true".to_owned()),
             };
             settings.insert("archive_mode".to_owned(), mode.to_owned());

@@ -11,8 +11,8 @@ use pg_formats::ControlState;
 use std::path::PathBuf;
 use std::time::UNIX_EPOCH;
 
-/// In the data directory. Base backups omit files with this prefix.
-const MARKER: &str = "pgsql_tmp.pgctl-outside-writes";
+/// In the data directory. Base backups and `pg_rewind` omit a file with this prefix below the top level.
+const MARKER: &str = "base/pgsql_tmp.pgctl-outside-writes";
 /// In the state directory. It is absent from a start by the agent until that server responds.
 const KNOWN_START: &str = "known-start";
 
@@ -66,6 +66,22 @@ impl DataDirectory<'_> {
 
     pub(crate) fn mark_outside_writes(self) -> Result<(), PgError> {
         durable_file::replace(&self.config.data_dir.join(MARKER), "", 0o600).map(drop)
+    }
+
+    /// Marks a server that was promoted without a grant, if any of its files may have let it acknowledge commits.
+    pub(crate) fn mark_writes_of_manual_promotion(self) -> Result<(), PgError> {
+        let acknowledges = |line: pg_conf_files::SettingLine| match line.name.as_str() {
+            "synchronous_standby_names" => line.value.trim().is_empty(),
+            "synchronous_commit" => !["on", "remote_apply"].contains(&line.value.as_str()),
+            _ => false,
+        };
+        match pg_conf_files::server_lines(&self.config.data_dir)
+            .into_iter()
+            .any(acknowledges)
+        {
+            true => self.mark_outside_writes(),
+            false => Ok(()),
+        }
     }
 
     /// Keeps the evidence of the last start, before the agent starts the server.

@@ -89,6 +89,10 @@ impl Rewinder<'_> {
         })?;
         // Without WAL after the fork, the histories have not diverged. Otherwise that WAL is saved, and then rewound.
         if wal_end <= fork.lsn {
+            // A server without a grant may have written other WAL at the same positions, which no rewind would undo.
+            if let Some(why) = super::data_id::read(&self.config.data_dir).diverged {
+                return Err(PgError::NotRewindable { why });
+            }
             return Ok(RewindReport {
                 rewound: false,
                 fork,

@@ -2,6 +2,7 @@
 
 use crate::{Lifecycle, PgError};
 use agent_ports::service_manager;
+use nix::unistd::{AccessFlags, access};
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::Path;
 
@@ -13,14 +14,35 @@ impl Lifecycle<'_> {
     pub(crate) fn prepare_socket_dir(self) -> Result<(), PgError> {
         let dir = &self.config.socket_dir;
         crate::data_directory::durable_file::ensure_dir(dir, 0o755)?;
-        let metadata = std::fs::metadata(dir).map_err(PgError::file("read", dir))?;
-        if self.instance.account().may_enter(&metadata, true) {
-            return Ok(());
-        }
-        if service_manager::runtime_dirs().contains(dir) {
+        let denied = self.check_socket_dir_access();
+        if denied.is_err() && service_manager::runtime_dirs().contains(dir) {
             return self
                 .chown_to_server(dir)
                 .map_err(PgError::file("change the owner of", dir));
+        }
+        denied
+    }
+
+    /// Checks that a start could prepare the socket directory, and changes nothing.
+    ///
+    /// # Errors
+    /// Fails if it can be neither created nor used.
+    pub fn check_socket_dir(self) -> Result<(), PgError> {
+        let dir = &self.config.socket_dir;
+        match dir.parent().filter(|_| !dir.exists()) {
+            _ if service_manager::runtime_dirs().contains(dir) => Ok(()),
+            Some(parent) => {
+                access(parent, AccessFlags::W_OK).map_err(|error| PgError::file("create", dir)(error.into()))
+            }
+            None => self.check_socket_dir_access(),
+        }
+    }
+
+    fn check_socket_dir_access(self) -> Result<(), PgError> {
+        let dir = &self.config.socket_dir;
+        let metadata = std::fs::metadata(dir).map_err(PgError::file("read", dir))?;
+        if self.instance.account().may_enter(&metadata, true) {
+            return Ok(());
         }
         Err(PgError::Setting {
             name: "socket_dir".to_owned(),

@@ -340,6 +340,7 @@ impl Observer<'_> {
             instance
                 .wal_files()
                 .record_diverged_timeline(data_id::newest_timeline(data_dir));
+            instance.data_directory().mark_writes_of_manual_promotion()?;
             data_id::mark_diverged(data_dir, &why)
         });
         task.await.map_err(|error| PgError::Process {

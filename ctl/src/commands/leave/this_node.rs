@@ -8,6 +8,7 @@ use crate::globals::Globals;
 use crate::local_node::{self, LocalNode};
 use crate::output::{self, Format};
 use crate::preflight::{Preflight, Unattended};
+use crate::session::Session;
 use agent_core::cluster::Departure;
 use proto::control::{DepartureStatus, LeaveRequest};
 use serde::Deserialize;
@@ -113,7 +114,7 @@ async fn end_membership(
                 .iter()
                 .filter(|it| it.name != node.name)
                 .map(|it| it.peer.clone());
-            member::remove(&node.session(others.collect(), globals.timeout)?, &node.name).await?;
+            remove_member(&node.session(others.collect(), globals.timeout)?, &node.name).await?;
         }
         Err(failure) => return Err(failure),
     }
@@ -126,6 +127,24 @@ async fn end_membership(
     }
     let agents = [(node.name.clone(), node.peer.clone())].into();
     Ok(wait_for(&session, &agents, args.wait).await?.remove(0))
+}
+
+/// Removes the member `name`, after taking it out of the synchronous set if necessary.
+async fn remove_member(session: &Session, name: &str) -> Result<(), Failure> {
+    let is_synchronous = |result: &Result<_, _>| matches!(result, Err(Failure::Refused { id, .. }) if id == "in-synchronous-set");
+    let mut result = member::remove(session, name).await;
+    if is_synchronous(&result) {
+        member::set_maintenance(session, name, true, 0).await?;
+        let started = Instant::now();
+        while is_synchronous(&result) && started.elapsed() < AGENT_TIMEOUT {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            result = member::remove(session, name).await;
+        }
+        if matches!(result, Err(Failure::Refused { .. })) {
+            member::set_maintenance(session, name, false, 0).await?;
+        }
+    }
+    result.map(drop)
 }
 
 /// Sets the files of a node that has left aside, so that it can be set up again. Returns its data directory, if that is

@@ -3,7 +3,7 @@
 use super::node_file::NodeFile;
 use super::{repositories, setup_error};
 use crate::failure::Failure;
-use agent_core::cluster::KEPT_ARCHIVE_COMMAND;
+use agent_core::cluster::{KEPT_ARCHIVE_COMMAND, LEFT_ARCHIVE_PREFIX};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use toml::{Value, toml};
@@ -106,8 +106,7 @@ impl ChecklistArgs {
                 "Omit --repository, or end that archiving with --replace-archive-command.",
             ));
         }
-        // `pgctl leave` has added the prefix.
-        let command = value("archive_command").trim_start_matches("test -f standby.signal && exit 0; ");
+        let command = value("archive_command").trim_start_matches(LEFT_ARCHIVE_PREFIX);
         if ["", "true", "/bin/true", ":"].contains(&command) {
             return Ok(());
         }

@@ -133,7 +133,7 @@ entries! {
     /// return to this cluster, run `pgctl upgrade abort` before the new version serves clients, or `pgctl upgrade
     /// rollback` afterward.
     NO_UPGRADE_IN_THE_WAY = "no-upgrade-in-the-way", [Command, Manual];
-    /// The agent can start with `node.toml`. Meanwhile it uses the [last valid file](operations.md#change-nodetoml).
+    /// The agent can start with `node.toml`. Meanwhile it uses the [last valid file](operations.md#apply-changes-to-nodetoml).
     /// Correct the file, and run `sudo systemctl reload pgctl-agent`.
     NODE_FILE_IS_VALID = "node-file-is-valid", [Manual], "has an invalid node.toml";
     /// The node has not been removed from the cluster. Stop its agent. To add the node again, empty its `state_dir` and

@@ -13,6 +13,10 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 const DEPARTURE_LEVEL: u64 = 6;
+/// Precedes the operator's archive command after a departure. `archive_mode` stays `always` until a restart, and the
+/// command may already have a file that a repository had not accepted.
+pub const LEFT_ARCHIVE_PREFIX: &str =
+    "test -f standby.signal -o -f pg_wal/archive_status/%f.sent && exit 0; ";
 
 /// The roles that the servers keep when their agents stop managing them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

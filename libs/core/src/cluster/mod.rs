@@ -73,7 +73,7 @@ pub use command::{Cause, Command, EpochChange, Release, UNKNOWN_LOSS};
 pub use comparisons::{
     COMPARE_ROLE, COMPARISON_LEVEL, ComparisonRecord, DataDifference, Rotation, TablePosition,
 };
-pub use departure::{Departure, LastPrimary};
+pub use departure::{Departure, LEFT_ARCHIVE_PREFIX, LastPrimary};
 pub use failover_risk::{FailoverRisk, failover_risk};
 pub use feature_level::{FEATURE_LEVEL, GateDecision};
 pub use fencing::self_fencing_proof;

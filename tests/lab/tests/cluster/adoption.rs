@@ -103,7 +103,7 @@ fn agent_logs(cluster: &Cluster) -> String {
 
 /// Returns a node's Patroni configuration, which uses Patroni's built-in Raft as its store. `rest` is the address of
 /// this node's REST API, and `raft` lists the Raft address of every node.
-fn patroni_yml(
+pub fn patroni_yml(
     cluster: &Cluster,
     name: &str,
     rest: SocketAddr,

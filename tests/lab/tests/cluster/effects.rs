@@ -39,10 +39,7 @@ async fn a_command_without_effect_does_not_succeed() -> Result<()> {
 
     // PostgreSQL accepts any library name, and then refuses every new session.
     let library = ["config", "set", "postgres.local_preload_libraries=missing"];
-    expect_error_id(&cluster, &library, "setting-not-in-effect", &["missing"]).await?;
-    cluster
-        .pgctl_ok(&["config", "unset", "postgres.local_preload_libraries"])
-        .await?;
+    expect_error_id(&cluster, &library, "bad-settings", &["missing"]).await?;
 
     alter_all(&cluster, "archive_command = 'false'").await?;
     expect_error_id(&cluster, &["backup", "create"], "not-archiving", &[]).await?;

@@ -381,6 +381,8 @@ async fn a_reset_is_noticed_after_a_manual_start() -> Result<()> {
             run_on_data(&cluster, &primary, "pg_ctl", "stop")?;
         }
         cluster.start().await?;
+        crate::cli_helpers::wait_for_problem(&cluster, "outside-writes-are-kept", true).await?;
+        cluster.pgctl_ok(&["reinit", &primary, "--yes"]).await?;
         ensure!(cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await? != primary);
         for server in cluster.pg_addresses() {
             wait_for_value(server, "SELECT count(*) FROM goods", "10").await?;

@@ -31,6 +31,7 @@ mod damaged_sources;
 mod ddl_differential;
 mod ddl_migrate;
 mod delayed_standby;
+mod departure;
 mod disks;
 mod drivers;
 mod dropped_database;

@@ -148,22 +148,22 @@ async fn check_unstartable_settings_are_reverted(fixture: &Fixture) -> Result<()
         .into_iter()
         .find(|name| *name != primary)
         .unwrap_or_default();
-    // PostgreSQL accepts the value, but fails at startup because the machine has no huge pages.
-    let set = ["config", "set", "postgres.huge_pages=on"];
+    // PostgreSQL accepts the value, but fails at startup because the group does not exist.
+    let set = ["config", "set", "postgres.unix_socket_group=missing"];
     cluster.pgctl_ok(&set).await?;
     let list = cluster.pgctl_ok(&["list"]).await?;
-    ensure!(list.contains("restart pending for huge_pages"), "{list}");
+    ensure!(list.contains("restart pending for unix_socket_group"), "{list}");
     let restarted = cluster.pgctl(&["restart", standby, "--yes"]).await?;
     let stderr = String::from_utf8_lossy(&restarted.stderr).into_owned();
     ensure!(
-        !restarted.status.success() && stderr.contains("does not start with huge_pages = on"),
+        !restarted.status.success() && stderr.contains("does not start with unix_socket_group = missing"),
         "{stderr}"
     );
     cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
-    let unset = ["config", "unset", "postgres.huge_pages"];
+    let unset = ["config", "unset", "postgres.unix_socket_group"];
     cluster.pgctl_ok(&unset).await?;
     let list = cluster.pgctl_ok(&["list"]).await?;
-    ensure!(!list.contains("huge_pages"), "{list}");
+    ensure!(!list.contains("unix_socket_group"), "{list}");
     Ok(())
 }
 

@@ -26,12 +26,12 @@ macro_rules! scenario_files {
 }
 
 scenario_files! {
-    data_backups data_gaps data_jobs data_pg_upgrade data_repositories data_restored_line data_restores data_upgrade
-    data_upgrade_accepts data_upgrade_capacity data_upgrade_limits data_upgrade_plan data_upgrade_volumes
-    data_upgrade_warnings
+    data_backups data_gaps data_jobs data_kept_command data_pg_upgrade data_repositories data_restored_line
+    data_restores data_upgrade data_upgrade_accepts data_upgrade_capacity data_upgrade_limits data_upgrade_plan
+    data_upgrade_volumes data_upgrade_warnings
     data_waiting doctor doctor_alone ha_bootstrap ha_failover ha_outages ha_primary ha_procedures ha_standbys
-    ha_stonith ha_switchover ha_timelines node_disks node_integrations node_pair node_risks node_server node_single
-    node_standby node_streaming node_takeover operator
+    ha_standalone ha_stonith ha_switchover ha_timelines node_disks node_integrations node_pair node_risks node_server
+    node_single node_standby node_streaming node_takeover operator
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -18,13 +18,21 @@ async fn keeps_the_timeline_and_unlogged_rows_whether_or_not_the_new_settings_wo
     primary
         .sql("CREATE UNLOGGED TABLE scratch AS SELECT generate_series(1, 100)")
         .await?;
+    // This library disappears after the setting was checked.
+    let library = lab.dir().join("vanishing.so");
+    let bin_dir = &primary.config.postgres.as_ref().expect("a data node").bin_dir;
+    std::fs::copy(bin_dir.join("../lib/auto_explain.so"), &library)?;
+    let preload = format!("postgres.shared_preload_libraries={}", library.display());
     for (setting, code) in [
         ("postgres.max_prepared_transactions=9", 0),
         ("postgres.max_prepared_transactions=3", 0),
-        ("postgres.shared_preload_libraries=no_such_library", 1),
+        (preload.as_str(), 1),
     ] {
         let before = primary.postmaster_pid();
         cluster.pgctl_ok(&["config", "set", setting]).await?;
+        if code != 0 {
+            std::fs::remove_file(&library)?;
+        }
         let restart = run_pgctl(cluster, &["restart", "--in-place", "--yes"]).await?;
         ensure!(restart.code == code, "{setting}: {}", restart.stderr);
         ensure!(cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await? == name);

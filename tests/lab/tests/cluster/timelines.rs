@@ -167,6 +167,68 @@ async fn pgbackrest_restores_across_a_switchover_and_a_failover() -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pgbackrest_and_a_repository_restore_the_same_rows_across_a_switchover() -> Result<()> {
+    let lab = Lab::new()?;
+    let bin_dir = binaries::postgres_bin_dirs()?.remove(0);
+    let tool = format!(
+        "pgbackrest --no-config --stanza=main --log-level-file=off --repo1-path={0} --lock-path={0}/lock",
+        directory(&lab, "pgbackrest")?.display()
+    );
+    let mut cluster = Cluster::builder(&lab, "both")
+        .postgres(&bin_dir)
+        .timing("default")
+        .repository(&directory(&lab, "repository")?)
+        .build()?;
+    let (first_primary, address) = start_in_sync(&mut cluster).await?;
+    let mut theirs = PlainServer::without_data(&lab, "theirs", bin_dir.clone()).await?;
+    let mut ours = PlainServer::without_data(&lab, "ours", bin_dir).await?;
+    let run_pgbackrest = |args: String| {
+        theirs.host.output(
+            lab.servers_run_as(),
+            Path::new("/bin/sh"),
+            &["-c", &format!("{tool} {args}")],
+        )
+    };
+    let source = format!(
+        "--pg1-path={0}/data --pg1-socket-path={0}/run --pg1-port={1}",
+        cluster.node(&first_primary).host().dir().display(),
+        address.port()
+    );
+    run_pgbackrest(format!("{source} stanza-create"))?;
+    let setting = format!("postgres.pgctl.archive_command={tool} archive-push $PWD/%p");
+    cluster.pgctl_ok(&["config", "set", &setting]).await?;
+    write_and_archive(&cluster, 1).await?;
+    run_pgbackrest(format!(
+        "{source} --start-fast --compress-type=none --no-archive-mode-check backup"
+    ))?;
+    cluster.pgctl_ok(&["backup", "create"]).await?;
+    write_and_archive(&cluster, 2).await?;
+    cluster.pgctl_ok(&["switchover", "--yes"]).await?;
+    write_and_archive(&cluster, 3).await?;
+
+    run_pgbackrest(format!("--pg1-path={} restore", theirs.data_dir().display()))?;
+    assert_eq!(recover(&mut theirs, "").await?, "1,2,3");
+    let (into, config) = (
+        ours.data_dir().display().to_string(),
+        cluster.config_path(&first_primary),
+    );
+    cluster
+        .pgctl_ok(&["restore", "--into", &into, "--config", &config])
+        .await?;
+    ours.start().await?;
+    wait_for_value(ours.address, "SELECT pg_is_in_recovery()", "f").await?;
+    assert_eq!(
+        sql::value(
+            ours.address,
+            "SELECT string_agg(id::text, ',' ORDER BY id) FROM t"
+        )
+        .await?,
+        "1,2,3"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repairs_timeline_history_gaps_of_earlier_release() -> Result<()> {
     let lab = Lab::new()?;
     let archive = directory(&lab, "wal")?;

@@ -35,6 +35,7 @@ scenarios!(
     ansible_updates,
     backups,
     databases,
+    departure,
     operations,
     packages,
     recovery,

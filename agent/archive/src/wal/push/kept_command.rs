@@ -8,17 +8,70 @@ use crate::wal::local_wal;
 use crate::wal::timeline_check::{Origin, TimelineStatus, classify_segment, origin};
 use pg_formats::Lsn;
 use repository::WalName;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
+/// In the state directory.
+const SENT_FILE: &str = "archive-command.json";
+const MAX_OTHER_FILES: usize = 200;
+
+/// The files that the command has archived. A rewind or a new copy makes the server request some of them again.
+#[derive(Default, Serialize, Deserialize)]
+struct Sent {
+    /// Segments are archived in the order of their names.
+    last_segment: String,
+    others: Vec<String>,
+}
+
+impl Sent {
+    /// Without a usable record, a file is archived twice rather than not at all.
+    fn read(state_dir: &Path) -> Sent {
+        let bytes = limits::read(state_dir.join(SENT_FILE)).unwrap_or_default();
+        serde_json::from_slice(&bytes).unwrap_or_default()
+    }
+
+    fn contains(&self, name: WalName) -> bool {
+        match name {
+            WalName::Segment(_) => name.to_string() <= self.last_segment,
+            _ => self.others.contains(&name.to_string()),
+        }
+    }
+
+    fn add(&mut self, name: WalName) {
+        match name {
+            _ if self.contains(name) => {}
+            WalName::Segment(_) => self.last_segment = name.to_string(),
+            _ => {
+                self.others.insert(0, name.to_string());
+                self.others.truncate(MAX_OTHER_FILES);
+            }
+        }
+    }
+}
+
 impl Pusher {
+    /// Records that the command has archived the file `name`.
+    pub(crate) fn record_sent(&self, name: WalName) -> io::Result<()> {
+        let mut sent = Sent::read(&self.config.state_dir);
+        sent.add(name);
+        agent_ports::durable::replace(
+            &self.config.state_dir.join(SENT_FILE),
+            &serde_json::to_vec(&sent)?,
+        )
+    }
+
     /// Returns whether the command must run for the file `name`, or `None` while that is unknown.
     pub(crate) fn is_own_file(&self, name: WalName) -> Option<bool> {
         let (view, data_dir) = ((self.view)(), &self.config.data_dir);
         if view.cluster_id.is_empty() || origin(data_dir, name, &view) != Origin::Cluster {
             return None;
         }
-        let WalName::Segment(segment) = name else {
-            return Some(view.is_holder || matches!(name, WalName::Label(..)));
+        let segment = match name {
+            _ if Sent::read(&self.config.state_dir).contains(name) => return Some(false),
+            WalName::Segment(segment) | WalName::Label(segment, _) => segment,
+            WalName::Partial(_) | WalName::History(_) => return Some(view.is_holder),
         };
         // The first primary also answers for what was written before the cluster existed.
         let owner = view
@@ -29,8 +82,8 @@ impl Pusher {
         let (_, is_own) = owner
             .or(view.timeline_owners.first())
             .filter(|_| segment.timeline <= view.timeline)?;
-        if !is_own {
-            return Some(false);
+        if !is_own || matches!(name, WalName::Label(..)) {
+            return Some(*is_own);
         }
         let bytes = self.source.segment_bytes()?;
         let history = |timeline| local_wal::history(data_dir, timeline).map(|(history, _)| history);

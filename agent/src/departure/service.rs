@@ -2,9 +2,10 @@
 //!
 //! The primary goes first, because it needs the others' votes for its lease until its guard has ended.
 
-use super::node::{Node, run_blocking, server_conf};
-use super::peers::{Peers, call_with_timeout};
-use crate::departure::{Record, Work};
+use super::{Record, Work};
+use crate::driver::INITDB_MARKER;
+use crate::driver::node::{Node, run_blocking, server_conf};
+use crate::driver::peers::{Peers, call_with_timeout};
 use agent_config::NodeConfig;
 use agent_core::cluster::{ClusterState, Command, Departure, Membership};
 use agent_core::ids::NodeId;
@@ -19,8 +20,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tonic::{Code, Request, Response, Status};
 
-/// The file in the state directory that shows that this agent has run `initdb`.
-pub(super) const INITDB_MARKER: &str = "ran-initdb";
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -275,11 +274,9 @@ fn notes(state: &ClusterState, departure: &Departure, config: &NodeConfig) -> Ve
         true => "synchronous replication: a promoted standby may lack the latest commits".to_owned(),
         false => format!("changes of the synchronous set: commits keep waiting for {names}"),
     }));
-    let keeps_command = state
-        .settings
-        .postgres
-        .parameters
-        .contains_key(agent_core::cluster::KEPT_ARCHIVE_COMMAND);
+    let own = config.postgres.iter().map(|it| &it.parameters);
+    let mut parameters = own.chain([&state.settings.postgres.parameters]);
+    let keeps_command = parameters.any(|it| it.contains_key(agent_core::cluster::KEPT_ARCHIVE_COMMAND));
     let archiving = match keeps_command {
         true => "backups and WAL archiving to pgctl's repositories; your archive command continues",
         false => "backups and WAL archiving; only pgctl can restore the existing backups",
