@@ -185,7 +185,9 @@ fn run(source: &Source, is_beside: bool, mut loaded: Loaded) -> anyhow::Result<(
         predecessor: predecessor.transpose()?,
         config: loaded.config,
     };
-    match app::run(&file, source) {
+    let result = app::run(&file, source);
+    telemetry::trace::flush();
+    match result {
         Ok(()) if shutdown::is_restarting() => Err(execute_again(None)),
         Err(error) if shutdown::is_restart(&error) => {
             tracing::info!("{error}");

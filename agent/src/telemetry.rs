@@ -1,14 +1,19 @@
 //! Sets up the agent's logging.
 
+pub mod trace;
+
 use agent_config::{Log, LogFormat};
 use std::fmt::Display;
 use std::io::{Stderr, Write};
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tracing::{Level, Metadata};
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::{FilterExt, filter_fn};
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::fmt::writer::MakeWriterExt;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
+use tracing_subscriber::{EnvFilter, Layer};
 
 /// The priority prefixes that the journal reads at the start of a line (sd-daemon(3)).
 const CRITICAL: &str = "<2>";
@@ -72,7 +77,7 @@ pub enum LoggingError {
     InvalidLevel(tracing_subscriber::filter::ParseError),
     /// The process already has a logger.
     #[error("could not initialize logging: {0}")]
-    Install(Box<dyn std::error::Error + Send + Sync>),
+    Install(TryInitError),
 }
 
 /// Starts logging to standard error.
@@ -96,14 +101,20 @@ pub fn start(log: &Log) -> Result<(), LoggingError> {
     }
     let output = output.with_filter(is_logged);
     // The logger would report a failed write with `eprintln!`, which panics if the log's volume is full.
-    let builder = tracing_subscriber::fmt()
+    let lines = tracing_subscriber::fmt::layer()
         .log_internal_errors(false)
-        .with_env_filter(filter);
-    match log.format {
-        LogFormat::Json => builder.json().with_writer(output).try_init(),
-        LogFormat::Text => builder.with_ansi(false).with_writer(output).try_init(),
-    }
-    .map_err(LoggingError::Install)
+        .with_writer(output);
+    let lines = match log.format {
+        LogFormat::Json => lines.json().boxed(),
+        LogFormat::Text => lines.with_ansi(false).boxed(),
+    };
+    let recorded = filter_fn(trace::is_span_of_trace).with_max_level_hint(Level::DEBUG);
+    let logged = filter.and(filter_fn(|metadata| !trace::is_span_of_trace(metadata)));
+    tracing_subscriber::registry()
+        .with(lines.with_filter(logged))
+        .with(trace::Recorder.with_filter(recorded))
+        .try_init()
+        .map_err(LoggingError::Install)
 }
 
 /// Prints an error to standard error, bypassing the logger.

@@ -14,6 +14,7 @@ pub mod secrets;
 pub mod service_manager;
 pub mod source_conninfo;
 pub mod suggest;
+pub mod trace;
 mod traits;
 pub mod wall_time;
 

@@ -29,6 +29,7 @@ use agent_core::ids::Epoch;
 use agent_core::site_handover::RemoteState;
 use agent_core::view::Upstream;
 use agent_decide::node::{Conf, NodeAction, Outcome};
+use agent_ports::trace::Traced;
 use agent_ports::wall_time::stamp as wall;
 use background::{spawn_background, spawn_job};
 use proposals::{PROPOSAL_TIMEOUT, propose, record_event};
@@ -72,12 +73,14 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
         }
         // Stop the server and rename its data directory, so that a new copy can be made from `source`.
         NodeAction::SetDataAside { why, source } => set_data_aside(node, server, &why, &source).await,
-        NodeAction::Start { conf } => start(node, server, conf).await,
+        NodeAction::Start { conf } => start(node, server, conf).detail("start the server").await,
         NodeAction::StartSocketOnly { conf } => start_socket_only(node, server, conf).await,
-        NodeAction::Configure { conf, lineage } => configure(node, server, conf, lineage).await,
+        NodeAction::Configure { conf, lineage } => {
+            configure(node, server, conf, lineage).detail("configure").await
+        }
         NodeAction::StopDiverged { epoch, source } => stop_diverged(node, server, epoch, &source).await,
         NodeAction::ForgetLaterTimelines => forget_later_timelines(node, server).await,
-        NodeAction::Promote { grant, conf } => promote(node, server, grant, conf).await,
+        NodeAction::Promote { grant, conf } => promote(node, server, grant, conf).step("promote").await,
         NodeAction::Fence { epoch, why } => {
             // A clean start or stop also ends an epoch, with the server already shut down. That is logged at the level
             // INFO, and any other fence as a warning.
@@ -87,7 +90,8 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
             node.lease.stop_renewing(epoch);
             // A process in uninterruptible sleep can delay the fence for as long as its disk stalls. The loop must
             // continue meanwhile.
-            let _ = tokio::time::timeout(FENCE_TIMEOUT, server.fencer.kill_server(epoch)).await;
+            let fenced = server.fencer.kill_server(epoch).step("fence the server");
+            let _ = tokio::time::timeout(FENCE_TIMEOUT, fenced).await;
             if let Some(stop_reason) = stop_reason {
                 stop_reason.record(node, server).await;
             }

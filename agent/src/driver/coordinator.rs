@@ -24,6 +24,7 @@ use agent_decide::cluster::{
     Blocker, ClusterAction, CoordinatorMemory, CoordinatorView, OutageLog, PRIMARY_HEALTHY_RULE,
     PrimaryWalReport, blocker, decide,
 };
+use agent_ports::trace::Traced;
 use agent_ports::wall_time::stamp as wall;
 use agent_ports::{Consensus, ProposeError};
 use futures::StreamExt;
@@ -252,7 +253,12 @@ impl Coordinator {
                     let json = serde_json::to_value(&command).unwrap_or_default();
                     // In a command's stored format, the JSON field `do` holds its kind.
                     let command_name = json.get("do").and_then(serde_json::Value::as_str);
-                    if let Err(error) = self.consensus().propose(command, PROPOSAL_TIMEOUT).await {
+                    if let Err(error) = self
+                        .consensus()
+                        .propose(command, PROPOSAL_TIMEOUT)
+                        .detail("commit a decision")
+                        .await
+                    {
                         // The state changed after the decision, or the agent is stopping.
                         let routine =
                             matches!(error, ProposeError::Rejected(_) | ProposeError::Stopped { .. });

@@ -24,6 +24,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The server logs each rejection.
 const REJECTED_INTERVAL: Duration = Duration::from_secs(5);
+/// A primary accepts clients only after a reload. An earlier login would delay that reload, and then be rejected.
+const ADMISSION_DELAY: Duration = Duration::from_millis(250);
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(3);
 const PROGRESS_SQL: &str = ", pg_snapshot_xmax(pg_current_snapshot()), pg_current_wal_flush_lsn(), \
     (extract(epoch FROM current_setting('wal_writer_delay')::interval) * 1000)::int, pg_conf_load_time()";
@@ -41,12 +43,18 @@ const SESSION_SETTINGS: [&str; 3] = [
 /// Runs until shutdown.
 pub async fn run(node: Arc<Node>, mut stop: watch::Receiver<bool>) {
     let mut states = node.consensus.watch();
+    let mut refused_clients = false;
     loop {
-        let measured = subject(&states.borrow_and_update(), node.id());
+        let state = states.borrow_and_update().clone();
+        let measured = subject(&state, node.id());
+        let awaits_reload = std::mem::replace(&mut refused_clients, state.clients.refused.is_some());
         let measure = async {
             let Some((primary, timeline)) = measured else {
                 return std::future::pending().await;
             };
+            if awaits_reload {
+                tokio::time::sleep(ADMISSION_DELAY).await;
+            }
             let observer = Mutex::new(Observer::new(timeline));
             tokio::join!(
                 probe_primary(&node, &observer, primary),

@@ -17,6 +17,7 @@ use agent_core::cluster::{Cause, ClusterState, Command, SlotPlan};
 use agent_core::ids::Epoch;
 use agent_core::time::WallTime;
 use agent_decide::node::{Conf, Grant, Outcome, PromotionProgress, PromotionStep, Recovery};
+use agent_ports::trace::Traced;
 use agent_ports::wall_time::stamp as wall;
 use agent_postgres::PgError;
 use pg_formats::Lsn;
@@ -101,19 +102,19 @@ impl Promoter<'_> {
     async fn run(&mut self, step: PromotionStep) -> Result<(), PerformError> {
         match step {
             PromotionStep::Configure(conf) => {
-                self.configure(&conf).await?;
+                self.configure(&conf).detail("configure").await?;
                 self.progress.applied = Some(conf);
             }
             PromotionStep::Prepare => {
-                self.progress.slots = Some(self.prepare().await?);
+                self.progress.slots = Some(self.prepare().detail("replay and plan the slots").await?);
                 agent_ports::failpoint::reach("promotion-prepared");
             }
             PromotionStep::EndRecovery(conf) => {
-                self.end_recovery(conf).await?;
+                self.end_recovery(conf).detail("end recovery").await?;
                 agent_ports::failpoint::reach("promotion-recovery-ended");
             }
             PromotionStep::SettleSlots { plan, fork } => {
-                self.settle_slots(&plan, fork).await?;
+                self.settle_slots(&plan, fork).detail("settle the slots").await?;
                 self.progress.slots = None;
                 agent_ports::failpoint::reach("promotion-slots-settled");
             }
@@ -166,8 +167,16 @@ impl Promoter<'_> {
 
     async fn end_recovery(&mut self, conf: Conf) -> Result<(), PerformError> {
         let (instance, timeline, mark) = (&self.server.instance, self.grant.timeline(), self.grant.mark());
-        self.node.lease.open_kernel_lease().await?;
-        instance.promotion().begin_promotion(timeline, mark).await?;
+        self.node
+            .lease
+            .open_kernel_lease()
+            .detail("open the kernel lease")
+            .await?;
+        instance
+            .promotion()
+            .begin_promotion(timeline, mark)
+            .detail("request the promotion")
+            .await?;
         // A later step repeats the configuration if it fails.
         let configuring = async { Ok(self.configure(&conf).await) };
         let promoting = instance
@@ -266,7 +275,7 @@ pub(super) async fn open_gate(node: Arc<Node>, epoch: Epoch) -> Result<(), TaskE
         server.instance.roles().ensure_roles().await?;
     }
     let lsn = tokio::select! {
-        written = server.instance.promotion().write_epoch_row(epoch, FIRST_COMMIT_TIMEOUT) => written?,
+        written = server.instance.promotion().write_epoch_row(epoch, FIRST_COMMIT_TIMEOUT).step("first commit") => written?,
         never = set_passwords_if_slow(server) => match never {},
     };
     let lease = node.lease.status();

@@ -4,7 +4,7 @@ use super::Group;
 use crate::driver::node::Node;
 use agent_config::HookEvent;
 use agent_config::NodeConfig;
-use agent_core::cluster::{ClusterState, SwitchoverPhase};
+use agent_core::cluster::{ClusterState, SwitchoverPhase, UpgradePhase};
 use agent_core::outage_risks::{PrimaryFacts, unknown_risks};
 use agent_core::readiness::{
     Check, Problem, Readiness, ServerProfile, check_integration, check_slots, is_compared_with,
@@ -164,15 +164,17 @@ impl ServerGroup {
     }
 }
 
-/// Returns whether the old primary is stopping for a switchover, this node has pledged, or the new primary does not
-/// accept writes yet.
+/// Returns whether the old primary is stopping for a switchover, this node has pledged, the new primary does not
+/// accept writes yet, or an upgrade is switching the clients.
 fn is_primary_changing(node: &Node) -> bool {
     let state = node.consensus.state();
     let is_stopping = state
         .switchover
         .as_ref()
         .is_some_and(|it| it.phase == SwitchoverPhase::Stopping);
+    let phase = state.upgrade.as_ref().map(|upgrade| upgrade.phase);
     is_stopping
+        || matches!(phase, Some(UpgradePhase::CuttingOver | UpgradePhase::RollingBack))
         || node.lease.status().pledge > state.epoch
         || (state.holder.is_some() && state.promotion.is_none())
 }

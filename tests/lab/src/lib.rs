@@ -69,6 +69,7 @@ pub mod processes;
 mod program;
 mod proxies;
 pub mod sql;
+mod trace;
 mod workload;
 
 use std::time::Duration;
@@ -90,6 +91,7 @@ pub use pressure::CpuPressure;
 pub use program::Program;
 pub use proxies::ProxyChain;
 pub use test_support::{forbid_retry, require, skip};
+pub use trace::Trace;
 pub use workload::{Ack, Gap, History, Target, Verdict, Writer, WriterOptions, verify};
 
 /// The default timeout for operations that are quick on an idle machine. It is generous to tolerate busy machines.

@@ -17,9 +17,9 @@ use crate::sql::session::Session;
 use crate::{Instance, PgError, Reloader, SLOT_PREFIX, ServerChecks, ServerConf};
 use agent_core::cluster::SyncRule;
 use agent_core::readiness::Problem;
+use agent_ports::trace::Traced;
 use nix::sys::signal::Signal;
 use pg_formats::Lsn;
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -30,7 +30,9 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
 const WAL_SENDER_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long to wait before checking the configuration for errors. Most reloads finish long before.
 const CHECK_CONFIG_AFTER: Duration = Duration::from_millis(500);
-const POLL: Duration = Duration::from_millis(2);
+/// How long to wait before looking for an `ALTER SYSTEM` value. Reading `pg_settings` takes milliseconds.
+const CHECK_SOURCES_AFTER: Duration = Duration::from_millis(20);
+const POLL: Duration = Duration::from_millis(1);
 const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
 const POSTMASTER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -70,11 +72,11 @@ impl Reloader<'_> {
                 .await;
         };
         let fast_path_applied = self.admit_waiting_clients(conf, &postmaster).await?;
-        let begun = Instant::now();
         let wanted = conf.clone();
         let changed = self
             .instance
             .run_blocking(move |instance| instance.config_files().write_configuration_unsynced(&wanted))
+            .detail("write the configuration")
             .await?;
         // Skip the reload if no file changed and this postmaster has already confirmed the same configuration.
         let confirmed = self
@@ -89,7 +91,6 @@ impl Reloader<'_> {
         {
             return Ok(fast_path_applied);
         }
-        tracing::debug!(after = ?begun.elapsed(), "wrote the new server configuration");
         // A power loss may undo a promotion's or a follower's change, because that restores the detached configuration.
         let ends_detachment =
             confirmed.as_ref().is_some_and(|it| is_detached(&it.conf)) && !is_detached(conf);
@@ -99,11 +100,13 @@ impl Reloader<'_> {
         };
         // Flush the files to disk while the server reloads.
         let (flushed, applied) = tokio::join!(
-            self.instance.run_blocking(flush),
+            self.instance
+                .run_blocking(flush)
+                .detail("flush the configuration"),
             self.reload_and_confirm(conf, &postmaster, changed, confirmed)
+                .detail("reload")
         );
         applied?;
-        tracing::debug!(after = ?begun.elapsed(), "applied the new server configuration");
         flushed.map(|()| changed)
     }
 
@@ -149,9 +152,12 @@ impl Reloader<'_> {
         let wanted = conf.clone();
         self.instance
             .run_blocking(move |instance| instance.config_files().write_admission_files(&wanted))
+            .detail("write the admission")
             .await?;
         // Files have just been written, so `files_changed` is true.
-        self.reload_and_confirm(conf, postmaster, true, confirmed).await?;
+        self.reload_and_confirm(conf, postmaster, true, confirmed)
+            .detail("reload")
+            .await?;
         Ok(true)
     }
 
@@ -205,6 +211,7 @@ impl Reloader<'_> {
             self.instance
                 .clients()
                 .terminate_clients(admitted_clients)
+                .detail("terminate the clients")
                 .await?;
         }
         // If the synchronous set has changed, the WAL senders must have applied it too, because they release commits.
@@ -272,11 +279,11 @@ impl Reloader<'_> {
                 }
                 Ok(differing) if differing.is_empty() => return Ok(()),
                 Ok(differing) => {
-                    let altered: Vec<&Difference> = differing
-                        .iter()
-                        .filter(|difference| difference.by_alter_system)
-                        .collect();
-                    if !altered.is_empty() && !reverted_alter_system {
+                    if !reverted_alter_system
+                        && begun.elapsed() >= CHECK_SOURCES_AFTER
+                        && let Ok(altered) = self.find_altered(&differing).await
+                        && !altered.is_empty()
+                    {
                         reverted_alter_system = true;
                         self.reset_altered(&altered).await?;
                     }
@@ -315,37 +322,35 @@ impl Reloader<'_> {
 
     /// Returns the settings in `wanted` for which the control session still sees another value.
     async fn find_differences(self, wanted: &[ManagedSetting]) -> Result<Vec<Difference>, PgError> {
-        let names: Vec<String> = wanted.iter().map(|setting| sql_literal(setting.name)).collect();
-        let sql = format!(
-            "SELECT name, current_setting(name), sourcefile LIKE '%/postgresql.auto.conf' \
-             FROM pg_settings WHERE name IN ({}) \
-             UNION ALL SELECT '{CLIENTS_PARAMETER}', coalesce(current_setting('{CLIENTS_PARAMETER}', true), ''), false",
-            names.join(", ")
-        );
-        let rows = self
+        const ACTION: &str = "read the current settings";
+        let column =
+            |setting: &ManagedSetting| format!("current_setting({}, true)", sql_literal(setting.name));
+        let sql = format!("SELECT {}", Vec::from_iter(wanted.iter().map(column)).join(", "));
+        let mut rows = self
             .instance
             .control_queries()
-            .control_rows("read the current settings", &sql, SQL_TIMEOUT)
+            .control_rows(ACTION, &sql, SQL_TIMEOUT)
             .await?;
-        // Maps each name to its current value, and whether `ALTER SYSTEM` set it.
-        let current_values: BTreeMap<String, (String, bool)> = rows
-            .into_iter()
-            .filter_map(|mut row| {
-                let altered = row.get(2)?.as_deref() == Some("t");
-                let value = row.get_mut(1)?.take()?;
-                Some((row.get_mut(0)?.take()?, (value, altered)))
-            })
-            .collect();
-        let differing = wanted.iter().filter_map(|setting| {
-            let (value, by_alter_system) = current_values.get(setting.name).cloned().unwrap_or_default();
-            let same = value == setting.value || same_value(&setting.value, &value);
-            (!same).then_some(Difference {
-                name: setting.name,
-                value,
-                by_alter_system,
-            })
+        let values = rows.pop().filter(|values| values.len() == wanted.len());
+        let values = values.ok_or_else(|| PgError::unexpected(ACTION, "the response is incomplete"))?;
+        let differing = wanted.iter().zip(values).filter_map(|(setting, value)| {
+            // The placeholder is NULL until a file sets it.
+            let (name, value) = (setting.name, value.unwrap_or_default());
+            (value != setting.value && !same_value(&setting.value, &value))
+                .then_some(Difference { name, value })
         });
         Ok(differing.collect())
+    }
+
+    /// Returns the differences that `ALTER SYSTEM` has caused.
+    async fn find_altered(self, differing: &[Difference]) -> Result<Vec<&Difference>, PgError> {
+        let sql = "SELECT name FROM pg_settings WHERE sourcefile LIKE '%/postgresql.auto.conf'";
+        let queries = self.instance.control_queries();
+        let names = queries
+            .control_values("read the sources of the settings", sql, SQL_TIMEOUT)
+            .await?;
+        let is_altered = |difference: &&Difference| names.iter().any(|name| name == difference.name);
+        Ok(differing.iter().filter(is_altered).collect())
     }
 
     /// Reverts `ALTER SYSTEM` changes to managed settings. They cannot be forbidden before version 17.
@@ -490,7 +495,6 @@ fn is_detached(conf: &ServerConf) -> bool {
 struct Difference {
     name: &'static str,
     value: String,
-    by_alter_system: bool,
 }
 
 impl std::fmt::Display for Difference {

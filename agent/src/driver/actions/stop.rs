@@ -13,6 +13,7 @@ use agent_core::ids::{Epoch, RequestId};
 use agent_core::view::Server;
 use agent_decide::node::{Conf, Outcome};
 use agent_fencing::CleanShutdown;
+use agent_ports::trace::Traced;
 use agent_postgres::StopMode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -224,12 +225,13 @@ async fn shut_down_primary(
         .switchover
         .as_ref()
         .is_some_and(|running| running.to != running.from);
-    let stopped = if changes_primary {
-        server.instance.lifecycle().stop_for_switchover(deadline).await
-    } else {
-        server.instance.lifecycle().stop(StopMode::Fast, deadline).await
+    let stopping = async {
+        match changes_primary {
+            true => server.instance.lifecycle().stop_for_switchover(deadline).await,
+            false => server.instance.lifecycle().stop(StopMode::Fast, deadline).await,
+        }
     };
-    match stopped {
+    match stopping.step("shut down the primary").await {
         Ok(stopped) => {
             let end = stopped.clean_end.map(|end| end.to_string());
             tracing::info!(%epoch, end = end.as_deref(), "shut down the primary");
@@ -251,7 +253,8 @@ async fn shut_down_primary(
             if clean_end.is_none() {
                 node.note_stop(epoch, "a planned shutdown ended without a shutdown checkpoint");
             }
-            let _ = tokio::time::timeout(FENCE_TIMEOUT, server.fencer.on_shutdown(epoch, clean_end)).await;
+            let fenced = server.fencer.on_shutdown(epoch, clean_end);
+            let _ = tokio::time::timeout(FENCE_TIMEOUT, fenced.step("confirm the shutdown")).await;
             // The next primary's first commit may need this node as its standby. So in a switchover, stop waiting for
             // the remaining processes if the next primary is still not chosen or not yet promoted.
             let next_primary_is_late = async {
@@ -263,7 +266,9 @@ async fn shut_down_primary(
                     }
                 }
             };
-            finish_shutdown(server, next_primary_is_late).await
+            finish_shutdown(server, next_primary_is_late)
+                .detail("wait for the server to exit")
+                .await
         }
         Err(error) => {
             drop(operation_guard);

@@ -19,12 +19,14 @@ use agent_core::cluster::{CatchUp, Release};
 use agent_core::ids::Epoch;
 use agent_core::sabotage::Rule;
 use agent_core::view::{FenceReceipt, Server};
+use agent_ports::trace::Traced;
 use pg_formats::{Lsn, Position};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long a standby waits for WAL that the coordinator knows was sent.
 const WAL_WAIT_TIMEOUT: Duration = Duration::from_millis(1_000);
+const WAL_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// How long a release waits for the server's operation lock.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(2_000);
 
@@ -89,11 +91,14 @@ pub async fn release(node: &Arc<Node>, request: PledgeRequest) -> Result<Release
     if let Some(reason) = crate::driver::standalone_primary::obstacle(node).await {
         return Err(ReleaseError::StandalonePrimary(reason.found));
     }
-    if let (Some(lsn), Some(server)) = (wait_for, &node.server) {
-        wait_for_wal(server, lsn).await;
+    let wrote_the_wal = receipt.is_some_and(|receipt| receipt.node == node.id());
+    if let (Some(lsn), Some(server)) = (wait_for.filter(|_| !wrote_the_wal), &node.server) {
+        wait_for_wal(server, lsn).step("receive the last WAL").await;
     }
     let lease = node.lease.clone();
-    let answer = tokio::task::spawn_blocking(move || lease.release(epoch, receipt.as_ref())).await?;
+    let answer = tokio::task::spawn_blocking(move || lease.release(epoch, receipt.as_ref()))
+        .step("pledge")
+        .await?;
     node.lock_state().pledge_error = answer
         .as_ref()
         .err()
@@ -115,7 +120,11 @@ async fn pledged_position_deduplicated(node: &Arc<Node>, epoch: Epoch) -> Releas
         return Release::default();
     };
     let node = Arc::clone(node);
-    let work = Box::pin(async move { pledged_position(&node, epoch).await });
+    let work = Box::pin(async move {
+        pledged_position(&node, epoch)
+            .step("detach and report the position")
+            .await
+    });
     server.pledging.run(epoch, work).await.unwrap_or_default()
 }
 
@@ -156,14 +165,14 @@ async fn pledged_position(node: &Arc<Node>, epoch: Epoch) -> Release {
 
 /// Waits up to [`WAL_WAIT_TIMEOUT`] for the standby to receive WAL up to `lsn`.
 async fn wait_for_wal(server: &ManagedServer, lsn: Lsn) {
-    let started = Instant::now();
-    while started.elapsed() < WAL_WAIT_TIMEOUT {
-        match server.instance.observer().observe().await.server {
-            Server::Standby(standby) if standby.position.lsn < lsn => {}
-            _ => return,
+    let observer = server.instance.observer();
+    let received = async {
+        while observer.standby_wal_end().await.is_ok_and(|end| end.lsn < lsn) {
+            tokio::time::sleep(WAL_POLL_INTERVAL).await;
         }
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
+    };
+    // The position that is reported afterward shows whether the WAL has arrived.
+    let _ = tokio::time::timeout(WAL_WAIT_TIMEOUT, received).await;
 }
 
 /// The replication part of a pledge: disconnects the standby and reads its end of WAL.

@@ -19,6 +19,7 @@ use crate::replication::continuity;
 use crate::replication::database::Database;
 use crate::replication::slot_copies;
 use agent_config::HostPort;
+use agent_ports::trace::Traced;
 
 use crate::replication::{self, ReplicationLink, SubscriptionStart};
 
@@ -146,16 +147,22 @@ pub(crate) async fn finish_replication(
     copy_rest: impl Future<Output = Result<(), UpgradeError>>,
 ) -> Result<(), UpgradeError> {
     let drain = try_join_all(pairs.iter().map(|pair| async move {
-        pair.require_no_prepared_transaction().await?;
-        pair.wait_for_marker(DRAIN_TIMEOUT).await?;
+        let marker = pair.wait_for_marker(DRAIN_TIMEOUT).detail("wait for the marker");
+        tokio::try_join!(pair.require_no_prepared_transaction(), marker)?;
         pair.extension_rows.synchronize(&pair.from, &pair.to).await?;
         pair.sequences.copy_changes(&pair.from, &pair.to).await
     }));
-    tokio::try_join!(drain, copy_rest)?;
+    tokio::try_join!(
+        drain.step("replicate the last changes"),
+        copy_rest.step("compare the clusters")
+    )?;
     let position_reverse_slots = pairs
         .iter()
         .map(|pair| replication::start_reverse_slot_here(&pair.to, &pair.database));
-    try_join_all(position_reverse_slots).await.map(drop)
+    try_join_all(position_reverse_slots)
+        .step("position the reverse slots")
+        .await
+        .map(drop)
 }
 
 /// Makes replication run from `from` to `to`, in case a pause, a reverted cutover or an interrupted rollback has left it

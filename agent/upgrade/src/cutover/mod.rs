@@ -34,6 +34,7 @@ use super::replication::continuity::lost_commits_since;
 use super::service::set_new_cluster_admission;
 use agent_core::cluster::{ClusterState, Upgrade, UpgradePhase};
 use agent_ports::ProposeError;
+use agent_ports::trace::Traced;
 use agent_postgres::Session;
 use cutover_database::PreparedCutover;
 use futures::future::OptionFuture;
@@ -117,9 +118,12 @@ impl UpgradeExecutor<'_> {
         // rest, and record the outcome.
         let attempt = self.wait_for_phase(UpgradePhase::CuttingOver).await?;
         let finish_switch = async {
-            while self.server.clients().admits_clients() != Some(false) {
-                tokio::time::sleep(POLL).await;
-            }
+            let rejected = async {
+                while self.server.clients().admits_clients() != Some(false) {
+                    tokio::time::sleep(POLL).await;
+                }
+            };
+            rejected.step("reject clients").await;
             tracing::info!(after = %HumanDuration(paused_at.elapsed()), "all client sessions have ended");
             agent_ports::failpoint::reach("cutover-clients-closed");
             cutover_database::finish_replication(
@@ -145,7 +149,9 @@ impl UpgradeExecutor<'_> {
             .filter(|it| it.phase == UpgradePhase::Switched)
         {
             agent_ports::failpoint::reach("cutover-recorded");
-            set_new_cluster_admission(&new_agent_channel, &new, upgrade.new_cluster_admission()).await?;
+            set_new_cluster_admission(&new_agent_channel, &new, upgrade.new_cluster_admission())
+                .step("admit clients")
+                .await?;
             self.release_poolers(upgrade);
             self.report_pause(paused_at, &prepared.remarks(snapshot.remarks))
                 .await;
@@ -205,7 +211,9 @@ impl UpgradeExecutor<'_> {
             .map(Upgrade::new_cluster_admission);
         let finish_switch = async {
             let admission = admission.ok_or(UpgradeError::Ended)?;
-            set_new_cluster_admission(&new_agent_channel, &new, admission).await?;
+            set_new_cluster_admission(&new_agent_channel, &new, admission)
+                .step("reject clients")
+                .await?;
             cutover_database::finish_replication(
                 &prepared.pairs,
                 gate.pass_while_paused(&snapshot, &prepared.pairs),
@@ -224,11 +232,14 @@ impl UpgradeExecutor<'_> {
         // Step 4: if the rollback was recorded, wait until the old server accepts clients, and replicate to the new
         // cluster again. Otherwise clean up the attempt.
         if self.current_phase() == Some(UpgradePhase::Following) {
-            while self.server.clients().admits_clients() != Some(true)
-                && paused_at.elapsed() < self.upgrades.pause_limit.get()
-            {
-                tokio::time::sleep(POLL).await;
-            }
+            let admitted = async {
+                while self.server.clients().admits_clients() != Some(true)
+                    && paused_at.elapsed() < self.upgrades.pause_limit.get()
+                {
+                    tokio::time::sleep(POLL).await;
+                }
+            };
+            admitted.step("admit clients").await;
             self.report_pause(paused_at, &prepared.remarks(snapshot.remarks))
                 .await;
             agent_ports::failpoint::reach("rollback-recorded");
@@ -291,7 +302,9 @@ impl UpgradeExecutor<'_> {
             }
         };
         let paused_at = Instant::now();
-        self.advance_to(phase).await?;
+        self.advance_to(phase)
+            .step("record the start of the switch")
+            .await?;
         if pooler_hold.is_some() {
             // Keep the hold until the local state shows the new phase. Otherwise the task that resumes the poolers
             // would still see a cluster that accepts clients.
@@ -332,7 +345,11 @@ impl UpgradeExecutor<'_> {
             }),
         };
         let why = match outcome {
-            Ok(()) => match self.record_switch(paused_at, attempt, success_phase).await {
+            Ok(()) => match self
+                .record_switch(paused_at, attempt, success_phase)
+                .step("record the switch")
+                .await
+            {
                 Ok(()) => {
                     limit.reset();
                     tracing::info!(after = %HumanDuration(paused_at.elapsed()), side = success_phase.name(), "recorded which cluster serves clients");

@@ -12,6 +12,7 @@ use super::super::PROPOSAL_TIMEOUT;
 use super::{ADMISSION_TIMEOUT, POLL, UpgradeService, propose_error_status, require_upgrade_options_level};
 use agent_core::cluster::{ClientAdmission, Command, Predecessor};
 use agent_ports::grpc_error::refuse;
+use agent_ports::trace::Traced;
 use agent_ports::wall_time::stamp;
 use proto::upgrade as wire;
 use proto::upgrade::clients_server::Clients;
@@ -97,7 +98,12 @@ impl Clients for UpgradeService {
             wanted,
             at: stamp(),
         };
-        let proposed = self.upgrades.consensus.propose(command, PROPOSAL_TIMEOUT).await;
+        let proposed = self
+            .upgrades
+            .consensus
+            .propose(command, PROPOSAL_TIMEOUT)
+            .step("record the admission")
+            .await;
         proposed.map_err(propose_error_status)?;
         let in_effect = async {
             while server.clients().admits_clients() != Some(!refuses) {

@@ -93,8 +93,11 @@ async fn cutover_and_rollback_lose_no_rows() -> Result<()> {
     let consumer = LogicalConsumer::start(&fixture, old_bin_dir, old_primary).await?;
     // Cut over. The logical consumer must miss no row, and the extension's table must be copied. `switch_clusters`
     // takes the `pgctl upgrade` subcommand and the phase that it must lead to.
+    let began = lab::Mono::now();
     let output = switch_clusters(&fixture, "cutover", "switched").await?;
-    eprintln!("cutover: {output}");
+    let trace = lab::Trace::wait_for(&fixture.cluster, began, "admit clients").await?;
+    ensure!(trace.step("replicate the last changes").is_some(), "{trace}");
+    eprintln!("cutover: {output}\n{trace}");
     fixture
         .writer
         .wait_for_ack_after(Mono::now(), RECOVERY_TIMEOUT)

@@ -3,7 +3,7 @@
 use crate::cli_helpers::json;
 use crate::fixture::{Fixture, RECOVERY_TIMEOUT, wait_for_value};
 use anyhow::{Result, ensure};
-use lab::{Lab, wait_until};
+use lab::{Lab, Mono, Trace, wait_until};
 use nix::sys::signal::Signal;
 use std::process::Command;
 use std::time::Duration;
@@ -30,6 +30,35 @@ async fn switchover_moves_primary_without_data_loss() -> Result<()> {
     );
     check_scheduled_switchover(&fixture).await?;
     check_generated_haproxy_config(&fixture).await?;
+    fixture.finish().await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_change_of_primary_logs_its_steps() -> Result<()> {
+    let lab = Lab::new()?;
+    let fixture = Fixture::start(&lab, "trace", |cluster| cluster).await?;
+    let (cluster, old, new) = (&fixture.cluster, &fixture.primary, &fixture.standbys[0]);
+    let began = Mono::now();
+    cluster.pgctl_ok(&["switchover", "--to", new, "--yes"]).await?;
+    let trace = Trace::wait_for(cluster, began, "first commit").await?;
+    let steps = [
+        (old, "shut down the primary"),
+        (new, "pledge"),
+        (new, "end recovery"),
+        (new, "first commit"),
+    ];
+    ensure!(trace.has_in_order(&steps), "{trace}");
+
+    cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
+    let began = Mono::now();
+    cluster.node(new).signal_postmaster(Signal::SIGKILL)?;
+    let trace = Trace::wait_for(cluster, began, "first commit").await?;
+    let last = &cluster.wait_for_primary(RECOVERY_TIMEOUT).await?;
+    ensure!(
+        trace.has_in_order(&[(last, "end recovery"), (last, "first commit")]),
+        "{trace}"
+    );
     fixture.finish().await?;
     Ok(())
 }

@@ -253,12 +253,16 @@ impl UpgradeGate<'_> {
             .iter()
             .zip(&snapshot.versions)
             .map(|(pair, copied)| async move {
-                let mut remaining = query_differences(&pair.from, database::NOT_REPLICATED).await?;
+                let (mut remaining, large_objects, privileges) = tokio::try_join!(
+                    query_differences(&pair.from, database::NOT_REPLICATED),
+                    large_objects::version(&pair.from),
+                    database::privileges_version(&pair.from)
+                )?;
                 remaining.extend(pair.extension_rows.late_losses(&pair.from, &pair.to).await?);
-                if large_objects::version(&pair.from).await? != copied.large_objects {
+                if large_objects != copied.large_objects {
                     remaining.extend(large_objects::synchronize(&pair.from, &pair.to).await?);
                 }
-                if database::privileges_version(&pair.from).await? != copied.privileges {
+                if privileges != copied.privileges {
                     remaining.extend(database::reconcile_objects(&pair.from, &pair.to).await?);
                 }
                 Ok::<_, UpgradeError>(

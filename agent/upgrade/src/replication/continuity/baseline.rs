@@ -71,10 +71,10 @@ pub(crate) async fn reverse_start(publisher: &Session, slot: &str) -> Result<Opt
 }
 
 async fn record(session: &Session, start: Option<String>) -> Result<(), UpgradeError> {
-    let timeline = timeline(session).await?;
+    let (timeline, has_wal_marker) = tokio::try_join!(timeline(session), wal_marker::is_used(session))?;
     // pgctl 0.3.0 requires `commits`.
     let json = serde_json::json!({ "timeline": timeline, "commits": "asynchronous", "start": start });
-    let kind = match wal_marker::is_used(session).await? {
+    let kind = match has_wal_marker {
         true => "SEQUENCE",
         false => "TABLE",
     };

@@ -1,0 +1,118 @@
+//! The node loop's first steps: observing the local server, and passing the result to the decisions' memory.
+
+use crate::driver::bootstrap;
+use crate::driver::node::{ManagedServer, Node};
+use agent_core::cluster::{ClusterState, Membership};
+use agent_core::time::MonoTime;
+use agent_core::view::{PgObservation, Server};
+use agent_decide::node::Observation;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Observes the server and publishes the result.
+///
+/// If no postmaster runs while `action_running` is set, the server is being started or replaced. The last observation
+/// is then returned and left to age.
+pub(super) async fn observe_server(
+    node: &Arc<Node>,
+    server: &ManagedServer,
+    now: MonoTime,
+    action_running: bool,
+    is_idle: bool,
+) -> PgObservation {
+    if action_running
+        && server.instance.postmaster().borrow().is_none()
+        && let Some((_, last)) = node.observed.borrow().as_ref()
+    {
+        return last.as_ref().clone();
+    }
+    let state = node.consensus.state();
+    // A holder without a recorded `promotion` is still being promoted. That needs the answer, so wait longer for it.
+    let mut pg = match state.holder.is_some() && state.promotion.is_none() {
+        true => server.instance.observer().observe_with_long_timeout().await,
+        false if is_idle => server.instance.observer().observe_changes().await,
+        false => server.instance.observer().observe().await,
+    };
+    // Add the health probes' results and, during bootstrap, the end of WAL that a scan of the files has found.
+    pg.probes = server.probe_results.borrow().clone();
+    pg.wal_scan = bootstrap::wal_scan(node, server, &state, &pg);
+    let driver_state = node.lock_state();
+    if let Some(job) = driver_state.work.job() {
+        pg.server = Server::Busy { job: job.to_owned() };
+    }
+    if pg.last_error.is_none() {
+        pg.last_error.clone_from(&driver_state.work.last_error);
+    }
+    drop(driver_state);
+    // Always store the observation, but wake its watchers and report at once only after a significant change.
+    let changed = node.observed.send_if_modified(|observed| {
+        let differs = observed
+            .as_ref()
+            .is_none_or(|(_, old)| !agree_on_urgent_facts(&old.server, &pg.server));
+        *observed = Some((now, Arc::new(pg.clone())));
+        differs
+    });
+    if changed {
+        if let Server::Unusable { why } = &pg.server {
+            tracing::error!("cannot use the data directory: {why}");
+        }
+        node.report_now.notify_one();
+    }
+    pg
+}
+
+/// Returns whether two observations agree on everything that other nodes must learn immediately.
+fn agree_on_urgent_facts(old: &Server, new: &Server) -> bool {
+    match (old, new) {
+        (Server::Standby(old), Server::Standby(new)) => {
+            old.receiver.is_some() == new.receiver.is_some()
+                && old.upstream == new.upstream
+                && old.position.timeline == new.position.timeline
+        }
+        (Server::Primary(old), Server::Primary(new)) => {
+            let names = |standbys: &[agent_core::view::StandbyConnection]| {
+                standbys
+                    .iter()
+                    .map(|s| (s.application_name.clone(), s.streaming))
+                    .collect::<Vec<_>>()
+            };
+            old.position.timeline == new.position.timeline && names(&old.standbys) == names(&new.standbys)
+        }
+        (Server::Unusable { why: old }, Server::Unusable { why: new }) => old == new,
+        (old, new) => std::mem::discriminant(old) == std::mem::discriminant(new),
+    }
+}
+
+pub(super) fn update_memory(
+    node: &Node,
+    server: &ManagedServer,
+    state: &ClusterState,
+    pg: &PgObservation,
+    is_busy: bool,
+) {
+    let is_holder = state.holder == Some(node.id());
+    let lease = node.lease.status();
+    // Sample the server's processes only while a decision may depend on their progress.
+    let is_settled = match pg.server {
+        Server::Primary(_) => state.promotion.is_some(),
+        Server::Standby(_) => !is_holder,
+        _ => false,
+    };
+    let idle = match is_settled {
+        true => Duration::ZERO,
+        false => server.instance.observer().idle_for(),
+    };
+    let observation = Observation {
+        me: node.id(),
+        state,
+        pg,
+        lease: &lease.view(None, node.kernel_lease.handle().is_some()),
+        lease_left: lease.left(),
+        reports: &node.reports.view(),
+        idle,
+        is_busy,
+        is_removed: node.consensus.membership() == Membership::Removed,
+        now: node.clock.now(),
+    };
+    node.lock_state().memory.observe(&observation);
+}
