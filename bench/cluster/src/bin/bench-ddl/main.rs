@@ -12,6 +12,7 @@ mod linters;
 mod load;
 mod new_database;
 mod stalls;
+mod widening;
 
 use anyhow::{Context, Result};
 use clap::Parser;
@@ -35,6 +36,9 @@ struct Args {
     /// Measure the linters only.
     #[arg(long)]
     linters_only: bool,
+    /// Measure only the changes whose name contains this text, and no new database.
+    #[arg(long)]
+    only: Option<String>,
     /// File to write the results to.
     #[arg(long, default_value = "bench/results/ddl.json")]
     out: PathBuf,
@@ -100,8 +104,10 @@ async fn measure(args: &Args) -> Result<()> {
     let (mut stalls, mut new_database) = (Vec::new(), None);
     if !args.linters_only {
         lab::sql::query(address, "CREATE ROLE app LOGIN").await?;
-        new_database = Some(new_database::measure(&mut cluster, &postgres).await?);
-        stalls = stalls::measure(&mut cluster, args.rows).await?;
+        if args.only.is_none() {
+            new_database = Some(new_database::measure(&mut cluster, &postgres).await?);
+        }
+        stalls = stalls::measure(&mut cluster, args.rows, args.only.as_deref().unwrap_or_default()).await?;
     }
     print!("{}", stalls::table(&stalls));
     let report = Report {

@@ -102,6 +102,8 @@ pub struct Measured {
     /// Plain SQL with a 500 ms `lock_timeout`, retried after 1, 2, 4 ... s as pgroll does. Measured only if a report
     /// blocks the change.
     pub retried_500_ms: Option<RunResult>,
+    /// The online steps as hand-written SQL. Measured only for widening a key.
+    pub online_by_hand: Option<RunResult>,
     pub pgctl: RunResult,
     /// The highest latency with plain SQL divided by that with pgctl.
     pub ratio: f64,
@@ -119,7 +121,7 @@ pub async fn cluster(postgres: &Path) -> Result<Cluster> {
     Ok(cluster)
 }
 
-pub async fn measure(cluster: &mut Cluster, rows: u64) -> Result<Vec<Measured>> {
+pub async fn measure(cluster: &mut Cluster, rows: u64, only: &str) -> Result<Vec<Measured>> {
     let primary = cluster.wait_all_in_sync(TIMEOUT).await?;
     let server = cluster.node(&primary).pg_address()?;
     lab::sql::query(server, "CREATE DATABASE app OWNER app").await?;
@@ -140,7 +142,7 @@ pub async fn measure(cluster: &mut Cluster, rows: u64) -> Result<Vec<Measured>> 
     let mut measured = Vec::new();
     let dir = tempfile::tempdir()?;
     let script = dir.path().join("change.sql");
-    for change in &CHANGES {
+    for change in CHANGES.iter().filter(|change| change.name.contains(only)) {
         eprintln!("== {}", change.name);
         std::fs::write(&script, change.sql)?;
         let by_hand = measure_under_load(server, rows, change, async || {
@@ -158,6 +160,12 @@ pub async fn measure(cluster: &mut Cluster, rows: u64) -> Result<Vec<Measured>> 
         } else {
             None
         };
+        let mut online_by_hand = None;
+        if change.widen.is_some() {
+            let steps = async || crate::widening::run_online_steps(&owner, rows).await;
+            online_by_hand = Some(measure_under_load(server, rows, change, steps).await?);
+            revert(&owner, change).await?;
+        }
         let path = script.display().to_string();
         let pgctl = measure_under_load(server, rows, change, async || {
             let mut args = match change.widen {
@@ -165,7 +173,11 @@ pub async fn measure(cluster: &mut Cluster, rows: u64) -> Result<Vec<Measured>> 
                 None => vec!["ddl", "apply", path.as_str()],
             };
             args.extend(["--yes", "--database", "app"]);
-            cluster.pgctl_ok(&args).await.map(drop)
+            let output = cluster.pgctl_ok(&args).await?;
+            if change.widen.is_some() {
+                eprint!("{output}");
+            }
+            Ok(())
         })
         .await?;
         revert(&owner, change).await?;
@@ -175,6 +187,7 @@ pub async fn measure(cluster: &mut Cluster, rows: u64) -> Result<Vec<Measured>> 
             ratio: worst(&by_hand) / worst(&pgctl).max(0.001),
             by_hand,
             retried_500_ms: retried,
+            online_by_hand,
             pgctl,
         });
     }
@@ -242,14 +255,18 @@ pub fn table(measured: &[Measured]) -> String {
         return String::new();
     }
     let mut text = String::from(
-        "| change | by hand: worst read, write | took | 500 ms and again | pgctl: worst read, write | took | ratio |\n|---|---|---|---|---|---|---|\n",
+        "| change | by hand: worst read, write | took | 500 ms and again, or online SQL | pgctl: worst read, write | took | ratio |\n|---|---|---|---|---|---|---|\n",
     );
     let pair = |result: &RunResult| format!("{:.0}, {:.0} ms", result.worst_read_ms, result.worst_write_ms);
     for row in measured {
-        let retried = row.retried_500_ms.as_ref().map_or_else(
-            || "-".to_owned(),
-            |result| format!("{}, {:.1} s", pair(result), result.took_s),
-        );
+        let retried = row
+            .retried_500_ms
+            .as_ref()
+            .or(row.online_by_hand.as_ref())
+            .map_or_else(
+                || "-".to_owned(),
+                |result| format!("{}, {:.1} s", pair(result), result.took_s),
+            );
         text.push_str(&format!(
             "| {} | {} | {:.1} s | {retried} | {} | {:.1} s | {:.0} |\n",
             row.change,

@@ -9,6 +9,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use lab::{DEADLINE, Host, Lab, Mono, Program, processes, sql, wait_until};
 use nix::sys::signal::Signal;
+use tokio_postgres::Client;
+use tokio_postgres::types::PgLsn;
 
 use crate::system::{Setup, System, servers_in_sync};
 
@@ -18,9 +20,7 @@ const POLL: Duration = Duration::from_millis(1);
 /// `servers`.
 pub struct Bare {
     lab: Lab,
-    bin_dir: PathBuf,
-    wal_level: &'static str,
-    tls: bool,
+    setup: Setup,
     hosts: Vec<Host>,
     primary: usize,
     /// Each node's `postgres` process, if it was started.
@@ -32,9 +32,7 @@ impl Bare {
         let hosts = (1..=setup.data_nodes).map(|i| lab.host(&format!("b{i}")));
         Ok(Bare {
             lab: lab.clone(),
-            bin_dir: setup.postgres.clone(),
-            wal_level: setup.wal_level,
-            tls: setup.tls,
+            setup: setup.clone(),
             primary: 0,
             hosts: hosts.collect::<Result<_>>()?,
             servers: (0..setup.data_nodes).map(|_| None).collect(),
@@ -61,7 +59,7 @@ impl Bare {
     fn run_utility(&self, node: usize, name: &str, args: &[&str]) -> Result<()> {
         let data = format!("--pgdata={}", self.data_dir(node).display());
         let args = [&[data.as_str()], args].concat();
-        let program = self.bin_dir.join(name);
+        let program = self.setup.postgres.join(name);
         self.hosts[node]
             .output(self.lab.servers_run_as(), &program, &args)
             .map(drop)
@@ -82,7 +80,7 @@ impl Bare {
 
     async fn start_server(&mut self, node: usize) -> Result<()> {
         let data = self.data_dir(node).display().to_string();
-        let (program, log) = (self.bin_dir.join("postgres"), self.log(node));
+        let (program, log) = (self.setup.postgres.join("postgres"), self.log(node));
         let server = self.hosts[node].run(self.lab.servers_run_as(), &log, &program, &["-D", &data])?;
         self.servers[node] = Some(server);
         wait_until("the server starts", DEADLINE, || {
@@ -125,37 +123,46 @@ impl Bare {
         Ok(at)
     }
 
+    /// Opens a session to each standby of `primary`, so that a change of primary needs no login.
+    async fn connect_to_standbys(&self, primary: usize) -> Result<[(usize, Client); 2]> {
+        let (a, b) = ((primary + 1) % 3, (primary + 2) % 3);
+        Ok([
+            (a, sql::connect(self.address(a)).await?),
+            (b, sql::connect(self.address(b)).await?),
+        ])
+    }
+
     /// Promotes the standby with the most WAL, lets the other one follow it, and waits for its first commit.
-    async fn replace_primary(&mut self, old: usize) -> Result<()> {
-        // These are the two standbys. Subtracting `0/0` turns the LSN that each has received into a number.
-        let (a, b) = ((old + 1) % 3, (old + 2) % 3);
-        let received = "SELECT pg_last_wal_receive_lsn() - '0/0'";
-        let (lsn_a, lsn_b) = tokio::try_join!(
-            sql::value(self.address(a), received),
-            sql::value(self.address(b), received)
+    async fn replace_primary(&mut self, mut standbys: [(usize, Client); 2]) -> Result<()> {
+        let received = async |(_, session): &(usize, Client)| {
+            let row = session.query_one("SELECT pg_last_wal_receive_lsn()", &[]).await?;
+            row.try_get::<_, PgLsn>(0)
+        };
+        let (first, second) = tokio::try_join!(received(&standbys[0]), received(&standbys[1]))?;
+        if first < second {
+            standbys.reverse();
+        }
+        let [(new, new_session), (other, other_session)] = standbys;
+        let set = format!("ALTER SYSTEM SET primary_conninfo = '{}'", self.conninfo(new));
+        tokio::try_join!(
+            new_session.batch_execute("SELECT pg_promote(false)"),
+            other_session.batch_execute(&set)
         )?;
-        let (new, other) = if lsn_a.parse::<u64>()? >= lsn_b.parse()? {
-            (a, b)
-        } else {
-            (b, a)
-        };
-        // Point the other standby at the new primary, but reload it (`SIGHUP`) only once the promotion has removed
-        // `standby.signal`.
-        let follow = async {
-            let set = format!("ALTER SYSTEM SET primary_conninfo = '{}'", self.conninfo(new));
-            sql::query(self.address(other), &set).await?;
-            // A standby that connects during the promotion can wait for wal_retrieve_retry_interval.
-            while self.data_dir(new).join("standby.signal").exists() {
-                tokio::time::sleep(POLL).await;
-            }
-            self.signal(other, Signal::SIGHUP)
-        };
-        tokio::try_join!(sql::query(self.address(new), "SELECT pg_promote(false)"), follow)?;
-        let commit = "SELECT pg_logical_emit_message(true, 'bench', '')";
-        wait_until("the first commit", DEADLINE, || {
-            sql::query(self.address(new), commit)
-        })
-        .await?;
+        // A standby that connects during the promotion can wait for wal_retrieve_retry_interval.
+        while self.data_dir(new).join("standby.signal").exists() {
+            tokio::time::sleep(POLL).await;
+        }
+        self.signal(other, Signal::SIGHUP)?;
+        while new_session
+            .query_one("SELECT pg_is_in_recovery()", &[])
+            .await?
+            .get::<_, bool>(0)
+        {
+            tokio::time::sleep(POLL).await;
+        }
+        new_session
+            .batch_execute("SELECT pg_logical_emit_message(true, 'bench', '')")
+            .await?;
         self.primary = new;
         Ok(())
     }
@@ -178,17 +185,17 @@ impl System for Bare {
             &["-U", "postgres", "--data-checksums", "--locale=C.UTF-8"],
         )?;
         let settings = format!(
-            "listen_addresses = '*'\nunix_socket_directories = ''\nshared_buffers = 32MB\nmax_connections = 50\n\
-             max_wal_size = 256MB\nwal_keep_size = 128MB\nwal_level = {}\nwal_retrieve_retry_interval = 100ms\n\
+            "listen_addresses = '*'\nunix_socket_directories = ''\nshared_buffers = {}\nmax_connections = 50\n\
+             max_wal_size = {}\nwal_keep_size = 128MB\nwal_level = {}\nwal_retrieve_retry_interval = 100ms\n\
              synchronous_standby_names = 'ANY 1 (*)'\nrestart_after_crash = off\n",
-            self.wal_level
+            self.setup.shared_buffers, self.setup.max_wal_size, self.setup.wal_level
         );
         append(&self.data_dir(0).join("postgresql.conf"), &settings)?;
         append(
             &self.data_dir(0).join("pg_hba.conf"),
             "host all all all trust\nhost replication all all trust\n",
         )?;
-        if self.tls {
+        if self.setup.tls {
             self.enable_tls(0)?;
         }
         self.start_server(0).await?;
@@ -221,6 +228,7 @@ impl System for Bare {
     }
 
     async fn kill_postmaster(&mut self, node: usize) -> Result<Mono> {
+        let standbys = self.connect_to_standbys(node).await?;
         let killed = self.signal(node, Signal::SIGKILL)?;
         // Backends outlive the postmaster, and must not commit after the positions are compared.
         for process in self.hosts[node].processes() {
@@ -229,7 +237,7 @@ impl System for Bare {
                 let _ = processes::signal(process.pid, Signal::SIGKILL);
             }
         }
-        self.replace_primary(node).await?;
+        self.replace_primary(standbys).await?;
         Ok(killed)
     }
 
@@ -238,6 +246,7 @@ impl System for Bare {
     }
 
     async fn switchover(&mut self, node: usize) -> Result<()> {
+        let standbys = self.connect_to_standbys(node).await?;
         sql::query(self.address(node), "CHECKPOINT").await?;
         // `SIGINT` requests a fast shutdown.
         self.signal(node, Signal::SIGINT)?;
@@ -245,7 +254,7 @@ impl System for Bare {
         while server.exit_status()?.is_none() {
             tokio::time::sleep(POLL).await;
         }
-        self.replace_primary(node).await
+        self.replace_primary(standbys).await
     }
 
     async fn rejoin(&mut self, node: usize) -> Result<()> {

@@ -14,6 +14,7 @@ mod conditions;
 mod cpu;
 mod footprint;
 mod health_load;
+mod large;
 mod patroni;
 mod pgbench;
 mod pgctl;
@@ -127,6 +128,7 @@ enum SystemKind {
 enum Section {
     ThreeNodes,
     TwoNodes,
+    LargeDatabase,
     /// The clusters of all systems run at the same time.
     Throughput,
 }
@@ -135,6 +137,7 @@ impl Section {
     fn of(scenario: Scenario) -> Section {
         match scenario {
             Scenario::SilentStandby => Section::TwoNodes,
+            Scenario::Large => Section::LargeDatabase,
             Scenario::Throughput => Section::Throughput,
             _ => Section::ThreeNodes,
         }
@@ -188,7 +191,12 @@ async fn compare(args: &Args) -> Result<()> {
             systems.reverse();
         }
         // All systems complete a section before the next begins, so that compared figures are close in time.
-        for section in [Section::ThreeNodes, Section::TwoNodes, Section::Throughput] {
+        for section in [
+            Section::ThreeNodes,
+            Section::TwoNodes,
+            Section::LargeDatabase,
+            Section::Throughput,
+        ] {
             let mut subjects = Vec::new();
             for &kind in &systems {
                 let mut scenarios = args.scenarios.clone();
@@ -198,8 +206,12 @@ async fn compare(args: &Args) -> Result<()> {
                 }
                 eprintln!("== run {run} of {}: {}, {section:?}", args.runs, kind.label());
                 // The busy scenario has a logical replication consumer.
-                let is_logical = section != Section::Throughput && args.scenarios.contains(&Scenario::Busy);
+                let is_logical = matches!(section, Section::ThreeNodes | Section::TwoNodes)
+                    && args.scenarios.contains(&Scenario::Busy);
+                let is_large = section == Section::LargeDatabase;
                 let setup = Setup {
+                    shared_buffers: if is_large { "1GB" } else { "32MB" },
+                    max_wal_size: if is_large { "4GB" } else { "256MB" },
                     postgres: postgres.clone(),
                     wal_level: if is_logical { "logical" } else { "replica" },
                     data_nodes: if section == Section::TwoNodes { 2 } else { 3 },

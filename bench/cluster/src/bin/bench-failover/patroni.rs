@@ -61,7 +61,7 @@ impl Patroni {
                 pg,
                 rest,
                 &etcd_hosts.join(","),
-                (timing, setup.wal_level),
+                (timing, setup),
             );
             fs::write(&config, text).with_context(|| format!("cannot write {}", config.display()))?;
             nodes.push(PatroniNode {
@@ -276,8 +276,14 @@ fn yaml(
     postgres: SocketAddr,
     rest: SocketAddr,
     etcd: &str,
-    (timing, wal_level): (Timing, &str),
+    (timing, setup): (Timing, &Setup),
 ) -> String {
+    let Setup {
+        wal_level,
+        shared_buffers,
+        max_wal_size,
+        ..
+    } = setup;
     let timing = match timing {
         Timing::Default => "ttl: 30\n    loop_wait: 10\n    retry_timeout: 10",
         Timing::Tightest => "ttl: 20\n    loop_wait: 1\n    retry_timeout: 3\n    primary_start_timeout: 0",
@@ -303,9 +309,9 @@ bootstrap:
       use_pg_rewind: true
       use_slots: true
       parameters:
-        shared_buffers: 32MB
+        shared_buffers: {shared_buffers}
         max_connections: 50
-        max_wal_size: 256MB
+        max_wal_size: {max_wal_size}
         wal_level: {wal_level}
   initdb:
     - encoding: UTF8

@@ -113,19 +113,19 @@ impl Sliced {
         lab::processes::signal(self.pid, Signal::SIGCONT)?;
         ensure!(self.process.wait().await?.success(), "pgbench has failed");
         let log = std::fs::read_to_string(self.logs.path().join(format!("pgbench_log.{}", self.pid)))?;
-        let end = |line: &str| {
-            let mut fields = line.split(' ').skip(4).map(|field| field.parse().ok());
-            Some(
-                SystemTime::UNIX_EPOCH
-                    + Duration::from_secs(fields.next()??)
-                    + Duration::from_micros(fields.next()??),
-            )
-        };
-        log.lines()
-            .map(end)
-            .collect::<Option<_>>()
-            .context("could not parse pgbench's log")
+        let ends = transaction_ends(&log)?.into_iter();
+        Ok(ends.map(|end| SystemTime::UNIX_EPOCH + end).collect())
     }
+}
+
+/// Returns when each transaction in pgbench's log ended, as the time since the Unix epoch.
+pub fn transaction_ends(log: &str) -> Result<Vec<Duration>> {
+    let end = |line: &str| {
+        let mut fields = line.split(' ').skip(4).map(|field| field.parse().ok());
+        Some(Duration::from_secs(fields.next()??) + Duration::from_micros(fields.next()??))
+    };
+    let ends: Option<_> = log.lines().map(end).collect();
+    ends.context("could not parse pgbench's log")
 }
 
 /// Creates and fills pgbench's tables.
@@ -138,7 +138,7 @@ pub async fn initialize(program: &Path, primary: SocketAddr) -> Result<()> {
 }
 
 /// Runs pgbench to its end, and returns its report.
-async fn run(program: &Path, primary: SocketAddr, args: &[&str]) -> Result<String> {
+pub async fn run(program: &Path, primary: SocketAddr, args: &[&str]) -> Result<String> {
     let output = command(program, &[primary]).args(args).output().await;
     let output = output.with_context(|| format!("cannot run {}", program.display()))?;
     if !output.status.success() {
@@ -151,7 +151,7 @@ async fn run(program: &Path, primary: SocketAddr, args: &[&str]) -> Result<Strin
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-fn command(program: &Path, servers: &[SocketAddr]) -> Command {
+pub fn command(program: &Path, servers: &[SocketAddr]) -> Command {
     let list = |part: fn(&SocketAddr) -> String| servers.iter().map(part).collect::<Vec<_>>().join(",");
     let mut command = Command::new(program);
     command

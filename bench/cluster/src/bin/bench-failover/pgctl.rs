@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
-use lab::{Cluster, DEADLINE, Host, Lab, Mono, Node};
+use lab::{Cluster, DEADLINE, Host, Lab, Mono, Node, Trace};
 use nix::sys::signal::Signal;
 
 use crate::system::{Setup, System, servers_in_sync};
@@ -26,7 +26,9 @@ impl PgctlSystem {
             .witnesses(3 - setup.data_nodes)
             .postgres(&setup.postgres)
             .timing(timing)
-            .parameter("wal_level", setup.wal_level);
+            .parameter("wal_level", setup.wal_level)
+            .parameter("shared_buffers", setup.shared_buffers)
+            .parameter("max_wal_size", setup.max_wal_size);
         let builder = match setup.tls {
             true => builder.with_secret(),
             false => builder.without_secret("the benchmark measures the cost of authentication"),
@@ -157,6 +159,11 @@ impl System for PgctlSystem {
         let files = fs::read_dir(self.host(node).dir().join("data.log"));
         let files = files.into_iter().flatten().flatten();
         files.map(|file| file.path()).collect()
+    }
+
+    async fn print_trace(&self, since: Mono) -> Result<()> {
+        eprint!("{}", Trace::wait_for(&self.cluster, since, "promote").await?);
+        Ok(())
     }
 
     fn logs(&self) -> String {

@@ -22,10 +22,10 @@ use crate::clients::{self, Clients};
 use crate::pgbench::Pgbench;
 use crate::sample::Samples;
 use crate::system::System;
-use crate::{busy, footprint, health_load};
+use crate::{busy, footprint, health_load, large};
 
 /// The timeout for any step. The slowest known step takes well under a minute.
-const TIMEOUT: Duration = Duration::from_secs(180);
+pub const TIMEOUT: Duration = Duration::from_secs(180);
 /// The number of rows to acknowledge before and after a fault, so that the fault hits active clients.
 const WARMUP_ROWS: u64 = 100;
 /// Transactions per second in the busy scenario, unless `--pgbench` is given.
@@ -46,10 +46,14 @@ pub enum Scenario {
     NodeKill,
     /// Those three faults, as applications see them through a connection string and through HAProxy.
     Application,
+    /// Only the switchover of that scenario.
+    ApplicationSwitchover,
     /// SIGSTOP to the primary's agent, while its server keeps running.
     AgentFrozen,
     /// Switchover and node kill under pgbench, without and with standby reports and a logical consumer.
     Busy,
+    /// Switchover and node kill under pgbench with 2 GB of data, until the throughput has recovered.
+    Large,
     /// The only standby loses power in a cluster of two data nodes and a witness.
     SilentStandby,
     /// pgbench reads and writes at full speed, on a new cluster.
@@ -119,13 +123,14 @@ async fn run_all<S: System>(system: &mut S, plan: &Plan, samples: &mut Samples) 
     // List each scenario as often as it is to be repeated.
     let rounds = plan.scenarios.iter().flat_map(|scenario| {
         let rounds = match scenario {
-            Scenario::Busy | Scenario::Throughput => 1,
+            Scenario::Busy | Scenario::Large | Scenario::Throughput => 1,
             Scenario::Footprint | Scenario::Health => 3,
             Scenario::NodeKill => plan.rounds,
             Scenario::Switchover
             | Scenario::PostmasterKill
             | Scenario::SilentStandby
             | Scenario::AgentFrozen
+            | Scenario::ApplicationSwitchover
             | Scenario::Application => plan.other_rounds,
         };
         (0..rounds).map(move |_| scenario)
@@ -158,6 +163,9 @@ async fn run_scenario<S: System>(
             }
             Ok(())
         }
+        Scenario::ApplicationSwitchover => {
+            Box::pin(application_outage(Fault::Switchover, system, plan, samples)).await
+        }
         Scenario::Health => {
             health_load::measure(system.health()[in_sync(system).await?], system, samples).await
         }
@@ -170,6 +178,7 @@ async fn run_scenario<S: System>(
             silent_standby(system, plan, samples).await
         }
         Scenario::Busy => Box::pin(measure_busy_overhead(system, plan, samples)).await,
+        Scenario::Large => Box::pin(large::measure(system, plan, samples)).await,
         Scenario::PostmasterKill => {
             settle(system, plan).await?;
             postmaster_kill(system, samples).await
@@ -191,7 +200,7 @@ pub async fn in_sync<S: System>(system: &S) -> Result<usize> {
 }
 
 /// Lets the healthy cluster idle before the next fault. See `Plan::settle`.
-async fn settle<S: System>(system: &S, plan: &Plan) -> Result<()> {
+pub async fn settle<S: System>(system: &S, plan: &Plan) -> Result<()> {
     in_sync(system).await?;
     // A cluster always becomes healthy at the same point of its main loop, so wait for a random fraction of the loop's
     // period before the fault.
@@ -261,6 +270,7 @@ async fn switchover<S: System>(label: &str, system: &mut S, samples: &mut Sample
     let gap = ms(history.longest_gap_between(requested, resumed).length());
     samples.add(&format!("{label}: write gap"), "ms", gap);
     samples.add(&format!("{label}: command"), "ms", ms(ended.since(requested)));
+    system.print_trace(requested).await?;
     check_history(label, system, new, &history, samples).await?;
     Ok(gap)
 }
@@ -276,19 +286,20 @@ async fn postmaster_kill<S: System>(system: &mut S, samples: &mut Samples) -> Re
     let history = clients.stop().await?;
     let gap = ms(history.longest_gap_between(killed, resumed).length());
     samples.add("postmaster kill: write gap", "ms", gap);
+    system.print_trace(killed).await?;
     check_history("postmaster kill", system, new, &history, samples).await
 }
 
 /// Powers off a node and returns the time of the fault. Drops the node's packets first, because the kernel would reset
 /// the connections of killed processes.
-fn power_off<S: System>(system: &mut S, node: usize, plan: &Plan) -> Result<Mono> {
+pub fn power_off<S: System>(system: &mut S, node: usize, plan: &Plan) -> Result<Mono> {
     plan.lab
         .network()?
         .cut(system.host(node).endpoint()?, NetworkEndpoint::Any)?;
     system.power_off(node)
 }
 
-async fn power_on<S: System>(system: &mut S, node: usize, plan: &Plan) -> Result<()> {
+pub async fn power_on<S: System>(system: &mut S, node: usize, plan: &Plan) -> Result<()> {
     plan.lab.network()?.heal()?;
     system.power_on(node).await
 }
@@ -316,6 +327,7 @@ async fn node_kill<S: System>(
     let history = clients.stop().await?;
     let gap = ms(history.longest_gap_between(powered_off_at, resumed).length());
     samples.add(&format!("{label}: write gap"), "ms", gap);
+    system.print_trace(powered_off_at).await?;
     check_history(label, system, new, &history, samples).await?;
     Ok(gap)
 }
@@ -368,6 +380,7 @@ async fn application_outage<S: System>(
             added,
         );
     }
+    system.print_trace(injected_at).await?;
     let histories = histories.into_iter().map(|(_, history)| history);
     let all = clients::merge(histories.chain([on_servers]).collect())?;
     check_history("application", system, new, &all, samples).await
@@ -483,7 +496,7 @@ async fn agent_frozen<S: System>(system: &mut S, duration: Duration, samples: &m
 }
 
 /// Empties the table, starts the clients and waits until they have written [`WARMUP_ROWS`] rows.
-async fn start_warm_clients<S: System>(system: &S) -> Result<Clients> {
+pub async fn start_warm_clients<S: System>(system: &S) -> Result<Clients> {
     empty_table(system, in_sync(system).await?).await?;
     let clients = Clients::start(system.servers());
     clients.wait_for_acks(WARMUP_ROWS, TIMEOUT).await?;
@@ -498,7 +511,7 @@ async fn empty_table<S: System>(system: &S, primary: usize) -> Result<()> {
 
 /// Compares the clients' record of their writes with the rows on the primary. Records the number of lost rows, and
 /// whether two servers acknowledged writes at the same time (1 or 0).
-async fn check_history<S: System>(
+pub async fn check_history<S: System>(
     label: &str,
     system: &S,
     primary: usize,
@@ -531,6 +544,6 @@ fn record_verdict(label: &str, verdict: &Verdict, samples: &mut Samples) {
     }
 }
 
-fn ms(duration: Duration) -> f64 {
+pub fn ms(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1000.0
 }

@@ -10,10 +10,13 @@ use lab::{Host, Mono};
 use nix::sys::signal::Signal;
 
 /// Settings shared by all systems.
+#[derive(Clone)]
 pub struct Setup {
     /// The directory of the PostgreSQL binaries.
     pub postgres: PathBuf,
     pub wal_level: &'static str,
+    pub shared_buffers: &'static str,
+    pub max_wal_size: &'static str,
     /// Either three, or two (with a witness).
     pub data_nodes: usize,
     /// Whether the servers encrypt replication and client connections. pgctl does that if it has a cluster secret.
@@ -95,6 +98,11 @@ pub trait System {
 
     /// Returns the files that a node's server logs to.
     fn server_logs(&self, node: usize) -> Vec<PathBuf>;
+
+    /// Prints the steps of the change of primary that began after `since`, if the system records them.
+    fn print_trace(&self, _since: Mono) -> impl Future<Output = Result<()>> {
+        async { Ok(()) }
+    }
 
     /// Returns the tails of the logs, for diagnosing failures.
     fn logs(&self) -> String;

@@ -1,5 +1,5 @@
 //! Measures the write downtime of a major upgrade's cutover and rollback, and compares it with the downtime of
-//! `pg_upgrade`.
+//! `pg_upgrade` and of a script.
 //!
 //! pgctl upgrades by building a new cluster that follows the old one through logical replication. A cutover switches
 //! the clients to the new cluster, and a rollback switches them back. In the results, `pause` is the downtime that
@@ -10,6 +10,10 @@
     reason = "the figures on standard output are what this program is for"
 )]
 
+mod offline;
+mod script;
+mod server;
+
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -18,8 +22,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use lab::{
-    Cluster, DEADLINE, History, Lab, Mono, ProxyChain, Target, Writer, WriterOptions, binaries, sql, verify,
-    wait_until,
+    Cluster, DEADLINE, History, Lab, Mono, ProxyChain, Target, Trace, Writer, WriterOptions, binaries, sql,
+    verify, wait_until,
 };
 use serde_json::{Value, json};
 
@@ -47,6 +51,9 @@ struct Args {
     /// Starts the upgrade with `--copy-files`.
     #[arg(long)]
     copy_files: bool,
+    /// Also measure the agents in this directory, such as those of a release.
+    #[arg(long)]
+    baseline: Option<PathBuf>,
     /// File to write the results to.
     #[arg(long, default_value = "bench/results/upgrade.json")]
     results: PathBuf,
@@ -93,19 +100,48 @@ async fn measure(args: &Args) -> Result<()> {
         binaries::major_version(&new_bin_dir),
     );
     ensure!(old_version != new_version, "an upgrade needs two versions");
-    let pg_upgrade_time = pg_upgrade_downtime(&old_bin_dir, &new_bin_dir, args.rows).await?;
+    let bin_dirs = [old_bin_dir.as_path(), &new_bin_dir];
+    let pg_upgrade_time = offline::pg_upgrade_downtime(bin_dirs, &test_data_sql(args.rows)).await?;
     eprintln!("pg_upgrade --link, stop to start: {pg_upgrade_time:?}");
+    let script_gaps = Box::pin(script::measure(bin_dirs, args.clients, args.cutovers)).await?;
+    eprintln!("script: {script_gaps:?} ms");
+    let mut results = Box::pin(measure_cutovers(args, bin_dirs, None)).await?;
+    if let Some(agents) = &args.baseline {
+        let agents = agents.canonicalize()?;
+        results["baseline"] = Box::pin(measure_cutovers(args, bin_dirs, Some(&agents))).await?;
+    }
+    results["pg_upgrade_link_ms"] = u64::try_from(pg_upgrade_time.as_millis())?.into();
+    results["script_gap_p50_ms"] = json!(percentile(&script_gaps, 50));
+    results["cpu_pressure_percent"] = json!(pressure);
+    let text = serde_json::to_string_pretty(&results)?;
+    if let Some(dir) = args.results.parent() {
+        std::fs::create_dir_all(dir)?;
+    }
+    std::fs::write(&args.results, format!("{text}\n"))?;
+    println!("{text}");
+    Ok(())
+}
 
+/// Upgrades a cluster, and switches its clients back and forth. `agents` replaces the binaries under test.
+async fn measure_cutovers(
+    args: &Args,
+    [old_bin_dir, new_bin_dir]: [&Path; 2],
+    agents: Option<&Path>,
+) -> Result<Value> {
+    let [old_version, new_version] = [old_bin_dir, new_bin_dir].map(binaries::major_version);
     // Start the old cluster and load the test data. The lock limit grows with the number of tables.
     let lab = Lab::with_hosts()?;
     let mut cluster = Cluster::builder(&lab, "bench")
         .timing("default")
-        .postgres(&old_bin_dir)
+        .postgres(old_bin_dir)
         .data_nodes(2)
         .witnesses(1)
         .parameter("wal_level", "logical")
         .parameter("max_locks_per_transaction", &(64 + args.tables / 25).to_string())
         .build()?;
+    for name in cluster.names() {
+        cluster.node_mut(&name).pgctl_bin_dir = agents.map(Path::to_owned);
+    }
     let pooler_host = args.pooled.then(|| lab.host("pooler")).transpose()?;
     if let Some(pooler_host) = &pooler_host {
         ProxyChain::configure_agents(&mut cluster, pooler_host)?;
@@ -203,7 +239,13 @@ async fn measure(args: &Args) -> Result<()> {
         cutover_windows.push((switch_started, Mono::now()));
         eprintln!("{action}: {pause} ms");
         pauses.push(pause);
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        match agents {
+            Some(_) => tokio::time::sleep(Duration::from_millis(1_400)).await,
+            None => eprint!(
+                "{}",
+                Trace::wait_for(&cluster, switch_started, "admit clients").await?
+            ),
+        }
     }
     let history = writer.stop().await;
     // Find the final primary, and check that it has every acknowledged row exactly once.
@@ -222,12 +264,15 @@ async fn measure(args: &Args) -> Result<()> {
         &history,
     )
     .await?;
-    // Write the results. Each entry of `history.failures` starts with how often that error occurred.
+    // Each entry of `history.failures` starts with how often that error occurred.
     let gaps = gaps(&history, &cutover_windows);
-    let results = json!({
+    ensure!(
+        verdict.lost.is_empty() && verdict.duplicates.is_empty(),
+        "rows were lost or duplicated: {verdict:?}"
+    );
+    Ok(json!({
         "from": old_version,
         "to": new_version,
-        "cpu_pressure_percent": pressure,
         "clients": args.clients,
         "pooled": args.pooled,
         "rows": args.rows,
@@ -244,19 +289,7 @@ async fn measure(args: &Args) -> Result<()> {
         "duplicated": verdict.duplicates.len(),
         "acknowledged": history.acked(),
         "errors": history.failures.values().map(|(times, _)| times).sum::<u64>(),
-        "pg_upgrade_link_ms": u64::try_from(pg_upgrade_time.as_millis())?,
-    });
-    let text = serde_json::to_string_pretty(&results)?;
-    if let Some(dir) = args.results.parent() {
-        std::fs::create_dir_all(dir)?;
-    }
-    std::fs::write(&args.results, format!("{text}\n"))?;
-    println!("{text}");
-    ensure!(
-        verdict.lost.is_empty() && verdict.duplicates.is_empty(),
-        "rows were lost or duplicated: {verdict:?}"
-    );
-    Ok(())
+    }))
 }
 
 async fn upgrade_status(cluster: &Cluster) -> Result<Value> {
@@ -280,85 +313,4 @@ fn percentile(values: &[u64], percent: usize) -> Option<u64> {
     sorted.sort_unstable();
     let at = (sorted.len() * percent).div_ceil(100).saturating_sub(1);
     sorted.get(at).copied()
-}
-
-/// Measures the downtime of `pg_upgrade --link` for a single server with the same data, from shutdown until the new
-/// server accepts a write.
-async fn pg_upgrade_downtime(old_bin_dir: &Path, new_bin_dir: &Path, rows: u64) -> Result<Duration> {
-    let lab = Lab::new()?;
-    let mut host = lab.host("offline")?;
-    host.power_on().await?;
-    let user = lab.servers_run_as();
-    let dir = host.dir().join("upgrade");
-    user.make_dir(&dir)?;
-    let path = |name: &str| dir.join(name).display().to_string();
-    // Create the data directories of both versions.
-    let (old_data, new_data) = (path("old"), path("new"));
-    let run = |program: PathBuf, arguments: &[&str]| host.output(user, &program, arguments);
-    for (bin, data) in [(old_bin_dir, &old_data), (new_bin_dir, &new_data)] {
-        // Use the agent's `initdb` options. `pg_upgrade` requires both clusters to match.
-        let arguments = [
-            "--pgdata",
-            data,
-            "--username=postgres",
-            "--data-checksums",
-            "--encoding=UTF8",
-            "--locale=C.UTF-8",
-            "--auth=trust",
-        ];
-        run(bin.join("initdb"), &arguments)?;
-    }
-    let port = lab.port_for(5432)?;
-    let options = format!("-p {port} -h 127.0.0.1 -k {}", dir.display());
-    let start = |bin: &Path, data: &str| {
-        let log = path("log");
-        run(
-            bin.join("pg_ctl"),
-            &[
-                "start",
-                "--wait",
-                "--silent",
-                "--pgdata",
-                data,
-                "--log",
-                &log,
-                "--options",
-                &options,
-            ],
-        )
-    };
-    let server: SocketAddr = format!("127.0.0.1:{port}").parse()?;
-    // Load the test data into the old server.
-    start(old_bin_dir, &old_data)?;
-    sql::query(server, &test_data_sql(rows)).await?;
-    // The downtime covers stopping the old server, upgrading, starting the new one and its first write.
-    let started = Instant::now();
-    run(
-        old_bin_dir.join("pg_ctl"),
-        &["stop", "--wait", "--silent", "--mode=fast", "--pgdata", &old_data],
-    )?;
-    let script = format!(
-        "cd {} && exec {} --link -b {} -B {} -d {old_data} -D {new_data} -U postgres -s {}",
-        dir.display(),
-        new_bin_dir.join("pg_upgrade").display(),
-        old_bin_dir.display(),
-        new_bin_dir.display(),
-        dir.display(),
-    );
-    run(PathBuf::from("/bin/sh"), &["-c", &script])?;
-    start(new_bin_dir, &new_data)?;
-    sql::query(server, "SELECT nextval('numbers')").await?;
-    let took = started.elapsed();
-    run(
-        new_bin_dir.join("pg_ctl"),
-        &[
-            "stop",
-            "--wait",
-            "--silent",
-            "--mode=immediate",
-            "--pgdata",
-            &new_data,
-        ],
-    )?;
-    Ok(took)
 }
