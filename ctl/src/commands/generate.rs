@@ -214,7 +214,15 @@ fn node_options(line: &str) -> Option<&str> {
 /// configuration has `fall 8`.
 fn adjust_checks_for_lease(haproxy: &str, lease_ms: u64) -> String {
     let fall = (lease_ms.div_ceil(500) + 2).max(8);
-    haproxy.replace(" fall 8 rise ", &format!(" fall {fall} rise "))
+    let haproxy = haproxy.replace(" fall 8 rise ", &format!(" fall {fall} rise "));
+    // Such a lease suggests a slow network, where a connection needs more time.
+    match fall {
+        8 => haproxy,
+        _ => haproxy.replace(
+            "connect 150ms\n    retries 67\n",
+            "connect 250ms\n    retries 40\n",
+        ),
+    }
 }
 
 /// Returns the shipped HAProxy configuration with each block of `server` lines replaced by the cluster's servers.
@@ -278,7 +286,8 @@ mod tests {
     #[test]
     fn haproxy_checks_tolerate_a_full_lease() {
         assert_eq!(adjust_checks_for_lease(HAPROXY, 2_000), HAPROXY);
-        assert!(adjust_checks_for_lease(HAPROXY, 8_000).contains("fastinter 500ms fall 18 "));
+        let wan = adjust_checks_for_lease(HAPROXY, 8_000);
+        assert!(wan.contains("fastinter 500ms fall 18 ") && !wan.contains("connect 150ms"));
     }
 
     #[test]
