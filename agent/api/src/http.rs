@@ -2,9 +2,9 @@
 //!
 //! The server has its own OS thread and runtime and responds from memory, so that neither a busy agent nor a hung
 //! PostgreSQL server delays it. Each response is a pure function of the latest [`HealthSnapshot`]
-//! ([`agent_health`]). Nothing here waits for anything but the client.
+//! ([`agent_health`]). Only a check for the primary can wait, briefly, on the node that is being promoted.
 
-use agent_health::{HealthResponse, HealthSnapshot, RequestTime, respond};
+use agent_health::{Endpoint, HealthResponse, HealthSnapshot, RequestTime, respond};
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -51,6 +51,9 @@ impl Default for HttpLimits {
 
 /// The maximum size of the request line and headers, in bytes.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
+
+/// How long a check waits for a promotion. The shipped HAProxy configuration allows a check 500 ms.
+const PROMOTION_WAIT: Duration = Duration::from_millis(300);
 
 const METHODS: HeaderValue = HeaderValue::from_static("GET, HEAD, OPTIONS");
 
@@ -176,8 +179,13 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let service = service_fn(|request: Request<Incoming>| {
-        let response = responder.handle(&request);
-        async move { Ok::<_, Infallible>(response) }
+        let responder = Arc::clone(&responder);
+        async move {
+            if Endpoint::from_path(request.uri().path()) == Some(Endpoint::Primary) {
+                responder.wait_for_promotion().await;
+            }
+            Ok::<_, Infallible>(responder.handle(&request))
+        }
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -201,6 +209,16 @@ struct Responder {
 }
 
 impl Responder {
+    /// If this node is being promoted, waits briefly until it is the primary. A load balancer then learns of it at
+    /// once, instead of at its next check.
+    async fn wait_for_promotion(&self) {
+        let is_settled = |snapshot: &Arc<HealthSnapshot>| !snapshot.is_being_promoted();
+        if !is_settled(&self.snapshots.borrow()) {
+            let mut snapshots = self.snapshots.clone();
+            let _ = tokio::time::timeout(PROMOTION_WAIT, snapshots.wait_for(is_settled)).await;
+        }
+    }
+
     fn handle(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
         self.requests.fetch_add(1, Ordering::Relaxed);
         let mut reply = if [Method::GET, Method::HEAD, Method::OPTIONS].contains(request.method()) {

@@ -318,6 +318,27 @@ fn checks_fail_until_stale_snapshot_is_replaced() {
 }
 
 #[test]
+fn check_for_the_primary_waits_for_a_promotion_but_not_forever() {
+    let fixture = http_fixture(HttpLimits::default());
+    let promoting = HealthSnapshot {
+        client_gate_open: false,
+        ..primary_snapshot(1_000)
+    };
+    fixture.snapshots.send_replace(Arc::new(promoting));
+    assert_eq!(fixture.send_request("GET", "/primary").0, 503);
+    let receivers = fixture.snapshots.receiver_count();
+    std::thread::scope(|scope| {
+        let check = scope.spawn(|| fixture.send_request("GET", "/primary").0);
+        // A waiting check has its own receiver.
+        while fixture.snapshots.receiver_count() == receivers && !check.is_finished() {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        fixture.snapshots.send_replace(Arc::new(primary_snapshot(1_000)));
+        assert_eq!(check.join().expect("no panic"), 200);
+    });
+}
+
+#[test]
 fn snapshot_expires_after_its_sender_is_dropped() {
     let HttpFixture {
         server,

@@ -38,7 +38,7 @@ use agent_core::cluster::{ClusterState, Membership};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::log_latency::LogWriteLatency;
 use agent_core::time::{ClockReading, MonoTime, WallTime};
-use agent_core::view::{ClusterView, PgObservation};
+use agent_core::view::{ClusterView, PgObservation, Server};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
@@ -83,6 +83,21 @@ pub struct HealthSnapshot {
     pub taken: WallTime,
     /// When the postmaster started, if one is running.
     pub server_started: Option<WallTime>,
+}
+
+impl HealthSnapshot {
+    /// Returns whether this node was chosen as the primary, but has not made or observed its first commit yet.
+    #[must_use]
+    pub fn is_being_promoted(&self) -> bool {
+        let was_standby = self
+            .probe
+            .as_ref()
+            .is_some_and(|probe| matches!(probe.pg.server, Server::Standby(_)));
+        self.state.holder == Some(self.node)
+            && self.state.promotion.is_none()
+            && !self.state.is_standby_cluster()
+            && (!self.client_gate_open || was_standby)
+    }
 }
 
 /// One observation of the server, with its time.
