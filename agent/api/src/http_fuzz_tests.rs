@@ -70,6 +70,7 @@ fn standby(limits: HttpLimits) -> HttpFixture {
     let mut snapshot = primary_snapshot(1_000);
     snapshot.lease = None;
     snapshot.client_gate_open = false;
+    std::sync::Arc::make_mut(&mut snapshot.state).holder = Some(agent_core::ids::NodeId(2));
     fixture.snapshots.send_replace(Arc::new(snapshot));
     fixture
 }
