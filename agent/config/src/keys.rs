@@ -323,7 +323,7 @@ pub(super) const KEYS: &[(&str, Scope, &str, &str, &str)] = &[
         "an absolute path",
         "none",
         "File of `NAME=VALUE` lines that are added to the environment of PostgreSQL and `pg_rewind`, for \
-         `archive_command` and `restore_command`. To apply a change, restart the agent and then PostgreSQL.",
+         `archive_command` and `restore_command`. To apply a change, reload the agent, and then restart PostgreSQL.",
     ),
     (
         "postgres.wal_dir",

@@ -69,7 +69,7 @@ impl RolloutService {
                 "node \"{}\" has no role configured for schema changes",
                 self.node_name()
             ),
-            "Set rollout.role in node.toml on every node (docs/config.md), then restart the agents.",
+            "Set rollout.role in node.toml on every node (docs/config.md), then reload the agents.",
         ))
     }
 

@@ -182,7 +182,7 @@ pub(super) fn remedy(check: Check) -> &'static str {
     match check {
         Check::Poolers => "Start PgBouncer, or correct \"poolers.pgbouncer\" in node.toml.",
         Check::VirtualIp => {
-            "Fix the cause, or correct the [address] section of node.toml and restart the agent."
+            "Fix the cause, or correct the [address] section of node.toml and reload the agent."
         }
         Check::Hooks => {
             "Fix the program, and run it manually. The next event or a restart of the agent clears this."

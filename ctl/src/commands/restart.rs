@@ -102,7 +102,7 @@ fn reject_overridden_settings(plan: &RestartPlan) -> Result<(), Failure> {
                 "cannot apply setting \"postgres.{name}\": node.toml or ALTER SYSTEM overrides it on every node"
             ),
             hint: format!(
-                "Remove it from [postgres.parameters] and restart the agents, or run \"pgctl config unset postgres.{name}\"."
+                "Remove it from [postgres.parameters] and reload the agents, or run \"pgctl config unset postgres.{name}\"."
             ),
         }),
     }

@@ -1,4 +1,4 @@
-//! Size limits for input, and single-line display of text from users. `docs/size-limits.md` lists all limits.
+//! Size limits for input, and single-line display of text from users. `docs/values.md` lists all limits.
 //!
 //! The limits apply to new input only. Stored data is read regardless of its size.
 

@@ -267,7 +267,7 @@ fn missing_watchdog(view: &CoordinatorView<'_>, node: NodeId) -> Option<Reason> 
         format!("node \"{name}\" requires a watchdog, but cannot arm one: {why}"),
         format!(
             "Fix the watchdog device on node \"{name}\", or set fencing.watchdog = \"automatic\" \
-             there and restart the agent."
+             there and reload the agent."
         ),
     ))
 }

@@ -237,7 +237,7 @@ fn check_value(assignment: &Assignment, servers: &[&Member]) -> Result<(), Failu
         id: "setting-overridden".to_owned(),
         message,
         hint: format!(
-            "On each node, remove {name} from node.toml and restart the agent, or remove it from postgresql.auto.conf \
+            "On each node, remove {name} from node.toml and reload the agent, or remove it from postgresql.auto.conf \
              and run \"pgctl reload\"."
         ),
     })

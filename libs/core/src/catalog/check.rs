@@ -241,7 +241,7 @@ entries! {
     /// Every user setting and `pg_hba.conf` entry is valid, and none overrides a setting that the agent manages.
     /// Correct the named entry where you set it: with `pgctl config set`, with `ALTER SYSTEM`, in PostgreSQL's files
     /// (where the rejected line is now commented out) or in `node.toml`. After editing `node.toml`, run `pgctl-agent
-    /// --check-config` and restart the agent. All other entries are in effect.
+    /// --check-config` and reload the agent. All other entries are in effect.
     SETTINGS_TAKE_EFFECT = "settings-take-effect", [Manual], "has settings that are not in effect";
     /// The standby's replication slot on the primary is usable. Wait. The primary's agent recreates it within seconds.
     /// An active slot is freed when its connection closes.
@@ -307,7 +307,7 @@ entries! {
     /// the message says that the standby will be reinitialized.
     WAL_IS_TO_BE_HAD = "wal-is-to-be-had", [WaitForWork, Manual];
     /// With `fencing.watchdog = "required"`, the watchdog is armed before promotion. Fix the reported device or timing
-    /// problem. Or set `automatic` in `node.toml` and restart the agent.
+    /// problem. Or set `automatic` in `node.toml` and reload the agent.
     WATCHDOG_ARMED = "watchdog-armed", [Wait(30), Manual];
     /// Every database was frozen within the last billion transactions, or within `autovacuum_freeze_max_age` plus 100
     /// million if that is more. End old and prepared transactions, drop abandoned replication slots, and run `VACUUM`

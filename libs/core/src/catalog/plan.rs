@@ -132,5 +132,5 @@ entries! {
     WAL_RATE = "wal-rate", [Command, Manual], "the WAL written during the initial copy fits slot_budget_bytes",
         "Increase slot_budget_bytes, or start under less load. Otherwise the copy starts again.";
     WATCHDOG = "watchdog", [Manual], "the new cluster has every fencing layer",
-        "Provide the device, or change \"fencing.watchdog\" in node.toml, and restart the agent.";
+        "Provide the device, or change \"fencing.watchdog\" in node.toml, and reload the agent.";
 }

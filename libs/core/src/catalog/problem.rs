@@ -83,7 +83,7 @@ entries! {
         "Allow UDP traffic between all nodes on the port of \"peer.listen\".";
     /// Other nodes have one.
     NO_REPOSITORY = "no-repository", [Manual], "has no backup repository",
-        "Add the cluster's repository to its node.toml, and restart its agent.";
+        "Add the cluster's repository to its node.toml, and reload its agent.";
     NOT_OBSERVED = "not-observed", [Manual], "has not observed its server recently",
         "If this persists, check the load and the agent's log on that node.";
     NOT_RESPONDING = "not-responding", [Manual], "is not responding", "Start its agent, or check its network.";
@@ -107,7 +107,7 @@ entries! {
         "If this persists, check its agent and its network.";
     REPOSITORY_KEY_MISSING = "repository-key-missing", [Manual],
         "cannot archive without the repository's current encryption key",
-        "Copy the key from a node that has it, set \"key_file\" in node.toml on {node}, and restart its agent.";
+        "Copy the key from a node that has it, set \"key_file\" in node.toml on {node}, and reload its agent.";
     REPOSITORY_KEY_OUTDATED = "repository-key-outdated", [Manual],
         "the repositories lack the new cluster secret, because the old one gave access to their keys",
         "Remove the old secret on all nodes. Then, for each repository, keep a copy of its key file, write a new key \

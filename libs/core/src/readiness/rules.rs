@@ -204,7 +204,7 @@ pub fn check_integration(integration: Check, own: &[Check], primary: &ServerProf
     };
     Err(Problem::failed(
         format!("the primary is configured with {what}, but this node is not"),
-        format!("Copy {section} from the primary's node.toml, and restart the agent."),
+        format!("Copy {section} from the primary's node.toml, and reload the agent."),
     ))
 }
 

@@ -94,7 +94,7 @@ impl KeyError {
 pub enum KeyProblem {
     #[error(
         "the repository is encrypted, but no key is configured. Copy the key from a node that has it, set \
-         key_file in [[archive.repositories]], and restart the agent."
+         key_file in [[archive.repositories]], and reload the agent."
     )]
     Missing,
     #[error(
