@@ -86,6 +86,7 @@ impl Trace {
         Some((first, spans.join("; ")))
     }
 
+    #[allow(clippy::disallowed_methods, reason = "the time is only logged")]
     fn log(self) {
         let Some((first, steps)) = self.describe() else {
             return;
