@@ -93,17 +93,18 @@ impl Clients for UpgradeService {
             sequence: turn,
             refused: Some(refused).filter(|_| refuses),
         };
+        // The old cluster repeats its decision periodically.
+        let is_repeated = state.clients == wanted;
         let command = Command::AdmitClients {
             request: None,
             wanted,
             at: stamp(),
         };
-        let proposed = self
-            .upgrades
-            .consensus
-            .propose(command, PROPOSAL_TIMEOUT)
-            .step("record the admission")
-            .await;
+        let proposal = self.upgrades.consensus.propose(command, PROPOSAL_TIMEOUT);
+        let proposed = match is_repeated {
+            true => proposal.await,
+            false => proposal.step("record the admission").await,
+        };
         proposed.map_err(propose_error_status)?;
         let in_effect = async {
             while server.clients().admits_clients() != Some(!refuses) {
