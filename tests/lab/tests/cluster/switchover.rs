@@ -37,7 +37,7 @@ async fn switchover_moves_primary_without_data_loss() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_change_of_primary_logs_its_steps() -> Result<()> {
     let lab = Lab::new()?;
-    let fixture = Fixture::start(&lab, "trace", |cluster| cluster).await?;
+    let fixture = Fixture::start(&lab, "trace", |cluster| cluster.timing("default")).await?;
     let (cluster, old, new) = (&fixture.cluster, &fixture.first_primary, &fixture.standbys[0]);
     let began = Mono::now();
     cluster.pgctl_ok(&["switchover", "--to", new, "--yes"]).await?;
