@@ -21,6 +21,7 @@ use agent_core::restorable_backup::RestorableBackup;
 use agent_core::site_handover::RemoteServer;
 use agent_core::view::ClusterView;
 use futures::future::BoxFuture;
+use pg_client::{RowError, Rows};
 use pg_formats::page::PageCheck;
 use pg_formats::{Lsn, SystemId, TimelineHistory, TimelineId, WalEnd};
 use std::collections::BTreeMap;
@@ -394,13 +395,20 @@ pub struct SqlError {
     pub message: String,
 }
 
-/// Rows as text, `None` for NULL.
-pub type SqlRows = Vec<Vec<Option<String>>>;
+impl From<RowError> for SqlError {
+    /// The SQLSTATE is `data_exception`, because the connection still works and a retry would get the same result.
+    fn from(error: RowError) -> SqlError {
+        SqlError {
+            code: Some("22000".to_owned()),
+            message: error.to_string(),
+        }
+    }
+}
 
 /// A session for schema changes. Dropping it closes the connection, but a running statement may continue briefly.
 pub trait SqlSession: Send + Sync {
     /// Runs the statements in `sql` without a timeout, and returns the rows of all of them.
-    fn rows<'a>(&'a self, sql: &'a str) -> BoxFuture<'a, Result<SqlRows, SqlError>>;
+    fn rows<'a>(&'a self, sql: &'a str) -> BoxFuture<'a, Result<Rows, SqlError>>;
     /// Takes the notices received so far: warnings, and lower severities if the session enables them.
     fn take_notices(&mut self) -> Vec<String>;
 }

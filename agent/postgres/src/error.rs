@@ -135,6 +135,9 @@ pub enum PgError {
         why: String,
         cause: Option<ServerCause>,
     },
+    /// A query's result does not have the expected form.
+    #[error(transparent)]
+    Row(#[from] pg_client::RowError),
     /// An operation timed out.
     #[error("could not {action} within {}: {why}", span(.after))]
     Deadline {

@@ -372,10 +372,10 @@ async fn role_mismatch(connection: &mut Connection, required: &str) -> Result<Op
         ("any", ..) => return Ok(None),
         ("primary" | "standby", Some(standby), _) => standby,
         ("primary" | "standby", None, _) => {
-            connection.value("SELECT pg_catalog.pg_is_in_recovery()").await? == "t"
+            connection.value("SELECT pg_catalog.pg_is_in_recovery()").await?
         }
         (_, Some(standby), Some(read_only)) => standby || read_only,
-        _ => connection.value("SHOW transaction_read_only").await? == "on",
+        _ => connection.value("SHOW transaction_read_only").await?,
     };
     Ok(match (required, is_standby_or_read_only) {
         ("read-write", true) => Some("session is read-only"),

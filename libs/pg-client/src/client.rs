@@ -1,9 +1,10 @@
 //! Runs SQL through `tokio-postgres`, on a connection that is already authenticated.
 
 use crate::settings::{Group, set_local};
-use crate::{Connection, Error, Rows, Stream};
+use crate::{Connection, Error, Row, Rows, Stream};
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_postgres::config::SslMode;
@@ -67,10 +68,15 @@ impl Client {
 /// becomes the replacement character.
 #[must_use]
 pub fn text_rows(messages: Vec<SimpleQueryMessage>) -> Rows {
+    let mut names: Arc<[String]> = Arc::default();
     let rows = messages.into_iter().filter_map(|message| match message {
+        SimpleQueryMessage::RowDescription(columns) => {
+            names = columns.iter().map(|column| column.name().to_owned()).collect();
+            None
+        }
         SimpleQueryMessage::Row(row) => {
             let value = |at| row.try_get(at).unwrap_or(Some("\u{fffd}")).map(str::to_owned);
-            Some((0..row.len()).map(value).collect())
+            Row::new(Arc::clone(&names), (0..names.len()).map(value).collect())
         }
         _ => None,
     });

@@ -1,22 +1,17 @@
 //! Sends and receives messages of PostgreSQL's wire protocol. Callers set their own timeouts.
 
-use crate::{Error, ServerError};
+use crate::{Error, FromText, Row, Rows, ServerError};
 use bytes::BytesMut;
 use postgres_protocol::message::frontend;
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 
 /// The maximum size of a received message in bytes. A WAL sender's messages have at most 128 KiB.
 const MESSAGE_MAX: usize = 4 << 20;
 /// The maximum length of an error that is not a protocol message.
 const PLAIN_ERROR_MAX: u64 = 1_000;
-
-/// Rows as text; `None` is NULL.
-pub type Rows = Vec<Vec<Option<String>>>;
-
-/// One row as text, by column name.
-pub type Record = BTreeMap<String, String>;
 
 /// A socket, with or without TLS.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
@@ -116,50 +111,28 @@ impl Connection {
         Ok(kind)
     }
 
-    /// Runs `command` exactly as given.
+    /// Runs `command` exactly as given. The message types are `DataRow` (D), `RowDescription` (T), `CommandComplete`
+    /// (C) and `ReadyForQuery` (Z).
     pub async fn command(&mut self, command: &str) -> Result<Rows, Error> {
-        Ok(self.table(command).await?.1)
-    }
-
-    /// Runs `command` and returns its rows by column name, omitting NULLs. Use it for results whose columns depend on
-    /// the server's version.
-    pub async fn records(&mut self, command: &str) -> Result<Vec<Record>, Error> {
-        let (names, rows) = self.table(command).await?;
-        let record = |row: Vec<Option<String>>| {
-            let cells = names.iter().zip(row);
-            cells
-                .filter_map(|(name, value)| Some((name.clone(), value?)))
-                .collect()
-        };
-        Ok(rows.into_iter().map(record).collect())
-    }
-
-    /// Runs `command`, and returns its column names and rows. The message types are `DataRow` (D), `RowDescription`
-    /// (T), `CommandComplete` (C) and `ReadyForQuery` (Z).
-    async fn table(&mut self, command: &str) -> Result<(Vec<String>, Rows), Error> {
         self.send_query(command).await?;
-        let (mut names, mut rows) = (Vec::new(), Vec::new());
+        let (mut names, mut rows) = (Arc::default(), Vec::new());
         loop {
             match self.receive().await? {
-                b'D' => rows.push(columns(&self.body).ok_or_else(|| Error::unexpected(b'D'))?),
-                b'T' => names = column_names(&self.body).ok_or_else(|| Error::unexpected(b'T'))?,
+                b'D' => {
+                    let row = columns(&self.body).and_then(|values| Row::new(Arc::clone(&names), values));
+                    rows.push(row.ok_or_else(|| Error::unexpected(b'D'))?);
+                }
+                b'T' => names = column_names(&self.body).ok_or_else(|| Error::unexpected(b'T'))?.into(),
                 b'C' => {}
-                b'Z' => return Ok((names, rows)),
+                b'Z' => return Ok(rows.into_iter().collect()),
                 other => return Err(Error::unexpected(other)),
             }
         }
     }
 
-    /// Runs `command` and returns the first column of the first row.
-    pub async fn value(&mut self, command: &str) -> Result<String, Error> {
-        let value = self
-            .command(command)
-            .await?
-            .into_iter()
-            .flatten()
-            .next()
-            .flatten();
-        value.ok_or_else(|| io::Error::other(format!("{command} returned no value")).into())
+    /// Runs `command`, which must return one row with one column.
+    pub async fn value<T: FromText>(&mut self, command: &str) -> Result<T, Error> {
+        Ok(self.command(command).await?.value()?)
     }
 
     /// Disconnects without causing a message in the server log.

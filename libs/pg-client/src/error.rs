@@ -52,6 +52,8 @@ pub enum Error {
     /// The server does not match `target_session_attrs`.
     #[error("{0}")]
     WrongRole(&'static str),
+    #[error("{0}")]
+    Row(#[from] crate::RowError),
 }
 
 impl Error {

@@ -6,12 +6,14 @@
 //! `clippy.toml`.
 
 mod attempt;
+pub mod catalog;
 mod client;
 mod connection;
 pub mod conninfo;
 mod error;
 mod login;
 pub mod login_block;
+mod rows;
 pub mod settings;
 mod target;
 #[cfg(test)]
@@ -20,6 +22,7 @@ pub mod tls;
 
 pub use attempt::Ping;
 pub use client::{Client, Driver, text_rows};
-pub use connection::{Connection, Record, Rows, Stream};
+pub use connection::{Connection, Stream};
 pub use error::{ConnectError, Error, ServerError};
+pub use rows::{FromText, Row, RowError, Rows};
 pub use target::Target;

@@ -5,6 +5,7 @@ pub mod backup_exclusions;
 mod conf_line;
 mod control_file;
 pub mod layout;
+pub mod lock_file;
 mod lsn;
 mod managed_settings;
 pub mod page;

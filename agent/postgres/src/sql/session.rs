@@ -6,7 +6,7 @@
 use crate::{PgError, ServerCause, Sessions};
 use parking_lot::Mutex;
 use pg_client::settings::Group;
-use pg_client::{Target, text_rows};
+use pg_client::{FromText, Rows, Target, text_rows};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
@@ -151,28 +151,30 @@ impl Session {
             .await
     }
 
-    /// Returns the first column of the first row as text. `None` if there is no row or the value is NULL.
-    pub async fn text(
+    /// Returns the value of a query with exactly one row and one column.
+    pub async fn value<T: FromText>(
         &self,
         action: &'static str,
         sql: &str,
         deadline: Duration,
-    ) -> Result<Option<String>, PgError> {
-        Ok(self
-            .rows(action, sql, deadline)
-            .await?
-            .into_iter()
-            .next()
-            .and_then(|row| row.into_iter().next()?))
+    ) -> Result<T, PgError> {
+        let value = self.rows(action, sql, deadline).await?.value();
+        value.map_err(|error| PgError::unexpected(action, error.to_string()))
     }
 
-    /// Returns all rows as text.
-    pub async fn rows(
+    /// Returns the value of a query with one column, or `None` if there is no row or the value is NULL.
+    pub async fn optional_value<T: FromText>(
         &self,
         action: &'static str,
         sql: &str,
         deadline: Duration,
-    ) -> Result<Vec<Vec<Option<String>>>, PgError> {
+    ) -> Result<Option<T>, PgError> {
+        let value = self.rows(action, sql, deadline).await?.optional_value();
+        value.map_err(|error| PgError::unexpected(action, error.to_string()))
+    }
+
+    /// Returns the rows of all statements in `sql`.
+    pub async fn rows(&self, action: &'static str, sql: &str, deadline: Duration) -> Result<Rows, PgError> {
         let messages = self
             .with_timeout(action, deadline, self.client.simple_query(sql))
             .await?;
@@ -215,7 +217,7 @@ impl Session {
     pub async fn query_without_timeout(
         &self,
         sql: &str,
-    ) -> Result<Vec<Vec<Option<String>>>, tokio_postgres::Error> {
+    ) -> Result<Rows, tokio_postgres::Error> {
         let messages = self.client.simple_query(sql).await?;
         Ok(text_rows(messages))
     }
@@ -329,7 +331,7 @@ impl LoginState {
 
 impl Sessions<'_> {
     /// Runs statements on a new connection and returns the rows as text, for diagnostics. Times out after one minute.
-    pub async fn run_sql(self, sql: &str) -> Result<Vec<Vec<Option<String>>>, PgError> {
+    pub async fn run_sql(self, sql: &str) -> Result<Rows, PgError> {
         let session = self.session(&[], Duration::from_secs(2)).await?;
         session
             .rows("run a statement", sql, Duration::from_secs(60))
