@@ -15,7 +15,7 @@ use agent_postgres::DEFAULT_DATABASE;
 use parking_lot::Mutex;
 use pg_client::settings::Group;
 use pg_client::tls::Tls;
-use pg_client::{Connection, Error, Target};
+use pg_client::{Connection, Error, Row, RowError, Target};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -27,12 +27,14 @@ const REJECTED_INTERVAL: Duration = Duration::from_secs(5);
 /// A primary accepts clients only after a reload. An earlier login would delay that reload, and then be rejected.
 const ADMISSION_DELAY: Duration = Duration::from_millis(250);
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(3);
-const PROGRESS_SQL: &str = ", pg_snapshot_xmax(pg_current_snapshot()), pg_current_wal_flush_lsn(), \
-    (extract(epoch FROM current_setting('wal_writer_delay')::interval) * 1000)::int, pg_conf_load_time()";
+const PROGRESS_SQL: &str = ", pg_snapshot_xmax(pg_current_snapshot()) AS next_xid, \
+    pg_current_wal_flush_lsn() AS flush_lsn, \
+    (extract(epoch FROM current_setting('wal_writer_delay')::interval) * 1000)::int AS wal_writer_delay_ms, \
+    pg_conf_load_time() AS conf_load_time";
 /// Each query and its result exceed a jumbo frame, because a path may drop only large packets.
 const PADDING_BYTES: usize = 9_216;
 /// A transaction with an ID writes a commit record, and needs no privilege. The next probe sees whether it was flushed.
-const COMMIT_SQL: &str = ", pg_current_xact_id()";
+const COMMIT_SQL: &str = ", pg_current_xact_id() AS xid";
 /// The server ends the session if this node disappears.
 const SESSION_SETTINGS: [&str; 3] = [
     "tcp_keepalives_idle=10",
@@ -137,14 +139,14 @@ async fn probe_primary(node: &Node, observer: &Mutex<Observer>, primary: NodeId)
                 &[PROGRESS_SQL, if probe.commits { COMMIT_SQL } else { "" }].concat(),
             )
             .await?;
-            let response = parse(&row, node.clock.now().0.saturating_sub(sent.0));
+            let response = read_response(&row, node.clock.now().0.saturating_sub(sent.0))?;
             // After a reload, test whether logins still work.
-            let loaded = row.get(4).cloned();
+            let loaded = Some(row.get::<String>("conf_load_time")?);
             match std::mem::replace(&mut load_time, loaded) != load_time && is_kept {
                 true => connection.close().await,
                 false => session = Some(connection),
             }
-            response.ok_or_else(|| Error::Io(std::io::Error::other("invalid response from the server")))
+            Ok::<_, Error>(response)
         };
         let response = match query.await {
             Ok(response) => response,
@@ -221,12 +223,12 @@ async fn query_once(node: &Node, member: NodeId) -> Result<(), Error> {
 }
 
 /// Selects the padding and then `columns`, each of which follows a comma.
-async fn padded_query(connection: &mut Connection, columns: &str) -> Result<Vec<Option<String>>, Error> {
+async fn padded_query(connection: &mut Connection, columns: &str) -> Result<Row, Error> {
     let sql = format!(
-        "SELECT repeat(' ', {PADDING_BYTES}){columns}{:PADDING_BYTES$}",
+        "SELECT repeat(' ', {PADDING_BYTES}) AS padding{columns}{:PADDING_BYTES$}",
         ""
     );
-    Ok(connection.command(&sql).await?.concat())
+    Ok(connection.command(&sql).await?.one()?)
 }
 
 /// Logs in at the address that `member` advertises to clients. Its certificate is verified if the cluster issued it.
@@ -265,17 +267,15 @@ async fn log_in(node: &Node, member: NodeId) -> Result<Connection, Error> {
     Box::pin(target.connect()).await.map_err(|error| error.last)
 }
 
-fn parse(row: &[Option<String>], query_ms: u64) -> Option<Response> {
-    let [_, Some(xmax), Some(wal), Some(delay_ms), ..] = row else {
-        return None;
-    };
-    Some(Response::Answered {
+/// Reads the result of `PROGRESS_SQL`, which took `query_ms`.
+fn read_response(row: &Row, query_ms: u64) -> Result<Response, RowError> {
+    Ok(Response::Answered {
         progress: CommitProgress {
-            xmax: xmax.parse().ok()?,
-            wal: wal.parse().ok()?,
+            xmax: row.get("next_xid")?,
+            wal: row.get("flush_lsn")?,
         },
         query_ms,
-        wal_writer_delay: Duration::from_millis(delay_ms.parse().ok()?),
+        wal_writer_delay: Duration::from_millis(row.get("wal_writer_delay_ms")?),
     })
 }
 
@@ -291,7 +291,7 @@ fn affects_all_clients(error: &Error) -> bool {
         Error::Server(error) => ["53", "58", "XX"]
             .iter()
             .any(|class| error.sqlstate.starts_with(class)),
-        Error::Unreachable(_) | Error::Io(_) | Error::HandshakeAborted(_) => true,
+        Error::Unreachable(_) | Error::Io(_) | Error::HandshakeAborted(_) | Error::Row(_) => true,
         Error::Tls(_) | Error::Authentication(_) | Error::WrongRole(_) => false,
     }
 }

@@ -107,12 +107,14 @@ async fn commits_alone(state: &ClusterState, host: &str, port: u16) -> Result<bo
     let mut connection = Box::pin(target.connect()).await.map_err(|error| error.last)?;
     let should_wait = state.sync_rule().is_some_and(|rule| rule.k > 0);
     let sql = format!(
-        "SELECT NOT pg_catalog.pg_is_in_recovery() AND (pg_catalog.current_setting('{STANDALONE_PARAMETER}', true) = 'on' \
+        "SELECT NOT pg_catalog.pg_is_in_recovery() \
+         AND (pg_catalog.current_setting('{STANDALONE_PARAMETER}', true) = 'on' \
          OR {should_wait} AND pg_catalog.current_setting('synchronous_standby_names') = '')"
     );
     let rows = connection.command(&sql).await?;
     connection.close().await;
-    Ok(rows.concat() == [Some("t".to_owned())])
+    // The result can be NULL if the parameter is not set.
+    Ok(rows.optional_value::<bool>()? == Some(true))
 }
 
 impl Node {

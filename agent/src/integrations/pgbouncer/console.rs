@@ -1,7 +1,7 @@
 //! Commands to one PgBouncer admin console.
 
-use super::selection::Snapshot;
-use pg_client::{Connection, Error, Record, Target};
+use super::selection::{Database, Pool, ServerConnection, Snapshot};
+use pg_client::{Connection, Error, Row, RowError, Rows, Target};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 use units::HumanDuration;
@@ -89,9 +89,9 @@ impl Console {
 
     pub async fn inspect(&self) -> Result<Snapshot, ConsoleError> {
         let (databases, pools, servers) = tokio::try_join!(
-            self.run("SHOW DATABASES", RESPONSE_TIMEOUT),
-            self.run("SHOW POOLS", RESPONSE_TIMEOUT),
-            self.run("SHOW SERVERS", RESPONSE_TIMEOUT),
+            self.show("SHOW DATABASES", Database::from_row),
+            self.show("SHOW POOLS", Pool::from_row),
+            self.show("SHOW SERVERS", ServerConnection::from_row),
         )?;
         Ok(Snapshot {
             databases,
@@ -122,7 +122,18 @@ impl Console {
         }
     }
 
-    async fn run(&self, command: &str, timeout: Duration) -> Result<Vec<Record>, ConsoleError> {
+    /// Runs `command`, and converts each row with `from_row`.
+    async fn show<T>(
+        &self,
+        command: &str,
+        from_row: fn(&Row) -> Result<T, RowError>,
+    ) -> Result<Vec<T>, ConsoleError> {
+        let rows = self.run(command, RESPONSE_TIMEOUT).await?;
+        rows.read(from_row)
+            .map_err(|error| self.failed(command, error.into()))
+    }
+
+    async fn run(&self, command: &str, timeout: Duration) -> Result<Rows, ConsoleError> {
         let mut connection = self.connect(command).await?;
         let result = self.run_on(&mut connection, command, timeout).await;
         if !matches!(result, Err(ConsoleError::Timeout { .. })) {
@@ -144,8 +155,8 @@ impl Console {
         connection: &mut Connection,
         command: &str,
         timeout: Duration,
-    ) -> Result<Vec<Record>, ConsoleError> {
-        match tokio::time::timeout(timeout, connection.records(command)).await {
+    ) -> Result<Rows, ConsoleError> {
+        match tokio::time::timeout(timeout, connection.command(command)).await {
             Ok(result) => result.map_err(|error| self.failed(command, error)),
             Err(_) => Err(ConsoleError::Timeout {
                 address: self.address.clone(),
@@ -203,14 +214,16 @@ impl PoolerProbe {
             Some(session) => session,
             None => (console.connect(COMMAND).await?, Instant::now()),
         };
-        let settings = console.run_on(&mut connection, COMMAND, RESPONSE_TIMEOUT).await?;
+        let rows = console.run_on(&mut connection, COMMAND, RESPONSE_TIMEOUT).await?;
         if began.elapsed() < PROBE_SESSION_LIFETIME {
             self.session = Some((connection, began));
         } else {
             connection.close().await;
         }
+        let access =
+            ConsoleAccess::from_rows(&rows).map_err(|error| console.failed(COMMAND, error.into()))?;
         match console.target.get("user") {
-            Some(user) if !is_admin(user, &settings) => Err(ConsoleError::Refused {
+            Some(user) if !access.is_admin(user) => Err(ConsoleError::Refused {
                 address: console.address.clone(),
                 command: "PAUSE".to_owned(),
                 kind: Refusal::NotAdmin,
@@ -221,23 +234,63 @@ impl PoolerProbe {
     }
 }
 
-/// Returns whether `user`, who has logged in to the console, is an administrator under `settings`.
-fn is_admin(user: &str, settings: &[Record]) -> bool {
-    let value = |key: &str| {
-        let row = settings
-            .iter()
-            .find(|row| row.get("key").is_some_and(|found| found == key));
-        row.and_then(|row| row.get("value")).map_or("", String::as_str)
-    };
-    // The built-in user needs no entry, and no user does without authentication.
-    user == "pgbouncer"
-        || value("auth_type") == "any"
-        || value("admin_users").split([',', ' ']).any(|admin| admin == user)
+/// The settings of a pooler that determine who may pause it.
+#[derive(Default)]
+struct ConsoleAccess {
+    auth_type: Option<String>,
+    admin_users: Option<String>,
+}
+
+impl ConsoleAccess {
+    /// Reads the result of `SHOW CONFIG`.
+    fn from_rows(rows: &Rows) -> Result<ConsoleAccess, RowError> {
+        let mut access = ConsoleAccess::default();
+        for row in rows {
+            match row.get::<String>("key")?.as_str() {
+                "auth_type" => access.auth_type = row.get("value")?,
+                "admin_users" => access.admin_users = row.get("value")?,
+                _ => {}
+            }
+        }
+        Ok(access)
+    }
+
+    /// Returns whether `user`, who has logged in to the console, is an administrator.
+    fn is_admin(&self, user: &str) -> bool {
+        let is_listed = |list: &str| list.split([',', ' ']).any(|admin| admin == user);
+        // The built-in user needs no entry, and no user does without authentication.
+        user == "pgbouncer"
+            || self.auth_type.as_deref() == Some("any")
+            || self.admin_users.as_deref().is_some_and(is_listed)
+    }
 }
 
 fn command(verb: &str, database: &str) -> String {
     match database {
         WHOLE_POOLER => verb.to_owned(),
         name => format!("{verb} {}", pg_quote::identifier(name)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn administrators_are_listed_unless_there_is_no_authentication() {
+        let is_admin = |auth_type: &str, admin_users: Option<&str>| {
+            let rows = Rows::from_text(
+                &["key", "value"],
+                &[
+                    &[Some("admin_users"), admin_users],
+                    &[Some("auth_type"), Some(auth_type)],
+                ],
+            );
+            ConsoleAccess::from_rows(&rows).unwrap().is_admin("ann")
+        };
+        assert!(is_admin("md5", Some("bob, ann")));
+        assert!(is_admin("any", None));
+        assert!(!is_admin("md5", Some("anna")));
+        assert!(!is_admin("md5", None));
     }
 }
