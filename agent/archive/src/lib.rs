@@ -37,6 +37,7 @@ mod disk_space;
 mod drill;
 mod dump;
 mod error;
+mod local_server;
 mod maintenance;
 mod program;
 mod report;

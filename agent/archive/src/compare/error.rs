@@ -29,8 +29,10 @@ pub(crate) enum CompareError {
     Connect(Box<pg_client::Error>),
     #[error("{}", server_message(.0))]
     Sql(#[from] tokio_postgres::Error),
-    #[error("the server returned an unexpected result")]
-    UnexpectedResult,
+    #[error(transparent)]
+    Row(#[from] pg_client::RowError),
+    #[error("invalid version in file \"PG_VERSION\"")]
+    InvalidVersion,
     #[error("the session that watches for blocked locks has ended")]
     WatchdogEnded,
     #[error(transparent)]

@@ -4,8 +4,9 @@
 use super::CompareError;
 use super::replica::EqualTable;
 use super::report::Findings;
-use super::server::{Server, Session, column, first};
+use super::server::{Server, Session};
 use agent_core::cluster::TablePosition;
+use pg_client::{Row, RowError};
 use std::time::Instant;
 
 #[derive(Clone, Copy)]
@@ -14,6 +15,25 @@ pub(super) enum Extensions {
     Install,
     /// The server is a live standby, on which the visibility map cannot be checked reliably.
     Existing { deadline: Instant },
+}
+
+struct Index {
+    oid: u32,
+    name: String,
+    is_btree: bool,
+    /// Whether it has an expression or a predicate.
+    has_expressions: bool,
+}
+
+impl Index {
+    fn from_row(row: &Row) -> Result<Index, RowError> {
+        Ok(Index {
+            oid: row.get("oid")?,
+            name: row.get("relname")?,
+            is_btree: row.get("is_btree")?,
+            has_expressions: row.get("has_expressions")?,
+        })
+    }
 }
 
 struct Checker {
@@ -64,7 +84,7 @@ impl Checker {
         };
         checker.amcheck = checker.schema_of("amcheck").await?;
         // A prepared transaction can make correctly marked rows look too recent.
-        let is_idle = "SELECT (NOT EXISTS (SELECT FROM pg_prepared_xacts))::text";
+        let is_idle = "SELECT NOT EXISTS (SELECT FROM pg_prepared_xacts)";
         if matches!(extensions, Extensions::Install) && checker.session.value(is_idle).await? {
             checker.visibility = checker.schema_of("pg_visibility").await?;
         }
@@ -80,8 +100,7 @@ impl Checker {
         }
         let schema =
             format!("SELECT extnamespace::regnamespace FROM pg_extension WHERE extname = '{extension}'");
-        let rows = self.session.query(&schema).await?;
-        rows.first().map(|row| column(row, 0)).transpose()
+        Ok(self.session.query(&schema).await?.optional_value()?)
     }
 
     /// Returns the statement that limits a query to the remaining time.
@@ -101,8 +120,9 @@ impl Checker {
         let zones = "SELECT unnest('{UTC,Etc/GMT-14,Etc/GMT+12}'::text[]) UNION SELECT substr(setting, 10) \
                      FROM pg_db_role_setting, unnest(setconfig) setting WHERE setting LIKE 'TimeZone=%'";
         let mut is_confirmed = true;
-        for row in self.session.query(zones).await? {
-            let zone = pg_quote::literal(&column::<String>(&row, 0)?);
+        let zones: Vec<String> = self.session.query(zones).await?.values()?;
+        for zone in zones {
+            let zone = pg_quote::literal(&zone);
             match self
                 .session
                 .query(&format!("SET LOCAL TimeZone = {zone}; {check}"))
@@ -124,25 +144,29 @@ impl Checker {
         let (oid, at) = (table.relation.oid, table.at);
         let described = table.relation.describe("table", &table.database);
         let indexes = format!(
-            "SELECT c.oid, relname, (amname = 'btree')::text, (indexprs IS NOT NULL OR indpred IS NOT NULL)::text FROM pg_index JOIN pg_class c ON c.oid = indexrelid \
+            "SELECT c.oid, relname, amname = 'btree' AS is_btree, \
+             indexprs IS NOT NULL OR indpred IS NOT NULL AS has_expressions \
+             FROM pg_index JOIN pg_class c ON c.oid = indexrelid \
              JOIN pg_am a ON a.oid = relam WHERE indisvalid AND indisready \
              AND indrelid IN ({oid}, (SELECT reltoastrelid FROM pg_class WHERE oid = {oid}))"
         );
-        for row in self.session.query(&indexes).await? {
-            let (index, name, is_btree): (u32, String, bool) =
-                (column(&row, 0)?, column(&row, 1)?, column(&row, 2)?);
-            let Some(schema) = self.amcheck.as_ref().filter(|_| is_btree) else {
+        let indexes = self.session.query(&indexes).await?.read(Index::from_row)?;
+        for index in indexes {
+            let Some(schema) = self.amcheck.as_ref().filter(|_| index.is_btree) else {
                 findings.unchecked_indexes += 1;
                 continue;
             };
             // Exact argument types, so that no other function of that name can be chosen.
             let check = format!(
-                "{}SELECT {schema}.bt_index_check('{index}'::regclass, true)",
-                self.time_limit()?
+                "{}SELECT {schema}.bt_index_check('{}'::regclass, true)",
+                self.time_limit()?,
+                index.oid
             );
-            let text = |error| format!("index \"{name}\" of {described}: {error}");
+            let text = |error| format!("index \"{}\" of {described}: {error}", index.name);
             let result = match self.session.query(&check).await {
-                Err(error) if error.is_corruption() && column(&row, 3)? => self.confirm(&check, error).await,
+                Err(error) if error.is_corruption() && index.has_expressions => {
+                    self.confirm(&check, error).await
+                }
                 result => result.map(drop),
             };
             match result {
@@ -154,12 +178,7 @@ impl Checker {
         if let Some(schema) = &self.visibility {
             let check = format!("SELECT count(*) FROM {schema}.pg_check_visible('{oid}'::regclass)");
             let object = format!("visibility map of {described}");
-            match self
-                .session
-                .query(&check)
-                .await
-                .and_then(|rows| first::<u64>(&rows, 0))
-            {
+            match self.session.value::<u64>(&check).await {
                 Ok(0) => {}
                 Ok(rows) => findings
                     .differences

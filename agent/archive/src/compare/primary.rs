@@ -1,11 +1,13 @@
 //! The primary's part of a comparison: takes the snapshots, and reads tables until the time budget is used up.
 
-use super::server::{MAINTENANCE_DATABASE, Reader, Server, Session, column, first};
+use super::server::{Reader, Server, Session};
 use super::snapshot::Snapshot;
-use super::tables::{Blocks, Digest, Relation, SEQUENCES, TABLES, Table};
+use super::tables::{Blocks, Digest, Relation, SEQUENCES, SequenceValue, TABLES, Table};
 use super::{CompareError, role};
 use crate::Archive;
+use crate::local_server::MAINTENANCE_DATABASE;
 use agent_core::cluster::TablePosition;
+use pg_client::catalog::{DATABASES, Database};
 use pg_formats::{Lsn, TimelineId};
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};
@@ -86,7 +88,7 @@ pub(crate) enum Reading {
     },
 }
 
-type SequenceReading = (Relation, Result<(i128, i128), CompareError>);
+type SequenceReading = (Relation, Result<SequenceValue, CompareError>);
 
 /// A database in which a snapshot is about to be taken.
 struct Opened {
@@ -137,7 +139,7 @@ impl Run<'_> {
     async fn read_databases(&self) -> Result<(), CompareError> {
         let purpose = self.request.purpose;
         let control = self.server.connect(MAINTENANCE_DATABASE).await?;
-        if control.value("SELECT pg_is_in_recovery()::text").await? {
+        if control.value("SELECT pg_is_in_recovery()").await? {
             return Err(CompareError::PrimaryInRecovery);
         }
         if self.server.major >= role::SINCE_MAJOR {
@@ -146,12 +148,12 @@ impl Run<'_> {
         let (opened, mut next) = self.open_databases(&control).await?;
         if purpose == Purpose::Sequences {
             for (relation, before) in opened.into_iter().flat_map(|(_, _, it)| it.sequences) {
-                if let Ok((before, last_value)) = before {
+                if let Ok(before) = before {
                     self.send(Reading::Sequence {
                         relation,
-                        before,
+                        before: before.logged,
                         after: None,
-                        last_value: Some(last_value),
+                        last_value: Some(before.last_value),
                     })
                     .await;
                 }
@@ -172,11 +174,7 @@ impl Run<'_> {
             }
         }
         let running = "SELECT backend_xid FROM pg_stat_activity WHERE backend_xid IS NOT NULL";
-        let running = control.query(running).await?;
-        let running: Vec<u32> = running
-            .iter()
-            .map(|row| column(row, 0))
-            .collect::<Result<_, _>>()?;
+        let running: Vec<u32> = control.query(running).await?.values()?;
         for (_, _, reader, _) in &mut readers {
             reader.snapshot.add_running(&running);
         }
@@ -188,15 +186,18 @@ impl Run<'_> {
             let mut readings = Vec::new();
             for (relation, before) in sequences {
                 let after = match purpose {
-                    Purpose::Drill => logged_value(reader.query(&relation.logged_value_query()).await)
-                        .map(|(value, _)| Some(value)),
+                    Purpose::Drill => {
+                        let rows = reader.query(&relation.logged_value_query()).await;
+                        rows.and_then(SequenceValue::from_rows)
+                            .map(|value| Some(value.logged))
+                    }
                     Purpose::Standby | Purpose::Sequences => Ok(None),
                 };
                 match (before, after) {
-                    (Ok((before, last_value)), Ok(after)) => readings.push(Reading::Sequence {
-                        last_value: Some(last_value),
+                    (Ok(before), Ok(after)) => readings.push(Reading::Sequence {
+                        last_value: Some(before.last_value),
                         relation,
-                        before,
+                        before: before.logged,
                         after,
                     }),
                     (Err(why), _) | (_, Err(why)) => {
@@ -250,18 +251,21 @@ impl Run<'_> {
             Purpose::Drill => MAX_DATABASES.min(control.value(share).await?),
             Purpose::Standby | Purpose::Sequences => 1,
         };
-        let databases = format!(
-            "SELECT oid, datname, datallowconn::text FROM pg_database \
-             WHERE oid >= {} AND (datallowconn OR datname <> 'template0') ORDER BY oid",
-            self.request.from.database
-        );
+        let mut databases = control.query(DATABASES).await?.read(Database::from_row)?;
+        databases.retain(|it| it.oid >= self.request.from.database);
+        databases.retain(|it| it.allows_connections || it.name != "template0");
         let mut opened = Vec::new();
-        for row in control.query(&databases).await? {
-            let (oid, name): (u32, String) = (column(&row, 0)?, column(&row, 1)?);
+        for Database {
+            oid,
+            name,
+            allows_connections,
+            ..
+        } in databases
+        {
             if opened.len() == limit {
                 return Ok((opened, Some(start_of(oid))));
             }
-            let result = if column(&row, 2)? {
+            let result = if allows_connections {
                 self.open(&name).await
             } else {
                 Err(CompareError::NoConnections)
@@ -277,9 +281,10 @@ impl Run<'_> {
     async fn open(&self, database: &str) -> Result<Opened, CompareError> {
         let session = self.server.connect_to_read(database).await?;
         let mut sequences = Vec::new();
-        for relation in Relation::list(&session.query(SEQUENCES).await?)? {
-            let value = logged_value(session.query(&relation.logged_value_query()).await);
-            sequences.push((relation, value));
+        let relations = session.query(SEQUENCES).await?.read(Relation::from_row)?;
+        for relation in relations {
+            let rows = session.query(&relation.logged_value_query()).await;
+            sequences.push((relation, rows.and_then(SequenceValue::from_rows)));
         }
         Ok(Opened { session, sequences })
     }
@@ -296,7 +301,7 @@ impl Run<'_> {
     ) -> Result<Option<TablePosition>, CompareError> {
         let from = self.request.from.max(start_of(database));
         // This query also proves that the snapshot was still held after P.
-        let mut relations = Relation::list(&reader.query(TABLES).await?)?;
+        let mut relations = reader.query(TABLES).await?.read(Relation::from_row)?;
         relations.retain(|relation| relation.oid >= from.table);
         self.send(Reading::Database {
             oid: database,
@@ -376,43 +381,31 @@ fn start_of(database: u32) -> TablePosition {
     }
 }
 
-/// Parses the result of [`Relation::logged_value_query`], which is empty if the sequence was replaced or restarted.
-pub(super) fn logged_value(
-    result: Result<pg_client::Rows, CompareError>,
-) -> Result<(i128, i128), CompareError> {
-    match result? {
-        rows if rows.is_empty() => Err(CompareError::Redefined),
-        rows => Ok((first(&rows, 0)?, first(&rows, 1)?)),
-    }
-}
-
 /// Opens the pin, and returns its transaction ID.
 async fn open_pin(session: &Session, control: &Session) -> Result<u32, CompareError> {
-    let begin =
-        "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT pg_current_xact_id(), pg_current_xact_id()::xid";
-    let pin = session.query(begin).await?;
+    let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ; \
+                 SELECT pg_current_xact_id() AS full_xid, pg_current_xact_id()::xid AS xid";
+    let pin = session.query(begin).await?.one()?;
     // A snapshot lists the pin only after a later transaction has ended.
     control.query("SELECT pg_current_xact_id()").await?;
-    let is_oldest = format!(
-        "SELECT (pg_snapshot_xmin(pg_current_snapshot()) >= '{}')::text",
-        first::<u64>(&pin, 0)?
-    );
+    let full_xid: u64 = pin.get("full_xid")?;
+    let is_oldest = format!("SELECT pg_snapshot_xmin(pg_current_snapshot()) >= '{full_xid}'");
     let begun = Instant::now();
     while !control.value::<bool>(&is_oldest).await? && begun.elapsed() < SETTLE_TIMEOUT {
         tokio::time::sleep(SETTLE_INTERVAL).await;
     }
-    first(&pin, 1)
+    Ok(pin.get("xid")?)
 }
 
 /// Returns P. The query's own commit record follows it, so a recovery can stop there before the pin ends.
 async fn mark_position(control: &Session, pin: u32) -> Result<Position, CompareError> {
-    let mark = "SELECT lsn, ('x' || left(pg_walfile_name(lsn), 8))::bit(32)::bigint, pg_current_xact_id() \
-                FROM pg_current_wal_insert_lsn() AS lsn";
-    let rows = control.query(mark).await?;
+    let mark = "SELECT lsn, ('x' || left(pg_walfile_name(lsn), 8))::bit(32)::bigint AS timeline, \
+                pg_current_xact_id() AS xid FROM pg_current_wal_insert_lsn() AS lsn";
+    let row = control.query(mark).await?.one()?;
     Ok(Position {
-        lsn: first(&rows, 0)?,
+        lsn: row.get("lsn")?,
         end: control.value("SELECT pg_current_wal_insert_lsn()").await?,
-        timeline: TimelineId(first(&rows, 1)?),
+        timeline: row.get("timeline")?,
         pin,
     })
 }

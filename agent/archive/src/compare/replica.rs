@@ -2,11 +2,11 @@
 
 use super::CompareError;
 use super::indexes::{self, Extensions};
-use super::primary::{Purpose, Reading, Request, logged_value};
+use super::primary::{Purpose, Reading, Request};
 use super::remote::Readings;
 use super::report::Findings;
 use super::server::{Reader, Server};
-use super::tables::{Blocks, Digest, Relation, Table};
+use super::tables::{Blocks, Digest, Relation, SequenceValue, Table};
 use crate::Archive;
 use agent_core::cluster::TablePosition;
 use std::time::{Duration, Instant};
@@ -180,12 +180,13 @@ impl Replica {
             database.position(&relation, 0),
             relation.describe("sequence", &database.name),
         );
-        let found = logged_value(database.reader.query(&relation.logged_value_query()).await);
+        let found = database.reader.query(&relation.logged_value_query()).await;
+        let found = found.and_then(SequenceValue::from_rows).map(|value| value.logged);
         let result = match (relation.is_redefined(&database.reader).await, found) {
             (Ok(true), _) => Err(CompareError::Redefined),
             (Err(why), _) => Err(why),
             (_, Err(error)) => judge_error(error),
-            (_, Ok((found, _))) => match judge_sequence(before, found, after.unwrap_or(before)) {
+            (_, Ok(found)) => match judge_sequence(before, found, after.unwrap_or(before)) {
                 Ok(Verdict::Different(_)) => {
                     return self.open_sequences.push(OpenSequence {
                         at,

@@ -1,8 +1,9 @@
 //! The role that reads the tables. It has no password, and no privilege to write.
 
 use super::CompareError;
-use super::server::{Session, column};
+use super::server::Session;
 use agent_core::cluster::COMPARE_ROLE;
+use pg_client::catalog::VALID_DATABASE;
 
 /// The first major version with the role `pg_read_all_data`. Before it, the superuser reads.
 pub(super) const SINCE_MAJOR: u32 = 14;
@@ -21,11 +22,12 @@ pub(super) async fn ensure(control: &Session) -> Result<(), CompareError> {
     );
     let access = format!(
         "SELECT format('GRANT CONNECT ON DATABASE %I TO {COMPARE_ROLE}', datname) FROM pg_database \
-         WHERE datallowconn AND datconnlimit <> -2 AND NOT has_database_privilege('{COMPARE_ROLE}', oid, 'CONNECT')"
+         WHERE datallowconn AND {VALID_DATABASE} AND NOT has_database_privilege('{COMPARE_ROLE}', oid, 'CONNECT')"
     );
     for query in [definition, access] {
-        for row in control.query(&query).await? {
-            control.query(&column::<String>(&row, 0)?).await?;
+        let statements: Vec<String> = control.query(&query).await?.values()?;
+        for statement in statements {
+            control.query(&statement).await?;
         }
     }
     Ok(())

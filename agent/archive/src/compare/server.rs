@@ -4,16 +4,14 @@ use super::snapshot::Snapshot;
 use super::{CompareError, role};
 use crate::Archive;
 use crate::error::FileError;
+use crate::local_server::{self, MAINTENANCE_DATABASE};
 use agent_core::cluster::COMPARE_ROLE;
 use pg_client::settings::Group;
-use pg_client::{Client, Rows, Target};
+use pg_client::{Client, FromText, Rows, Target};
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// The database for queries about the whole server.
-pub(super) const MAINTENANCE_DATABASE: &str = "postgres";
 const WATCH_INTERVAL: Duration = Duration::from_millis(20);
 /// `DROP DATABASE` and `CREATE DATABASE` wait five seconds for sessions to end, without a wait event. So the locks are
 /// also read after this many intervals without any waiter.
@@ -32,7 +30,8 @@ const SETTINGS: [&str; 8] = [
 ];
 
 /// Applies a setting that only newer minor versions have, and returns the version.
-const NEWER_SETTINGS: &str = "SELECT current_setting('server_version_num'), count(set_config(name, 'view, foreign-table', false)) \
+const NEWER_SETTINGS: &str = "SELECT current_setting('server_version_num') AS version, \
+     count(set_config(name, 'view, foreign-table', false)) AS applied \
      FROM pg_settings WHERE name = 'restrict_nonsystem_relation_kind'";
 
 /// A server on this machine.
@@ -60,17 +59,14 @@ impl Server {
         Ok(Server {
             target,
             data_dir: data_dir.to_owned(),
-            major: major.trim().parse().map_err(|_| CompareError::UnexpectedResult)?,
+            major: major.trim().parse().map_err(|_| CompareError::InvalidVersion)?,
             name,
         })
     }
 
-    /// Returns the node's own server. The archive's socket is next to the server's, with the port as its extension.
+    /// Returns the node's own server.
     pub(crate) fn of_node(archive: &Archive, idle_limit: Duration) -> Result<Server, CompareError> {
-        let socket = &archive.config.socket;
-        let port = socket.extension().and_then(|port| port.to_str()?.parse().ok());
-        let (dir, port) = socket.parent().zip(port).ok_or(CompareError::NoSocket)?;
-        let target = Target::socket(dir, port, archive.source.superuser());
+        let target = local_server::target(archive).ok_or(CompareError::NoSocket)?;
         Server::new(target, &archive.config.data_dir, idle_limit)
     }
 
@@ -98,7 +94,11 @@ impl Server {
         let connection = Box::pin(target.connect()).await;
         let connection = connection.map_err(|error| failed(error.last))?;
         let client = Client::new(connection).await.map_err(failed)?;
-        let version = first(&client.rows_with_user_path(NEWER_SETTINGS).await?, 0)?;
+        let version = client
+            .rows_with_user_path(NEWER_SETTINGS)
+            .await?
+            .one()?
+            .get("version")?;
         Ok(Session { client, version })
     }
 
@@ -203,8 +203,8 @@ impl Session {
         Ok(self.client.rows_with_user_path(sql).await?)
     }
 
-    pub(super) async fn value<T: FromStr>(&self, sql: &str) -> Result<T, CompareError> {
-        first(&self.query(sql).await?, 0)
+    pub(super) async fn value<T: FromText>(&self, sql: &str) -> Result<T, CompareError> {
+        Ok(self.query(sql).await?.value()?)
     }
 
     /// Begins a transaction, and returns the ID and the file of its snapshot.
@@ -243,15 +243,4 @@ impl Reader {
     pub(super) fn version(&self) -> u32 {
         self.session.version
     }
-}
-
-/// Parses a column that must not be NULL.
-pub(super) fn column<T: FromStr>(row: &[Option<String>], index: usize) -> Result<T, CompareError> {
-    let value = row.get(index).and_then(|text| text.as_deref()?.parse().ok());
-    value.ok_or(CompareError::UnexpectedResult)
-}
-
-/// Parses a column of the first row.
-pub(super) fn first<T: FromStr>(rows: &Rows, index: usize) -> Result<T, CompareError> {
-    column(rows.first().ok_or(CompareError::UnexpectedResult)?, index)
 }

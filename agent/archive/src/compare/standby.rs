@@ -5,8 +5,9 @@ use super::primary::{Purpose, Reading, Request, STANDBY_GRACE};
 use super::remote::Readings;
 use super::replica::Replica;
 use super::report::{Findings, Subject};
-use super::server::{MAINTENANCE_DATABASE, Server};
+use super::server::Server;
 use crate::Archive;
+use crate::local_server::MAINTENANCE_DATABASE;
 use agent_ports::Consensus;
 use pg_formats::Lsn;
 use proto::archive::Comparison;
@@ -76,7 +77,7 @@ async fn rotate(
 /// Waits for the record that follows `lsn`.
 async fn wait_for_replay(server: &Server, lsn: Lsn) -> Result<(), CompareError> {
     let session = server.connect(MAINTENANCE_DATABASE).await?;
-    let has_passed = format!("SELECT (pg_is_in_recovery() AND pg_last_wal_replay_lsn() > '{lsn}')::text");
+    let has_passed = format!("SELECT pg_is_in_recovery() AND pg_last_wal_replay_lsn() > '{lsn}'");
     let begun = Instant::now();
     while !session.value::<bool>(&has_passed).await? {
         if begun.elapsed() >= REPLAY_TIMEOUT {

@@ -1,8 +1,8 @@
-//! The queries that read tables and sequences. Booleans are cast to text, which Rust can parse.
+//! The queries that read tables and sequences.
 
 use super::CompareError;
-use super::server::{Reader, column, first};
-use pg_client::Rows;
+use super::server::Reader;
+use pg_client::{Row, RowError, Rows};
 use pg_quote::identifier;
 use serde::{Deserialize, Serialize};
 
@@ -62,17 +62,14 @@ pub(crate) struct Relation {
 }
 
 impl Relation {
-    /// Parses the result of [`TABLES`] or [`SEQUENCES`].
-    pub(super) fn list(rows: &Rows) -> Result<Vec<Relation>, CompareError> {
-        let relations = rows.iter().map(|row| {
-            Ok(Relation {
-                oid: column(row, 0)?,
-                schema: column(row, 1)?,
-                name: column(row, 2)?,
-                filenode: (row.len() > 3).then(|| column(row, 3)).transpose()?,
-            })
-        });
-        relations.collect()
+    /// Reads a row of [`TABLES`] or [`SEQUENCES`].
+    pub(super) fn from_row(row: &Row) -> Result<Relation, RowError> {
+        Ok(Relation {
+            oid: row.get("oid")?,
+            schema: row.get("nspname")?,
+            name: row.get("relname")?,
+            filenode: row.get_if_present("relfilenode")?,
+        })
     }
 
     fn sql_name(&self) -> String {
@@ -87,15 +84,14 @@ impl Relation {
         )
     }
 
-    /// Returns a query for the last value of this sequence that the WAL covers, and its `last_value`. The primary
-    /// logs `log_cnt` values in advance, so the former is the same on every server. A restart gives the sequence a new file, and can bring an earlier
-    /// value back, so the query then returns no row.
+    /// Returns the query for this sequence's [`SequenceValue`]. A restart gives the sequence a new file, and can bring
+    /// an earlier value back, so the query then returns no row.
     pub(super) fn logged_value_query(&self) -> String {
         let same_file = self
             .filenode
             .map(|file| format!(" AND pg_relation_filenode(s.tableoid) = {file}"));
         format!(
-            "SELECT last_value + (log_cnt - (NOT is_called)::int)::numeric * seqincrement, last_value \
+            "SELECT last_value + (log_cnt - (NOT is_called)::int)::numeric * seqincrement AS logged, last_value \
              FROM {} s JOIN pg_sequence ON seqrelid = s.tableoid WHERE s.tableoid = {}{}",
             self.sql_name(),
             self.oid,
@@ -115,6 +111,25 @@ impl Relation {
     }
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct SequenceValue {
+    /// The last value that the WAL covers. The primary logs `log_cnt` values in advance, so this is the same on every
+    /// server.
+    pub logged: i128,
+    pub last_value: i128,
+}
+
+impl SequenceValue {
+    /// Reads the result of [`Relation::logged_value_query`], which is empty if the sequence was replaced or restarted.
+    pub(super) fn from_rows(rows: Rows) -> Result<SequenceValue, CompareError> {
+        let row = rows.optional()?.ok_or(CompareError::Redefined)?;
+        Ok(SequenceValue {
+            logged: row.get("logged")?,
+            last_value: row.get("last_value")?,
+        })
+    }
+}
+
 /// Returns whether any of these catalog rows was updated or deleted by a recent transaction.
 async fn any_changed(reader: &Reader, sources: &[String]) -> Result<bool, CompareError> {
     let sources: Vec<String> = sources
@@ -122,11 +137,11 @@ async fn any_changed(reader: &Reader, sources: &[String]) -> Result<bool, Compar
         .map(|it| format!("SELECT xmax FROM {it}"))
         .collect();
     let query = format!(
-        "SELECT EXISTS (SELECT FROM ({}) AS versions WHERE age(xmax) <= age('{}'::xid))::text",
+        "SELECT EXISTS (SELECT FROM ({}) AS versions WHERE age(xmax) <= age('{}'::xid))",
         sources.join(" UNION ALL "),
         reader.snapshot.xmin
     );
-    first(&reader.query(&query).await?, 0)
+    Ok(reader.query(&query).await?.value()?)
 }
 
 /// The blocks from `first` to before `end`. The last range of a table has no end, so that it includes surplus blocks.
@@ -160,27 +175,28 @@ impl Table {
         let oid = relation.oid;
         // The planner evaluates the constant parts of a table's index and statistics expressions, as the reading role.
         let facts = format!(
-            "SELECT (relam = (SELECT oid FROM pg_am WHERE amname = 'heap'))::text, \
+            "SELECT relam = (SELECT oid FROM pg_am WHERE amname = 'heap') AS is_heap, \
              EXISTS (SELECT FROM (SELECT 'pg_class'::regclass::oid, indexrelid FROM pg_index WHERE indrelid = {oid} \
                UNION ALL SELECT 'pg_statistic_ext'::regclass::oid, oid FROM pg_statistic_ext WHERE stxrelid = {oid}) \
                AS dependents (classid, objid) JOIN pg_depend USING (classid, objid) \
               LEFT JOIN pg_operator o ON refclassid = 'pg_operator'::regclass AND o.oid = refobjid \
               JOIN pg_proc p ON p.oid = CASE WHEN refclassid = 'pg_proc'::regclass THEN refobjid ELSE oprcode::oid END \
-              JOIN pg_authid a ON a.oid = proowner WHERE NOT rolsuper)::text, \
-             coalesce(pg_relation_size(oid), 0) / current_setting('block_size')::int FROM pg_class WHERE oid = {oid}"
+              JOIN pg_authid a ON a.oid = proowner WHERE NOT rolsuper) AS has_untrusted_expression, \
+             coalesce(pg_relation_size(oid), 0) / current_setting('block_size')::int AS blocks \
+             FROM pg_class WHERE oid = {oid}"
         );
-        let facts = reader.query(&facts).await?;
-        if !first::<bool>(&facts, 0)? {
+        let facts = reader.query(&facts).await?.one()?;
+        if !facts.get::<bool>("is_heap")? {
             return Err(CompareError::NotHeap);
         }
-        if first(&facts, 1)? {
+        if facts.get::<bool>("has_untrusted_expression")? {
             return Err(CompareError::UntrustedExpression);
         }
         // `e` is the base type of a domain, the element type of an array, or else the column's own type `t`.
         let columns = format!(
-            "SELECT attname, is_alias::text, (is_alias OR CASE WHEN e.typnamespace = 'pg_catalog'::regnamespace \
+            "SELECT attname, is_alias, (is_alias OR CASE WHEN e.typnamespace = 'pg_catalog'::regnamespace \
                THEN e.typtype IN ('b', 'r', 'm') AND e.typname !~ '^(reg|aclitem)' ELSE e.typtype IN ('b', 'e') END \
-              AND e.typcategory <> 'A')::text \
+              AND e.typcategory <> 'A') AS prints_no_names \
              FROM pg_attribute JOIN pg_type t ON t.oid = atttypid \
              JOIN pg_type e ON e.oid = coalesce(nullif(t.typbasetype, 0), nullif(t.typelem, 0), t.oid), \
              LATERAL (SELECT t.typnamespace = 'pg_catalog'::regnamespace AND t.typname ~ '^reg') AS a (is_alias) \
@@ -195,13 +211,13 @@ impl Table {
             prints_names: false,
         };
         for row in reader.query(&columns).await? {
-            let name: String = column(&row, 0)?;
+            let name: String = row.get("attname")?;
             if only.is_none_or(|(_, names)| names.contains(&name.as_str())) {
-                table.columns.push((name, column(&row, 1)?));
-                table.prints_names |= !column::<bool>(&row, 2)?;
+                table.columns.push((name, row.get("is_alias")?));
+                table.prints_names |= !row.get::<bool>("prints_no_names")?;
             }
         }
-        Ok((table, first(&facts, 2)?))
+        Ok((table, facts.get("blocks")?))
     }
 
     pub(super) async fn digest(&self, reader: &Reader, blocks: Blocks) -> Result<Digest, CompareError> {
@@ -227,16 +243,17 @@ impl Table {
             columns.push(identifier(name) + if *is_alias { "::oid" } else { "" });
         }
         let query = format!(
-            "SET LOCAL enable_seqscan = off; SELECT coalesce(pg_relation_filenode({oid}), 0), count(*), \
-             coalesce(sum(hashtextextended(ROW({})::text COLLATE \"C\", 0)), 0) FROM ONLY {} WHERE {condition}",
+            "SET LOCAL enable_seqscan = off; SELECT coalesce(pg_relation_filenode({oid}), 0) AS filenode, \
+             count(*) AS row_count, coalesce(sum(hashtextextended(ROW({})::text COLLATE \"C\", 0)), 0) AS hash_sum \
+             FROM ONLY {} WHERE {condition}",
             columns.join(", "),
             self.relation.sql_name()
         );
-        let rows = reader.query(&query).await?;
+        let row = reader.query(&query).await?.one()?;
         Ok(Digest {
-            filenode: first(&rows, 0)?,
-            rows: first(&rows, 1)?,
-            sum: first(&rows, 2)?,
+            filenode: row.get("filenode")?,
+            rows: row.get("row_count")?,
+            sum: row.get("hash_sum")?,
         })
     }
 
@@ -245,5 +262,19 @@ impl Table {
         let others = NAME_CATALOGS.into_iter().filter(|_| self.prints_names);
         let catalogs: Vec<String> = ["pg_enum"].into_iter().chain(others).map(str::to_owned).collect();
         any_changed(reader, &catalogs).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sequence_without_a_row_was_redefined() {
+        let rows = Rows::from_text(&["logged", "last_value"], &[&[Some("-33"), Some("-1")]]);
+        let value = SequenceValue::from_rows(rows).expect("a value");
+        assert_eq!((value.logged, value.last_value), (-33, -1));
+        let replaced = SequenceValue::from_rows(Rows::default());
+        assert!(matches!(replaced, Err(CompareError::Redefined)));
     }
 }

@@ -55,8 +55,6 @@ pub(crate) enum DrillError {
     /// The summary of a comparison that found a difference.
     #[error("{0}")]
     Differs(String),
-    #[error("invalid LSN {0:?}")]
-    InvalidLsn(String),
     #[error("recovery ended at {reached}, before the required LSN {expected}")]
     EndedEarly { reached: Lsn, expected: Lsn },
     #[error("recovery ended at {reached}, but its target is the WAL record at {target}")]
@@ -94,8 +92,8 @@ pub(crate) enum QueryError {
     Sql(#[from] tokio_postgres::Error),
     #[error("query timed out: {query}")]
     Timeout { query: String },
-    #[error("query returned no rows: {query}")]
-    NoRows { query: String },
+    #[error(transparent)]
+    Row(#[from] pg_client::RowError),
 }
 
 /// Returns the server's error message, which the library's `Display` omits.

@@ -23,7 +23,7 @@ use agent_core::time::WallTime;
 use agent_ports::Consensus;
 use agent_ports::wall_time::stamp;
 use drill_target::{DrillTarget, choose, resolve, rotate_after};
-use error::DrillError;
+use error::{DrillError, QueryError};
 use pg_formats::Lsn;
 use proto::archive::Comparison;
 use repository::{
@@ -409,9 +409,8 @@ async fn execute(
     }
     on_phase("checking");
     let begun = Instant::now();
-    let reached = server.value("SELECT pg_last_wal_replay_lsn()").await?;
-    result.reached_lsn.clone_from(&reached);
-    let lsn: Lsn = reached.parse().map_err(|_| DrillError::InvalidLsn(reached))?;
+    let lsn: Lsn = server.value("SELECT pg_last_wal_replay_lsn()").await?;
+    result.reached_lsn = lsn.to_string();
     if lsn < required_lsn {
         return Err(DrillError::EndedEarly {
             reached: lsn,
@@ -504,6 +503,8 @@ async fn verify(archive: &Archive, data: &Path) -> Result<String, DrillError> {
 async fn amcheck(archive: &Archive, temp_server: &TempServer) -> Result<String, DrillError> {
     let mut command = archive.source.low_priority_command("pg_amcheck");
     command
+        // It connects with the names that it reads from the server, so they must not be converted.
+        .env("PGCLIENTENCODING", "SQL_ASCII")
         .args(["--all", "--install-missing", "--no-password"])
         .arg(format!("--username={}", temp_server.superuser))
         .arg(format!("--host={}", temp_server.sockets().display()))
@@ -524,6 +525,24 @@ async fn amcheck(archive: &Archive, temp_server: &TempServer) -> Result<String, 
     }
 }
 
+struct RestoredEpoch {
+    epoch: u64,
+    /// When the primary recorded the epoch.
+    at: Option<String>,
+}
+
+impl RestoredEpoch {
+    async fn read(server: &TempServerClient, query: &str) -> Result<Option<RestoredEpoch>, QueryError> {
+        let Some(row) = server.rows(query).await?.optional()? else {
+            return Ok(None);
+        };
+        Ok(Some(RestoredEpoch {
+            epoch: row.get("epoch")?,
+            at: row.get("at")?,
+        }))
+    }
+}
+
 /// Each new primary records its epoch in the database. Checks that the newest such record was restored, if recovery has
 /// passed its LSN.
 async fn check_epoch(
@@ -540,23 +559,20 @@ async fn check_epoch(
         sequence("epoch_unix_us")
     );
     // pgctl 0.1 and 0.2 write a table.
-    let table_exists =
-        "SELECT count(*) FROM pg_class WHERE oid = to_regclass('pgctl.epochs') AND relkind = 'r'";
-    if server.value(table_exists).await? == "1" {
+    if has_table(server, "pgctl.epochs").await? {
         sources.push_str(" UNION ALL SELECT epoch, at FROM pgctl.epochs");
     }
     let newest = format!(
-        "SELECT concat(epoch, ' ', at) FROM ({sources}) epochs WHERE epoch IS NOT NULL ORDER BY epoch DESC LIMIT 1"
+        "SELECT epoch, at FROM ({sources}) epochs WHERE epoch IS NOT NULL ORDER BY epoch DESC LIMIT 1"
     );
-    let rows = server.rows(&newest).await?;
-    if rows.is_empty() {
+    let Some(newest) = RestoredEpoch::read(server, &newest).await? else {
         return Ok(());
+    };
+    let restored_epoch = newest.epoch;
+    result.newest_epoch = restored_epoch.to_string();
+    if let Some(at) = newest.at {
+        result.newest_epoch_at = at;
     }
-    if let Some((epoch, at)) = rows.first().and_then(|row| row.split_once(' ')) {
-        result.newest_epoch = epoch.to_owned();
-        result.newest_epoch_at = at.to_owned();
-    }
-    let restored_epoch: u64 = result.newest_epoch.parse().unwrap_or(0);
     // Compare with the cluster's latest promotion: its epoch, and the LSN of its record.
     match (archive.view)().promotion {
         Some((epoch, lsn)) if lsn <= reached && restored_epoch < epoch => Err(DrillError::EpochMissing {
@@ -571,20 +587,23 @@ async fn check_epoch(
 /// Determines how recent the restored data is. The agent's commit probe records the time every second on a primary,
 /// regardless of client activity. The probe is called `pulse` in the database and `canary` in the result.
 async fn find_newest_commit(server: &TempServerClient, result: &mut DrillResult) -> Result<(), DrillError> {
-    // Accept only a table, because a view of that name could run untrusted functions.
-    let table_exists =
-        "SELECT count(*) FROM pg_class WHERE oid = to_regclass('pgctl.pulse') AND relkind = 'r'";
-    if server.value(table_exists).await? == "1" {
+    if has_table(server, "pgctl.pulse").await? {
         let canary = "SELECT (extract(epoch FROM max(at)) * 1000)::bigint FROM pgctl.pulse";
-        result.canary_unix_ms = server.value(canary).await?.parse().ok();
+        result.canary_unix_ms = server.value::<Option<u64>>(canary).await?;
     }
     // The time may be stored in a sequence, in microseconds, instead of the table. The later value counts.
-    let sequence_query = "SELECT concat(pg_sequence_last_value(to_regclass('pgctl.pulse_unix_us')) / 1000)";
-    result.canary_unix_ms = result
-        .canary_unix_ms
-        .max(server.value(sequence_query).await?.parse().ok());
+    let in_sequence = "SELECT pg_sequence_last_value(to_regclass('pgctl.pulse_unix_us')) / 1000";
+    let in_sequence: Option<u64> = server.value(in_sequence).await?;
+    result.canary_unix_ms = result.canary_unix_ms.max(in_sequence);
     let replayed = "SELECT (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::bigint";
-    let replayed: Option<u64> = server.value(replayed).await?.parse().ok();
+    let replayed: Option<u64> = server.value(replayed).await?;
     result.reached_unix_ms = replayed.max(result.canary_unix_ms);
     Ok(())
+}
+
+/// Accepts only a table, because a view of that name could run untrusted functions.
+async fn has_table(server: &TempServerClient, name: &str) -> Result<bool, QueryError> {
+    let exists =
+        format!("SELECT EXISTS (SELECT FROM pg_class WHERE oid = to_regclass('{name}') AND relkind = 'r')");
+    server.value(&exists).await
 }

@@ -3,8 +3,9 @@
 use crate::drill::error::{DrillError, QueryError};
 use crate::drill::temp_server::{PORT, TempServer};
 use agent_ports::BackupSource;
+use pg_client::catalog::{DATABASES, Database};
 use pg_client::settings::Group;
-use pg_client::{Client, Rows, Target};
+use pg_client::{Client, FromText, Rows, Target};
 use pg_formats::Lsn;
 use std::time::Duration;
 
@@ -36,8 +37,8 @@ impl TempServerClient {
         Ok(TempServerClient(client))
     }
 
-    pub(crate) async fn rows(&self, query: &str) -> Result<Vec<String>, QueryError> {
-        Ok(format_rows(&self.0.rows(query).await?))
+    pub(crate) async fn rows(&self, query: &str) -> Result<Rows, QueryError> {
+        Ok(self.0.rows(query).await?)
     }
 
     /// Runs the user's SQL with the `search_path` of the database.
@@ -45,21 +46,19 @@ impl TempServerClient {
         Ok(format_rows(&self.0.rows_with_user_path(query).await?))
     }
 
-    /// Returns the first row of the result as text.
-    pub(crate) async fn value(&self, query: &str) -> Result<String, QueryError> {
+    /// Returns the value of a result with one row and one column.
+    pub(crate) async fn value<T: FromText>(&self, query: &str) -> Result<T, QueryError> {
         let rows = tokio::time::timeout(QUERY_TIMEOUT, self.rows(query));
         let rows = rows.await.map_err(|_| QueryError::Timeout {
             query: query.to_owned(),
         })??;
-        rows.into_iter().next().ok_or_else(|| QueryError::NoRows {
-            query: query.to_owned(),
-        })
+        Ok(rows.value()?)
     }
 }
 
 fn format_rows(rows: &Rows) -> Vec<String> {
     let lines = rows.iter().map(|row| {
-        let columns = row.iter().map(|column| column.as_deref().unwrap_or("NULL"));
+        let columns = row.cells().map(|(_, text)| text.unwrap_or("NULL"));
         columns.collect::<Vec<_>>().join(" | ")
     });
     lines.collect()
@@ -82,10 +81,10 @@ pub(crate) async fn wait_for_recovery(
     loop {
         keep_running(temp_server, source)?;
         if let Ok(server) = TempServerClient::connect(temp_server, "postgres").await
-            && server
-                .value("SELECT pg_is_in_recovery()")
-                .await
-                .is_ok_and(|value| value == "f")
+            && matches!(
+                server.value::<bool>("SELECT pg_is_in_recovery()").await,
+                Ok(false)
+            )
         {
             disable_event_triggers(temp_server, &server).await?;
             return Ok(server);
@@ -99,12 +98,11 @@ async fn disable_event_triggers(
     temp_server: &TempServer,
     server: &TempServerClient,
 ) -> Result<(), QueryError> {
-    for database in server
-        .rows("SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2")
-        .await?
-    {
+    let mut databases = server.rows(DATABASES).await?.read(Database::from_row)?;
+    databases.retain(|database| database.allows_connections);
+    for database in databases {
         // The checks report a database that they cannot connect to.
-        let Ok(session) = TempServerClient::connect(temp_server, &database).await else {
+        let Ok(session) = TempServerClient::connect(temp_server, &database.name).await else {
             continue;
         };
         session
@@ -112,6 +110,28 @@ async fn disable_event_triggers(
             .await?;
     }
     Ok(())
+}
+
+/// The state of a recovery that is to pause at a target.
+enum Recovery {
+    Running,
+    PausedEarly,
+    PausedAtTarget,
+    Ended,
+}
+
+impl FromText for Recovery {
+    const EXPECTED: &'static str = "a state of recovery";
+
+    fn from_text(text: &str) -> Option<Recovery> {
+        match text {
+            "running" => Some(Recovery::Running),
+            "early" => Some(Recovery::PausedEarly),
+            "reached" => Some(Recovery::PausedAtTarget),
+            "ended" => Some(Recovery::Ended),
+            _ => None,
+        }
+    }
 }
 
 /// Waits until recovery has paused after `lsn`, and connects to the server. Returns `None` if recovery has ended
@@ -128,12 +148,13 @@ pub(crate) async fn wait_for_pause(
     loop {
         keep_running(temp_server, source)?;
         if let Ok(server) = TempServerClient::connect(temp_server, "postgres").await {
-            match server.value(&state).await.as_deref() {
-                Ok("ended") => return Ok(None),
-                Ok("reached") => return Ok(Some(server)),
+            match server.value::<Recovery>(&state).await {
+                Ok(Recovery::Ended) => return Ok(None),
+                Ok(Recovery::PausedAtTarget) => return Ok(Some(server)),
                 // A limit is lower than on the primary. Resuming makes the server exit.
-                Ok("early") => drop(server.rows("SELECT pg_wal_replay_resume()").await),
-                _ => {}
+                Ok(Recovery::PausedEarly) => drop(server.rows("SELECT pg_wal_replay_resume()").await),
+                // The next round notices a server that has exited.
+                Ok(Recovery::Running) | Err(_) => {}
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -2,10 +2,10 @@
 //! is then uploaded to the repositories.
 
 use crate::disk_space::free_bytes;
-use crate::dump::client::{client_command, conninfo, pg_dump_command};
+use crate::dump::catalog::Catalog;
+use crate::dump::client::{collect_messages, pg_dump_command};
 use crate::dump::error::DumpError;
 use crate::error::FileError;
-use crate::program::run_to_completion;
 use crate::{Archive, ArchiveConfig};
 use agent_ports::wall_time::now_ms;
 use nix::sys::signal::{Signal, kill};
@@ -14,7 +14,6 @@ use repository::{Dump, DumpFormat, DumpWriter, IncarnationKey, Repository, write
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
-use tokio::io::AsyncReadExt;
 use units::Size;
 
 /// The space that must remain free on the data directory's volume.
@@ -74,6 +73,7 @@ impl Drop for DumpProcess {
 /// selects this cluster's part of the repositories.
 pub(crate) async fn dump_in_parallel(
     archive: &Archive,
+    catalog: &Catalog,
     repositories: &[Repository],
     incarnation: &IncarnationKey,
     mut metadata: Dump,
@@ -85,10 +85,10 @@ pub(crate) async fn dump_in_parallel(
         .try_lock()
         .map_err(|_| DumpError::Busy)?;
     let parent_dir = archive.config.data_dir.parent().unwrap_or(Path::new("/"));
-    check_free_space(archive, parent_dir, &metadata.database).await?;
+    check_free_space(parent_dir, catalog.size(&metadata.database).await?)?;
     let temp_dir = TempDumpDir::create(&archive.config)?;
     let output_dir = temp_dir.0.join("dump");
-    let mut command = pg_dump_command(archive, &metadata.database).await?;
+    let mut command = pg_dump_command(archive, catalog, &metadata.database).await?;
     command.arg("--format=directory");
     command.arg(format!("--jobs={jobs}"));
     command.arg(format!("--file={}", output_dir.display()));
@@ -98,15 +98,7 @@ pub(crate) async fn dump_in_parallel(
         .stderr(Stdio::piped());
     let child = tokio::process::Command::from(command).spawn();
     let mut running = DumpProcess(child?);
-    let errors = running.0.stderr.take();
-    let output = tokio::spawn(async move {
-        let mut output = String::new();
-        if let Some(mut errors) = errors {
-            // A read error only loses part of the error message.
-            let _ = errors.read_to_string(&mut output).await;
-        }
-        output
-    });
+    let output = collect_messages(running.0.stderr.take().ok_or(DumpError::NoOutput)?);
     let status = loop {
         match tokio::time::timeout(SPACE_CHECK_INTERVAL, running.0.wait()).await {
             Ok(status) => break status?,
@@ -129,19 +121,11 @@ pub(crate) async fn dump_in_parallel(
 }
 
 /// Checks that the volume has space for the dump, which is rarely larger than the database even without compression.
-async fn check_free_space(archive: &Archive, parent_dir: &Path, database: &str) -> Result<(), DumpError> {
-    let mut command = client_command(archive, "psql");
-    command.args(["-AtX", "-c", "SELECT pg_database_size(current_database())"]);
-    command.arg(format!("--dbname={}", conninfo(database)));
-    let size = match run_to_completion(command).await? {
-        Some((true, output)) => output
-            .trim()
-            .parse::<u64>()
-            .map_err(|_| DumpError::InvalidSize { output })?,
-        Some((false, output)) => return Err(DumpError::Psql { output }),
-        None => return Err(DumpError::NoPsqlForSize),
-    };
-    let (needed, free) = (size.saturating_add(RESERVED_BYTES), free_bytes(parent_dir)?);
+fn check_free_space(parent_dir: &Path, database_bytes: u64) -> Result<(), DumpError> {
+    let (needed, free) = (
+        database_bytes.saturating_add(RESERVED_BYTES),
+        free_bytes(parent_dir)?,
+    );
     if free < needed {
         return Err(DumpError::NoSpace {
             dir: parent_dir.to_owned(),

@@ -2,9 +2,9 @@
 //!
 //! An `incarnation` is the part of a repository that belongs to one cluster name and system identifier.
 
-use crate::dump::client::{client_command, pg_dump_command};
+use crate::dump::catalog::Catalog;
+use crate::dump::client::{collect_messages, globals_command, pg_dump_command};
 use crate::dump::error::DumpError;
-use crate::program::run_to_completion;
 use crate::{Archive, dump::directory_dump};
 use agent_ports::wall_time::now_ms;
 use proto::archive::{DumpEntry, DumpProgress};
@@ -26,7 +26,7 @@ const ABANDONED_MS: i64 = 2 * 86_400_000;
 ///
 /// * If databases are named, those are dumped, and the global objects too if `globals` is set.
 /// * If none is named and only `globals` is set, only the global objects are dumped.
-/// * Otherwise all databases that allow connections, except templates, and the global objects are dumped.
+/// * Otherwise all valid databases that allow connections, except templates, and the global objects are dumped.
 pub(crate) struct DumpOptions {
     pub id: String,
     /// The names of the databases to dump.
@@ -138,9 +138,10 @@ async fn dump_all(
     let facts = archive.source.facts().await?;
     let (incarnation, repositories) = archive.all_repositories().await?;
     archive.repository_set.check_shared()?;
+    let catalog = Catalog::of_node(archive, facts.server_version)?;
     let mut databases = options.databases.clone();
     if options.databases.is_empty() && (options.all || !options.globals) {
-        databases = all_databases(archive).await?;
+        databases = catalog.ordinary_names().await?;
     }
     let globals = options.globals || options.databases.is_empty();
     // An empty name stands for the global objects.
@@ -160,7 +161,7 @@ async fn dump_all(
             keep_until_ms: options.keep_until_ms,
             lc_monetary: match database.is_empty() {
                 true => None,
-                false => super::client::show(archive, &database, "lc_monetary").await?,
+                false => catalog.lc_monetary(&database).await?,
             },
             ..Dump::new(
                 &format!("{}-{sanitized}-{}", options.id, finished_dumps.len()),
@@ -182,6 +183,7 @@ async fn dump_all(
         let dump = if options.jobs > 1 && !database.is_empty() {
             directory_dump::dump_in_parallel(
                 archive,
+                &catalog,
                 &repositories,
                 &incarnation,
                 metadata,
@@ -190,7 +192,15 @@ async fn dump_all(
             )
             .await
         } else {
-            dump_one(archive, &repositories, &incarnation, metadata, report_bytes).await
+            dump_one(
+                archive,
+                &catalog,
+                &repositories,
+                &incarnation,
+                metadata,
+                report_bytes,
+            )
+            .await
         };
         let dump = dump.map_err(|error| DumpError::Database {
             label: label.to_owned(),
@@ -210,17 +220,16 @@ async fn dump_all(
 /// Streams one dump into the repositories. An empty `metadata.database` selects the global objects.
 async fn dump_one(
     archive: &Archive,
+    catalog: &Catalog,
     repositories: &[Repository],
     incarnation: &IncarnationKey,
     metadata: Dump,
     progress: impl Fn(u64),
 ) -> Result<Dump, DumpError> {
     let mut command = if metadata.database.is_empty() {
-        let mut command = client_command(archive, "pg_dumpall");
-        command.arg("--globals-only");
-        command
+        globals_command(archive, catalog).await?
     } else {
-        let mut command = pg_dump_command(archive, &metadata.database).await?;
+        let mut command = pg_dump_command(archive, catalog, &metadata.database).await?;
         command.arg("--format=custom");
         command
     };
@@ -231,15 +240,10 @@ async fn dump_one(
     let mut child = tokio::process::Command::from(command)
         .kill_on_drop(true)
         .spawn()?;
-    let (Some(mut output), Some(mut stderr_pipe)) = (child.stdout.take(), child.stderr.take()) else {
+    let (Some(mut output), Some(stderr_pipe)) = (child.stdout.take(), child.stderr.take()) else {
         return Err(DumpError::NoOutput);
     };
-    let stderr_text = tokio::spawn(async move {
-        let mut stderr_text = Vec::new();
-        // A read error only loses part of the error message.
-        let _ = stderr_pipe.read_to_end(&mut stderr_text).await;
-        String::from_utf8_lossy(&stderr_text).into_owned()
-    });
+    let stderr_text = collect_messages(stderr_pipe);
     let mut writer = DumpWriter::begin(repositories, incarnation, metadata).await?;
     let (mut buffer, mut bytes) = (vec![0; READ_BYTES], 0);
     loop {
@@ -257,16 +261,4 @@ async fn dump_one(
         return Err(DumpError::Program { status, stderr });
     }
     Ok(writer.finish(now_ms()).await?)
-}
-
-async fn all_databases(archive: &Archive) -> Result<Vec<String>, DumpError> {
-    let mut command = client_command(archive, "psql");
-    command.args(["-AtX", "--dbname=postgres", "-c"]);
-    command.arg("SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY 1");
-    // The result is `None` if `psql` is missing, and otherwise whether it succeeded, with its output.
-    match run_to_completion(command).await? {
-        Some((true, output)) => Ok(output.lines().map(str::to_owned).collect()),
-        Some((false, output)) => Err(DumpError::Psql { output }),
-        None => Err(DumpError::NoPsqlForList),
-    }
 }

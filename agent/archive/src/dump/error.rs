@@ -29,18 +29,16 @@ pub(crate) enum DumpError {
     /// `pg_dump` or `pg_dumpall` failed.
     #[error("{status}: {}", .stderr.trim())]
     Program { status: ExitStatus, stderr: String },
-    #[error("psql: {}", .output.trim())]
-    Psql { output: String },
-    /// `psql` printed something other than the size of the database.
-    #[error("{}", .output.trim())]
-    InvalidSize { output: String },
-    #[error(
-        "could not list databases: psql is not installed with the PostgreSQL binaries; specify the \
-             databases to dump"
-    )]
-    NoPsqlForList,
-    #[error("psql is not installed with the PostgreSQL binaries; retry with --jobs 1")]
-    NoPsqlForSize,
+    #[error("could not determine the server's socket")]
+    NoSocket,
+    #[error("could not connect to the server: {0}")]
+    Connect(Box<pg_client::Error>),
+    #[error("could not query the server: {0}")]
+    Query(Box<pg_client::Error>),
+    #[error(transparent)]
+    Row(#[from] pg_client::RowError),
+    #[error("the database does not exist or is invalid")]
+    NoDatabase,
     #[error("another parallel dump is running on this node; wait for it to finish")]
     Busy,
     #[error(

@@ -1,5 +1,6 @@
 //! Takes logical dumps.
 
+mod catalog;
 mod client;
 pub(super) mod directory_dump;
 pub(super) mod dumps;

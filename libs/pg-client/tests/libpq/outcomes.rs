@@ -103,12 +103,9 @@ async fn by_pgctl(text: &str) -> Outcome {
     let target = Target::resolve(&options, &Environment::isolated()).expect(text);
     let connection = target.connect().await.map_err(|error| error.to_string())?;
     let client = Client::new(connection).await.expect(text);
-    let sql = "SELECT inet_server_port(), ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
-    let row = client.rows(sql).await.expect(text).concat();
-    Ok((
-        row[0].clone().expect("the server should report its port"),
-        row[1].as_deref() == Some("t"),
-    ))
+    let sql = "SELECT inet_server_port() AS port, ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
+    let row = client.rows(sql).await.expect(text).one().expect(text);
+    Ok((row.get("port").expect(text), row.get("ssl").expect(text)))
 }
 
 /// A running PostgreSQL server, which is stopped on drop.
