@@ -16,6 +16,7 @@ pub use pg_conf_files::file_settings;
 pub use recipe::{MOST_ORIGINS, Purpose, isolation, origin_limit_of};
 pub use stop::{is_running, stop_and_remove};
 
+use pg_formats::lock_file::{LOCK_FILE, LockFile, PostmasterStatus};
 use pg_formats::relevant_lines;
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -124,18 +125,24 @@ impl TempServer {
     /// Fails if the server cannot be started, or exits.
     pub async fn start(&mut self, postgres: Command) -> Result<(), TempServerError> {
         self.spawn(postgres)?;
-        let pid = self.postmaster.as_ref().map(|child| child.id().to_string());
         loop {
             if let Some(error) = self.exit_error() {
                 return Err(error);
             }
-            // As for `pg_ctl`, line 1 is the postmaster's process ID, and line 8 is its status.
-            let text = os_account::read_to_string(self.data_dir.join("postmaster.pid")).unwrap_or_default();
-            if text.lines().next() == pid.as_deref() && text.lines().nth(7).map(str::trim) == Some("ready") {
+            if self.is_ready() {
                 return Ok(());
             }
             tokio::time::sleep(stop::POLL_INTERVAL).await;
         }
+    }
+
+    /// Returns whether the postmaster accepts connections. The lock file can be that of an earlier server.
+    fn is_ready(&self) -> bool {
+        let pid = self.postmaster.as_ref().map(|child| child.id().cast_signed());
+        let text = os_account::read_to_string(self.data_dir.join(LOCK_FILE)).ok();
+        text.as_deref().and_then(LockFile::parse).is_some_and(|file| {
+            Some(file.pid) == pid && !file.single_user && file.status == Some(PostmasterStatus::Ready)
+        })
     }
 
     /// Like [`TempServer::start`], for a server in recovery. Replay ends the server if the primary had more prepared

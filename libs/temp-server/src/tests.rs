@@ -2,6 +2,7 @@
 
 use crate::stop::{POLL_INTERVAL, processes_in};
 use crate::{TempServer, TempServerError, check_socket_dir, stop_and_remove};
+use pg_formats::lock_file::LOCK_FILE;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -36,6 +37,24 @@ fn exit_error_has_the_status_and_the_log_tail() {
     };
     assert_eq!(status.code(), Some(3));
     assert_eq!(log_tail, ["first", "second", "FATAL:  no WAL"]);
+}
+
+#[test]
+fn only_the_servers_own_lock_file_shows_that_it_is_ready() {
+    let parent = tempfile::tempdir().expect("create a temporary directory");
+    let server = start(&parent.path().join("server"), "exit 0");
+    assert!(!server.is_ready());
+    let pid = server.postmaster.as_ref().expect("a child").id();
+    os_account::managed::create_dir(server.data_dir(), 0o700).expect("create the data directory");
+    for (owner, status, expected) in [
+        (pid, "starting", false),
+        (pid + 1, "ready", false),
+        (pid, "ready", true),
+    ] {
+        let text = format!("{owner}\n/data\n1\n5432\n/tmp\n\n1 2\n{status:8}\n");
+        std::fs::write(server.data_dir().join(LOCK_FILE), text).expect("write the lock file");
+        assert_eq!(server.is_ready(), expected, "{owner} {status}");
+    }
 }
 
 #[test]
