@@ -10,15 +10,14 @@ use super::feature_level::feature_level;
 use super::{assessment, milliseconds, restarts, site};
 use agent_core::catalog::node_problems;
 use agent_core::cluster::{
-    Cause, ClusterState, EpochRecord, FailoverRisk, Member, MemberKind, SwitchoverPhase, SyncMode,
-    sync_mode_name,
+    Cause, ClusterState, EpochRecord, FailoverRisk, Member, MemberKind, SyncMode, sync_mode_name,
 };
 use agent_core::ids::NodeId;
 use agent_core::probe_results::Disk;
 use agent_core::reason::Reason;
 use agent_core::view::{
-    ClusterView, FenceLayer, FenceLayerState, NodeReport, PgObservation, Server, WatchdogReport,
-    WatchdogState,
+    ClusterView, FenceLayer, FenceLayerState, MemberRole, MemberState, NodeReport, PgObservation, Server,
+    WatchdogReport, WatchdogState,
 };
 use agent_health::{Answer, Assessment, Evidence, assess};
 use agent_ports::{Consensus, Overview};
@@ -71,7 +70,7 @@ pub(super) fn cluster(consensus: &dyn Consensus, overview: &dyn Overview) -> wir
             request: running.request.0.clone(),
             from: name(running.from),
             to: name(running.to),
-            phase: phase_name(running.phase).to_owned(),
+            phase: running.phase.name().to_owned(),
             since_unix_ms: running.since.0,
             ..Default::default()
         }),
@@ -150,6 +149,14 @@ impl StatusInputs<'_> {
         }
     }
 
+    fn member_state(&self, node: NodeId, kind: MemberKind) -> MemberState {
+        match self.report(node) {
+            None => MemberState::Unknown,
+            Some(_) if self.evidence.is_silent(node) => MemberState::Silent,
+            Some(report) => MemberState::reported(kind, report),
+        }
+    }
+
     /// Builds the status of one member from the replicated state and its last report. Fields that come from the report
     /// stay empty if the node has not reported.
     fn member(&self, node: NodeId, member: &Member) -> wire::Member {
@@ -179,10 +186,10 @@ impl StatusInputs<'_> {
         wire::Member {
             id: node.0,
             name: member.name.clone(),
-            kind: kind_name(member.kind).to_owned(),
-            role: role(member.kind, server).to_owned(),
+            kind: member.kind.name().to_owned(),
+            role: MemberRole::of(member.kind, server).name().to_owned(),
             role_label: self.evidence.role(node).to_owned(),
-            state: member_state(member.kind, report, self.evidence.is_silent(node)).to_owned(),
+            state: self.member_state(node, member.kind).name().to_owned(),
             uptime_s: report.and_then(|report| report.uptime_s),
             warnings: assessment::member_warnings(&self.assessment, node),
             // The addresses for other agents, for HTTP requests and for PostgreSQL clients.
@@ -404,20 +411,6 @@ pub(super) fn risk(state: &ClusterState, risk: &FailoverRisk) -> wire::FailoverR
     }
 }
 
-fn kind_name(kind: MemberKind) -> &'static str {
-    match kind {
-        MemberKind::Data => "data",
-        MemberKind::Witness => "witness",
-    }
-}
-
-fn phase_name(phase: SwitchoverPhase) -> &'static str {
-    match phase {
-        SwitchoverPhase::Preparing => "preparing",
-        SwitchoverPhase::Stopping => "stopping",
-    }
-}
-
 fn cause_name(cause: Cause) -> &'static str {
     match cause {
         Cause::Creation => "creation",
@@ -431,40 +424,5 @@ fn cause_name(cause: Cause) -> &'static str {
         Cause::PledgeRepair => "pledge-repair",
         Cause::Restore => "restore",
         Cause::Recovery => "recovery",
-    }
-}
-
-fn role(kind: MemberKind, server: Option<&Server>) -> &'static str {
-    match (kind, server) {
-        (MemberKind::Witness, _) => "witness",
-        (MemberKind::Data, Some(Server::Primary(_))) => "primary",
-        (MemberKind::Data, Some(Server::Standby(_))) => "standby",
-        (MemberKind::Data, _) => "unknown",
-    }
-}
-
-/// Returns the state that is displayed for a member, given its last report.
-fn member_state(kind: MemberKind, report: Option<&NodeReport>, is_silent: bool) -> &'static str {
-    let Some(report) = report else {
-        return "unknown";
-    };
-    match &report.pg {
-        _ if is_silent => "silent",
-        None if kind == MemberKind::Witness => "running",
-        None => "unknown",
-        Some(pg) => match &pg.server {
-            Server::Primary(_) => "running",
-            Server::Standby(standby) => match &standby.receiver {
-                Some(receiver) if receiver.streaming => "streaming",
-                Some(_) => "catching-up",
-                None => "running",
-            },
-            Server::Starting { .. } => "starting",
-            Server::Down => "down",
-            Server::NoData => "no-data",
-            Server::Unusable { .. } => "unusable",
-            Server::Busy { .. } => "busy",
-            Server::Unresponsive { .. } => "unresponsive",
-        },
     }
 }

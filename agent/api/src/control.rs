@@ -15,7 +15,7 @@ use super::validate_request::{
 };
 use super::{access, cluster_status, errors, fence, local_server, restarts, settings, site};
 use agent_core::cluster::{
-    Command, CredentialChange, Member, MemberKind, PlannedSwitchover, UPGRADE_LEVEL, normalize_tag,
+    Command, CredentialChange, EventKind, Member, MemberKind, PlannedSwitchover, UPGRADE_LEVEL, normalize_tag,
 };
 use agent_core::ids::RequestId;
 use agent_core::time::WallTime;
@@ -542,7 +542,7 @@ impl Control for ControlService {
         local_server::require_local_node(self.consensus.as_ref(), &name, "reload its server")?;
         let reply = local_server::to_response("not-reloaded", &name, self.server.reload().await)?;
         self.announce(
-            "server-reloaded",
+            EventKind::ServerReloaded,
             format!("{name}: the server reloaded its configuration"),
         )
         .await;

@@ -2,7 +2,9 @@
 
 use super::errors;
 use super::request_state::{AuditDetail, RequestState};
-use agent_core::cluster::{Applied, ClusterState, Command, FailoverRisk, UPGRADE_LEVEL, failover_risk};
+use agent_core::cluster::{
+    Applied, ClusterState, Command, EventKind, FailoverRisk, UPGRADE_LEVEL, failover_risk,
+};
 use agent_core::ids::NodeId;
 use agent_core::time::WallTime;
 use agent_ports::{Consensus, FenceDevices, LocalServerControl, Overview};
@@ -75,12 +77,8 @@ impl ControlService {
 
     /// Records an event for a change that was made outside the Raft log, and waits until the node reports that follow
     /// it are visible.
-    pub(super) async fn announce(&self, kind: &str, text: String) {
-        let event = Command::Note {
-            kind: kind.to_owned(),
-            text,
-            at: agent_ports::wall_time::stamp(),
-        };
+    pub(super) async fn announce(&self, kind: EventKind, text: String) {
+        let event = Command::note(kind, text, agent_ports::wall_time::stamp());
         // The change has already been made, so a failure to record the event is ignored.
         if self.consensus.propose(event, ANNOUNCE_DEADLINE).await.is_ok() {
             self.wait_until_visible().await;

@@ -11,7 +11,8 @@
 
 use super::control_service::ControlService;
 use super::{errors, milliseconds, visibility};
-use agent_core::cluster::{Cause, ClusterState, SwitchoverPhase};
+use agent_core::catalog::check;
+use agent_core::cluster::{Cause, ClusterState, EventKind, SwitchoverPhase};
 use agent_core::ids::{Epoch, NodeId, RequestId};
 use agent_core::view::Server;
 use agent_ports::{Consensus, Overview};
@@ -121,7 +122,7 @@ pub(super) fn stream_progress(service: &ControlService, watched: WatchedRequest)
                         let is_server_busy = report
                             .explain
                             .iter()
-                            .any(|reason| reason.id == "server-free" && !reason.open);
+                            .any(|reason| reason.id == check::SERVER_FREE.id && !reason.open);
                         report.preparation.is_some()
                             || (stopping && is_server_busy)
                             || (promoting
@@ -310,11 +311,7 @@ fn failover_stage(state: &ClusterState, watched: &WatchedRequest) -> Option<Stag
             format!("{holder} holds epoch {} instead of {to}", state.epoch),
         ));
     }
-    let dropped = state
-        .events
-        .iter()
-        .rev()
-        .find(|event| event.kind == "failover-order-dropped");
+    let dropped = state.last_event(EventKind::FailoverRequestCanceled);
     Some(finished(
         false,
         dropped.map_or_else(

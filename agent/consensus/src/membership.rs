@@ -5,7 +5,7 @@
 
 use super::node::{Node, ProposalFailure, to_proposal_failure, wall_time};
 use super::types::{RaftNode, RaftTypes};
-use agent_core::cluster::{AUTO, Applied, ClusterState, Command, Member};
+use agent_core::cluster::{AUTO, Applied, ClusterState, Command, EventKind, Member};
 use agent_core::ids::{NodeId, RequestId};
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, RaftMetrics};
@@ -245,16 +245,8 @@ async fn is_reachable_by_udp(node: &Node, member: &Member) -> Result<bool, Propo
         member.name, member.peer
     );
     if node.view.state().events.iter().all(|event| event.text != text) {
-        let kind = "member-unreachable".to_owned();
-        node.propose_here(
-            Command::Note {
-                kind,
-                text,
-                at: wall_time(),
-            },
-            CHANGE_TIMEOUT,
-        )
-        .await?;
+        let note = Command::note(EventKind::MemberUnreachable, text, wall_time());
+        node.propose_here(note, CHANGE_TIMEOUT).await?;
     }
     Ok(false)
 }

@@ -8,6 +8,7 @@ use super::{Agent, major_upgrade, run_task};
 use crate::driver::node::Node;
 use crate::driver::record_event;
 use crate::integrations::{HookFiles, Hooks, PoolerEvent, Poolers, VirtualIp};
+use agent_core::cluster::EventKind;
 use agent_core::readiness::Check;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -51,8 +52,7 @@ impl Agent<'_> {
             let on_pooler_event = move |event| match (weak.upgrade(), event) {
                 (Some(node), PoolerEvent::Resumed(paused_for)) => {
                     let text = format!("PgBouncer clients were paused for {} ms", paused_for.as_millis());
-                    // This released event ID means that PgBouncer has resumed.
-                    record_event(&node, "pgbouncer-goes-on", text);
+                    record_event(&node, EventKind::PgBouncerResumed, text);
                 }
                 (Some(node), PoolerEvent::Health(error)) => {
                     node.readiness.report_error(Check::Poolers, error)

@@ -24,7 +24,7 @@ use super::retry_log::warn_if;
 use super::start::{start, start_socket_only};
 use super::state::BackgroundTask;
 use super::stop_reason::StopReason;
-use agent_core::cluster::{Command, SyncRule};
+use agent_core::cluster::{Command, EventKind, SyncRule};
 use agent_core::ids::Epoch;
 use agent_core::site_handover::RemoteState;
 use agent_core::view::Upstream;
@@ -171,7 +171,7 @@ async fn dispatch(node: &Arc<Node>, server: &ManagedServer, action: NodeAction) 
                 "the data directory has diverged and cannot be used until it is rewound"
             );
             let text = format!("PostgreSQL was promoted or started as a primary outside pgctl: {why}");
-            record_event(node, "promoted-outside-pgctl", text);
+            record_event(node, EventKind::PromotedOutsidePgctl, text);
             Ok(())
         }
         NodeAction::Propose(command) => {
@@ -242,7 +242,7 @@ async fn rewind(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Result<(), Per
             if let Some(kept) = &report.diverged_wal {
                 record_event(
                     &node,
-                    "diverged-wal-kept",
+                    EventKind::DivergedWalKept,
                     format!(
                         "diverged WAL after {} was saved in {}",
                         report.fork,
@@ -343,7 +343,7 @@ async fn forget_later_timelines(node: &Arc<Node>, server: &ManagedServer) -> Res
         .await?;
     let text =
         format!("restarting the standby without the history of the timelines after its end of WAL at {end}");
-    record_event(node, "timelines-forgotten", text);
+    record_event(node, EventKind::TimelinesForgotten, text);
     node.record(Outcome::TimelinesForgotten);
     Ok(())
 }
@@ -366,7 +366,7 @@ pub(super) async fn restore_agent_lines(node: Arc<Node>) -> Result<(), TaskError
     );
     record_event(
         &node,
-        "configuration-repaired",
+        EventKind::ConfigurationRepaired,
         format!("restored the agent's lines in \"{file}\""),
     );
     Ok(())

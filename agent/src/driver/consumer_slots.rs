@@ -6,7 +6,7 @@ use super::error::TaskError;
 use super::node::{ManagedServer, Node, server_of};
 use super::node_loop::MAX_REPORT_AGE;
 use super::state::BackgroundTask;
-use agent_core::cluster::{ClusterState, SlotPlan, SyncMode};
+use agent_core::cluster::{ClusterState, EventKind, SlotPlan, SyncMode};
 use agent_core::ids::NodeId;
 use agent_core::view::{ClusterView, PgObservation, Server, SlotObstacle, Upstream, is_table_sync_slot};
 use agent_decide::node::NodeView;
@@ -171,8 +171,8 @@ pub(super) async fn report(node: &Arc<Node>, plan: &SlotPlan) {
     let exposed = "the consumers of these logical replication slots may have received discarded commits, and may \
         miss new ones";
     for (kind, text, slots) in [
-        ("slots-lost", lost, &plan.lost),
-        ("slots-exposed", exposed, &plan.exposed),
+        (EventKind::SlotsLost, lost, &plan.lost),
+        (EventKind::SlotsExposed, exposed, &plan.exposed),
     ] {
         if !slots.is_empty() {
             let names = Vec::from_iter(slots.iter().map(String::as_str)).join(", ");

@@ -10,7 +10,7 @@ use super::error::PerformError;
 use super::node::{Node, server_of};
 use super::reinit_check::{check_backup, check_server};
 use super::state::BackgroundTask;
-use agent_core::cluster::{ClusterState, ProcedureKind, WorkUnit};
+use agent_core::cluster::{ClusterState, EventKind, ProcedureKind, WorkUnit};
 use agent_core::ids::Epoch;
 use agent_core::restorable_backup::RestorableBackup;
 use agent_core::time::MonoTime;
@@ -97,7 +97,7 @@ pub(super) async fn copy(node: Arc<Node>, from: Upstream, epoch: Epoch) -> Resul
                 "{} has damaged pages; the next copy does not verify checksums: {error}",
                 from.host
             );
-            record_event(&node, "data-damaged", text);
+            record_event(&node, EventKind::DataDamaged, text);
         }
         node.record(Outcome::CopyFailed(copy_source));
         return Err(error.into());
@@ -132,7 +132,7 @@ pub(super) async fn restore(node: Arc<Node>, backup: String, epoch: Epoch) -> Re
     }
     record_event(
         &node,
-        "restored-from-backup",
+        EventKind::RestoredFromBackup,
         format!("restored the data directory from backup {backup}"),
     );
     record_copy(&node, epoch, Some(CopySource::Repository)).await?;

@@ -8,6 +8,7 @@ use super::actions::proposals::record_event;
 use super::node::{ManagedServer, Node};
 use super::retry_log::Failures;
 use crate::server_config::credentials;
+use agent_core::cluster::EventKind;
 use agent_core::time::MonoTime;
 use agent_core::view::Server;
 use agent_decide::node::{Effect, NodeView};
@@ -112,7 +113,7 @@ impl Repairs {
             Ok(false) => {}
             Ok(true) => report_repair(
                 node,
-                "sequences-repaired",
+                EventKind::SequencesRepaired,
                 "restored the sequences in schema \"pgctl\"",
             ),
             // Only restore drills read them.
@@ -127,7 +128,7 @@ impl Repairs {
         let (started, mut repairs) = (node.clock.now(), Vec::new());
         let result = server.instance.roles().repair_roles(&mut repairs).await;
         if !repairs.is_empty() {
-            report_repair(node, "roles-repaired", &repairs.join("; "));
+            report_repair(node, EventKind::RolesRepaired, &repairs.join("; "));
         }
         match result {
             Ok(()) => {
@@ -144,7 +145,7 @@ impl Repairs {
     }
 }
 
-fn report_repair(node: &Arc<Node>, kind: &str, text: &str) {
+fn report_repair(node: &Arc<Node>, kind: EventKind, text: &str) {
     tracing::warn!("{text}");
     record_event(node, kind, text.to_owned());
 }

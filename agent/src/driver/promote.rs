@@ -13,7 +13,7 @@ use super::node::{ManagedServer, Node, server_conf, server_of};
 use super::restore;
 use super::state::BackgroundTask;
 use crate::integrations::HookEvent;
-use agent_core::cluster::{Cause, ClusterState, Command, SlotPlan};
+use agent_core::cluster::{Cause, ClusterState, Command, EventKind, SlotPlan};
 use agent_core::ids::Epoch;
 use agent_core::time::WallTime;
 use agent_decide::node::{Conf, Grant, Outcome, PromotionProgress, PromotionStep, Recovery};
@@ -148,7 +148,7 @@ impl Promoter<'_> {
                 .replay_to(reported_wal_end, PROMOTION_STALL_TIMEOUT)
                 .await;
             if let Err(error @ PgError::DamagedWal { .. }) = &replayed {
-                record_event(self.node, "wal-damaged", error.to_string());
+                record_event(self.node, EventKind::WalDamaged, error.to_string());
                 // PostgreSQL can keep rereading the damaged record instead of streaming it again.
                 self.node.record(Outcome::ReinitRequested(true));
             }

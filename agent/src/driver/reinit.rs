@@ -10,7 +10,7 @@ use super::error::{PerformError, ReinitError};
 use super::node::{ManagedServer, Node};
 use super::reinit_check::{check_reinit, check_safe_to_delete};
 use super::state::ReinitRequest;
-use agent_core::cluster::{Command, ProcedureCommand};
+use agent_core::cluster::{Command, EventKind, ProcedureCommand};
 use agent_core::ids::Epoch;
 use agent_core::view::Upstream;
 use agent_decide::node::{Outcome, REINIT_REQUESTED};
@@ -93,7 +93,7 @@ pub(super) async fn set_data_aside(
             }
         } else if request.is_some() {
             node.record(Outcome::ReinitRequested(false));
-            record_event(node, "reinit-failed", error.to_string());
+            record_event(node, EventKind::ReinitFailed, error.to_string());
         }
     }
     result
@@ -137,7 +137,7 @@ async fn stop_and_move_data(
     }
     check_primary_unchanged(node, epoch)?;
     if request.is_some() {
-        record_event(node, "reinit-started", why.to_owned());
+        record_event(node, EventKind::ReinitStarted, why.to_owned());
     }
     if server.instance.postmaster().borrow().is_some() {
         stop_or_kill(server).await?;
@@ -158,7 +158,7 @@ async fn stop_and_move_data(
     let suffix = if delete { " and is being deleted" } else { "" };
     record_event(
         node,
-        "data-set-aside",
+        EventKind::DataSetAside,
         format!("{why}: the old data directory is {}{suffix}", path.display()),
     );
     // The node now follows no epoch's history (`None`), and its directory is not marked as broken (`false`).

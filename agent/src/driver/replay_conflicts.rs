@@ -9,7 +9,7 @@ use super::error::TaskError;
 use super::node::{Node, server_of};
 use super::node_loop::MAX_REPORT_AGE;
 use super::state::BackgroundTask;
-use agent_core::cluster::ClusterState;
+use agent_core::cluster::{ClusterState, EventKind};
 use agent_core::view::PgObservation;
 use agent_decide::node::{ReplayUrgency, replay_urgency};
 use std::collections::BTreeSet;
@@ -64,7 +64,7 @@ async fn unblock(node: Arc<Node>) -> Result<(), TaskError> {
             "sessions terminated because they blocked replay during a change of primary: {}",
             terminated.len()
         );
-        record_event(&node, "readers-terminated", text);
+        record_event(&node, EventKind::ReadersTerminated, text);
     }
     Ok(())
 }

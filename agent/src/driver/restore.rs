@@ -12,7 +12,7 @@ use super::actions::proposals::record_event;
 use super::error::PerformError;
 use super::node::{Node, run_blocking, server_of};
 use super::restore_marker::{AsideCondition, RestoreMarker};
-use agent_core::cluster::{Command, ProcedureKind, RestoreCommand, RestoreTarget};
+use agent_core::cluster::{Command, EventKind, ProcedureKind, RestoreCommand, RestoreTarget};
 use agent_core::ids::RequestId;
 use agent_decide::node::{DataState, RestoredData};
 use agent_ports::{ActiveRecoveryPlan, Restores};
@@ -250,7 +250,7 @@ pub(super) async fn revert_restore(node: Arc<Node>, id: RequestId) -> Result<(),
     set_marker(&node, None).await?;
     record_event(
         &node,
-        "old-data-back",
+        EventKind::OldDataReturned,
         "the data directory from before the restore is back in place".to_owned(),
     );
     Ok(())
@@ -266,7 +266,7 @@ pub(super) async fn keep_restored_data(node: &Arc<Node>) -> Result<(), PerformEr
     if let Some(aside) = &marker.aside {
         record_event(
             node,
-            "restored-data-kept",
+            EventKind::RestoredDataKept,
             format!(
                 "the data directory from before the restore is in {}; delete it when you no longer need it",
                 aside.display()

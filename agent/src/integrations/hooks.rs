@@ -7,7 +7,7 @@
 //! crash.
 
 use agent_config::{Hook, HookEvent};
-use agent_core::cluster::Command;
+use agent_core::cluster::{Command, EventKind};
 use agent_core::ids::Epoch;
 use agent_ports::Consensus;
 use agent_ports::wall_time::stamp;
@@ -178,17 +178,17 @@ async fn run_all(
             });
             tracing::info!(program = %hook.program.display(), event = event.moment.name(), epoch = %event.epoch, outcome, "hook");
             let state = consensus.state();
-            let command = Command::Note {
-                kind: "hook".to_owned(),
-                text: format!(
+            let command = Command::note(
+                EventKind::Hook,
+                format!(
                     "{}: {} for {} in epoch {}: {outcome}",
                     state.name_of(consensus.node_id()),
                     hook.program.display(),
                     event.moment.name(),
                     event.epoch
                 ),
-                at: stamp(),
-            };
+                stamp(),
+            );
             let consensus = consensus.clone();
             // The next hook must not wait for a Raft leader.
             tokio::spawn(async move {

@@ -15,10 +15,12 @@
 
 mod archive;
 mod fencing;
+mod member;
 mod slots;
 
 pub use archive::{ArchiveReport, Recoverable};
 pub use fencing::{FenceLayer, FenceLayerState, FencingReport, WatchdogReport, WatchdogState};
+pub use member::{MemberRole, MemberState};
 pub use slots::{
     MissingSlots, SLOT_PREFIX, SlotObstacle, UPGRADE_SLOT_PREFIX, describe_missing_slots, is_internal_slot,
     is_table_sync_slot,

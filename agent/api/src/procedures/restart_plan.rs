@@ -8,7 +8,7 @@
 //! primary.
 
 use crate::{cluster_status, errors};
-use agent_core::cluster::{RestartCandidate, RestartPlan, RestartSelection};
+use agent_core::cluster::{MemberKind, RestartCandidate, RestartPlan, RestartSelection};
 use agent_core::ids::NodeId;
 use agent_core::view::{ClusterView, NodeReport, Progress, Server};
 use agent_ports::{Consensus, Overview};
@@ -39,7 +39,7 @@ pub(super) async fn plan(
         if members.is_empty() {
             return Err(Status::unavailable("this agent is starting up"));
         }
-        members.retain(|member| member.kind != "witness");
+        members.retain(|member| member.kind != MemberKind::Witness.name());
         if let Some(name) = request
             .nodes
             .iter()

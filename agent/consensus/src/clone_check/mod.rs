@@ -19,7 +19,7 @@ use crate::context::RpcContext;
 use crate::identity::Identity;
 use crate::node::{Node, wall_time};
 use crate::store::{self, OpenError};
-use agent_core::cluster::{ClusterState, Command};
+use agent_core::cluster::{ClusterState, Command, EventKind};
 use agent_core::ids::NodeId;
 use assess::{Conflict, IdentityClaim, Replies, Verdict};
 use location::{Location, Start};
@@ -271,14 +271,14 @@ async fn record_refusal(
         tracing::error!(%error, "could not write file \"{}\"", marker.display());
     }
     let member = &context.config.member;
-    let event = Command::Note {
-        kind: "clone-refused".to_owned(),
-        text: format!(
+    let event = Command::note(
+        EventKind::CloneRefused,
+        format!(
             "{}: refused the agent at {}, whose state directory is a copy: {reason}",
             member.name, member.peer
         ),
-        at: wall_time(),
-    };
+        wall_time(),
+    );
     if !record_event(context, claim, replies, event).await {
         tracing::warn!("could not record the event \"clone-refused\": the Raft leader is not reachable");
     }

@@ -4,7 +4,7 @@
 use crate::driver::error::TaskError;
 use crate::driver::node::Node;
 use crate::driver::retry_log::{Failures, warn_if};
-use agent_core::cluster::{Command, Rejected};
+use agent_core::cluster::{Command, EventKind, Rejected};
 use agent_ports::ProposeError;
 use agent_ports::wall_time::stamp as wall;
 use std::sync::Arc;
@@ -44,24 +44,19 @@ pub(super) async fn propose(node: Arc<Node>, command: Command) -> Result<(), Tas
     }
 }
 
-/// Records a cluster event for operators, in the background. `kind` is its machine-readable ID, and `text` gets this
-/// node's name as a prefix.
-pub fn record_event(node: &Arc<Node>, kind: &str, text: String) {
+/// Records a cluster event for operators, in the background. `text` gets this node's name as a prefix.
+pub fn record_event(node: &Arc<Node>, kind: EventKind, text: String) {
     spawn_event(node, kind, text);
 }
 
 /// Like [`record_event`], but first waits for as long as a commit takes while the cluster has a Raft leader.
-pub async fn record_event_and_wait(node: &Arc<Node>, kind: &str, text: String) {
+pub async fn record_event_and_wait(node: &Arc<Node>, kind: EventKind, text: String) {
     let _ = tokio::time::timeout(Duration::from_millis(250), spawn_event(node, kind, text)).await;
 }
 
-fn spawn_event(node: &Arc<Node>, kind: &str, text: String) -> tokio::task::JoinHandle<()> {
+fn spawn_event(node: &Arc<Node>, kind: EventKind, text: String) -> tokio::task::JoinHandle<()> {
     let text = format!("{}: {text}", node.consensus.state().name_of(node.id()));
-    let command = Command::Note {
-        kind: kind.to_owned(),
-        text,
-        at: wall(),
-    };
+    let command = Command::note(kind, text, wall());
     let node = node.clone();
     tokio::spawn(async move {
         if let Err(error) = propose_until_committed(&node, command).await {

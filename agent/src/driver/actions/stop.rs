@@ -9,6 +9,7 @@ use crate::driver::error::PerformError;
 use crate::driver::node::{AppliedConf, ManagedServer, Node};
 use crate::driver::start::{StartAs, start_locked};
 use crate::integrations::HookEvent;
+use agent_core::cluster::EventKind;
 use agent_core::ids::{Epoch, RequestId};
 use agent_core::view::Server;
 use agent_decide::node::{Conf, Outcome};
@@ -102,7 +103,7 @@ fn report_kill(node: &Arc<Node>, error: &impl std::fmt::Display, was_failing: bo
     node.lock_state().restart.killed_for = restart.map(|restart| restart.request.clone());
     record_event(
         node,
-        "shutdown-stalled",
+        EventKind::ShutdownStalled,
         format!("killed the server during its shutdown: {error}"),
     );
 }

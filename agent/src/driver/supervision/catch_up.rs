@@ -6,7 +6,7 @@
 
 use crate::driver::actions::proposals::record_event;
 use crate::driver::node::{AppliedConf, ManagedServer, Node, server_conf};
-use agent_core::cluster::CatchUp;
+use agent_core::cluster::{CatchUp, EventKind};
 use agent_core::ids::Epoch;
 use agent_core::view::Server;
 use agent_decide::node::Conf;
@@ -77,7 +77,7 @@ pub(super) async fn stream(
     } else if wait_for_end(node, server, epoch, request, conf).await {
         let size = Size(request.end.lsn.bytes_since(start.lsn));
         let text = format!("fetched {size} of WAL from node \"{source}\" before the failover");
-        record_event(node, "caught-up", text);
+        record_event(node, EventKind::CaughtUp, text);
     } else {
         tracing::info!(source, "stopped catching up before reaching the end of WAL");
     }

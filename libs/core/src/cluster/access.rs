@@ -3,6 +3,7 @@
 //!
 //! The record includes only the credentials that were reported to the cluster.
 
+use super::EventKind;
 use super::outcome::{Applied, Outcome, conflict};
 use super::state::{ClusterState, Secrets};
 use crate::time::WallTime;
@@ -72,14 +73,18 @@ impl ClusterState {
                 self.credentials.granted.insert(name.to_owned(), granted);
                 self.record_event(
                     at,
-                    "access-granted",
+                    EventKind::AccessGranted,
                     format!("credential \"{name}\" was issued with role \"{role}\""),
                 );
             }
             CredentialChange::Revoked => {
                 self.credentials.granted.remove(name);
                 self.credentials.revoked.insert(name.to_owned(), at);
-                self.record_event(at, "access-revoked", format!("access of \"{name}\" was revoked"));
+                self.record_event(
+                    at,
+                    EventKind::AccessRevoked,
+                    format!("access of \"{name}\" was revoked"),
+                );
             }
             CredentialChange::Joined { invited } => {
                 if self
@@ -97,7 +102,7 @@ impl ClusterState {
                 self.credentials.granted.remove(name);
                 self.record_event(
                     at,
-                    "invitation-used",
+                    EventKind::InvitationUsed,
                     format!("node \"{name}\" received the cluster secret"),
                 );
             }
@@ -121,7 +126,7 @@ impl ClusterState {
         self.secrets = secrets.clone();
         self.record_event(
             at,
-            "passwords-changed",
+            EventKind::PasswordsChanged,
             "the passwords of the agents' database roles were changed".to_owned(),
         );
         Ok(Applied::Done)

@@ -13,8 +13,8 @@ use super::id_allocation::next_node_id;
 use super::outcome::{Applied, Outcome, conflict};
 use super::state::{MAX_HISTORY, MAX_REQUESTS};
 use super::{
-    AUTO, Cause, ClusterState, Command, EpochChange, EpochRecord, MemberKind, Pause, Promotion, Settings,
-    SitePhase, StandbyClusterState, SwitchoverOutcome, promotion_gate,
+    AUTO, Cause, ClusterState, Command, EpochChange, EpochRecord, EventKind, MemberKind, Pause, Promotion,
+    Settings, SitePhase, StandbyClusterState, SwitchoverOutcome, promotion_gate,
 };
 use crate::ids::{NodeId, RequestId};
 use crate::schedule::TIME_ZONE_LEVEL;
@@ -131,7 +131,7 @@ impl ClusterState {
                     self.system_id = Some(*system_id);
                     self.record_event(
                         *at,
-                        "database-created",
+                        EventKind::DatabaseCreated,
                         format!(
                             "the data directory of node \"{}\" has system identifier {system_id}",
                             self.name_of(*node)
@@ -169,14 +169,18 @@ impl ClusterState {
                     since: *at,
                     until: *until,
                 });
-                self.record_event(*at, "paused", reason.clone());
+                self.record_event(*at, EventKind::Paused, reason.clone());
                 Ok(Applied::Done)
             }
             Command::Resume { at, .. } => {
                 if self.pause.take().is_none() {
                     return Ok(Applied::Unchanged);
                 }
-                self.record_event(*at, "resumed", "automatic failover is enabled again".to_owned());
+                self.record_event(
+                    *at,
+                    EventKind::Resumed,
+                    "automatic failover is enabled again".to_owned(),
+                );
                 Ok(Applied::Done)
             }
             Command::Maintenance {
@@ -247,7 +251,7 @@ impl ClusterState {
             } => Ok(self.record_slots(*epoch, present, dropped)),
             Command::RecordStop { epoch, why, at } => self.record_stop(*epoch, why, *at),
             Command::Note { kind, text, at } => {
-                self.record_event(*at, kind, text.clone());
+                self.append_event(*at, kind, text.clone());
                 Ok(Applied::Done)
             }
         }
@@ -275,7 +279,7 @@ impl ClusterState {
         self.creator = Some(node);
         self.record_event(
             at,
-            "creator-chosen",
+            EventKind::BootstrapNodeChosen,
             format!(
                 "node \"{}\" was chosen to bootstrap the cluster",
                 self.name_of(node)
@@ -344,7 +348,7 @@ impl ClusterState {
         self.sync.push(change.sync.clone());
         self.record_event(
             change.at,
-            "epoch-granted",
+            EventKind::EpochGranted,
             format!(
                 "epoch {epoch} granted to node \"{}\" ({}): {}",
                 self.name_of(change.to),
@@ -429,7 +433,7 @@ impl ClusterState {
         let holder = self.holder.map(|node| self.name_of(node)).unwrap_or_default();
         self.record_event(
             at,
-            "gate-opened",
+            EventKind::ClientGateOpened,
             format!("node \"{holder}\" is accepting writes in epoch {}", self.epoch),
         );
         Ok(Applied::Done)
@@ -483,7 +487,7 @@ impl ClusterState {
             0 | 1 => format!("version {}", self.settings.version),
             _ => self.record_settings_change(before, by, at),
         };
-        self.record_event(at, "settings-changed", event_text);
+        self.record_event(at, EventKind::SettingsChanged, event_text);
         Ok(Applied::Done)
     }
 }

@@ -4,7 +4,7 @@
 //! released name that means "outdated change".
 
 use super::outcome::{Outcome, conflict};
-use super::{Applied, ClusterState};
+use super::{Applied, ClusterState, EventKind};
 use crate::time::WallTime;
 use crate::view::NodeReport;
 use serde::{Deserialize, Serialize};
@@ -92,10 +92,10 @@ impl ClusterState {
 
     pub(super) fn set_clients(&mut self, requested: ClientAdmission, at: WallTime) {
         match (&self.clients.refused, &requested.refused) {
-            (None, Some(why)) => self.record_event(at, "clients-refused", why.clone()),
+            (None, Some(why)) => self.record_event(at, EventKind::ClientsRefused, why.clone()),
             (Some(_), None) => self.record_event(
                 at,
-                "clients-admitted",
+                EventKind::ClientsAdmitted,
                 "client connections are accepted again, subject to pg_hba.conf".to_owned(),
             ),
             (Some(_), Some(_)) | (None, None) => {}

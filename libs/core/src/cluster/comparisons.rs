@@ -4,7 +4,7 @@
 //! comparisons that together read every table once.
 
 use super::outcome::{Outcome, conflict};
-use super::{Applied, ClusterState};
+use super::{Applied, ClusterState, EventKind};
 use crate::ids::NodeId;
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
@@ -94,9 +94,9 @@ impl ClusterState {
         self.jobs.comparisons.push(record.clone());
         self.jobs.comparisons.sort_by_key(|record| record.standby);
         let kind = if record.differences.is_empty() {
-            "comparison-ended"
+            EventKind::ComparisonEnded
         } else {
-            "data-differs"
+            EventKind::DataDiffers
         };
         self.record_event(record.ended, kind, record.summary.clone());
         Ok(Applied::Done)

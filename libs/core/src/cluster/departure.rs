@@ -4,7 +4,7 @@
 //! acknowledged commit, and needs no lease. See "Running without the agents" in `docs/safety.md`.
 
 use super::outcome::{Outcome, conflict};
-use super::{Applied, ClusterState, Command, MemberKind, Rejected, SyncMode};
+use super::{Applied, ClusterState, Command, EventKind, MemberKind, Rejected, SyncMode};
 use crate::ids::{Epoch, NodeId};
 use crate::time::WallTime;
 use crate::view::{NodeReport, Server, Upstream};
@@ -139,7 +139,7 @@ impl ClusterState {
             "the cluster leaves pgctl; node \"{}\" stays the primary",
             self.name_of(departure.primary)
         );
-        self.record_event(departure.since, "leaving", text);
+        self.record_event(departure.since, EventKind::Leaving, text);
         Ok(Applied::Done)
     }
 

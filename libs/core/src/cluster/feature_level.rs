@@ -10,7 +10,8 @@
 
 use super::outcome::{Outcome, conflict};
 use super::{
-    AUTO, Applied, Cause, ClusterState, Command, EpochChange, ProcedureCommand, Rejected, promotion_gate,
+    AUTO, Applied, Cause, ClusterState, Command, EpochChange, EventKind, ProcedureCommand, Rejected,
+    promotion_gate,
 };
 use crate::reason::Reason;
 use crate::time::WallTime;
@@ -169,7 +170,7 @@ impl ClusterState {
         }
         self.record_event(
             at,
-            "feature-level-raised",
+            EventKind::FeatureLevelRaised,
             format!("all agents support feature level {level}; older agents can no longer join"),
         );
         // Suggest `auto` if it would wait for more synchronous standbys than the configured number.
@@ -179,7 +180,7 @@ impl ClusterState {
                 "\"sync_standbys\" remains {configured}, but {automatic} would tolerate more simultaneous \
                  node failures; consider \"pgctl config set sync_standbys=auto\""
             );
-            self.record_event(at, "more-standbys-could-be-waited-for", text);
+            self.record_event(at, EventKind::MoreSyncStandbysPossible, text);
         }
         Ok(Applied::Done)
     }

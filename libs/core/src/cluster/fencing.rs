@@ -6,7 +6,7 @@
 //! earlier epoch again.
 
 use super::outcome::{Outcome, conflict};
-use super::{Applied, ClusterState, Release};
+use super::{Applied, ClusterState, EventKind, Release};
 use crate::ids::{Epoch, NodeId};
 use crate::time::WallTime;
 use crate::view::FenceReceipt;
@@ -118,7 +118,11 @@ impl ClusterState {
             since: at,
         };
         self.fenced.insert(node, fence);
-        self.record_event(at, "fenced-by-hand", format!("{}: {reason}", self.name_of(node)));
+        self.record_event(
+            at,
+            EventKind::FencedManually,
+            format!("{}: {reason}", self.name_of(node)),
+        );
         Ok(Applied::Done)
     }
 
@@ -128,7 +132,7 @@ impl ClusterState {
         }
         self.record_event(
             at,
-            "unfenced",
+            EventKind::Unfenced,
             format!(
                 "node \"{}\" can run PostgreSQL and hold the lease again",
                 self.name_of(node)
@@ -162,7 +166,7 @@ impl ClusterState {
         }
         self.record_event(
             proof.at,
-            "turned-off",
+            EventKind::PoweredOff,
             format!(
                 "node \"{name}\", lease holder of epoch {}, was powered off by {} with {}",
                 proof.epoch, proof.by, proof.device

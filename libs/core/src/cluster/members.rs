@@ -5,7 +5,7 @@
 
 use super::id_allocation::next_node_id;
 use super::outcome::{Outcome, conflict};
-use super::{Applied, ClusterState, Member, StonithMode, SyncRule};
+use super::{Applied, ClusterState, EventKind, Member, StonithMode, SyncRule};
 use crate::ids::NodeId;
 use crate::time::WallTime;
 
@@ -41,7 +41,7 @@ impl ClusterState {
         self.apply_pending_tags();
         self.record_event(
             at,
-            "member-added",
+            EventKind::MemberAdded,
             format!("member \"{}\" was added with node ID {node}", member.name),
         );
         Ok(Applied::Member { node })
@@ -100,7 +100,7 @@ impl ClusterState {
         self.fenced.remove(&node);
         self.record_event(
             at,
-            "member-removed",
+            EventKind::MemberRemoved,
             format!("member \"{name}\" with node ID {node} was removed"),
         );
         Ok(Applied::Done)
@@ -246,7 +246,7 @@ impl ClusterState {
         let state = if on { "in" } else { "out of" };
         self.record_event(
             at,
-            "maintenance",
+            EventKind::Maintenance,
             format!("node \"{}\" is {state} maintenance", self.name_of(node)),
         );
         Ok(Applied::Done)

@@ -20,6 +20,7 @@ mod client_admission;
 mod command;
 mod comparisons;
 mod departure;
+mod events;
 mod failover_risk;
 mod feature_level;
 mod fencing;
@@ -74,6 +75,7 @@ pub use comparisons::{
     COMPARE_ROLE, COMPARISON_LEVEL, ComparisonRecord, DataDifference, Rotation, TablePosition,
 };
 pub use departure::{Departure, LEFT_ARCHIVE_PREFIX, LastPrimary};
+pub use events::{Event, EventKind};
 pub use failover_risk::{FailoverRisk, failover_risk};
 pub use feature_level::{FEATURE_LEVEL, GateDecision};
 pub use fencing::self_fencing_proof;
@@ -111,7 +113,7 @@ pub use settings_keys::{AssignError, BadValueReason, SETTING_KEYS, SettingKey, s
 pub use site::{SiteCommand, SitePhase, SourceSite, StandbyClusterState};
 pub use slot_fates::{LocalSlot, LocalSlotKind, SlotPlan};
 pub use state::{
-    ClusterState, EpochRecord, Event, ManualFailoverRequest, Member, MemberKind, Pause, Promotion, Secrets,
+    ClusterState, EpochRecord, ManualFailoverRequest, Member, MemberKind, Pause, Promotion, Secrets,
     Switchover, SwitchoverOutcome, SwitchoverPhase,
 };
 pub use successor::NoSuccessor;

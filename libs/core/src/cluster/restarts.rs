@@ -5,7 +5,8 @@
 
 use super::outcome::{Outcome, conflict};
 use super::{
-    Applied, ClusterState, MemberKind, ProcedureKind, Switchover, SwitchoverOutcome, SwitchoverPhase,
+    Applied, ClusterState, EventKind, MemberKind, ProcedureKind, Switchover, SwitchoverOutcome,
+    SwitchoverPhase,
 };
 use crate::ids::{NodeId, RequestId};
 use crate::time::WallTime;
@@ -163,7 +164,7 @@ impl ClusterState {
                         since: at,
                     });
                 }
-                self.record_event(at, "server-restarts", self.name_of(*node));
+                self.record_event(at, EventKind::ServerRestarting, self.name_of(*node));
                 Ok(Applied::Done)
             }
             RestartCommand::Done { node } if rolling.turn == Some(*node) => {
@@ -216,7 +217,7 @@ impl ClusterState {
         }
         let names: Vec<String> = rolling.left.iter().map(|node| self.name_of(*node)).collect();
         self.restart = Some(rolling);
-        self.record_event(at, "restart-ordered", names.join(", "));
+        self.record_event(at, EventKind::RestartRequested, names.join(", "));
         Ok(Applied::Done)
     }
 
@@ -224,7 +225,7 @@ impl ClusterState {
         let Some(rolling) = self.restart.take() else {
             return;
         };
-        self.record_event(at, "restart-ended", message.clone());
+        self.record_event(at, EventKind::RestartEnded, message.clone());
         self.last_restart = Some(RestartOutcome {
             request: rolling.request,
             succeeded,

@@ -8,7 +8,7 @@
 //! completes it (`Cause::Restore`).
 
 use super::outcome::{Outcome, conflict};
-use super::{Applied, ClusterState, EpochChange, MemberKind};
+use super::{Applied, ClusterState, EpochChange, EventKind, MemberKind};
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::time::WallTime;
 use pg_formats::{Lsn, Position, TimelineId};
@@ -337,7 +337,7 @@ impl ClusterState {
         });
         self.record_event(
             at,
-            "restore-begins",
+            EventKind::RestoreStarted,
             format!("in-place restore started on node \"{name}\"; stopping all servers"),
         );
         Ok(Applied::Done)
@@ -363,7 +363,7 @@ impl ClusterState {
         let name = self.name_of(node);
         self.record_event(
             at,
-            "restore-stopped",
+            EventKind::RestoreStopped,
             format!("writes have stopped; node \"{name}\" is setting its data directory aside and restoring"),
         );
         Ok(Applied::Done)
@@ -399,7 +399,7 @@ impl ClusterState {
             reached.position, reached.backup
         );
         running.reached = Some(reached);
-        self.record_event(at, "restore-reached", text);
+        self.record_event(at, EventKind::RestoreReached, text);
         Ok(Applied::Done)
     }
 
@@ -413,7 +413,7 @@ impl ClusterState {
             return Ok(Applied::Unchanged);
         }
         running.last_error = Some(why.clone());
-        self.record_event(at, "restore-trouble", why);
+        self.record_event(at, EventKind::RestoreError, why);
         Ok(Applied::Done)
     }
 
@@ -434,7 +434,11 @@ impl ClusterState {
         running.round = running.round.saturating_add(1);
         running.phase = RestorePhase::Restoring;
         running.last_error = None;
-        self.record_event(at, "restore-steps", "recovering to a new target".to_owned());
+        self.record_event(
+            at,
+            EventKind::RestoreTargetChanged,
+            "recovering to a new target".to_owned(),
+        );
         Ok(Applied::Done)
     }
 
@@ -456,7 +460,7 @@ impl ClusterState {
         running.phase = RestorePhase::Committing;
         self.record_event(
             at,
-            "restore-commits",
+            EventKind::RestoreCommitting,
             "transactions after the recovery target are discarded".to_owned(),
         );
         Ok(Applied::Done)
@@ -475,9 +479,9 @@ impl ClusterState {
 
     fn end_restore(&mut self, running: &InPlaceRestore, committed: bool, message: String, at: WallTime) {
         let kind = if committed {
-            "restore-committed"
+            EventKind::RestoreCommitted
         } else {
-            "restore-aborted"
+            EventKind::RestoreAborted
         };
         self.record_event(at, kind, message.clone());
         self.restores.past.push(PastRestore {

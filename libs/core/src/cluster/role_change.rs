@@ -6,8 +6,8 @@
 
 use super::outcome::{Outcome, conflict};
 use super::{
-    Applied, ClusterState, ManualFailoverRequest, MemberKind, ProcedureKind, Switchover, SwitchoverOutcome,
-    SwitchoverPhase,
+    Applied, ClusterState, EventKind, ManualFailoverRequest, MemberKind, ProcedureKind, Switchover,
+    SwitchoverOutcome, SwitchoverPhase,
 };
 use crate::ids::{NodeId, RequestId};
 use crate::time::WallTime;
@@ -71,7 +71,7 @@ impl ClusterState {
         });
         self.record_event(
             at,
-            "switchover-started",
+            EventKind::SwitchoverStarted,
             format!(
                 "from node \"{}\" to node \"{}\"",
                 self.name_of(from),
@@ -105,7 +105,7 @@ impl ClusterState {
         let Some(running) = self.switchover.take_if(|running| running.request == *request) else {
             return Ok(Applied::Unchanged);
         };
-        self.record_event(at, "switchover-aborted", why.to_owned());
+        self.record_event(at, EventKind::SwitchoverAborted, why.to_owned());
         self.last_switchover = Some(SwitchoverOutcome {
             request: running.request,
             from: running.from,
@@ -136,7 +136,7 @@ impl ClusterState {
         {
             return Applied::Unchanged;
         }
-        self.record_event(at, "failover-order-dropped", why.to_owned());
+        self.record_event(at, EventKind::FailoverRequestCanceled, why.to_owned());
         Applied::Done
     }
 
@@ -192,7 +192,7 @@ impl ClusterState {
         });
         self.record_event(
             at,
-            "failover-ordered",
+            EventKind::FailoverRequested,
             format!("manual failover to node \"{}\" was requested", self.name_of(to)),
         );
         Ok(Applied::Done)

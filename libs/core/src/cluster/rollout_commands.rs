@@ -11,8 +11,8 @@
 use super::outcome::{Outcome, conflict};
 use super::rollout::{MAX_PAST_ROLLOUTS, MESSAGE_MAX};
 use super::{
-    Applied, ClusterState, PROCEDURE_LEVEL, ProcedureKind, Rejected, Rollout, RolloutCommand, RolloutPhase,
-    RolloutPlan, StepIntent, StepReport,
+    Applied, ClusterState, EventKind, PROCEDURE_LEVEL, ProcedureKind, Rejected, Rollout, RolloutCommand,
+    RolloutPhase, RolloutPlan, StepIntent, StepReport,
 };
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::time::WallTime;
@@ -161,7 +161,7 @@ impl ClusterState {
             counted(plan.steps.len(), "step"),
             plan.database
         );
-        self.record_event(at, "rollout-started", text);
+        self.record_event(at, EventKind::RolloutStarted, text);
         Ok(Applied::Done)
     }
 
@@ -193,7 +193,7 @@ impl ClusterState {
         rollout.ended = Some(at);
         rollout.message = format!("aborted: {why}; run \"pgctl ddl janitor\" to find what it left behind");
         let text = rollout.message.clone();
-        self.record_event(at, "rollout-aborted", text);
+        self.record_event(at, EventKind::Rollout(RolloutPhase::Aborted), text);
     }
 
     fn current_rollout(&mut self, id: &RequestId) -> Result<&mut Rollout, Rejected> {
@@ -223,7 +223,7 @@ impl ClusterState {
         rollout.phase = phase;
         message.clone_into(&mut rollout.message);
         let text = format!("{}: {message}", rollout.plan.name);
-        self.record_event(at, &format!("rollout-{}", phase.name()), text);
+        self.record_event(at, EventKind::Rollout(phase), text);
         Ok(Applied::Done)
     }
 
@@ -288,7 +288,7 @@ impl ClusterState {
         })?;
         self.record_event(
             at,
-            "rollout-failed",
+            EventKind::Rollout(RolloutPhase::Failed),
             format!("step {}: {why}", step.saturating_add(1)),
         );
         Ok(outcome)
@@ -328,14 +328,14 @@ impl ClusterState {
                     "reverted {}: a later part of the statement was rejected",
                     counted(missing_steps, "step")
                 );
-                self.record_event(at, "rollout-steps-taken-back", text);
+                self.record_event(at, EventKind::RolloutStepsReverted, text);
             }
             Some(missing_steps) => {
                 let text = format!(
                     "repeating {} lost in a failover",
                     counted(missing_steps, "completed step")
                 );
-                self.record_event(at, "rollout-steps-lost", text);
+                self.record_event(at, EventKind::RolloutStepsLost, text);
             }
             None => {}
         }
@@ -368,7 +368,7 @@ impl ClusterState {
             rollout.fingerprint = truncate_text(fingerprint);
             Ok(Applied::Done)
         })?;
-        self.record_event(at, &format!("rollout-{}", phase.name()), message);
+        self.record_event(at, EventKind::Rollout(phase), message);
         Ok(Applied::Done)
     }
 }

@@ -10,7 +10,7 @@
 //! The stored format and the public event and error IDs say `duty` for a job and `order` for a request.
 
 use super::outcome::{Outcome, conflict};
-use super::{Applied, ClusterState, ComparisonRecord, MemberKind, Settings};
+use super::{Applied, ClusterState, ComparisonRecord, EventKind, MemberKind, Settings};
 use crate::ids::NodeId;
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
@@ -307,7 +307,7 @@ impl ClusterState {
         if self.jobs.requested.contains_key(&kind) {
             return Applied::Unchanged;
         }
-        self.record_event(at, &format!("{}-ordered", kind.name()), why.to_owned());
+        self.record_event(at, EventKind::JobRequested(kind), why.to_owned());
         let why = why.to_owned();
         self.jobs.requested.insert(kind, JobRequest { at, why });
         Applied::Done
@@ -355,10 +355,10 @@ impl ClusterState {
             self.name_of(job.node),
             job.attempt
         );
-        let kind = format!("{}-begins", job.kind.name());
+        let kind = EventKind::JobStarted(job.kind);
         let at = job.claimed_at;
         self.jobs.running.insert(job.kind, job);
-        self.record_event(at, &kind, text);
+        self.record_event(at, kind, text);
         Ok(Applied::Done)
     }
 
@@ -431,18 +431,11 @@ impl ClusterState {
     }
 
     fn record_job_result(&mut self, record: JobRecord) {
-        let outcome = match record.outcome {
-            JobOutcome::Done => "complete",
-            JobOutcome::Failed => "failed",
-            JobOutcome::Lost => "lost",
-            JobOutcome::Skipped => "skipped",
-            JobOutcome::Alarm => "alarm",
-        };
         let parts = [record.result_id(), record.node.as_str(), record.text.as_str()];
         let parts: Vec<&str> = parts.into_iter().filter(|part| !part.is_empty()).collect();
         self.record_event(
             record.ended,
-            &format!("{}-{outcome}", record.kind.name()),
+            EventKind::JobEnded(record.kind, record.outcome),
             parts.join(": "),
         );
         self.jobs.records.push_back(record);

@@ -1,7 +1,7 @@
 //! Switchovers (planned changes of primary) that an operator has scheduled for a later time.
 
 use super::outcome::{Outcome, conflict};
-use super::{Applied, ClusterState, MemberKind};
+use super::{Applied, ClusterState, EventKind, MemberKind};
 use crate::ids::{NodeId, RequestId};
 use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
@@ -37,7 +37,7 @@ impl ClusterState {
             if self.planned_switchover.take().is_none() {
                 return Ok(Applied::Unchanged);
             }
-            self.record_event(at, "planned-switchover-dropped", why.to_owned());
+            self.record_event(at, EventKind::PlannedSwitchoverCanceled, why.to_owned());
             return Ok(Applied::Done);
         };
         let target = planned
@@ -56,7 +56,7 @@ impl ClusterState {
         let due = utc(i64::try_from(planned.due.0 / 1_000).unwrap_or(i64::MAX));
         self.record_event(
             at,
-            "switchover-planned",
+            EventKind::SwitchoverPlanned,
             format!("to {to}, at {} {} UTC", due.date(), due.time()),
         );
         Ok(Applied::Done)

@@ -13,7 +13,9 @@
 //! received from the source.
 
 use super::outcome::{Outcome, conflict};
-use super::{Applied, ClusterState, MemberKind, PROCEDURE_LEVEL, ProcedureKind, Rejected, UPGRADE_LEVEL};
+use super::{
+    Applied, ClusterState, EventKind, MemberKind, PROCEDURE_LEVEL, ProcedureKind, Rejected, UPGRADE_LEVEL,
+};
 use crate::ids::{Epoch, NodeId};
 use crate::time::WallTime;
 use redact::Secret;
@@ -142,7 +144,11 @@ impl ClusterState {
             if following.phase == SitePhase::TakingOver {
                 following.phase = SitePhase::Following;
             }
-            self.record_event(at, "site-changed", format!("the source cluster is now {site}"));
+            self.record_event(
+                at,
+                EventKind::SiteChanged,
+                format!("the source cluster is now {site}"),
+            );
             return Ok(Applied::Done);
         }
         self.check_no_conflict(ProcedureKind::SiteFollow)?;
@@ -161,7 +167,7 @@ impl ClusterState {
         });
         self.record_event(
             at,
-            "site-follows",
+            EventKind::SiteFollowing,
             format!("shutting down the primary to become a standby cluster of {site}"),
         );
         Ok(Applied::Done)
@@ -204,7 +210,7 @@ impl ClusterState {
                 self.cancel_job(job, why, at);
             }
         }
-        self.record_event(at, "site-stopped", text);
+        self.record_event(at, EventKind::SiteStopped, text);
         Ok(Applied::Done)
     }
 
@@ -227,7 +233,7 @@ impl ClusterState {
             "node \"{}\" streams from the source cluster and is the upstream of the other nodes",
             self.name_of(node)
         );
-        self.record_event(at, "site-led", text);
+        self.record_event(at, EventKind::SiteLeaderChosen, text);
         Ok(Applied::Done)
     }
 
@@ -254,7 +260,7 @@ impl ClusterState {
         }
         self.record_event(
             at,
-            "site-takes-over",
+            EventKind::SitePromoting,
             "stopping replication from the source cluster for promotion".to_owned(),
         );
         Ok(Applied::Done)
@@ -265,7 +271,7 @@ impl ClusterState {
         if let Some(following) = self.following.take() {
             self.record_event(
                 at,
-                "site-left",
+                EventKind::SiteLeft,
                 format!(
                     "this cluster is no longer a standby cluster of {}",
                     following.site

@@ -7,7 +7,7 @@
 //! * A *synchronous rule* makes commits wait for `k` standbys out of the *synchronous set*.
 //! * The *feature level* is the protocol version that all agents understand.
 
-use super::{LeaseVoters, ManualFence, Replica, Settings, StonithProof, SyncRule};
+use super::{Event, LeaseVoters, ManualFence, Replica, Settings, StonithProof, SyncRule};
 use crate::ids::{DataId, Epoch, NodeId, RequestId};
 use crate::time::WallTime;
 use crate::view::StandbyConnection;
@@ -217,6 +217,17 @@ pub enum MemberKind {
     Witness,
 }
 
+impl MemberKind {
+    /// The name in the API.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            MemberKind::Data => "data",
+            MemberKind::Witness => "witness",
+        }
+    }
+}
+
 /// The passwords of the agents' database roles, generated at bootstrap.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secrets {
@@ -333,6 +344,17 @@ pub enum SwitchoverPhase {
     Stopping,
 }
 
+impl SwitchoverPhase {
+    /// The name in the API and in procedure records.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            SwitchoverPhase::Preparing => "preparing",
+            SwitchoverPhase::Stopping => "stopping",
+        }
+    }
+}
+
 /// How a switchover ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SwitchoverOutcome {
@@ -356,20 +378,8 @@ pub struct ManualFailoverRequest {
     pub since: WallTime,
 }
 
-/// An entry of `pgctl events`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Event {
-    /// Increases by one with each event of the cluster.
-    pub number: u64,
-    pub at: WallTime,
-    /// A stable kebab-case kind.
-    pub kind: String,
-    pub text: String,
-}
-
-/// The maximum length of `history`. The next two constants limit `events` and `requests`.
+/// The maximum length of `history`. The next constant limits `requests`.
 pub(super) const MAX_HISTORY: usize = 100;
-pub(super) const MAX_EVENTS: usize = 500;
 pub(super) const MAX_REQUESTS: usize = 100;
 
 impl ClusterState {
@@ -497,18 +507,5 @@ impl ClusterState {
             Some(data) => format!("{}_{data}", self.application_name_prefix(id, rule.epoch)),
             None => self.application_name_prefix(id, rule.epoch),
         })
-    }
-
-    pub(super) fn record_event(&mut self, at: WallTime, kind: &str, text: String) {
-        self.events.push_back(Event {
-            number: self.next_event,
-            at,
-            kind: kind.to_owned(),
-            text,
-        });
-        self.next_event += 1;
-        while self.events.len() > MAX_EVENTS {
-            self.events.pop_front();
-        }
     }
 }

@@ -4,14 +4,13 @@
 //! it, so the reason is stored with the epoch that ended. No decision depends on it.
 
 use super::outcome::Outcome;
-use super::{Applied, ClusterState, Command, EpochRecord};
+use super::{Applied, ClusterState, Command, EpochRecord, EventKind};
 use crate::ids::Epoch;
 use crate::time::WallTime;
 use std::time::Duration;
 
 /// The feature level from which the history stores stop reasons.
 const STOP_REASON_LEVEL: u64 = 4;
-const EVENT_KIND: &str = "primary-stopped";
 const MAX_REASON_CHARS: usize = 500;
 
 impl ClusterState {
@@ -22,11 +21,7 @@ impl ClusterState {
         let why: String = redact::text(why).chars().take(MAX_REASON_CHARS).collect();
         Some(match self.level >= STOP_REASON_LEVEL {
             true => Command::RecordStop { epoch, why, at },
-            false => Command::Note {
-                kind: EVENT_KIND.to_owned(),
-                text: record.describe_stop(&why),
-                at,
-            },
+            false => Command::note(EventKind::PrimaryStopped, record.describe_stop(&why), at),
         })
     }
 
@@ -41,7 +36,7 @@ impl ClusterState {
         };
         record.stop_reason = Some(why.to_owned());
         let text = record.describe_stop(why);
-        self.record_event(at, EVENT_KIND, text);
+        self.record_event(at, EventKind::PrimaryStopped, text);
         Ok(Applied::Done)
     }
 
@@ -141,7 +136,7 @@ mod tests {
         };
         report(&mut state, "signal 9");
         assert_eq!(state.history[0].stop_reason, None);
-        assert_eq!(state.events[0].kind, EVENT_KIND);
+        assert_eq!(state.events[0].kind, "primary-stopped");
     }
 
     #[test]

@@ -8,7 +8,7 @@
 //! `sync-walk-overtaken`, `walk` means such a change.
 
 use super::outcome::{Outcome, conflict};
-use super::{Applied, ClusterState, SyncRule, UPGRADE_LEVEL};
+use super::{Applied, ClusterState, EventKind, SyncRule, UPGRADE_LEVEL};
 use crate::time::WallTime;
 
 impl ClusterState {
@@ -42,9 +42,9 @@ impl ClusterState {
         self.record_event(
             at,
             if rule.k == 0 {
-                "sync-degraded"
+                EventKind::SyncDegraded
             } else {
-                "sync-changes"
+                EventKind::SyncChanging
             },
             text,
         );
@@ -73,7 +73,7 @@ impl ClusterState {
             return Ok(Applied::Unchanged);
         }
         self.sync = vec![rule.clone()];
-        self.record_event(at, "sync-changed", self.synchronous_standby_names(rule));
+        self.record_event(at, EventKind::SyncChanged, self.synchronous_standby_names(rule));
         Ok(Applied::Done)
     }
 }

@@ -4,7 +4,7 @@
 //! against split brain and lost commits does not depend on them.
 
 use super::outcome::{Outcome, conflict};
-use super::{Applied, ClusterState, MemberKind};
+use super::{Applied, ClusterState, EventKind, MemberKind};
 use crate::ids::NodeId;
 use crate::time::WallTime;
 use std::collections::BTreeMap;
@@ -276,7 +276,7 @@ impl ClusterState {
             .collect();
         self.record_event(
             at,
-            "member-tagged",
+            EventKind::MemberTagged,
             format!("{}: {}", self.name_of(node), message.join(", ")),
         );
         Ok(Applied::Done)

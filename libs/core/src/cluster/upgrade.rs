@@ -15,8 +15,8 @@
 
 use super::outcome::{Outcome, conflict};
 use super::{
-    Applied, ClientAdmission, ClusterState, ProcedureKind, TransferMode, UpgradeHealth, UpgradeOptions,
-    UpgradeUpdate,
+    Applied, ClientAdmission, ClusterState, EventKind, ProcedureKind, TransferMode, UpgradeHealth,
+    UpgradeOptions, UpgradeUpdate,
 };
 use crate::ids::{Epoch, NodeId, RequestId};
 use crate::time::WallTime;
@@ -337,7 +337,7 @@ impl ClusterState {
                     );
                     return Err(conflict("upgrade-under-way", message));
                 }
-                self.record_event(at, "upgrade-begins", format!("to PostgreSQL {to}"));
+                self.record_event(at, EventKind::UpgradeStarted, format!("to PostgreSQL {to}"));
                 self.upgrade = Some(Upgrade {
                     id: id.clone(),
                     to: *to,
@@ -396,7 +396,7 @@ impl ClusterState {
                     let suffix = suffix.map_or_else(String::new, |suffix| format!("; {suffix}"));
                     self.record_event(
                         at,
-                        "clients-moved",
+                        EventKind::ClientsMoved,
                         format!("writes were unavailable for {downtime_ms} ms{suffix}"),
                     );
                 }
@@ -418,7 +418,7 @@ impl ClusterState {
                 self.upgrade = None;
                 self.record_event(
                     at,
-                    "upgrade-given-up",
+                    EventKind::UpgradeAborted,
                     "the upgrade was aborted and cleaned up".to_owned(),
                 );
                 Ok(Applied::Done)
@@ -564,7 +564,7 @@ impl ClusterState {
         self.set_clients(ClientAdmission { sequence, refused }, at);
         self.record_event(
             at,
-            "upgrade",
+            EventKind::UpgradePhaseEntered,
             format!("to PostgreSQL {to}: {}{why}", phase.name()),
         );
         Ok(Applied::Done)

@@ -13,8 +13,8 @@ use super::{
 };
 use crate::cluster::outcome::{Outcome, conflict};
 use crate::cluster::{
-    Applied, ClusterState, JobKind, Rejected, RestartCommand, RestoreCommand, RolloutCommand, RolloutPhase,
-    SiteCommand, SwitchoverPhase, UpgradeCommand, UpgradeRequest,
+    Applied, ClusterState, EventKind, JobKind, Rejected, RestartCommand, RestoreCommand, RolloutCommand,
+    RolloutPhase, SiteCommand, SwitchoverPhase, UpgradeCommand, UpgradeRequest,
 };
 use crate::ids::{DataId, NodeId, RequestId};
 use crate::time::WallTime;
@@ -134,10 +134,10 @@ impl ClusterState {
         {
             self.procedures.rotation = None;
             match failure {
-                Some(why) => self.record_event(at, "passwords-not-applied", why.to_owned()),
+                Some(why) => self.record_event(at, EventKind::PasswordsNotApplied, why.to_owned()),
                 None => self.record_event(
                     at,
-                    "passwords-applied",
+                    EventKind::PasswordsApplied,
                     "all running servers use the new passwords".to_owned(),
                 ),
             }
@@ -247,9 +247,9 @@ impl ClusterState {
         stored.paused = paused;
         stored.step_since = at;
         let event = if paused {
-            "procedure-paused"
+            EventKind::ProcedurePaused
         } else {
-            "procedure-resumed"
+            EventKind::ProcedureResumed
         };
         self.record_event(
             at,
@@ -310,7 +310,7 @@ impl ClusterState {
                 // confirmed, and that confirmation ends the procedure.
                 // Without `following`, this is no longer a standby cluster.
                 self.following = None;
-                self.record_event(at, "site-follow-canceled", why);
+                self.record_event(at, EventKind::SiteFollowCanceled, why);
                 Ok(Applied::Done)
             }
             // Following the same source again withdraws the promotion.

@@ -8,7 +8,7 @@
 
 use super::{ProcedureKey, ProcedureKind};
 use crate::cluster::outcome::{Outcome, conflict};
-use crate::cluster::{Applied, ClusterState, MemberKind, SitePhase};
+use crate::cluster::{Applied, ClusterState, EventKind, MemberKind, SitePhase};
 use crate::ids::{DataId, Epoch, NodeId, RequestId};
 use crate::time::WallTime;
 use crate::view::PgObservation;
@@ -77,7 +77,7 @@ impl ClusterState {
         self.procedures.reinits.insert(node, reinit);
         self.record_event(
             at,
-            "reinit-requested",
+            EventKind::ReinitRequested,
             format!("node \"{name}\" will be reinitialized"),
         );
         Ok(Applied::Done)
@@ -117,10 +117,10 @@ impl ClusterState {
         let name = self.name_of(node);
         match failure {
             // Released versions of `pgctl reinit` wait for this event and prefix.
-            Some(why) => self.record_event(at, "reinit-failed", format!("{name}: {why}")),
+            Some(why) => self.record_event(at, EventKind::ReinitFailed, format!("{name}: {why}")),
             None => self.record_event(
                 at,
-                "reinit-completed",
+                EventKind::ReinitCompleted,
                 format!("node \"{name}\" was reinitialized and is streaming"),
             ),
         }

@@ -6,7 +6,7 @@
 //! cluster.
 
 use super::{ErrorClass, ProcedureKey, ProcedureKind, ProcedureRecord, ProcedureState, ReinitPhase};
-use crate::cluster::{ClusterState, RestorePhase, RolloutPhase, SitePhase, SwitchoverPhase, UpgradePhase};
+use crate::cluster::{ClusterState, RestorePhase, RolloutPhase, SitePhase, UpgradePhase};
 use crate::ids::{NodeId, RequestId};
 use crate::time::WallTime;
 
@@ -129,10 +129,7 @@ impl ClusterState {
             .filter(|running| running.from != running.to)?;
         let key = ProcedureKey::new(ProcedureKind::Switchover, &running.request);
         let subject = format!("{} to {}", self.name_of(running.from), self.name_of(running.to));
-        let step = match running.phase {
-            SwitchoverPhase::Preparing => "preparing",
-            SwitchoverPhase::Stopping => "stopping",
-        };
+        let step = running.phase.name();
         Some(ProcedureStatus {
             executor: Some(running.from),
             since: Some(running.since),

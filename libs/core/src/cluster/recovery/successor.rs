@@ -3,7 +3,8 @@
 use super::Plan;
 use crate::cluster::id_allocation::SITE_TIMELINE_GAP;
 use crate::cluster::{
-    Cause, ClusterState, Command, EpochRecord, Rejected, RestoreCommand, Secrets, SyncRule, UNKNOWN_LOSS,
+    Cause, ClusterState, Command, EpochRecord, EventKind, Rejected, RestoreCommand, Secrets, SyncRule,
+    UNKNOWN_LOSS,
 };
 use crate::ids::RequestId;
 use crate::time::WallTime;
@@ -42,15 +43,15 @@ impl Plan {
         if state.holder.is_some() {
             self.append_epoch(&mut state, at);
         }
-        state.apply(&Command::Note {
-            kind: "majority-recovered".to_owned(),
-            text: format!(
+        state.apply(&Command::note(
+            EventKind::MajorityRecovered,
+            format!(
                 "{WHY}; an operator continued with the data of node \"{}\" up to {}",
                 state.name_of(self.source),
                 self.position
             ),
             at,
-        })?;
+        ))?;
         // A standby cluster gets no primary, and cannot change the passwords of its roles.
         if state.following.is_some() {
             state.creator = Some(self.source);
