@@ -6,9 +6,10 @@
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format};
-use crate::server::{Server, cause};
+use crate::server::{Server, cause, unexpected_result};
 use clap::ValueEnum;
-use pg_client::Client;
+use pg_client::catalog::{DATABASES, ordinary_databases};
+use pg_client::{Client, Row, RowError};
 use serde::Serialize;
 use std::process::ExitCode;
 
@@ -50,7 +51,7 @@ pub struct HostFinding {
     pub hint: String,
 }
 
-/// An SQL check. Each result row is a finding, with the evidence in the first column and a hint in the second.
+/// An SQL check. Each result row is a finding, with the evidence in the column `subject` and a remedy in `hint`.
 #[derive(Clone, Copy)]
 pub struct Check {
     id: &'static str,
@@ -117,6 +118,18 @@ pub struct Finding {
     pub mend: String,
 }
 
+impl Finding {
+    fn from_row(check: &Check, database: Option<&str>, row: &Row) -> Result<Finding, RowError> {
+        Ok(Finding {
+            id: check.id,
+            severity: check.severity,
+            database: database.map(str::to_owned),
+            evidence: row.get("subject")?,
+            mend: row.get("hint")?,
+        })
+    }
+}
+
 /// A check that could not run, so its result is unknown.
 #[derive(Serialize)]
 struct FailedCheck {
@@ -145,25 +158,24 @@ pub async fn query(client: &Client, sql: &str) -> Result<pg_client::Rows, tokio_
 impl Report {
     /// Runs the server-wide checks if `database` is `None`, and otherwise the per-database checks.
     async fn run_checks(&mut self, client: &Client, database: Option<&str>, checks: &[Check]) {
-        let database_name = || database.map(str::to_owned);
         for check in checks {
             // Skip the checks that do not belong to this pass.
             let ((Source::Server(sql), None) | (Source::Database(sql), Some(_))) = (check.source, database)
             else {
                 continue;
             };
-            match query(client, sql).await {
-                Ok(rows) => self.findings.extend(rows.iter().map(|row| Finding {
+            let findings = match query(client, sql).await {
+                Ok(rows) => rows
+                    .read(|row| Finding::from_row(check, database, row))
+                    .map_err(|error| error.to_string()),
+                Err(error) => Err(cause(&error)),
+            };
+            match findings {
+                Ok(findings) => self.findings.extend(findings),
+                Err(why) => self.unanswered.push(FailedCheck {
                     id: check.id,
-                    severity: check.severity,
-                    database: database_name(),
-                    evidence: row[0].clone().unwrap_or_default(),
-                    mend: row[1].clone().unwrap_or_default(),
-                })),
-                Err(error) => self.unanswered.push(FailedCheck {
-                    id: check.id,
-                    database: database_name(),
-                    why: cause(&error),
+                    database: database.map(str::to_owned),
+                    why,
                 }),
             }
         }
@@ -293,8 +305,6 @@ pub async fn metrics(
 }
 
 async fn collect_report(globals: &Globals, args: &CheckArgs, checks: &[Check]) -> Result<Report, Failure> {
-    const DATABASES: &str =
-        "SELECT datname::text FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY 1";
     let server = Server::select(globals, &args.string).await?;
     let client = server.connect(None).await?;
     let mut report = Report::default();
@@ -302,10 +312,7 @@ async fn collect_report(globals: &Globals, args: &CheckArgs, checks: &[Check]) -
     if !args.has_connection_string() {
         report.inspect_host(checks);
     }
-    let names = query(&client, DATABASES).await;
-    let names = names.map_err(|error| Failure::refused("no-databases", cause(&error)))?;
-    // Flatten the rows and their nullable values into database names.
-    for name in names.into_iter().flatten().flatten() {
+    for name in database_names(&client).await? {
         match server.connect(Some(&name)).await {
             Ok(client) => report.run_checks(&client, Some(&name), checks).await,
             Err(failure) => report.unanswered.push(FailedCheck {
@@ -316,4 +323,14 @@ async fn collect_report(globals: &Globals, args: &CheckArgs, checks: &[Check]) -
         }
     }
     Ok(report)
+}
+
+/// Returns the databases that applications can use, in alphabetical order.
+async fn database_names(client: &Client) -> Result<Vec<String>, Failure> {
+    let rows = query(client, DATABASES).await;
+    let rows = rows.map_err(|error| Failure::refused("no-databases", cause(&error)))?;
+    let databases = ordinary_databases(&rows).map_err(unexpected_result)?;
+    let mut names: Vec<String> = databases.into_iter().map(|database| database.name).collect();
+    names.sort();
+    Ok(names)
 }

@@ -6,11 +6,12 @@ use crate::globals::Globals;
 use crate::local_node::LocalServer;
 use crate::selected_cluster::SelectedCluster;
 use pg_client::conninfo::{ConninfoError, Environment, Options};
-use pg_client::{Client, Rows, Target};
+use pg_client::{Client, FromText, Row, RowError, Rows, Target};
+use pg_formats::SystemId;
 
 /// Selects the name that the agent gives a server, which is that of its cluster, and the system identifier.
 const IDENTITY: &str =
-    "SELECT current_setting('cluster_name'), system_identifier::text FROM pg_control_system()";
+    "SELECT current_setting('cluster_name') AS cluster_name, system_identifier FROM pg_control_system()";
 
 /// Completes the connection options `given` from the user's environment, and returns the target to connect to. Prints
 /// warnings to stderr.
@@ -105,11 +106,12 @@ impl Server {
         let connection = connection.map_err(connection_failure)?;
         let client = Client::new(connection).await.map_err(connection_failure)?;
         if let Some(cluster) = &self.cluster {
-            let identity = rows(&client, IDENTITY).await?.concat();
-            let [Some(name), system_id] = identity.as_slice() else {
-                return Err(Failure::local("the server did not report its cluster"));
-            };
-            cluster.check("the server", name, system_id.as_deref())?;
+            let row = rows(&client, IDENTITY).await?.one().map_err(unexpected_result)?;
+            let name: String = row.get("cluster_name").map_err(unexpected_result)?;
+            let SystemId(system_id) = row
+                .get::<SystemId>("system_identifier")
+                .map_err(unexpected_result)?;
+            cluster.check("the server", &name, Some(system_id.to_string().as_str()))?;
         }
         Ok(client)
     }
@@ -148,9 +150,30 @@ fn query_failure(error: &tokio_postgres::Error) -> Failure {
     Failure::refused("refused-by-the-server", cause(error))
 }
 
-/// Whether the first value of a result is the Boolean true.
-pub fn is_true(rows: Rows) -> bool {
-    rows.into_iter().flatten().next().flatten().as_deref() == Some("t")
+/// Like `rows`, and converts each row with `from_row`.
+pub async fn read_rows<T>(
+    client: &Client,
+    sql: &str,
+    from_row: fn(&Row) -> Result<T, RowError>,
+) -> Result<Vec<T>, Failure> {
+    rows(client, sql).await?.read(from_row).map_err(unexpected_result)
+}
+
+/// Returns the values of a query with one column.
+pub async fn values<T: FromText>(client: &Client, sql: &str) -> Result<Vec<T>, Failure> {
+    rows(client, sql).await?.values().map_err(unexpected_result)
+}
+
+/// Returns the value of a query with one column, or `None` if there is no row or the value is NULL.
+pub async fn optional_value<T: FromText>(client: &Client, sql: &str) -> Result<Option<T>, Failure> {
+    rows(client, sql)
+        .await?
+        .optional_value()
+        .map_err(unexpected_result)
+}
+
+pub fn unexpected_result(error: RowError) -> Failure {
+    Failure::local(format!("unexpected result from the server: {error}"))
 }
 
 /// Returns the server's error message, or else the underlying I/O error.

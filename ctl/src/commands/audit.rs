@@ -79,20 +79,20 @@ macro_rules! with_editable_entries {
     };
 }
 
-/// The security checks. Each query returns one row per finding: the problem, and a hint on how to fix it.
+/// The security checks. Each query returns one row per finding.
 const CHECKS: &[Check] = &[
     server(
         "hba-error",
         Severity::Danger,
-        "SELECT format('pg_hba.conf line %s is invalid: %s', line_number, error), 'Correct the line and reload the configuration.'
+        "SELECT format('pg_hba.conf line %s is invalid: %s', line_number, error) AS subject, 'Correct the line and reload the configuration.' AS hint
          FROM pg_hba_file_rules WHERE error IS NOT NULL",
     ),
     server(
         "hba-trust",
         Severity::Danger,
         "SELECT format('pg_hba.conf line %s accepts user %s from %s without authentication', line_number,
-                       array_to_string(user_name, ','), address),
-                'Replace trust with scram-sha-256.'
+                       array_to_string(user_name, ','), address) AS subject,
+                'Replace trust with scram-sha-256.' AS hint
          FROM pg_hba_file_rules
          WHERE auth_method = 'trust' AND type <> 'local' AND address NOT IN ('127.0.0.1', '::1', 'samehost', 'localhost')",
     ),
@@ -100,16 +100,16 @@ const CHECKS: &[Check] = &[
         "hba-trust-here",
         Severity::Warning,
         "SELECT format('pg_hba.conf line %s allows any local user to connect as %s', line_number,
-                       array_to_string(user_name, ',')),
-                'Use peer for Unix-domain sockets and scram-sha-256 for TCP.'
+                       array_to_string(user_name, ',')) AS subject,
+                'Use peer for Unix-domain sockets and scram-sha-256 for TCP.' AS hint
          FROM pg_hba_file_rules
          WHERE auth_method = 'trust' AND (type = 'local' OR address IN ('127.0.0.1', '::1', 'samehost', 'localhost'))",
     ),
     server(
         "hba-weak",
         Severity::Warning,
-        "SELECT format('pg_hba.conf line %s uses the weak authentication method %s, which is open to network attacks', line_number, auth_method),
-                'Use scram-sha-256 once every role has a SCRAM password.'
+        "SELECT format('pg_hba.conf line %s uses the weak authentication method %s, which is open to network attacks', line_number, auth_method) AS subject,
+                'Use scram-sha-256 once every role has a SCRAM password.' AS hint
          FROM pg_hba_file_rules WHERE auth_method IN ('md5', 'password', 'ident')",
     ),
     server(
@@ -117,8 +117,8 @@ const CHECKS: &[Check] = &[
         Severity::Note,
         with_editable_entries!(
             "SELECT format('pg_hba.conf line %s accepts passwords from any address, with or without TLS, because postgres.hba is empty',
-                           line_number),
-                    'List the client networks in postgres.hba, with hostssl entries to require TLS.'
+                           line_number) AS subject,
+                    'List the client networks in postgres.hba, with hostssl entries to require TLS.' AS hint
              FROM fallback"
         ),
     ),
@@ -126,8 +126,8 @@ const CHECKS: &[Check] = &[
         "hba-everywhere",
         Severity::Warning,
         with_editable_entries!(
-            "SELECT format('pg_hba.conf line %s matches any client address', line_number),
-                    'Restrict the entry to the client networks. In a pgctl cluster, set postgres.hba.'
+            "SELECT format('pg_hba.conf line %s matches any client address', line_number) AS subject,
+                    'Restrict the entry to the client networks. In a pgctl cluster, set postgres.hba.' AS hint
              FROM editable
              WHERE auth_method <> 'reject' AND (address = 'all' OR netmask IN ('0.0.0.0', '::'))"
         ),
@@ -136,8 +136,8 @@ const CHECKS: &[Check] = &[
         "hba-unencrypted",
         Severity::Warning,
         with_editable_entries!(
-            "SELECT format('pg_hba.conf line %s accepts unencrypted connections', line_number),
-                    'Use hostssl.'
+            "SELECT format('pg_hba.conf line %s accepts unencrypted connections', line_number) AS subject,
+                    'Use hostssl.' AS hint
              FROM editable
              WHERE current_setting('ssl')::bool AND type IN ('host', 'hostnossl') AND auth_method <> 'reject'
                    AND address NOT IN ('127.0.0.1', '::1', 'samehost', 'localhost')"
@@ -148,8 +148,8 @@ const CHECKS: &[Check] = &[
         Severity::Warning,
         with_editable_entries!(
             "SELECT format('pg_hba.conf line %s is never used: line %s matches the same connections first', late.line_number,
-                           min(early.line_number)),
-                    'Move the entry before that line, or remove it.'
+                           min(early.line_number)) AS subject,
+                    'Move the entry before that line, or remove it.' AS hint
              FROM editable late JOIN pg_hba_file_rules early ON early.line_number < late.line_number
              WHERE late.error IS NULL AND early.error IS NULL
                AND (early.type = late.type OR early.type = 'host' AND late.type LIKE 'host%')
@@ -165,82 +165,82 @@ const CHECKS: &[Check] = &[
     server(
         "superusers",
         Severity::Warning,
-        "SELECT format('%I is a superuser and can log in', rolname), format('ALTER ROLE %I NOSUPERUSER', rolname)
+        "SELECT format('%I is a superuser and can log in', rolname) AS subject, format('ALTER ROLE %I NOSUPERUSER', rolname) AS hint
          FROM pg_roles WHERE rolsuper AND rolcanlogin AND oid <> 10 AND rolname <> 'pgctl_upgrade'",
     ),
     server(
         "upgrade-role",
         Severity::Note,
-        "SELECT 'the superuser pgctl_upgrade exists for a major upgrade', 'Finish or abort the upgrade to remove the role.'
+        "SELECT 'the superuser pgctl_upgrade exists for a major upgrade' AS subject, 'Finish or abort the upgrade to remove the role.' AS hint
          FROM pg_roles WHERE rolname = 'pgctl_upgrade'",
     ),
     server(
         "password-md5",
         Severity::Warning,
-        "SELECT format('the password of %I is stored as an MD5 hash', rolname), format('in psql: \\password %I', rolname)
+        "SELECT format('the password of %I is stored as an MD5 hash', rolname) AS subject, format('in psql: \\password %I', rolname) AS hint
          FROM pg_authid WHERE rolpassword LIKE 'md5%'",
     ),
     server(
         "password-encryption",
         Severity::Warning,
-        "SELECT format('new passwords are hashed with %s', setting), 'password_encryption = scram-sha-256'
+        "SELECT format('new passwords are hashed with %s', setting) AS subject, 'password_encryption = scram-sha-256' AS hint
          FROM pg_settings WHERE name = 'password_encryption' AND setting <> 'scram-sha-256'",
     ),
     server(
         "password-endless",
         Severity::Note,
-        "SELECT format('the password of %I never expires', rolname), format('ALTER ROLE %I VALID UNTIL ''...''', rolname)
+        "SELECT format('the password of %I never expires', rolname) AS subject, format('ALTER ROLE %I VALID UNTIL ''...''', rolname) AS hint
          FROM pg_authid WHERE rolcanlogin AND rolpassword IS NOT NULL AND coalesce(rolvaliduntil, 'infinity') = 'infinity'
            AND rolname <> ALL ('{pgctl_replication,pgctl_rewind,pgctl_upgrade}')",
     ),
     server(
         "no-tls",
         Severity::Warning,
-        "SELECT 'passwords and data are sent unencrypted: ssl is off', 'Set ssl = on, and configure a certificate and key.'
+        "SELECT 'passwords and data are sent unencrypted: ssl is off' AS subject, 'Set ssl = on, and configure a certificate and key.' AS hint
          WHERE NOT current_setting('ssl')::bool AND current_setting('listen_addresses') NOT IN ('', 'localhost', '127.0.0.1', '::1')",
     ),
     server(
         "old-tls",
         Severity::Warning,
-        "SELECT format('insecure TLS versions are accepted (%s and newer)', coalesce(nullif(setting, ''), 'any')),
-                'ssl_min_protocol_version = TLSv1.2'
+        "SELECT format('insecure TLS versions are accepted (%s and newer)', coalesce(nullif(setting, ''), 'any')) AS subject,
+                'ssl_min_protocol_version = TLSv1.2' AS hint
          FROM pg_settings WHERE name = 'ssl_min_protocol_version' AND setting NOT IN ('TLSv1.2', 'TLSv1.3')",
     ),
     server(
         "listens-everywhere",
         Severity::Note,
-        "SELECT format('the server listens on every address of its machine (%s)', setting), 'Listen only on the address that clients use: set postgres.listen in node.toml, or listen_addresses on a server without pgctl.'
+        "SELECT format('the server listens on every address of its machine (%s)', setting) AS subject, 'Listen only on the address that clients use: set postgres.listen in node.toml, or listen_addresses on a server without pgctl.' AS hint
          FROM pg_settings WHERE name = 'listen_addresses' AND setting ~ '(^|[ ,])([*]|0[.]0[.]0[.]0|::)($|[ ,])'",
     ),
     server(
         "checksums",
         Severity::Warning,
-        "SELECT 'data checksums are disabled, so page corruption is not detected',
-                'Run pg_checksums --enable on each node in turn, while its server is shut down.'
+        "SELECT 'data checksums are disabled, so page corruption is not detected' AS subject,
+                'Run pg_checksums --enable on each node in turn, while its server is shut down.' AS hint
          WHERE current_setting('data_checksums') <> 'on'",
     ),
     server(
         "folder-mode",
         Severity::Danger,
-        "SELECT format('other users of the machine can read the data directory (%s)', setting), 'Run chmod 700 on the data directory.'
+        "SELECT format('other users of the machine can read the data directory (%s)', setting) AS subject, 'Run chmod 700 on the data directory.' AS hint
          FROM pg_settings WHERE name = 'data_directory_mode' AND setting NOT IN ('0700', '0750')",
     ),
     server(
         "log-connections",
         Severity::Note,
-        "SELECT 'connections are not logged', 'log_connections = on' FROM pg_settings
+        "SELECT 'connections are not logged' AS subject, 'log_connections = on' AS hint FROM pg_settings
          WHERE name = 'log_connections' AND setting IN ('off', '')",
     ),
     server(
         "no-pgaudit",
         Severity::Note,
-        "SELECT 'data access is not logged: pgaudit is not loaded', 'Install pgaudit and add it to shared_preload_libraries.'
+        "SELECT 'data access is not logged: pgaudit is not loaded' AS subject, 'Install pgaudit and add it to shared_preload_libraries.' AS hint
          WHERE current_setting('shared_preload_libraries') !~ 'pgaudit'",
     ),
     server(
         "end-of-life",
         Severity::Danger,
-        "SELECT format('PostgreSQL %s has had no security fixes since %s', major, ends), 'Upgrade to a supported major version.'
+        "SELECT format('PostgreSQL %s has had no security fixes since %s', major, ends) AS subject, 'Upgrade to a supported major version.' AS hint
          FROM (VALUES (13, date '2025-11-13'), (14, date '2026-11-12'), (15, date '2027-11-11'), (16, date '2028-11-09'),
                       (17, date '2029-11-08'), (18, date '2030-11-14'), (19, date '2031-11-13')) AS version (major, ends)
          WHERE major = current_setting('server_version_num')::int / 10000 AND ends < now()",
@@ -248,16 +248,16 @@ const CHECKS: &[Check] = &[
     database(
         "public-create",
         Severity::Warning,
-        "SELECT 'any role can create objects in schema public, which can mask other objects', 'REVOKE CREATE ON SCHEMA public FROM PUBLIC'
+        "SELECT 'any role can create objects in schema public, which can mask other objects' AS subject, 'REVOKE CREATE ON SCHEMA public FROM PUBLIC' AS hint
          FROM pg_namespace, aclexplode(coalesce(nspacl, acldefault('n', nspowner))) AS right_of
          WHERE nspname = 'public' AND right_of.grantee = 0 AND right_of.privilege_type = 'CREATE'",
     ),
     database(
         "definer-path",
         Severity::Warning,
-        "SELECT format('%s runs with its owner''s privileges and its caller''s search_path', p.oid::regprocedure),
+        "SELECT format('%s runs with its owner''s privileges and its caller''s search_path', p.oid::regprocedure) AS subject,
                 format('ALTER ROUTINE %s SET search_path = pg_catalog, pg_temp, and the schemas that it needs before pg_temp',
-                       p.oid::regprocedure)
+                       p.oid::regprocedure) AS hint
          FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace
          WHERE p.prosecdef AND n.nspname NOT IN ('pg_catalog', 'information_schema')
            AND NOT EXISTS (SELECT FROM unnest(p.proconfig) AS setting WHERE setting LIKE 'search_path=%')
@@ -266,7 +266,7 @@ const CHECKS: &[Check] = &[
     database(
         "extensions",
         Severity::Note,
-        "SELECT format('extension %I can access resources outside the database', extname), format('If it is unused: DROP EXTENSION %I', extname)
+        "SELECT format('extension %I can access resources outside the database', extname) AS subject, format('If it is unused: DROP EXTENSION %I', extname) AS hint
          FROM pg_extension
          WHERE extname IN ('plpython3u', 'plperlu', 'pltclu', 'plsh', 'file_fdw', 'adminpack', 'dblink', 'postgres_fdw')",
     ),

@@ -4,9 +4,9 @@
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format, bytes};
-use crate::server::{Server, rows, rows_with_user_path};
+use crate::server::{Server, read_rows, rows, rows_with_user_path, unexpected_result, values};
 use clap::Subcommand;
-use pg_client::Client;
+use pg_client::{Client, Row, RowError};
 use pg_quote::{identifier as name, literal};
 use serde::Serialize;
 
@@ -71,6 +71,16 @@ struct Publication {
     operations: String,
 }
 
+impl Publication {
+    fn from_row(row: &Row) -> Result<Publication, RowError> {
+        Ok(Publication {
+            name: row.get("pubname")?,
+            tables: row.get("tables")?,
+            operations: row.get("operations")?,
+        })
+    }
+}
+
 /// A logical replication slot of the database.
 #[derive(Serialize)]
 struct LogicalSlot {
@@ -83,21 +93,35 @@ struct LogicalSlot {
     wal_status: Option<String>,
 }
 
+impl LogicalSlot {
+    fn from_row(row: &Row) -> Result<LogicalSlot, RowError> {
+        // A standby's slot can be ahead of its replay position, which says nothing about the consumer's lag.
+        let behind_bytes: Option<i64> = row.get("behind_bytes")?;
+        Ok(LogicalSlot {
+            slot: row.get("slot_name")?,
+            reads_now: row.get("active")?,
+            behind_bytes: behind_bytes.and_then(|behind| u64::try_from(behind).ok()),
+            wal_status: row.get("wal_status")?,
+        })
+    }
+}
+
+const WAL_LEVEL: &str = "SELECT current_setting('server_version_num')::int / 10000 AS major, current_setting('wal_level') AS wal_level";
 /// Selects tables without a replica identity. Once they are published, UPDATE and DELETE on them fail.
-const WITHOUT_IDENTITY: &str = "SELECT c.oid::regclass::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
+const WITHOUT_IDENTITY: &str = "SELECT c.oid::regclass FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     WHERE c.relkind IN ('r', 'p') AND c.relpersistence = 'p' AND n.nspname !~ '^(pg_|information_schema$)' \
     AND (c.relreplident = 'n' OR c.relreplident = 'd' \
          AND NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisprimary))";
 /// Selects each publication's name, tables and operations.
 const PUBLICATIONS: &str = "SELECT p.pubname, CASE WHEN p.puballtables THEN 'all' ELSE \
     coalesce((SELECT string_agg(format('%I.%I', t.schemaname, t.tablename), ', ' ORDER BY 1) \
-              FROM pg_publication_tables t WHERE t.pubname = p.pubname), 'none') END, \
+              FROM pg_publication_tables t WHERE t.pubname = p.pubname), 'none') END AS tables, \
     concat_ws(', ', CASE WHEN pubinsert THEN 'insert' END, CASE WHEN pubupdate THEN 'update' END, \
-              CASE WHEN pubdelete THEN 'delete' END, CASE WHEN pubtruncate THEN 'truncate' END) \
+              CASE WHEN pubdelete THEN 'delete' END, CASE WHEN pubtruncate THEN 'truncate' END) AS operations \
     FROM pg_publication p ORDER BY 1";
-/// Selects the fields of `LogicalSlot`, in order. On a standby, the lag is measured from the replay position.
+/// Selects the fields of `LogicalSlot`. On a standby, the lag is measured from the replay position.
 const LOGICAL_SLOTS: &str = "SELECT slot_name, active, pg_wal_lsn_diff(CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
-    ELSE pg_current_wal_lsn() END, confirmed_flush_lsn)::bigint, wal_status FROM pg_replication_slots \
+    ELSE pg_current_wal_lsn() END, confirmed_flush_lsn)::bigint AS behind_bytes, wal_status FROM pg_replication_slots \
     WHERE slot_type = 'logical' AND database = current_database() ORDER BY 1";
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
@@ -111,14 +135,10 @@ impl Create {
     async fn run(&self, globals: &Globals) -> Result<(), Failure> {
         // `connect(None)` uses the database that the connection string names.
         let client = Server::select(globals, &self.string).await?.connect(None).await?;
-        let sql = "SELECT current_setting('server_version_num')::int / 10000, current_setting('wal_level')";
-        let can_publish = match rows(&client, sql).await?.concat().as_slice() {
-            [Some(major), Some(level)] => major
-                .parse()
-                .is_ok_and(|major| pg_formats::allows_logical_slots(major, level)),
-            _ => false,
-        };
-        if !can_publish {
+        let server = rows(&client, WAL_LEVEL).await?.one().map_err(unexpected_result)?;
+        let major: u32 = server.get("major").map_err(unexpected_result)?;
+        let wal_level: String = server.get("wal_level").map_err(unexpected_result)?;
+        if !pg_formats::allows_logical_slots(major, &wal_level) {
             return Err(Failure::Refused {
                 id: "wal-level".to_owned(),
                 message: "cannot create publication: wal_level is not logical".to_owned(),
@@ -129,9 +149,8 @@ impl Create {
         }
         if !self.inserts_only {
             let filter = self.table_filter(&client).await?;
-            // Each row has one nullable column, the table name.
-            let missing_identity = rows(&client, &format!("{WITHOUT_IDENTITY} {filter}")).await?;
-            let missing_identity: Vec<String> = missing_identity.into_iter().flatten().flatten().collect();
+            let missing_identity: Vec<String> =
+                values(&client, &format!("{WITHOUT_IDENTITY} {filter}")).await?;
             if !missing_identity.is_empty() {
                 return Err(Failure::Refused {
                     id: "no-identity".to_owned(),
@@ -161,7 +180,8 @@ impl Create {
                 .map(|table| format!("({}::pg_catalog.regclass::pg_catalog.oid)", literal(table)))
                 .collect();
             let oids = rows_with_user_path(client, &format!("VALUES {}", casts.join(", "))).await?;
-            let oids: Vec<String> = oids.iter().flatten().flatten().map(|oid| literal(oid)).collect();
+            let oids: Vec<u32> = oids.values().map_err(unexpected_result)?;
+            let oids: Vec<String> = oids.iter().map(|oid| literal(&oid.to_string())).collect();
             return Ok(format!("AND c.oid IN ({})", oids.join(", ")));
         }
         if !self.schemas.is_empty() {
@@ -199,23 +219,9 @@ async fn show(globals: &Globals, connection_string: &str) -> Result<(), Failure>
         .await?
         .connect(None)
         .await?;
-    let text = |value: &Option<String>| value.clone().unwrap_or_default();
-    let publications = rows(&client, PUBLICATIONS).await?;
-    let publications = publications.iter().map(|row| Publication {
-        name: text(&row[0]),
-        tables: text(&row[1]),
-        operations: text(&row[2]),
-    });
-    let readers = rows(&client, LOGICAL_SLOTS).await?;
-    let readers = readers.iter().map(|row| LogicalSlot {
-        slot: text(&row[0]),
-        reads_now: row[1].as_deref() == Some("t"),
-        behind_bytes: row[2].as_ref().and_then(|behind| behind.parse().ok()),
-        wal_status: row[3].clone(),
-    });
     let result = PublicationsOutput {
-        publications: publications.collect(),
-        readers: readers.collect(),
+        publications: read_rows(&client, PUBLICATIONS, Publication::from_row).await?,
+        readers: read_rows(&client, LOGICAL_SLOTS, LogicalSlot::from_row).await?,
     };
     if format == Format::Json {
         return output::json(&result);

@@ -8,7 +8,7 @@ mod spec;
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format, confirm};
-use crate::server::{Server, cause, is_true};
+use crate::server::{Server, cause, unexpected_result};
 use clap::Subcommand;
 use pg_client::Client;
 use serde::Serialize;
@@ -147,12 +147,11 @@ async fn apply_rules(server: &Server, spec: &RoleSpec, commit: bool) -> Result<V
     Ok(executed)
 }
 
+/// A check returns no row or NULL if its role or attribute does not exist yet.
 async fn is_satisfied(client: &Client, rule: &Rule) -> Result<bool, Failure> {
-    client
-        .rows(&rule.check_sql)
-        .await
-        .map(is_true)
-        .map_err(|error| failed(&rule.check_sql, &error))
+    let rows = client.rows(&rule.check_sql).await;
+    let rows = rows.map_err(|error| failed(&rule.check_sql, &error))?;
+    Ok(rows.optional_value::<bool>().map_err(unexpected_result)? == Some(true))
 }
 
 async fn execute(client: &Client, statement: &str) -> Result<(), Failure> {

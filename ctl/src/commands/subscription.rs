@@ -6,9 +6,11 @@
 use crate::failure::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format, bytes};
-use crate::server::{Server, rows, rows_with_user_path};
+use crate::server::{
+    Server, optional_value, read_rows, rows, rows_with_user_path, unexpected_result, values,
+};
 use clap::Subcommand;
-use pg_client::Client;
+use pg_client::{Client, Row, RowError};
 use pg_quote::{identifier as name, literal};
 use serde::Serialize;
 use std::time::{Duration, Instant};
@@ -88,17 +90,87 @@ struct Subscription {
     conflicts: Option<u64>,
 }
 
-/// Lists the subscriptions of the current database. The columns are: 0 name, 1 enabled, 2 apply worker running, 3
-/// number of tables, 4 number of tables that are ready, 5 publisher's connection string and 6 slot name.
-const STATES: &str = "SELECT s.subname, s.subenabled, w.pid IS NOT NULL, \
-    (SELECT count(*) FROM pg_subscription_rel r WHERE r.srsubid = s.oid), \
-    (SELECT count(*) FROM pg_subscription_rel r WHERE r.srsubid = s.oid AND r.srsubstate = 'r'), s.subconninfo, s.subslotname \
+/// A subscription as the subscriber's catalog shows it.
+struct State {
+    name: String,
+    enabled: bool,
+    runs: bool,
+    tables: u64,
+    ready: u64,
+    /// The publisher's connection string.
+    conninfo: String,
+    slot: Option<String>,
+}
+
+impl State {
+    fn from_row(row: &Row) -> Result<State, RowError> {
+        Ok(State {
+            name: row.get("subname")?,
+            enabled: row.get("subenabled")?,
+            runs: row.get("runs")?,
+            tables: row.get("tables")?,
+            ready: row.get("ready")?,
+            conninfo: row.get("subconninfo")?,
+            slot: row.get("subslotname")?,
+        })
+    }
+}
+
+/// The sums of a subscription's counters. Each is `None` if the server's version has no such counter.
+struct Statistics {
+    name: String,
+    errors: Option<u64>,
+    conflicts: Option<u64>,
+}
+
+impl Statistics {
+    fn from_row(row: &Row) -> Result<Statistics, RowError> {
+        Ok(Statistics {
+            name: row.get("subname")?,
+            errors: sum_of_columns(row, |column| column.ends_with("_error_count"))?,
+            conflicts: sum_of_columns(row, |column| column.starts_with("confl_"))?,
+        })
+    }
+}
+
+/// Returns `None` if no column is selected.
+fn sum_of_columns(row: &Row, is_selected: fn(&str) -> bool) -> Result<Option<u64>, RowError> {
+    let mut sum: Option<u64> = None;
+    for (column, _) in row.cells() {
+        if is_selected(column) {
+            sum = Some(sum.unwrap_or(0) + row.get::<u64>(column)?);
+        }
+    }
+    Ok(sum)
+}
+
+/// A sequence of the publisher.
+struct Sequence {
+    /// Qualified and quoted.
+    name: String,
+    /// `None` if the role may not read it.
+    last_value: Option<i64>,
+}
+
+impl Sequence {
+    fn from_row(row: &Row) -> Result<Sequence, RowError> {
+        Ok(Sequence {
+            name: row.get("name")?,
+            last_value: row.get("last_value")?,
+        })
+    }
+}
+
+/// Lists the subscriptions of the current database.
+const STATES: &str = "SELECT s.subname, s.subenabled, s.subconninfo, s.subslotname, w.pid IS NOT NULL AS runs, \
+    (SELECT count(*) FROM pg_subscription_rel r WHERE r.srsubid = s.oid) AS tables, \
+    (SELECT count(*) FROM pg_subscription_rel r WHERE r.srsubid = s.oid AND r.srsubstate = 'r') AS ready \
     FROM pg_subscription s LEFT JOIN pg_stat_subscription w ON w.subid = s.oid AND w.relid IS NULL \
     WHERE s.subdbid = (SELECT oid FROM pg_database WHERE datname = current_database()) ORDER BY 1";
-/// Returns each row as JSON, because the view's columns differ between versions.
-const STATISTICS: &str = "SELECT subname, to_jsonb(s) FROM pg_stat_subscription_stats s";
-/// Lists the publisher's sequences, except those that were never used. The value is NULL if it may not be read.
-const SEQUENCES: &str = "SELECT format('%I.%I', schemaname, sequencename), last_value FROM pg_sequences \
+/// The view's columns differ between versions.
+const STATISTICS: &str = "SELECT * FROM pg_stat_subscription_stats";
+/// Lists the publisher's sequences, except those that were never used.
+const SEQUENCES: &str = "SELECT format('%I.%I', schemaname, sequencename) AS name, last_value FROM pg_sequences \
     JOIN pg_namespace n ON n.nspname = schemaname JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = sequencename \
     WHERE (last_value IS NOT NULL OR CASE WHEN c.relkind = 'S' THEN NOT has_sequence_privilege(c.oid, 'SELECT, USAGE') END) \
     AND schemaname !~ '^pg_' AND schemaname <> 'pgctl'";
@@ -138,19 +210,13 @@ impl Create {
                     .to_owned(),
             });
         }
-        // Check that each published table exists on the subscriber. `to_regclass` returns NULL for a missing one.
+        // Check that each published table exists on the subscriber.
         let published = format!(
             "SELECT DISTINCT format('%I.%I', schemaname, tablename) FROM pg_publication_tables WHERE pubname IN ({names})"
         );
         let mut missing = Vec::new();
-        for table in rows(&publisher, &published)
-            .await?
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
-            let found = rows(&subscriber, &format!("SELECT to_regclass({})", literal(&table))).await?;
-            if found.concat().first().is_none_or(Option::is_none) {
+        for table in values::<String>(&publisher, &published).await? {
+            if !relation_exists(&subscriber, &table).await? {
                 missing.push(table);
             }
         }
@@ -191,6 +257,11 @@ impl Create {
     }
 }
 
+async fn relation_exists(client: &Client, qualified_name: &str) -> Result<bool, Failure> {
+    let sql = format!("SELECT to_regclass({}) IS NOT NULL", literal(qualified_name));
+    rows(client, &sql).await?.value().map_err(unexpected_result)
+}
+
 /// Waits until the subscription's apply worker is connected to the publisher.
 async fn wait_for_apply_worker(subscriber: &Client, subscription: &str) -> Result<(), Failure> {
     let sql = format!(
@@ -219,37 +290,24 @@ async fn show(globals: &Globals, connection_string: &str) -> Result<(), Failure>
         .await?
         .connect(None)
         .await?;
-    // The view does not exist before PostgreSQL 15.
-    let statistics = rows(&client, STATISTICS).await.unwrap_or_default();
-    // Adds up a subscription's counters in the columns whose names the given filter accepts. Yields `None` if this
-    // version of PostgreSQL has no such column.
-    let sum_counters = |subscription_name: &str, counts: &dyn Fn(&str) -> bool| {
-        let row = statistics
-            .iter()
-            .find(|row| row[0].as_deref() == Some(subscription_name))?;
-        let counters: serde_json::Map<String, serde_json::Value> =
-            serde_json::from_str(row[1].as_deref()?).ok()?;
-        let counts: Vec<u64> = counters
-            .iter()
-            .filter(|(name, _)| counts(name))
-            .filter_map(|(_, value)| value.as_u64())
-            .collect();
-        (!counts.is_empty()).then(|| counts.iter().sum())
+    let statistics = match rows(&client, STATISTICS).await {
+        Ok(rows) => rows.read(Statistics::from_row).map_err(unexpected_result)?,
+        // The view does not exist before PostgreSQL 15.
+        Err(_) => Vec::new(),
     };
     let mut subscriptions = Vec::new();
-    for row in rows(&client, STATES).await? {
-        // The column numbers are listed at `STATES`. PostgreSQL prints a true value as "t".
-        let text = |column: usize| row[column].clone().unwrap_or_default();
-        let number = |column: usize| text(column).parse().unwrap_or_default();
+    for state in read_rows(&client, STATES, State::from_row).await? {
+        let counters = statistics.iter().find(|counters| counters.name == state.name);
+        let behind_bytes = publisher_lag(&state).await;
         subscriptions.push(Subscription {
-            behind_bytes: publisher_lag(&text(5), &text(6)).await,
-            errors: sum_counters(&text(0), &|name| name.ends_with("_error_count")),
-            conflicts: sum_counters(&text(0), &|name| name.starts_with("confl_")),
-            name: text(0),
-            enabled: text(1) == "t",
-            runs: text(2) == "t",
-            tables: number(3),
-            ready: number(4),
+            name: state.name,
+            enabled: state.enabled,
+            runs: state.runs,
+            tables: state.tables,
+            ready: state.ready,
+            behind_bytes,
+            errors: counters.and_then(|counters| counters.errors),
+            conflicts: counters.and_then(|counters| counters.conflicts),
         });
     }
     if format == Format::Json {
@@ -286,21 +344,19 @@ async fn show(globals: &Globals, connection_string: &str) -> Result<(), Failure>
     )
 }
 
-/// Queries the publisher for the lag of the subscription's slot, in bytes.
-async fn publisher_lag(conninfo: &str, slot: &str) -> Option<u64> {
-    let publisher = Server::parse(conninfo).ok()?.connect(None).await.ok()?;
+/// Queries the publisher for the lag of the subscription's slot, in bytes. After any failure, the lag is unknown.
+async fn publisher_lag(subscription: &State) -> Option<u64> {
+    let slot = subscription.slot.as_deref()?;
+    let publisher = Server::parse(&subscription.conninfo)
+        .ok()?
+        .connect(None)
+        .await
+        .ok()?;
     let sql = format!(
         "SELECT pg_wal_lsn_diff(pg_current_wal_lsn(), confirmed_flush_lsn)::bigint FROM pg_replication_slots WHERE slot_name = {}",
         literal(slot)
     );
-    rows(&publisher, &sql)
-        .await
-        .ok()?
-        .concat()
-        .first()?
-        .as_ref()?
-        .parse()
-        .ok()
+    optional_value::<u64>(&publisher, &sql).await.ok()?
 }
 
 /// Sets each sequence on the subscriber to the publisher's value plus `ahead` increments.
@@ -319,12 +375,7 @@ async fn sequences(
          WHERE d.datname = current_database() AND s.subname = {}",
         literal(subscription)
     );
-    let conninfo = rows(&subscriber, &conninfo)
-        .await?
-        .concat()
-        .into_iter()
-        .next()
-        .flatten();
+    let conninfo = optional_value::<String>(&subscriber, &conninfo).await?;
     let conninfo = conninfo.ok_or_else(|| Failure::Refused {
         id: "no-subscription".to_owned(),
         message: format!("subscription \"{subscription}\" does not exist"),
@@ -332,21 +383,11 @@ async fn sequences(
     })?;
     let publisher = Server::parse(&conninfo)?.connect(None).await?;
     let (mut updated_count, mut unreadable) = (0, Vec::new());
-    for row in rows(&publisher, SEQUENCES).await? {
-        match (&row[0], &row[1]) {
-            (Some(sequence), Some(value)) => {
-                updated_count += usize::from(advance(&subscriber, sequence, value, ahead).await?)
-            }
-            (Some(sequence), None) => {
-                let exists = format!("SELECT 1 WHERE to_regclass({}) IS NOT NULL", literal(sequence));
-                unreadable.extend(
-                    rows(&subscriber, &exists)
-                        .await?
-                        .first()
-                        .map(|_| sequence.clone()),
-                );
-            }
-            (None, _) => {}
+    for sequence in read_rows(&publisher, SEQUENCES, Sequence::from_row).await? {
+        if let Some(value) = sequence.last_value {
+            updated_count += usize::from(advance(&subscriber, &sequence.name, value, ahead).await?);
+        } else if relation_exists(&subscriber, &sequence.name).await? {
+            unreadable.push(sequence.name);
         }
     }
     output::line(format!("{updated_count} sequences were set"))?;
@@ -366,7 +407,7 @@ async fn sequences(
 /// Sets a sequence on the subscriber to the publisher's `value` plus `ahead` increments. It never moves the sequence
 /// against its direction, so that values used on the subscriber are not reused. Returns false if the subscriber has no
 /// such sequence.
-async fn advance(client: &Client, sequence: &str, value: &str, ahead: u32) -> Result<bool, Failure> {
+async fn advance(client: &Client, sequence: &str, value: i64, ahead: u32) -> Result<bool, Failure> {
     let sequence_literal = literal(sequence);
     let sql = format!(
         "SELECT setval(seqrelid::regclass, \
@@ -376,4 +417,18 @@ async fn advance(client: &Client, sequence: &str, value: &str, ahead: u32) -> Re
                FROM pg_sequence WHERE seqrelid = to_regclass({sequence_literal})) s"
     );
     Ok(!rows(client, &sql).await?.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pg_client::Rows;
+
+    #[test]
+    fn counters_that_a_version_lacks_are_unknown() {
+        let columns = ["subname", "apply_error_count", "sync_error_count", "stats_reset"];
+        let rows = Rows::from_text(&columns, &[&[Some("shop"), Some("2"), Some("3"), None]]);
+        let statistics = Statistics::from_row(&rows.one().unwrap()).unwrap();
+        assert_eq!((statistics.errors, statistics.conflicts), (Some(5), None));
+    }
 }

@@ -5,11 +5,13 @@ use super::super::{CommandContext, safety};
 use crate::checks::{CheckArgs, Finding, Severity};
 use crate::failure::Failure;
 use crate::globals::Globals;
+use crate::server::unexpected_result;
 use agent_core::timing::TimingProfile;
+use pg_formats::SystemId;
 use proto::control::{Cluster, Member, Problem, ProblemSeverity};
 
 /// Returns the server's system identifier if pgctl manages it. The agent sets `pgctl.clients` on every such server.
-const MANAGED_SERVER: &str = "SELECT system_identifier::text FROM pg_control_system()
+const MANAGED_SERVER: &str = "SELECT system_identifier FROM pg_control_system()
      WHERE current_setting('pgctl.clients', true) IS NOT NULL";
 /// A shorter measurement of the delays between the agents says little about their worst case.
 const MIN_MEASUREMENT_MINUTES: u64 = 10;
@@ -24,11 +26,13 @@ pub(super) async fn status(
     globals: &Globals,
     args: &CheckArgs,
 ) -> Result<Option<Result<Cluster, Failure>>, Failure> {
-    // The query fails if its function was revoked. Then nothing is known about the server's cluster.
     let rows = crate::checks::query(&args.connect(globals).await?, MANAGED_SERVER).await;
-    let system_id = match rows.map(|rows| rows.into_iter().flatten().flatten().next()) {
-        Ok(None) => return Ok(None),
-        Ok(system_id) => system_id,
+    let system_id = match rows {
+        Ok(rows) => match rows.optional_value::<SystemId>().map_err(unexpected_result)? {
+            Some(SystemId(id)) => Some(id.to_string()),
+            None => return Ok(None),
+        },
+        // The query fails if its function was revoked. Then nothing is known about the server's cluster.
         Err(_) => None,
     };
     let status = async { safety::settled_cluster(&ctx()?.session).await }.await;

@@ -14,8 +14,9 @@ use super::tablespaces;
 use super::temp_server::failure;
 use crate::failure::Failure;
 use crate::repositories::OpenedRepository;
+use crate::server::unexpected_result;
 use agent_core::cluster::ARCHIVE_PARAMETERS;
-use pg_client::Target;
+use pg_client::{Row, RowError, Rows, Target};
 use pg_conf_files::{Activity, copy_settings};
 use pg_formats::{Lsn, TimelineHistory, TimelineId, overrides_setting};
 use pg_temp_server::{PORT, TempServer};
@@ -261,19 +262,22 @@ impl RestoredCopy {
             command
         };
         self.server.recover(postgres).await.map_err(failure)?;
-        let reached = query(&login, REACHED_SQL).await?.concat();
-        let [timeline, last_commit, end] = reached.as_slice() else {
-            return Err(Failure::local("the restored server did not report its timeline"));
-        };
-        if u32::from_str_radix(timeline, 16).ok() <= Some(options.highest_timeline.0) {
+        let reached = query(&login, REACHED_SQL)
+            .await?
+            .one()
+            .map_err(unexpected_result)?;
+        let reached = Reached::from_row(&reached).map_err(unexpected_result)?;
+        if reached.timeline.0 <= options.highest_timeline.0 {
             return Err(Failure::local(format!(
-                "the restored server chose timeline {timeline}, which is in use"
+                "the restored server chose timeline {:08X}, which is in use",
+                reached.timeline.0
             )));
         }
-        let end = end
-            .parse()
-            .map_err(|_| Failure::local("the restored server did not report where its recovery ended"))?;
-        super::planning::check_reached(&self.plan, end)?;
+        super::planning::check_reached(&self.plan, reached.end)?;
+        let last_commit = reached
+            .last_commit
+            .as_deref()
+            .unwrap_or("none since the backup began");
         eprintln!("recovered; last replayed commit: {last_commit}");
         let parameters = self
             .disable_missing_paths(&login, options.lacks_certificate)
@@ -320,28 +324,21 @@ impl RestoredCopy {
         login: &Target,
         lacks_certificate: bool,
     ) -> Result<Vec<(String, String)>, Failure> {
-        let rows = query(
-            login,
-            "SELECT lower(name), setting, sourcefile FROM pg_file_settings",
-        )
-        .await?;
-        let own_lines: Vec<[String; 3]> = rows
-            .into_iter()
-            .filter_map(|row| <[String; 3]>::try_from(row).ok())
-            .filter(|[_, _, file]| {
-                Path::new(file).starts_with(self.data_dir()) && !file.ends_with("/pgctl.conf")
-            })
-            .collect();
+        let rows = query(login, FILE_SETTINGS_SQL).await?;
+        let mut own_lines = rows.read(FileSetting::from_row).map_err(unexpected_result)?;
+        own_lines.retain(|line| {
+            Path::new(&line.file).starts_with(self.data_dir()) && !line.file.ends_with("/pgctl.conf")
+        });
         let is_missing =
             |name: &str, value: &str| needs_external_path(name, value) && !Path::new(value).exists();
         // Only the last line for a parameter takes effect.
-        let effective: BTreeMap<_, _> = own_lines.iter().map(|[name, value, _]| (name, value)).collect();
+        let effective: BTreeMap<_, _> = own_lines.iter().map(|line| (&line.name, &line.value)).collect();
         let lacks_certificate = lacks_certificate
             || effective
                 .iter()
                 .any(|(name, value)| is_missing(name, value) && selects_own_certificate(name, value));
         let mut disabled = Vec::new();
-        for [name, value, file] in &own_lines {
+        for FileSetting { name, value, file } in &own_lines {
             let setting = (name.clone(), value.clone());
             if is_missing(name, value) && effective[name] == value {
                 disabled.push(setting.clone());
@@ -398,28 +395,67 @@ impl RestoredCopy {
     }
 }
 
-/// Selects the timeline in hexadecimal, the time of the last replayed commit, and the end of the replayed WAL.
-const REACHED_SQL: &str = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8), \
-                           coalesce(pg_last_xact_replay_timestamp()::text, 'none since the backup began'), \
-                           pg_last_wal_replay_lsn()";
+/// A WAL file's name begins with its timeline, in hexadecimal.
+const REACHED_SQL: &str = "SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint AS timeline, \
+    pg_last_xact_replay_timestamp() AS last_commit, pg_last_wal_replay_lsn() AS end_lsn";
+
+/// Where a recovery has ended.
+struct Reached {
+    /// The timeline to which the server was promoted.
+    timeline: TimelineId,
+    /// The time of the last replayed commit, if there was one.
+    last_commit: Option<String>,
+    /// The end of the replayed WAL.
+    end: Lsn,
+}
+
+impl Reached {
+    fn from_row(row: &Row) -> Result<Reached, RowError> {
+        Ok(Reached {
+            timeline: row.get("timeline")?,
+            last_commit: row.get("last_commit")?,
+            end: row.get("end_lsn")?,
+        })
+    }
+}
+
+/// A row that only reports an error has NULLs.
+const FILE_SETTINGS_SQL: &str = "SELECT lower(name) AS name, setting, sourcefile FROM pg_file_settings \
+    WHERE (name, setting, sourcefile) IS NOT NULL";
+
+/// A line of a configuration file, as the server has read it.
+struct FileSetting {
+    name: String,
+    value: String,
+    file: String,
+}
+
+impl FileSetting {
+    fn from_row(row: &Row) -> Result<FileSetting, RowError> {
+        Ok(FileSetting {
+            name: row.get("name")?,
+            value: row.get("setting")?,
+            file: row.get("sourcefile")?,
+        })
+    }
+}
 
 /// Keeps a clone from consuming or dropping the replication slots of its source's subscriptions.
 async fn detach_subscriptions(login: &Target) -> Result<Vec<String>, Failure> {
     let listing = "SELECT datname, subname FROM pg_subscription JOIN pg_database d ON d.oid = subdbid";
     let mut names = Vec::new();
     for row in query(login, listing).await? {
-        let [database, name] = row.as_slice() else {
-            continue;
-        };
-        let alter = format!("ALTER SUBSCRIPTION {}", pg_quote::identifier(name));
+        let database: String = row.get("datname").map_err(unexpected_result)?;
+        let name: String = row.get("subname").map_err(unexpected_result)?;
+        let alter = format!("ALTER SUBSCRIPTION {}", pg_quote::identifier(&name));
         let sql = format!("SET TRANSACTION READ WRITE; {alter} DISABLE; {alter} SET (slot_name = NONE)");
-        query(&login.clone().with("dbname", database), &sql).await?;
-        names.push(name.clone());
+        query(&login.clone().with("dbname", &database), &sql).await?;
+        names.push(name);
     }
     Ok(names)
 }
 
-pub(super) async fn query(login: &Target, sql: &str) -> Result<Vec<Vec<String>>, Failure> {
+pub(super) async fn query(login: &Target, sql: &str) -> Result<Rows, Failure> {
     let mut connection = login
         .connect()
         .await
@@ -429,10 +465,7 @@ pub(super) async fn query(login: &Target, sql: &str) -> Result<Vec<Vec<String>>,
         .await
         .map_err(failed("query the restored server"))?;
     connection.close().await;
-    Ok(rows
-        .into_iter()
-        .map(|row| row.into_iter().flatten().collect())
-        .collect())
+    Ok(rows)
 }
 
 fn failed<E: Display>(action: &'static str) -> impl FnOnce(E) -> Failure {

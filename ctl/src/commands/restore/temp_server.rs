@@ -246,8 +246,7 @@ async fn replayed_end(server: &TempServer, environment: &Environment) -> Result<
     let login = pg_client::Target::socket(server.dir(), PORT, environment.postgres.superuser());
     let sql = "SELECT pg_catalog.pg_last_wal_replay_lsn()";
     let end = super::recovered_copy::query(&login.with("dbname", "postgres"), sql).await?;
-    let end = end.concat().concat().parse();
-    end.map_err(|_| Failure::local("the restored server did not report where its recovery ended"))
+    end.value().map_err(crate::server::unexpected_result)
 }
 
 pub(super) fn failure(error: TempServerError) -> Failure {
