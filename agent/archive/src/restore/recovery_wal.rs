@@ -242,8 +242,8 @@ async fn read_set_aside_wal(active: &ActiveRecovery, name: WalName) -> Option<Ve
     let plan = active.reader.plan();
     let may_serve = match name {
         // Only continue the plan's last timeline past the end of the archive (`reach`). Earlier segments must come from
-        // the repository, and nothing may be served beyond a gap (`hole_beyond`).
-        WalName::Segment(segment) => plan.reach.0 == segment.timeline && !plan.hole_beyond,
+        // the repository, and nothing may be served beyond a gap.
+        WalName::Segment(segment) => plan.reach.0 == segment.timeline && !plan.has_wal_after_gap,
         // The timeline may predate the archive. The next history file must list its ancestors, or standbys cannot be
         // rewound.
         WalName::History(timeline) => plan.spans.iter().any(|span| span.timeline == timeline),

@@ -8,7 +8,7 @@
 //! the archive, and would be promoted without the rest of its WAL.
 //!
 //! Segments are identified by timeline and number. The plan's `reach` is such a pair: the last segment that recovery
-//! can reach without a gap (a hole) in the archive. The field names of `RecoveryPlan` are a stored format.
+//! can reach without a gap (a hole) in the archive. The serialized names of `RecoveryPlan` are a stored format.
 
 use crate::error::{Error, Refusal};
 use crate::format::layout::IncarnationKey;
@@ -64,10 +64,11 @@ pub struct RecoveryPlan {
     /// plan was made.
     pub reach: (TimelineId, u64),
     /// Whether the archive has a gap after `reach`, followed by more WAL.
-    pub hole_beyond: bool,
+    #[serde(rename = "hole_beyond")]
+    pub has_wal_after_gap: bool,
     /// Set if the segment after `reach` must be taken from another timeline.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub copy: Option<ForkSegment>,
+    #[serde(rename = "copy", default, skip_serializing_if = "Option::is_none")]
+    pub fork_copy: Option<ForkSegment>,
     /// Whether the restore is temporary, as in a restore drill. It must then write nothing outside its own directory.
     #[serde(default)]
     pub throw_away: bool,
@@ -138,8 +139,8 @@ impl RecoveryPlan {
             timelines: timelines.collect(),
             spans: plan.spans.clone(),
             reach: plan.reach_at,
-            hole_beyond: !plan.holes.is_empty(),
-            copy: fork_copy.map(|(timeline, end)| ForkSegment {
+            has_wal_after_gap: !plan.holes.is_empty(),
+            fork_copy: fork_copy.map(|(timeline, end)| ForkSegment {
                 number: first_missing,
                 timeline,
                 end,
@@ -190,7 +191,7 @@ impl RecoveryPlan {
         name: WalName,
     ) -> Result<Option<FetchedWal>, Error> {
         let segment_bytes = self.segment_bytes.max(1);
-        let (WalName::Segment(segment), Some(copy)) = (name, self.copy) else {
+        let (WalName::Segment(segment), Some(copy)) = (name, self.fork_copy) else {
             return Ok(None);
         };
         // Only the segment after `reach`, on the target timeline, has such a copy.
@@ -284,7 +285,7 @@ impl RecoveryPlan {
         let segment_bytes = self.segment_bytes.max(1);
         let number = segment.number(segment_bytes);
         // A fork segment is exempt too, because its end was zeroed on purpose.
-        if !self.to_the_end || self.copy.is_some_and(|copy| copy.number == number) {
+        if !self.to_the_end || self.fork_copy.is_some_and(|copy| copy.number == number) {
             return Ok(());
         }
         // Load the unfinished record that the previous segment ended with, so that its continuation is checked too.
@@ -392,7 +393,7 @@ impl RecoveryPlan {
         let (reach_timeline, reach_number) = self.reach;
         if number <= reach_number {
             Absence::Unexpected
-        } else if segment.timeline < reach_timeline || self.hole_beyond {
+        } else if segment.timeline < reach_timeline || self.has_wal_after_gap {
             // More WAL follows, so ending here would lose it.
             Absence::Unexpected
         } else {

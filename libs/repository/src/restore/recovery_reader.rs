@@ -142,7 +142,7 @@ impl Recovery {
     /// it. The server would replace that file, which it has streamed or an operator has salvaged.
     fn would_truncate(&self, name: WalName, content: &[u8]) -> bool {
         let segment_bytes = self.plan.segment_bytes.max(1);
-        let (WalName::Segment(segment), Some(fork)) = (name, self.plan.copy) else {
+        let (WalName::Segment(segment), Some(fork)) = (name, self.plan.fork_copy) else {
             return false;
         };
         if segment.timeline <= fork.timeline || segment.number(segment_bytes) != fork.number {

@@ -18,6 +18,7 @@ use crate::wal::wal_name::{Segment, WalName};
 use crate::wal::wal_records::RecordReader;
 use pg_formats::{Lsn, TimelineId};
 use std::collections::VecDeque;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::task::JoinHandle;
 
@@ -43,41 +44,46 @@ impl RecoveryPlan {
         consistent_lsn: Lsn,
         destination: &RepositoryConfig,
     ) -> Result<u64, Error> {
-        // Create the local repository with the source's marker, the object that holds the repository ID.
-        let marker = source.store.get(MARKER).await?;
-        let marker = marker.ok_or_else(|| source.damaged(MARKER, "the file was removed"))?;
-        let directory = destination.path.clone().unwrap_or_default();
-        let destination = destination.clone();
-        let local_repository = join_task(spawn_as_account(&directory, async move {
-            Store::connect(&destination).await?.create(MARKER, marker).await?;
-            Repository::open(&destination).await
-        }))
-        .await?;
         let incarnation = IncarnationKey::from_parts(&self.cluster, &self.incarnation);
+        let local = LocalCopy::create(source, destination, incarnation).await?;
+        self.stage_histories(source, inventory, &local).await?;
+        self.stage_segments(source, target, consistent_lsn, &local).await
+    }
 
-        // Copy the history files. Timeline 1 has none.
+    async fn stage_histories(
+        &self,
+        source: &Repository,
+        inventory: &Inventory,
+        local: &LocalCopy,
+    ) -> Result<(), Error> {
         let newest_timeline = inventory
             .histories
             .keys()
             .next_back()
             .map_or(1, |timeline| timeline.0);
+        // Timeline 1 has no history file.
         for timeline in (2..=newest_timeline).map(TimelineId) {
             let name = WalName::History(timeline);
             if let Some(file) = self.fetch(source, name).await? {
-                let storing = store_file(
-                    local_repository.clone(),
-                    incarnation.history(timeline),
-                    name,
-                    Arc::new(file),
-                );
-                join_task(spawn_as_account(&directory, storing)).await?;
+                let key = local.incarnation.history(timeline);
+                join_task(local.spawn_store(key, name, Arc::new(file))).await?;
             }
         }
+        Ok(())
+    }
 
-        // Copy the segments. `remaining` is `None` until the target is found, and then counts down the margin.
+    /// Returns the number of segments that were copied.
+    async fn stage_segments(
+        &self,
+        source: &Repository,
+        target: &RecoveryTarget,
+        consistent_lsn: Lsn,
+        local: &LocalCopy,
+    ) -> Result<u64, Error> {
         let depth = read_ahead_depth(READ_AHEAD_BYTES, self.segment_bytes);
         let mut read_ahead = ReadAhead::<FetchedWal, Error>::default();
         let mut copied = 0;
+        // `None` until the target is found, and then the rest of the margin.
         let mut remaining: Option<usize> = None;
         let mut storing = VecDeque::new();
         for segment in self.segments() {
@@ -110,13 +116,8 @@ impl RecoveryPlan {
                     contains_target(&file.content, start, target, consistent_lsn).then_some(MARGIN_SEGMENTS)
                 }
             };
-            let work = store_file(
-                local_repository.clone(),
-                incarnation.segment(segment),
-                WalName::Segment(segment),
-                file,
-            );
-            storing.push_back(spawn_as_account(&directory, work));
+            let key = local.incarnation.segment(segment);
+            storing.push_back(local.spawn_store(key, WalName::Segment(segment), file));
             if storing.len() > CONCURRENCY
                 && let Some(oldest) = storing.pop_front()
             {
@@ -130,19 +131,19 @@ impl RecoveryPlan {
         Ok(copied)
     }
 
-    /// Returns every segment of the plan, in replay order.
+    /// Returns the segments before any gap in replay order, and the fork segment if the archive ends with it.
     fn segments(&self) -> Vec<Segment> {
         let size = self.segment_bytes.max(1);
-        // `reach` is the timeline and number of the last segment before any gap. The segment after it is included if
-        // the next timeline has a copy of it (`copy`), unless there is a gap with more WAL behind it (`hole_beyond`).
-        let last = self
-            .copy
-            .filter(|_| !self.hole_beyond)
-            .map_or(self.reach.1, |copy| copy.number);
+        let (reach_timeline, reach_number) = self.reach;
+        let last = match self.fork_copy {
+            Some(fork_copy) if !self.has_wal_after_gap => fork_copy.number,
+            _ => reach_number,
+        };
+        // The fork segment can be the first one of a timeline that has nothing archived.
         let spans = self
             .spans
             .iter()
-            .filter(|span| span.timeline <= self.reach.0 || self.copy.is_some());
+            .filter(|span| span.timeline <= reach_timeline || self.fork_copy.is_some());
         spans
             .flat_map(|span| {
                 (span.first..=span.last.min(last))
@@ -152,10 +153,53 @@ impl RecoveryPlan {
     }
 }
 
+/// The local repository, whose directory belongs to the server's account.
+struct LocalCopy {
+    repository: Repository,
+    incarnation: IncarnationKey,
+    directory: PathBuf,
+}
+
+impl LocalCopy {
+    /// Creates it with the source's marker, the object that holds the repository ID.
+    async fn create(
+        source: &Repository,
+        config: &RepositoryConfig,
+        incarnation: IncarnationKey,
+    ) -> Result<LocalCopy, Error> {
+        let marker = source.store.get(MARKER).await?;
+        let marker = marker.ok_or_else(|| source.damaged(MARKER, "the file was removed"))?;
+        let directory = config.path.clone().unwrap_or_default();
+        let config = config.clone();
+        let repository = join_task(spawn_as_account(&directory, async move {
+            Store::connect(&config).await?.create(MARKER, marker).await?;
+            Repository::open(&config).await
+        }))
+        .await?;
+        Ok(LocalCopy {
+            repository,
+            incarnation,
+            directory,
+        })
+    }
+
+    fn spawn_store(
+        &self,
+        key: String,
+        name: WalName,
+        file: Arc<FetchedWal>,
+    ) -> JoinHandle<Result<(), Error>> {
+        spawn_as_account(
+            &self.directory,
+            store_file(self.repository.clone(), key, name, file),
+        )
+    }
+}
+
 /// Blocks until `work` has written to `directory` with the rights of the server's account, which owns it. The store
 /// opens files on a runtime's threads, so `work` gets its own runtime, whose threads inherit those rights.
 fn block_on_as_account<T: Send>(
-    directory: &std::path::Path,
+    directory: &Path,
     work: impl Future<Output = Result<T, Error>> + Send,
 ) -> Result<T, Error> {
     let run = move || {
@@ -175,7 +219,7 @@ fn block_on_as_account<T: Send>(
 
 /// Starts `block_on_as_account` on a blocking thread.
 fn spawn_as_account<T: Send + 'static>(
-    directory: &std::path::Path,
+    directory: &Path,
     work: impl Future<Output = Result<T, Error>> + Send + 'static,
 ) -> JoinHandle<Result<T, Error>> {
     let directory = directory.to_owned();
@@ -228,4 +272,30 @@ fn contains_target(content: &[u8], start: Lsn, target: &RecoveryTarget, consiste
             && !record.is_truncated
             && stops_at_record(target, at, &record.bytes) == Some(true)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::restore::recovery::ForkSegment;
+    use crate::restore::recovery::tests::sample_plan;
+
+    #[test]
+    fn the_fork_segment_is_staged_only_at_the_end_of_the_archive() {
+        let mut plan = sample_plan();
+        let size = plan.segment_bytes;
+        let segment = |timeline, number| Segment::numbered(TimelineId(timeline), number, size);
+        assert_eq!(plan.segments().first(), Some(&segment(1, 4)));
+        assert_eq!(plan.segments().last(), Some(&segment(3, 12)));
+        plan.reach = (TimelineId(1), 9);
+        assert_eq!(plan.segments().last(), Some(&segment(1, 9)));
+        plan.fork_copy = Some(ForkSegment {
+            number: 10,
+            timeline: TimelineId(1),
+            end: Lsn(10 * size + 500),
+        });
+        assert_eq!(plan.segments().last(), Some(&segment(3, 10)));
+        plan.has_wal_after_gap = true;
+        assert_eq!(plan.segments().last(), Some(&segment(1, 9)));
+    }
 }

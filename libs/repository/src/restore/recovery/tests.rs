@@ -23,8 +23,8 @@ pub(crate) fn sample_plan() -> RecoveryPlan {
         timelines: vec![TimelineId(1), TimelineId(3)],
         spans: vec![span(1, 4, 9), span(3, 10, u64::MAX)],
         reach: (TimelineId(3), 12),
-        hole_beyond: false,
-        copy: None,
+        has_wal_after_gap: false,
+        fork_copy: None,
         throw_away: false,
         to_the_end: false,
         start: None,
@@ -66,7 +66,7 @@ async fn fork_segment_comes_from_next_timeline_with_tail_zeroed() {
             last: u64::MAX,
         }],
         reach: (TimelineId(1), 9),
-        copy: Some(ForkSegment {
+        fork_copy: Some(ForkSegment {
             number: 10,
             timeline: TimelineId(3),
             end,
@@ -188,7 +188,7 @@ fn classifies_missing_files() {
         assert_eq!(recovery.absence(name), expected, "{case}");
     }
     let with_gap = RecoveryPlan {
-        hole_beyond: true,
+        has_wal_after_gap: true,
         ..recovery
     };
     assert_eq!(
