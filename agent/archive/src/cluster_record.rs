@@ -5,10 +5,10 @@
 //! other nodes must find that record, which proves that they share the repository.
 
 use super::Archive;
+use super::record_secrets::{RepositoryKey, fingerprint, forbids_secret, secret_to_announce};
 use super::repositories::OpenRepository;
 use agent_core::cluster::{
     ClusterRecord, ClusterState, Command, KnownRepository, RECORD_LEVEL, RecordId, STORED_SECRET_LEVEL,
-    StoredSecret,
 };
 use agent_ports::Consensus;
 use repository::{IncarnationKey, has_record, store_record};
@@ -38,6 +38,25 @@ struct Recorder {
     stored: BTreeMap<String, (ClusterRecord, RecordId)>,
     /// The announced record that this node has last found, and when, by repository ID.
     found: BTreeMap<String, (RecordId, Instant)>,
+}
+
+/// The records of one round.
+struct Records {
+    without_secrets: ClusterRecord,
+    with_secrets: ClusterRecord,
+    /// The fingerprint of the cluster secret, if there is one.
+    fingerprint: Option<String>,
+    withholds_secrets: bool,
+}
+
+impl Records {
+    fn for_repository(&self, opened: &OpenRepository) -> &ClusterRecord {
+        if opened.wal.has_key() && !self.withholds_secrets {
+            &self.with_secrets
+        } else {
+            &self.without_secrets
+        }
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -75,14 +94,25 @@ pub(super) async fn run(
     }
 }
 
-/// Identifies the set of secrets in a secret file.
-fn fingerprint(file: &str) -> String {
-    let secrets = file
-        .lines()
-        .map(str::trim)
-        .filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let secrets = String::from_iter(std::collections::BTreeSet::from_iter(secrets));
-    blake3::hash(secrets.as_bytes()).to_hex().to_string()
+/// Each record has the keys of the other repositories too, so one outdated key withholds the secrets from all.
+fn withholds_secrets(
+    archive: &Archive,
+    state: &ClusterState,
+    usable: &[OpenRepository],
+    fingerprint: &str,
+) -> bool {
+    archive.config.repositories.iter().any(|config| {
+        let known = state.repositories.get(&config.name);
+        let stored = known.and_then(|known| known.stored_secret.as_ref());
+        let key = match usable.iter().find(|opened| opened.plain.name() == config.name) {
+            Some(opened) => opened
+                .wal
+                .key_id()
+                .map_or(RepositoryKey::Unencrypted, RepositoryKey::Id),
+            None => RepositoryKey::Unknown,
+        };
+        stored.is_some_and(|stored| forbids_secret(stored, &key, fingerprint))
+    })
 }
 
 impl Recorder {
@@ -97,32 +127,9 @@ impl Recorder {
         };
         let incarnation = IncarnationKey::new(&archive.config.cluster, system_id);
         let (usable, open_error) = archive.repository_set.usable(&incarnation).await;
-        let (state, source) = (self.consensus.state(), self.source.clone());
-        let records = tokio::task::spawn_blocking({
-            let state = state.clone();
-            move || [false, true].map(|encrypted| source.for_repository(&state, encrypted))
-        });
-        let Ok([without_secrets, with_secrets]) = records.await else {
+        let Some(records) = self.build_records(archive, &usable).await else {
             return false;
         };
-        let fingerprint = with_secrets
-            .secret
-            .as_ref()
-            .map(|secret| fingerprint(secret.expose()));
-        // Each record has the keys of the other repositories too, so one outdated key withholds the secrets from all.
-        let withholds_secrets = archive.config.repositories.iter().any(|config| {
-            let stored = state
-                .repositories
-                .get(&config.name)
-                .and_then(|it| it.stored_secret.as_ref());
-            let opened = usable.iter().find(|it| it.plain.name() == config.name);
-            stored
-                .zip(fingerprint.as_ref())
-                .is_some_and(|(stored, fingerprint)| {
-                    stored.fingerprint != *fingerprint
-                        && opened.is_none_or(|it| it.wal.key_id().as_ref() == Some(&stored.key))
-                })
-        });
         let mut record_error = None;
         for opened in &usable {
             let name = opened.plain.name();
@@ -136,25 +143,44 @@ impl Recorder {
                 self.stored.remove(opened.plain.id());
             }
             if !view.defers_to_primary {
-                let record = match opened.wal.has_key() && !withholds_secrets {
-                    true => &with_secrets,
-                    false => &without_secrets,
-                };
-                let stored = self.store(opened, &incarnation, record.clone()).await;
-                self.announce(opened, stored.as_ref().ok(), fingerprint.clone())
+                let record = records.for_repository(opened).clone();
+                let stored = self.store(opened, &incarnation, record).await;
+                self.announce(opened, stored.as_ref().ok(), records.fingerprint.as_deref())
                     .await;
-                record_error = stored
-                    .err()
-                    .map(|error| format!("repository \"{name}\": {error}"))
-                    .or(record_error);
+                if let Err(error) = stored {
+                    record_error = Some(format!("repository \"{name}\": {error}"));
+                }
             }
         }
         let is_complete = open_error.is_none() && record_error.is_none();
         archive.reports.send_modify(|report| {
             report.record_error = record_error;
-            report.withholds_secrets = withholds_secrets && !view.defers_to_primary;
+            report.withholds_secrets = records.withholds_secrets && !view.defers_to_primary;
         });
         is_complete
+    }
+
+    /// Returns `None` if the task that builds them has failed.
+    async fn build_records(&self, archive: &Archive, usable: &[OpenRepository]) -> Option<Records> {
+        let (state, source) = (self.consensus.state(), self.source.clone());
+        let building = tokio::task::spawn_blocking({
+            let state = state.clone();
+            move || [false, true].map(|encrypted| source.for_repository(&state, encrypted))
+        });
+        let [without_secrets, with_secrets] = building.await.ok()?;
+        let fingerprint = with_secrets
+            .secret
+            .as_ref()
+            .map(|secret| fingerprint(secret.expose()));
+        let withholds_secrets = fingerprint
+            .as_deref()
+            .is_some_and(|it| withholds_secrets(archive, &state, usable, it));
+        Some(Records {
+            without_secrets,
+            with_secrets,
+            fingerprint,
+            withholds_secrets,
+        })
     }
 
     /// Returns whether this node finds the record that the primary has announced, or `None` if the store has not
@@ -193,18 +219,14 @@ impl Recorder {
         &self,
         opened: &OpenRepository,
         latest_record: Option<&RecordId>,
-        fingerprint: Option<String>,
+        fingerprint: Option<&str>,
     ) {
         let (state, name) = (self.consensus.state(), opened.plain.name());
         let known = state.repositories.get(name);
         let key = opened.wal.key_id().filter(|_| state.level >= STORED_SECRET_LEVEL);
-        let previous = known.and_then(|known| known.stored_secret.clone());
-        let first = key
-            .clone()
-            .zip(fingerprint)
-            .map(|(key, fingerprint)| StoredSecret { key, fingerprint });
+        let previous = known.and_then(|known| known.stored_secret.as_ref());
         let repository = KnownRepository {
-            stored_secret: previous.filter(|it| Some(&it.key) == key.as_ref()).or(first),
+            stored_secret: key.and_then(|key| secret_to_announce(previous, key, fingerprint)),
             id: opened.plain.id().to_owned(),
             encrypted: opened.plain.has_key(),
             latest_record: latest_record.cloned(),

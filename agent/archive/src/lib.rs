@@ -13,8 +13,10 @@
 //! | `compare` | Comparing a restored backup or a standby with the primary |
 //! | `repositories`, `repository_ids` | Opening the repositories; the IDs of those used before |
 //! | `cluster_record` | Recording the repositories' IDs in the cluster, and its configuration in them |
+//! | `record_secrets` | When that record may contain the cluster secret |
 //! | `scheduled_jobs`, `schedule`, `maintenance` | Scheduled jobs, including retention and verification |
 //! | `cluster_view`, `report` | The relevant part of the replicated state; this node's report to the cluster |
+//! | `repository_health` | The gaps, damage and recoverable period in that report |
 //! | `service`, `backup_list` | The gRPC service for `pgctl` |
 //!
 //! Invariants:
@@ -40,8 +42,10 @@ mod error;
 mod local_server;
 mod maintenance;
 mod program;
+mod record_secrets;
 mod report;
 mod repositories;
+mod repository_health;
 mod repository_ids;
 mod restore;
 mod schedule;

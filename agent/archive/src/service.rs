@@ -8,7 +8,7 @@ use super::backup::{archiving, backups};
 use super::compare;
 use super::drill::drill_target::DrillTarget;
 use super::drill::{self, DrillResult, DrillScope};
-use super::dump::dumps::{self, DumpOptions};
+use super::dump::dumps::{self, DumpOptions, DumpSelection};
 use super::scheduled_jobs::{self, JobResult};
 use super::{
     Archive, restore::restore_in_place, schedule, wal::discarded_wal, wal::local_wal, wal::ready_queue,
@@ -440,9 +440,7 @@ impl ArchiveRpc for ArchiveService {
         let archive = Arc::clone(self.archive()?);
         let options = DumpOptions {
             id,
-            databases,
-            globals,
-            all: false,
+            selection: DumpSelection::requested(databases, globals),
             keep_until_ms: keep_until_unix_ms,
             jobs: jobs.min(16),
         };

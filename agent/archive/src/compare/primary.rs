@@ -92,8 +92,18 @@ type SequenceReading = (Relation, Result<SequenceValue, CompareError>);
 
 /// A database in which a snapshot is about to be taken.
 struct Opened {
+    oid: u32,
+    name: String,
     session: Session,
     sequences: Vec<SequenceReading>,
+}
+
+/// A database whose snapshot is held. `S` is what has been read of each sequence.
+struct Held<S> {
+    oid: u32,
+    name: String,
+    reader: Reader,
+    sequences: Vec<S>,
 }
 
 /// Sends the readings for `request` until they end or the receiver is dropped.
@@ -136,6 +146,11 @@ impl Run<'_> {
         self.send(Reading::NotCompared { at, text }).await;
     }
 
+    async fn skip_database(&self, oid: u32, name: &str, why: &CompareError) {
+        self.skip(oid, 0, format!("database \"{name}\""), why).await;
+    }
+
+    /// Performs the primary's steps in the order that [the parent module](super) explains.
     async fn read_databases(&self) -> Result<(), CompareError> {
         let purpose = self.request.purpose;
         let control = self.server.connect(MAINTENANCE_DATABASE).await?;
@@ -145,77 +160,127 @@ impl Run<'_> {
         if self.server.major >= role::SINCE_MAJOR {
             role::ensure(&control).await?;
         }
-        let (opened, mut next) = self.open_databases(&control).await?;
+        let (opened, next) = self.open_databases(&control).await?;
         if purpose == Purpose::Sequences {
-            for (relation, before) in opened.into_iter().flat_map(|(_, _, it)| it.sequences) {
-                if let Ok(before) = before {
-                    self.send(Reading::Sequence {
-                        relation,
-                        before: before.logged,
-                        after: None,
-                        last_value: Some(before.last_value),
-                    })
-                    .await;
-                }
-            }
+            self.send_sequences(opened).await;
             self.send(Reading::Finished { next }).await;
             return Ok(());
         }
         let pin_database = opened
             .first()
-            .map_or(MAINTENANCE_DATABASE, |(_, name, _)| name.as_str());
+            .map_or(MAINTENANCE_DATABASE, |first| first.name.as_str());
         let pin_session = self.server.connect(pin_database).await?;
         let pin = open_pin(&pin_session, &control).await?;
-        let mut readers = Vec::new();
-        for (oid, name, Opened { session, sequences }) in opened {
-            match session.into_reader(self.server).await {
-                Ok(reader) => readers.push((oid, name, reader, sequences)),
-                Err(why) => self.skip(oid, 0, format!("database \"{name}\""), &why).await,
-            }
-        }
-        let running = "SELECT backend_xid FROM pg_stat_activity WHERE backend_xid IS NOT NULL";
-        let running: Vec<u32> = control.query(running).await?.values()?;
-        for (_, _, reader, _) in &mut readers {
-            reader.snapshot.add_running(&running);
-        }
+        let held = self.take_snapshots(opened, &control).await?;
         let mut position = mark_position(&control, pin).await?;
         // A restored backup stops at P, so it needs the pin no longer.
         let _pin_session = (purpose == Purpose::Standby).then_some(pin_session);
         let mut databases = Vec::new();
-        for (oid, name, reader, sequences) in readers {
-            let mut readings = Vec::new();
-            for (relation, before) in sequences {
-                let after = match purpose {
-                    Purpose::Drill => {
-                        let rows = reader.query(&relation.logged_value_query()).await;
-                        rows.and_then(SequenceValue::from_rows)
-                            .map(|value| Some(value.logged))
-                    }
-                    Purpose::Standby | Purpose::Sequences => Ok(None),
-                };
-                match (before, after) {
-                    (Ok(before), Ok(after)) => readings.push(Reading::Sequence {
-                        last_value: Some(before.last_value),
-                        relation,
-                        before: before.logged,
-                        after,
-                    }),
-                    (Err(why), _) | (_, Err(why)) => {
-                        self.skip(oid, relation.oid, relation.describe("sequence", &name), &why)
-                            .await;
-                    }
-                }
-            }
-            databases.push((oid, name, reader, readings));
+        for database in held {
+            databases.push(self.complete_sequences(database).await);
         }
         if purpose == Purpose::Drill {
             // In an empty segment, this returns the start of that segment.
             position.end = position.end.min(control.value("SELECT pg_switch_wal()").await?);
         }
         self.send(Reading::Position(position)).await;
+        self.read_within_budget(databases, pin, next).await;
+        Ok(())
+    }
+
+    /// Sends the sequences that could be read, without a snapshot.
+    async fn send_sequences(&self, opened: Vec<Opened>) {
+        for database in opened {
+            for (relation, value) in database.sequences {
+                if let Ok(value) = value {
+                    self.send(sequence_reading(relation, value, None)).await;
+                }
+            }
+        }
+    }
+
+    async fn take_snapshots(
+        &self,
+        opened: Vec<Opened>,
+        control: &Session,
+    ) -> Result<Vec<Held<SequenceReading>>, CompareError> {
+        let mut held = Vec::new();
+        for Opened {
+            oid,
+            name,
+            session,
+            sequences,
+        } in opened
+        {
+            match session.into_reader(self.server).await {
+                Ok(reader) => held.push(Held {
+                    oid,
+                    name,
+                    reader,
+                    sequences,
+                }),
+                Err(why) => self.skip_database(oid, &name, &why).await,
+            }
+        }
+        let running = "SELECT backend_xid FROM pg_stat_activity WHERE backend_xid IS NOT NULL";
+        let running: Vec<u32> = control.query(running).await?.values()?;
+        for database in &mut held {
+            database.reader.snapshot.add_running(&running);
+        }
+        Ok(held)
+    }
+
+    /// Adds the value that each sequence has after P, for a drill. Skips the sequences that could not be read.
+    async fn complete_sequences(&self, database: Held<SequenceReading>) -> Held<Reading> {
+        let Held {
+            oid,
+            name,
+            reader,
+            sequences,
+        } = database;
+        let mut readings = Vec::new();
+        for (relation, before) in sequences {
+            let after = match self.request.purpose {
+                Purpose::Drill => {
+                    let rows = reader.query(&relation.logged_value_query()).await;
+                    rows.and_then(SequenceValue::from_rows)
+                        .map(|value| Some(value.logged))
+                }
+                Purpose::Standby | Purpose::Sequences => Ok(None),
+            };
+            match (before, after) {
+                (Ok(before), Ok(after)) => readings.push(sequence_reading(relation, before, after)),
+                (Err(why), _) | (_, Err(why)) => {
+                    self.skip(oid, relation.oid, relation.describe("sequence", &name), &why)
+                        .await;
+                }
+            }
+        }
+        Held {
+            oid,
+            name,
+            reader,
+            sequences: readings,
+        }
+    }
+
+    /// Reads the tables, and sends the last message. `next` is the position after `databases`. For a standby, the
+    /// snapshot is then kept until the grace period ends.
+    async fn read_within_budget(
+        &self,
+        databases: Vec<Held<Reading>>,
+        pin: u32,
+        mut next: Option<TablePosition>,
+    ) {
         let deadline = Instant::now() + self.request.budget;
         let mut kept = None;
-        for (index, (oid, name, reader, sequences)) in databases.into_iter().enumerate() {
+        for (index, database) in databases.into_iter().enumerate() {
+            let Held {
+                oid,
+                name,
+                reader,
+                sequences,
+            } = database;
             if index > 0 && Instant::now() >= deadline {
                 next = Some(start_of(oid));
                 break;
@@ -223,28 +288,27 @@ impl Run<'_> {
             let stopped_at = self
                 .read_database(oid, &name, &reader, pin, sequences, deadline)
                 .await;
-            kept = (purpose == Purpose::Standby).then_some(reader);
+            kept = (self.request.purpose == Purpose::Standby).then_some(reader);
             match stopped_at {
                 Ok(None) => {}
                 Ok(at @ Some(_)) => {
                     next = at;
                     break;
                 }
-                Err(why) => self.skip(oid, 0, format!("database \"{name}\""), &why).await,
+                Err(why) => self.skip_database(oid, &name, &why).await,
             }
         }
         self.send(Reading::Finished { next }).await;
         if kept.is_some() {
             tokio::time::sleep_until((deadline + STANDBY_GRACE).into()).await;
         }
-        Ok(())
     }
 
     /// Connects to the databases of this run, and reads their sequences. Also returns the start of the next database.
     async fn open_databases(
         &self,
         control: &Session,
-    ) -> Result<(Vec<(u32, String, Opened)>, Option<TablePosition>), CompareError> {
+    ) -> Result<(Vec<Opened>, Option<TablePosition>), CompareError> {
         let share = "SELECT greatest(1, (current_setting('max_connections')::int - count(*)) / 4) \
                      FROM pg_stat_activity WHERE backend_type = 'client backend'";
         let limit = match self.request.purpose {
@@ -266,27 +330,32 @@ impl Run<'_> {
                 return Ok((opened, Some(start_of(oid))));
             }
             let result = if allows_connections {
-                self.open(&name).await
+                self.open(oid, &name).await
             } else {
                 Err(CompareError::NoConnections)
             };
             match result {
-                Ok(database) => opened.push((oid, name, database)),
-                Err(why) => self.skip(oid, 0, format!("database \"{name}\""), &why).await,
+                Ok(database) => opened.push(database),
+                Err(why) => self.skip_database(oid, &name, &why).await,
             }
         }
         Ok((opened, None))
     }
 
-    async fn open(&self, database: &str) -> Result<Opened, CompareError> {
-        let session = self.server.connect_to_read(database).await?;
+    async fn open(&self, oid: u32, name: &str) -> Result<Opened, CompareError> {
+        let session = self.server.connect_to_read(name).await?;
         let mut sequences = Vec::new();
         let relations = session.query(SEQUENCES).await?.read(Relation::from_row)?;
         for relation in relations {
             let rows = session.query(&relation.logged_value_query()).await;
             sequences.push((relation, rows.and_then(SequenceValue::from_rows)));
         }
-        Ok(Opened { session, sequences })
+        Ok(Opened {
+            oid,
+            name: name.to_owned(),
+            session,
+            sequences,
+        })
     }
 
     /// Reads at least one range. Returns where to continue, unless the database was read to its end.
@@ -371,6 +440,15 @@ impl Run<'_> {
                 _ => return Ok(end),
             }
         }
+    }
+}
+
+fn sequence_reading(relation: Relation, before: SequenceValue, after: Option<i128>) -> Reading {
+    Reading::Sequence {
+        relation,
+        before: before.logged,
+        after,
+        last_value: Some(before.last_value),
     }
 }
 

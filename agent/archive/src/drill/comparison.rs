@@ -73,24 +73,49 @@ pub(super) async fn read_primary(
     }
 }
 
-/// Waits for the end of recovery. On the way, compares the data while the server is paused at the position of
-/// `reference`. Returns a session on the promoted server, the findings, and the time that the comparison took.
-pub(super) async fn recover_and_compare(
+/// A server whose recovery has ended.
+pub(super) struct Recovered {
+    pub server: TempServerClient,
+    /// `None` unless the drill was to compare the data.
+    pub findings: Option<Findings>,
+    pub comparison_time: Duration,
+}
+
+/// Waits for the end of recovery. `reference` is the result of [`read_primary`], if the drill is to compare the data.
+pub(super) async fn recover(
     temp_server: &mut TempServer,
     archive: &Archive,
-    reference: Reference,
+    reference: Option<Result<Reference, CompareError>>,
     start: Findings,
     on_phase: impl Fn(&str),
-) -> Result<(TempServerClient, Findings, Duration), DrillError> {
-    let Some(paused) = wait_for_pause(temp_server, archive.source.as_ref(), reference.lsn).await? else {
-        let findings = start.failed(&CompareError::NotReplayed(reference.lsn));
-        return Ok((
-            wait_for_recovery(temp_server, archive.source.as_ref()).await?,
-            findings,
-            Duration::ZERO,
-        ));
+) -> Result<Recovered, DrillError> {
+    let findings = match reference {
+        None => None,
+        Some(Err(why)) => Some(start.failed(&why)),
+        Some(Ok(reference)) => {
+            let paused = wait_for_pause(temp_server, archive.source.as_ref(), reference.lsn).await?;
+            if let Some(paused) = paused {
+                on_phase("comparing");
+                return compare_and_resume(temp_server, archive, &paused, reference, start).await;
+            }
+            Some(start.failed(&CompareError::NotReplayed(reference.lsn)))
+        }
     };
-    on_phase("comparing");
+    Ok(Recovered {
+        server: wait_for_recovery(temp_server, archive.source.as_ref()).await?,
+        findings,
+        comparison_time: Duration::ZERO,
+    })
+}
+
+/// Compares the data of a server that is paused at the position of `reference`, and lets its recovery end.
+async fn compare_and_resume(
+    temp_server: &mut TempServer,
+    archive: &Archive,
+    paused: &TempServerClient,
+    reference: Reference,
+    start: Findings,
+) -> Result<Recovered, DrillError> {
     let begun = Instant::now();
     let target = pg_client::Target::socket(temp_server.sockets(), PORT, &temp_server.superuser);
     // Nothing waits for this server, so its snapshots need no time limit.
@@ -101,5 +126,9 @@ pub(super) async fn recover_and_compare(
     paused.rows("SELECT pg_wal_replay_resume()").await?;
     let server = wait_for_recovery(temp_server, archive.source.as_ref()).await?;
     let findings = replica.check_restored_indexes().await;
-    Ok((server, findings, begun.elapsed()))
+    Ok(Recovered {
+        server,
+        findings: Some(findings),
+        comparison_time: begun.elapsed(),
+    })
 }

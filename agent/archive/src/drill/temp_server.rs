@@ -125,15 +125,18 @@ pub(crate) fn temp_dir_path(config: &ArchiveConfig) -> PathBuf {
     config.data_dir.with_file_name(name)
 }
 
-/// Returns the settings for the end of recovery. With `pauses`, the server waits in hot standby at its target.
-pub(super) fn settings(target: &RecoveryTarget, pauses: bool) -> Vec<(&'static str, String)> {
-    let text = str::to_owned;
-    match (pauses, target) {
-        (true, _) => vec![
-            ("hot_standby", text("on")),
-            ("recovery_target_action", text("pause")),
-        ],
-        (false, RecoveryTarget::Latest) => Vec::new(),
-        (false, _) => vec![("recovery_target_action", text("promote"))],
+/// Returns the settings with which the server waits in hot standby at its recovery target.
+pub(super) fn pause_settings() -> Vec<(&'static str, String)> {
+    vec![
+        ("hot_standby", "on".to_owned()),
+        ("recovery_target_action", "pause".to_owned()),
+    ]
+}
+
+/// Returns the settings with which the server is promoted at `target`.
+pub(super) fn promote_settings(target: &RecoveryTarget) -> Vec<(&'static str, String)> {
+    match target {
+        RecoveryTarget::Latest => Vec::new(),
+        _ => vec![("recovery_target_action", "promote".to_owned())],
     }
 }

@@ -22,35 +22,55 @@ const SCHEDULED_ID_PREFIX: &str = "dump-";
 /// An unfinished dump counts as abandoned if it has not been written to for this long.
 const ABANDONED_MS: i64 = 2 * 86_400_000;
 
-/// What to dump. `databases`, `globals` and `all` combine as follows:
-///
-/// * If databases are named, those are dumped, and the global objects too if `globals` is set.
-/// * If none is named and only `globals` is set, only the global objects are dumped.
-/// * Otherwise all valid databases that allow connections, except templates, and the global objects are dumped.
+/// What to dump.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum DumpSelection {
+    /// The valid databases that allow connections, except templates, and the global objects, such as roles.
+    Everything,
+    Only {
+        databases: Vec<String>,
+        globals: bool,
+    },
+}
+
+impl DumpSelection {
+    /// A request that selects nothing stands for everything.
+    pub(crate) fn requested(databases: Vec<String>, globals: bool) -> DumpSelection {
+        if databases.is_empty() && !globals {
+            DumpSelection::Everything
+        } else {
+            DumpSelection::Only { databases, globals }
+        }
+    }
+
+    /// Returns whether this includes the comma-separated `names`. An empty list stands for all databases.
+    fn covers(&self, names: &str) -> bool {
+        match self {
+            DumpSelection::Everything => true,
+            DumpSelection::Only { databases, .. } => {
+                names.split(',').all(|name| databases.iter().any(|it| it == name))
+            }
+        }
+    }
+
+    /// Returns the `database` of each dump, in order. As in [`Dump`], it is empty for the global objects.
+    async fn databases(&self, catalog: &Catalog) -> Result<Vec<String>, DumpError> {
+        let (mut databases, globals) = match self {
+            DumpSelection::Everything => (catalog.ordinary_names().await?, true),
+            DumpSelection::Only { databases, globals } => (databases.clone(), *globals),
+        };
+        databases.extend(globals.then(String::new));
+        Ok(databases)
+    }
+}
+
 pub(crate) struct DumpOptions {
     pub id: String,
-    /// The names of the databases to dump.
-    pub databases: Vec<String>,
-    /// Requests the global objects, such as roles.
-    pub globals: bool,
-    /// Requests all databases. Ignored if any database is named.
-    pub all: bool,
+    pub selection: DumpSelection,
     /// When the dumps may be deleted, in Unix milliseconds.
     pub keep_until_ms: Option<i64>,
     /// The number of parallel connections per database, from 1 to 16.
     pub jobs: u32,
-}
-
-impl DumpOptions {
-    /// Returns whether this dumps the comma-separated `databases`. An empty list stands for all.
-    fn covers(&self, databases: &str) -> bool {
-        match self.databases.is_empty() {
-            true => self.all || !self.globals,
-            false => databases
-                .split(',')
-                .all(|name| self.databases.iter().any(|it| it == name)),
-        }
-    }
 }
 
 /// Takes the dumps, and streams the progress and the result to a client.
@@ -62,7 +82,11 @@ pub(crate) async fn run(
 ) {
     let mut finished_dumps = Vec::new();
     let outcome = dump_all(archive, &options, &sender, &mut finished_dumps).await;
-    if outcome.is_ok() && options.covers(&consensus.state().settings.dump_databases) {
+    if outcome.is_ok()
+        && options
+            .selection
+            .covers(&consensus.state().settings.dump_databases)
+    {
         crate::scheduled_jobs::supersede_failure(consensus, agent_core::cluster::JobKind::Dump).await;
     }
     let last = DumpProgress {
@@ -87,9 +111,7 @@ pub(crate) async fn run_scheduled(
 ) -> Result<String, DumpError> {
     let options = DumpOptions {
         id,
-        all: databases.is_empty(),
-        globals: databases.is_empty(),
-        databases,
+        selection: DumpSelection::requested(databases, false),
         keep_until_ms: None,
         jobs,
     };
@@ -128,7 +150,7 @@ async fn expire_scheduled(archive: &Archive, keep: usize) -> Result<u64, DumpErr
     Ok(deleted)
 }
 
-/// Takes the selected dumps and appends each to `done`, so that the caller has the finished ones even after an error.
+/// Takes the selected dumps and appends each to `finished_dumps`, which the caller also needs after an error.
 async fn dump_all(
     archive: &Arc<Archive>,
     options: &DumpOptions,
@@ -139,14 +161,8 @@ async fn dump_all(
     let (incarnation, repositories) = archive.all_repositories().await?;
     archive.repository_set.check_shared()?;
     let catalog = Catalog::of_node(archive, facts.server_version)?;
-    let mut databases = options.databases.clone();
-    if options.databases.is_empty() && (options.all || !options.globals) {
-        databases = catalog.ordinary_names().await?;
-    }
-    let globals = options.globals || options.databases.is_empty();
-    // An empty name stands for the global objects.
-    let all = databases.into_iter().chain(globals.then(String::new));
-    for database in all {
+    let databases = options.selection.databases(&catalog).await?;
+    for database in databases {
         let label = if database.is_empty() { "globals" } else { &database };
         // The ID is part of object keys, so replace any special characters in the database name.
         let sanitized: String = label
@@ -261,4 +277,20 @@ async fn dump_one(
         return Err(DumpError::Program { status, stderr });
     }
     Ok(writer.finish(now_ms()).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_dump_of_all_scheduled_databases_covers_the_schedule() {
+        let everything = DumpSelection::requested(Vec::new(), false);
+        assert_eq!(everything, DumpSelection::Everything);
+        assert!(everything.covers("") && everything.covers("shop"));
+        let globals = DumpSelection::requested(Vec::new(), true);
+        assert!(!globals.covers("") && !globals.covers("shop"));
+        let named = DumpSelection::requested(vec!["shop".to_owned(), "crm".to_owned()], false);
+        assert!(named.covers("crm,shop") && !named.covers("shop,wiki") && !named.covers(""));
+    }
 }

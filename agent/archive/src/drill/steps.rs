@@ -1,0 +1,219 @@
+//! The steps of a restore drill: choose a backup, restore it, recover it and check it.
+
+use super::comparison::{read_primary, recover};
+use super::drill_target::{DrillTarget, choose, resolve};
+use super::error::DrillError;
+use super::temp_server::{TempServer, pause_settings, promote_settings};
+use super::{DrillResult, DrillScope, checks};
+use crate::Archive;
+use crate::compare::report::{DIFFERENT, Findings, Subject};
+use crate::disk_space::free_bytes;
+use crate::wal::command;
+use agent_ports::Consensus;
+use pg_formats::Lsn;
+use repository::{
+    BackupMetadata, IncarnationKey, Inventory, Mark, Objection, RecoverySetup, RecoveryTarget, Repository,
+    RestorePlan, TablespaceMapping, chain, inventory, restore_into, restored_sizes, usable_backups,
+};
+use std::path::Path;
+use std::time::Instant;
+use tokio::sync::OwnedMutexGuard;
+use units::Size;
+
+/// The space that must remain free on the volume of the drill's temporary directory.
+const RESERVED_BYTES: u64 = 1 << 30;
+
+/// Where a drill reads its backup, and stores its result.
+pub(super) struct Source {
+    pub repository: Repository,
+    pub incarnation: IncarnationKey,
+}
+
+/// The chosen backup and recovery target, and the listings that they were chosen from.
+struct Choice {
+    backup: BackupMetadata,
+    plan: RestorePlan,
+    /// Recovery must reach at least this position.
+    required_lsn: Lsn,
+    all_backups: Vec<BackupMetadata>,
+    archived: Inventory,
+}
+
+/// Performs the drill and fills in `result`.
+pub(super) async fn execute(
+    archive: &Archive,
+    consensus: &dyn Consensus,
+    scope: DrillScope<'_>,
+    source: &Source,
+    lock: OwnedMutexGuard<()>,
+    result: &mut DrillResult,
+    on_phase: impl Fn(&str),
+) -> Result<(), DrillError> {
+    let choice = choose_backup(source, scope.which, result).await?;
+    let (backup, mut required_lsn) = (&choice.backup, choice.required_lsn);
+    result.set_plan(&choice.plan, required_lsn);
+
+    let major = backup.server_version / 10_000;
+    let mut temp_server = TempServer::create(&archive.config, archive.source.superuser(), major, lock)?;
+    let data = temp_server.data();
+    let backup_chain = chain(&choice.all_backups, &backup.id).ok_or(DrillError::ParentMissing)?;
+    let mut configs = archive.config.repositories.iter();
+    let config = configs.find(|config| config.name == source.repository.name());
+    let mut setup = RecoverySetup {
+        data: &data,
+        config: config.ok_or(DrillError::RepositoryRemoved)?,
+        repository: &source.repository,
+        incarnation: &source.incarnation,
+        inventory: &choice.archived,
+        plan: &choice.plan,
+        backup,
+        is_temporary: true,
+    };
+    let pgctl = command::installed_program("pgctl", "restore drills")?;
+    let chain_bytes: u64 = backup_chain.iter().map(|part| part.bytes).sum();
+    check_free_space(&setup, chain_bytes.max(backup.source_bytes()))?;
+    let (_, tablespaces) = restored_sizes(&backup_chain);
+    let mappings = temp_server.tablespace_mappings(&tablespaces)?;
+    on_phase("restoring");
+    restore(archive, &source.repository, backup, &data, &mappings, result).await?;
+
+    // Read the primary's tables, and recover to their position. If that fails, recover to the end of the archive.
+    let subject = Subject::Backup {
+        id: backup.id.clone(),
+        chain: backup_chain.first().map_or(&backup.id, |full| &full.id).clone(),
+    };
+    let state = consensus.state();
+    let start = Findings::continuing(&state, &subject);
+    let mut reference = None;
+    if scope.compares {
+        on_phase("comparing");
+        reference = Some(read_primary(archive, &state, &setup, start.from).await);
+    }
+    let settings = if let Some(Ok(reference)) = &reference {
+        (setup.plan, setup.inventory, required_lsn) = (&reference.plan, &reference.inventory, reference.lsn);
+        result.set_plan(setup.plan, required_lsn);
+        check_free_space(&setup, 0)?;
+        pause_settings()
+    } else {
+        promote_settings(&setup.plan.target)
+    };
+    let plan = RestorePlan::clone(setup.plan);
+    temp_server.configure()?;
+    setup.configure(&pgctl, None, settings)?;
+
+    on_phase("recovering");
+    let begun = Instant::now();
+    // Give the recovering server access to the WAL that it needs.
+    setup.hand_over().await?;
+    temp_server.start(archive.source.as_ref())?;
+    let recovered = recover(&mut temp_server, archive, reference, start, &on_phase).await?;
+    result.recovery_ms = elapsed_ms(begun + recovered.comparison_time);
+    if let Some(findings) = recovered.findings {
+        let comparison = findings.publish(archive, consensus, &subject).await;
+        let comparison = result.comparison.insert(comparison);
+        if comparison.outcome == DIFFERENT {
+            return Err(DrillError::Differs(comparison.summary.clone()));
+        }
+    }
+
+    on_phase("checking");
+    let begun = Instant::now();
+    let reached = checks::check_position(&recovered.server, &plan, required_lsn, result).await?;
+    checks::check_data(archive, &temp_server, &recovered.server, reached, result).await?;
+    result.checks_ms = elapsed_ms(begun);
+    Ok(())
+}
+
+/// Chooses the backup and the recovery target. Notes the backup and its known risks in `result`.
+async fn choose_backup(
+    source: &Source,
+    which: DrillTarget,
+    result: &mut DrillResult,
+) -> Result<Choice, DrillError> {
+    let Source {
+        repository,
+        incarnation,
+    } = source;
+    let archived = inventory(repository, incarnation).await?;
+    let all_backups = usable_backups(repository, incarnation).await?;
+    let (plan, required_lsn) = choose(&all_backups, &archived, which, rand::random_range)?;
+    let backup = all_backups.iter().find(|backup| backup.id == plan.backup);
+    let backup = backup.cloned().ok_or(DrillError::BackupMissing)?;
+    result.backup.clone_from(&backup.id);
+    let verdict = repository::unreliable(&all_backups, &backup.id);
+    // This drill replaces the result of the backup's last one.
+    let verdict =
+        verdict.filter(|it| it.cause != backup.id || it.objection != Objection::Marked(Mark::FailedDrill));
+    result.warnings.extend(verdict.map(|it| it.to_string()));
+    let plan = Box::pin(resolve(repository, incarnation, &all_backups, &archived, plan)).await?;
+    Ok(Choice {
+        backup,
+        required_lsn: plan.stop.map_or(required_lsn, |stop| stop.last_record),
+        plan,
+        all_backups,
+        archived,
+    })
+}
+
+/// Restores the backup's files into `data`, and verifies them.
+async fn restore(
+    archive: &Archive,
+    repository: &Repository,
+    backup: &BackupMetadata,
+    data: &Path,
+    mappings: &[TablespaceMapping],
+    result: &mut DrillResult,
+) -> Result<(), DrillError> {
+    let begun = Instant::now();
+    // The two closures ignore the progress and skip the recovery setup, which follows the verification.
+    let restored = restore_into(repository, backup, data, mappings, |_| (), |_| Ok(())).await?;
+    (result.files, result.bytes) = (restored.files, restored.bytes);
+    result.verified = checks::verify(archive, data).await?;
+    result.restore_ms = elapsed_ms(begun);
+    Ok(())
+}
+
+fn elapsed_ms(begun: Instant) -> u64 {
+    u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Checks that the volume has space for `bytes` of restored data plus 20%, the WAL of the recovery, and
+/// `RESERVED_BYTES`.
+fn check_free_space(setup: &RecoverySetup<'_>, bytes: u64) -> Result<(), DrillError> {
+    let (dir, plan, archived) = (setup.data, setup.plan, setup.inventory);
+    let last_segment = match plan.target {
+        RecoveryTarget::Lsn(lsn) => archived.segment_number(lsn),
+        RecoveryTarget::Immediate => archived.segment_number(setup.backup.stop),
+        // For any other target, the last segment is not known in advance, so count all of them.
+        _ => u64::MAX,
+    };
+    // Recovery replays the archived segments on its path through the timelines, up to the target's segment. They need
+    // space of their own if they are copied for the server in advance.
+    let replayed = archived.sizes.iter().filter(|((timeline, number), _)| {
+        *number <= last_segment && plan.spans.iter().any(|span| span.contains(*timeline, *number))
+    });
+    let copied_wal_bytes = if setup.copies_wal() {
+        replayed.map(|(_, bytes)| bytes).sum()
+    } else {
+        0
+    };
+    let free = free_bytes(dir)?;
+    // Replayed WAL is recycled, so only a bounded amount is on disk at a time.
+    let recycled_wal_bytes = plan
+        .segments
+        .saturating_mul(archived.segment_bytes)
+        .min(RESERVED_BYTES);
+    let needed = bytes
+        .saturating_add(bytes / 5)
+        .saturating_add(recycled_wal_bytes)
+        .saturating_add(copied_wal_bytes)
+        .saturating_add(RESERVED_BYTES);
+    if free < needed {
+        return Err(DrillError::NoSpace {
+            dir: dir.to_owned(),
+            needed: Size(needed),
+            free: Size(free),
+        });
+    }
+    Ok(())
+}
