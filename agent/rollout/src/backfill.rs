@@ -14,11 +14,12 @@ use super::ledger::{self, Entry};
 use super::load;
 use super::lock_monitor;
 use super::replica_mode;
-use super::sql::{Db, field, name, regclass_sql};
+use super::sql::{Db, name};
 use agent_core::cluster::{RolloutStep, StepReport};
 use agent_core::rollout::{
     BatchTimeouts, INITIAL_BATCH_ROWS, SqlErrorClass, classify_sqlstate, next_batch_size, retry_delay_ms,
 };
+use pg_client::{Row, RowError};
 use std::time::{Duration, Instant};
 
 /// The SQLSTATE of both a statement timeout and `pg_cancel_backend`.
@@ -46,19 +47,35 @@ struct PrimaryKey {
     estimated_rows: u64,
 }
 
+/// One column of a primary key.
+struct KeyColumn {
+    name: String,
+    type_name: String,
+    /// The schema of the comparison operators that the key's index uses.
+    operator_schema: String,
+    is_operator_visible: bool,
+}
+
+impl KeyColumn {
+    fn from_row(row: &Row) -> Result<KeyColumn, RowError> {
+        Ok(KeyColumn {
+            name: row.get("attname")?,
+            type_name: row.get("type_name")?,
+            operator_schema: row.get("operator_schema")?,
+            is_operator_visible: row.get("is_operator_visible")?,
+        })
+    }
+}
+
 impl PrimaryKey {
     async fn load(worker: &Db, table: &str) -> Result<PrimaryKey, StepFailure> {
         let table_name = table.strip_prefix("ONLY ").unwrap_or(table);
-        let oid: u32 = worker
-            .query_number(&format!("SELECT {}::oid", regclass_sql(table_name)))
-            .await?;
-        // A missing table yields NULL, which `query_number` returns as 0.
-        if oid == 0 {
-            return Err(StepFailure::Rejected(format!("table {table} does not exist")));
-        }
+        let missing_table = || StepFailure::Rejected(format!("table {table} does not exist"));
+        let oid = worker.relation_oid(table_name).await?.ok_or_else(missing_table)?;
         let sql = format!(
-            "SELECT a.attname, pg_catalog.format_type(a.atttypid, a.atttypmod), \
-             o.oprnamespace::pg_catalog.regnamespace, pg_catalog.pg_operator_is_visible(o.oid) FROM pg_catalog.pg_index i \
+            "SELECT a.attname, pg_catalog.format_type(a.atttypid, a.atttypmod) AS type_name, \
+             o.oprnamespace::pg_catalog.regnamespace AS operator_schema, \
+             pg_catalog.pg_operator_is_visible(o.oid) AS is_operator_visible FROM pg_catalog.pg_index i \
              CROSS JOIN LATERAL pg_catalog.unnest(i.indkey::int2[]) WITH ORDINALITY k(attnum, place) \
              JOIN pg_catalog.pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = k.attnum \
              JOIN pg_catalog.pg_opclass c ON c.oid = i.indclass[k.place::int - 1] \
@@ -66,7 +83,7 @@ impl PrimaryKey {
              JOIN pg_catalog.pg_operator o ON o.oid = m.amopopr \
              WHERE i.indrelid = {oid} AND i.indisprimary AND k.place <= i.indnkeyatts ORDER BY k.place"
         );
-        let key_columns = worker.rows(&sql).await?;
+        let key_columns = worker.rows(&sql).await?.read(KeyColumn::from_row)?;
         if key_columns.is_empty() {
             return Err(StepFailure::Rejected(format!(
                 "cannot update table {table} in batches: it has no primary key; run `pgctl ddl abort`, then put the statement \
@@ -75,13 +92,21 @@ impl PrimaryKey {
         }
         let rows =
             format!("SELECT greatest(reltuples, 0)::bigint FROM pg_catalog.pg_class WHERE oid = {oid}");
+        let estimated_rows = worker.optional_value::<u64>(&rows).await?;
         Ok(PrimaryKey {
             oid,
-            columns: key_columns.iter().map(|row| name(field(row, 0))).collect(),
-            types: key_columns.iter().map(|row| field(row, 1).to_owned()).collect(),
-            operator_schemas: (key_columns.iter().any(|row| field(row, 3) != "t"))
-                .then(|| key_columns.iter().map(|row| field(row, 2).to_owned()).collect()),
-            estimated_rows: worker.query_number(&rows).await?,
+            columns: key_columns.iter().map(|column| name(&column.name)).collect(),
+            types: key_columns
+                .iter()
+                .map(|column| column.type_name.clone())
+                .collect(),
+            operator_schemas: (key_columns.iter().any(|column| !column.is_operator_visible)).then(|| {
+                key_columns
+                    .iter()
+                    .map(|column| column.operator_schema.clone())
+                    .collect()
+            }),
+            estimated_rows: estimated_rows.ok_or_else(missing_table)?,
         })
     }
 
@@ -252,7 +277,8 @@ async fn begin(
         spec.table,
         key.descending_order_sql()
     );
-    let bound = super::sql::first_value(worker.run(&format!("BEGIN; {}", exactly(&bound_sql))).await?);
+    let last_row = worker.run(&format!("BEGIN; {}", exactly(&bound_sql))).await?;
+    let bound = last_row.optional_value::<String>()?;
     let sql = format!(
         "{}; UPDATE pgctl.rollout_steps SET bound = {} WHERE {}; COMMIT",
         ledger::mark_started_sql(job, number),
@@ -262,7 +288,9 @@ async fn begin(
         ledger::row_condition(job, number)
     );
     worker.run(&sql).await?;
-    Ok(ledger::entry(worker, job, number).await?.unwrap_or_default())
+    ledger::entry(worker, job, number)
+        .await?
+        .ok_or_else(ledger::missing_row)
 }
 
 /// Runs a query with output formats that lose nothing and that any session reads alike, then restores the user's.
@@ -320,7 +348,7 @@ async fn run_batch(
             key.descending_order_sql(),
             list = key.column_list()
         );
-        let Some(end) = worker.query_text(&exactly(&end)).await? else {
+        let Some(end) = worker.optional_value::<String>(&exactly(&end)).await? else {
             worker.rows(&ledger::mark_complete_sql(job, number)).await?;
             worker.run("COMMIT").await?;
             return Ok((BatchOutcome::Finished, String::new()));
@@ -333,7 +361,7 @@ async fn run_batch(
         // Update the batch, and count the rows whose new key lies in a later batch.
         let update = format!(
             "WITH changed AS (UPDATE {} SET {} WHERE {}{filter} RETURNING {} AS again) \
-             SELECT count(*), count(*) FILTER (WHERE again) FROM changed",
+             SELECT count(*) AS changed_rows, count(*) FILTER (WHERE again) AS moved_rows FROM changed",
             spec.table,
             spec.set,
             key.range_condition(after_key, &end),
@@ -348,16 +376,13 @@ async fn run_batch(
                 .await?;
         }
         let started = Instant::now();
-        let answer = worker.run(&update).await?;
+        let answer = worker.run(&update).await?.one()?;
         let update_ms = elapsed_ms(started);
         if as_replica {
             replica_mode::set(worker, false).await?;
         }
-        let count = |column| {
-            let row = answer.first().map(Vec::as_slice).unwrap_or_default();
-            field(row, column).parse::<u64>().unwrap_or(0)
-        };
-        let (changed, moved_rows) = (count(0), count(1));
+        let changed: u64 = answer.get("changed_rows")?;
+        let moved_rows: u64 = answer.get("moved_rows")?;
         if moved_rows > 0 {
             return Ok((BatchOutcome::KeyChanged(moved_rows), "ROLLBACK".to_owned()));
         }

@@ -108,13 +108,13 @@ async fn revert_step(job: &Job, number: u32) -> Result<(), StepFailure> {
             StepClass::CreateIndex { table, index, .. } => {
                 worker.rows(super::sql::DISABLE_TIMEOUTS).await?;
                 let find_index = format!(
-                    "SELECT i.indexrelid::pg_catalog.regclass::text FROM pg_catalog.pg_index i \
+                    "SELECT i.indexrelid::pg_catalog.regclass FROM pg_catalog.pg_index i \
                      JOIN pg_catalog.pg_class c ON c.oid = i.indexrelid WHERE i.indrelid = {}::oid AND c.relname = \
                      (pg_catalog.parse_ident({}))[1]",
                     super::sql::regclass_sql(table),
                     super::sql::literal(index)
                 );
-                if let Some(name) = worker.query_text(&find_index).await? {
+                if let Some(name) = worker.optional_value::<String>(&find_index).await? {
                     let drop = format!("DROP INDEX CONCURRENTLY IF EXISTS {name}");
                     lock_monitor::measure_stall(&agent, worker.pid, worker.run(&drop))
                         .await

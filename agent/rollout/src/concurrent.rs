@@ -13,11 +13,12 @@ use super::job::{Job, StepFailure};
 use super::ledger;
 use super::lock_monitor;
 use super::lock_queue::LockQueue;
-use super::sql::{Db, field};
+use super::sql::Db;
 use super::step_state::{self, IndexState, index_state};
 use agent_core::cluster::{RolloutStep, StepClass, StepReport};
 use agent_core::rollout::{SqlErrorClass, classify_sqlstate};
 use agent_ports::SqlError;
+use pg_client::{Row, RowError};
 use std::time::{Duration, Instant};
 
 /// How often to report a statement's progress and check for cancellation.
@@ -326,28 +327,35 @@ async fn run_monitored(job: &Job, worker: &Db, agent: &Db, sql: &str) -> (u64, R
     (stall_ms, result)
 }
 
+/// Shows the progress of an index build in the status. It is only informational, so errors are ignored.
 async fn report_progress(job: &Job, agent: &Db, pid: i32) {
     let sql = format!(
-        "SELECT p.phase, p.lockers_done || '/' || p.lockers_total, p.blocks_done, p.blocks_total, \
-         coalesce((SELECT a.application_name || ' (pid ' || a.pid || ', transaction of ' || \
+        "SELECT p.phase, p.lockers_done, p.lockers_total, p.blocks_done, p.blocks_total, \
+         (SELECT a.application_name || ' (pid ' || a.pid || ', transaction of ' || \
          round(extract(epoch FROM clock_timestamp() - a.xact_start)) || ' s)' FROM pg_stat_activity a \
-         WHERE a.pid = p.current_locker_pid), '') FROM pg_stat_progress_create_index p WHERE p.pid = {pid}"
+         WHERE a.pid = p.current_locker_pid) AS awaited_session \
+         FROM pg_stat_progress_create_index p WHERE p.pid = {pid}"
     );
-    // Progress is only informational, so errors are ignored.
-    let Ok(rows) = agent.rows(&sql).await else { return };
-    let Some(row) = rows.first() else { return };
-    // The fields are: 0 the phase, 1 the transactions waited for, 2 the blocks done, 3 all blocks, and 4 the session
-    // that is being waited for.
-    let mut detail = field(row, 0).to_owned();
-    if field(row, 3) != "0" {
-        detail.push_str(&format!(", {} of {} blocks", field(row, 2), field(row, 3)));
+    if let Ok(Some(row)) = agent.optional_row(&sql).await
+        && let Ok(detail) = describe_progress(&row)
+    {
+        job.update_status(|status| status.detail = detail);
     }
-    if !field(row, 4).is_empty() {
+}
+
+fn describe_progress(row: &Row) -> Result<String, RowError> {
+    let mut detail: String = row.get("phase")?;
+    let blocks_total: u64 = row.get("blocks_total")?;
+    if blocks_total > 0 {
+        let blocks_done: u64 = row.get("blocks_done")?;
+        detail.push_str(&format!(", {blocks_done} of {blocks_total} blocks"));
+    }
+    if let Some(session) = row.get::<Option<String>>("awaited_session")? {
+        let lockers_done: u64 = row.get("lockers_done")?;
+        let lockers_total: u64 = row.get("lockers_total")?;
         detail.push_str(&format!(
-            ", {} transactions, currently waiting for {}",
-            field(row, 1),
-            field(row, 4)
+            ", {lockers_done}/{lockers_total} transactions, currently waiting for {session}"
         ));
     }
-    job.update_status(|status| status.detail = detail);
+    Ok(detail)
 }

@@ -208,14 +208,10 @@ async fn execute_step(
             backfill::execute(job, number, step, work, agent_session, ledger_entry).await
         }
         StepClass::CreateIndex { table, .. } => {
-            let oid = job
-                .worker_session(step)
-                .await?
-                .query_text(&format!("SELECT {}::oid", super::sql::regclass_sql(table)))
-                .await?;
+            let oid = job.worker_session(step).await?.relation_oid(table).await?;
             let report =
                 concurrent::execute(job, number, step, agent_session, ledger_entry.is_some()).await?;
-            super::statistics::Analyzed::read(agent_session, oid)
+            super::statistics::Analyzed::read(agent_session, oid.as_slice())
                 .await?
                 .rebuild(agent_session)
                 .await;

@@ -46,10 +46,10 @@ lines AS ( \
 pub(super) async fn compute(agent: &Db) -> Result<String, StepFailure> {
     // `pg_inherits.inhdetachpending` was added with `DETACH CONCURRENTLY` in PostgreSQL 14.
     let has_detach_pending = "SELECT current_setting('server_version_num')::int >= 140000";
-    let sql = if agent.query_bool(has_detach_pending).await? {
+    let sql = if agent.value::<bool>(has_detach_pending).await? {
         FINGERPRINT_SQL.to_owned()
     } else {
         FINGERPRINT_SQL.replace("i.inhdetachpending", "false")
     };
-    Ok(agent.query_text(&sql).await?.unwrap_or_default())
+    Ok(agent.value::<String>(&sql).await?)
 }

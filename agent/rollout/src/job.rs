@@ -11,6 +11,7 @@ use agent_core::ids::Epoch;
 use agent_core::rollout::{SqlErrorClass, classify_sqlstate};
 use agent_ports::wall_time::stamp;
 use agent_ports::{ProposeError, SchemaServer, SqlError, SqlRole};
+use pg_client::RowError;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -48,6 +49,12 @@ impl From<SqlError> for StepFailure {
                 StepFailure::Indeterminate(error.message)
             }
         }
+    }
+}
+
+impl From<RowError> for StepFailure {
+    fn from(error: RowError) -> StepFailure {
+        StepFailure::from(SqlError::from(error))
     }
 }
 

@@ -8,9 +8,10 @@
 //! agent's superuser session.
 
 use super::job::{Job, StepFailure};
-use super::sql::{Db, field, literal, name};
+use super::sql::{Db, literal, name};
 use agent_core::ids::Epoch;
 use agent_ports::SchemaServer;
+use pg_client::{Row, RowError};
 
 /// Creates the ledger, and `pgctl.versions`, which lists the schema versions of expand-and-contract migrations. The
 /// column `epoch`, a number that increases with each change of primary, shows which primary wrote a row.
@@ -39,7 +40,7 @@ const OWNED_BY_SUPERUSER: &str = "SELECT coalesce(bool_and(r.rolsuper), false) F
     WHERE n.nspname = 'pgctl' AND relname IN ('rollout_steps', 'versions')) o JOIN pg_roles r ON r.oid = o.owner";
 
 /// A step's row in the ledger.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Entry {
     /// True if the step has taken effect, false if it has only started.
     pub complete: bool,
@@ -52,6 +53,17 @@ pub(super) struct Entry {
     pub rows: u64,
 }
 
+impl Entry {
+    fn from_row(row: &Row) -> Result<Entry, RowError> {
+        Ok(Entry {
+            complete: row.get("complete")?,
+            position: row.get("position")?,
+            bound: row.get("bound")?,
+            rows: row.get("rows")?,
+        })
+    }
+}
+
 /// Creates the ledger if necessary. Grants access to the rollout role and to the role with which its sessions start,
 /// and returns both.
 pub(super) async fn prepare(
@@ -60,19 +72,22 @@ pub(super) async fn prepare(
     database: &str,
 ) -> Result<[String; 2], StepFailure> {
     if !agent
-        .query_bool("SELECT to_regclass('pgctl.rollout_steps') IS NOT NULL AND to_regclass('pgctl.versions') IS NOT NULL")
+        .value::<bool>("SELECT to_regclass('pgctl.rollout_steps') IS NOT NULL AND to_regclass('pgctl.versions') IS NOT NULL")
         .await?
     {
-        let views = agent.query_bool(NEEDS_VIEWS).await?;
+        let views = agent.value::<bool>(NEEDS_VIEWS).await?;
         agent.rows(if views { CREATE_VIEWS } else { CREATE }).await?;
     }
-    if !agent.query_bool(OWNED_BY_SUPERUSER).await? {
+    if !agent.value::<bool>(OWNED_BY_SUPERUSER).await? {
         return Err(StepFailure::Rejected(
             "schema \"pgctl\" or one of its tables is not owned by a superuser; rename the schema".to_owned(),
         ));
     }
     let login = server.rollout_role().unwrap_or_default().to_owned();
-    let roles = [login, super::schema::session_defaults(server, database).await?.0];
+    let roles = [
+        login,
+        super::schema::session_defaults(server, database).await?.role,
+    ];
     for role in &roles {
         let has_access = format!(
             "SELECT has_schema_privilege({0}, 'pgctl', 'USAGE') AND has_table_privilege({0}, 'pgctl.rollout_steps', 'INSERT') \
@@ -83,7 +98,7 @@ pub(super) async fn prepare(
             "GRANT USAGE ON SCHEMA pgctl TO {0}; GRANT SELECT, INSERT, UPDATE, DELETE ON pgctl.rollout_steps, pgctl.versions TO {0}",
             name(role)
         );
-        if !agent.query_bool(&has_access).await? {
+        if !agent.value::<bool>(&has_access).await? {
             agent.rows(&grants).await?;
         }
     }
@@ -96,42 +111,46 @@ pub(super) async fn entry(db: &Db, job: &Job, step: u32) -> Result<Option<Entry>
         "SELECT complete, position, bound, rows FROM pgctl.rollout_steps WHERE {}",
         row_condition(job, step)
     );
-    let rows = db.rows(&sql).await?;
-    Ok(rows.first().map(|row| Entry {
-        complete: field(row, 0) == "t",
-        position: row.get(1).cloned().flatten(),
-        bound: row.get(2).cloned().flatten(),
-        rows: field(row, 3).parse().unwrap_or_default(),
-    }))
+    let row = db.optional_row(&sql).await?;
+    Ok(row.as_ref().map(Entry::from_row).transpose()?)
+}
+
+/// Returns the failure for a row that should exist, because the step has written it.
+pub(super) fn missing_row() -> StepFailure {
+    StepFailure::Indeterminate("the step's row is missing from pgctl.rollout_steps".to_owned())
 }
 
 /// Returns whether the step may have had any effect. A backfill counts only after its first batch.
 pub(super) async fn may_have_effect(agent: &Db, job: &Job, step: u32) -> Result<bool, StepFailure> {
-    if !agent.query_bool(EXISTS).await? {
+    if !agent.value::<bool>(EXISTS).await? {
         return Ok(false);
     }
     let sql = format!(
         "SELECT EXISTS (SELECT FROM pgctl.rollout_steps WHERE {} AND (complete OR bound IS NULL OR rows > 0))",
         row_condition(job, step)
     );
-    Ok(agent.query_bool(&sql).await?)
+    Ok(agent.value::<bool>(&sql).await?)
 }
 
 /// Counts the consecutive completed steps, starting from the first.
 pub(super) async fn completed(agent: &Db, job: &Job) -> Result<u32, StepFailure> {
-    if !agent.query_bool(EXISTS).await? {
+    if !agent.value::<bool>(EXISTS).await? {
         return Ok(0);
     }
     let sql = format!(
         "SELECT step FROM pgctl.rollout_steps WHERE rollout = {} AND complete ORDER BY step",
         literal(&job.rollout.id.0)
     );
-    let rows = agent.rows(&sql).await?;
-    let step_numbers = rows.iter().map(|row| field(row, 0).parse::<u32>());
-    let completed = step_numbers
-        .enumerate()
-        .take_while(|(index, step)| step.as_ref().ok() == u32::try_from(*index).ok().as_ref());
-    Ok(u32::try_from(completed.count()).unwrap_or(u32::MAX))
+    Ok(count_consecutive(&agent.values::<u32>(&sql).await?))
+}
+
+/// Counts the leading `steps` that are numbered 0, 1, 2 and so on.
+fn count_consecutive(steps: &[u32]) -> u32 {
+    let mut count = 0;
+    while steps.get(count as usize) == Some(&count) {
+        count += 1;
+    }
+    count
 }
 
 /// Returns the statement that marks a step as complete.
@@ -201,9 +220,7 @@ pub(super) async fn confirm(agent: &mut Db, job: &Job, step: u32) -> Result<(), 
     );
     agent.take_notices();
     if agent.run(&touch).await?.is_empty() {
-        return Err(StepFailure::Indeterminate(
-            "the step's row is missing from pgctl.rollout_steps".to_owned(),
-        ));
+        return Err(missing_row());
     }
     let warnings: Vec<String> = agent
         .take_notices()
@@ -217,5 +234,17 @@ pub(super) async fn confirm(agent: &mut Db, job: &Job, step: u32) -> Result<(), 
             "the commit was not acknowledged by the synchronous standbys: {}",
             warnings.join("; ")
         )))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn steps_after_a_gap_do_not_count() {
+        assert_eq!(count_consecutive(&[]), 0);
+        assert_eq!(count_consecutive(&[1, 2]), 0);
+        assert_eq!(count_consecutive(&[0, 1, 3]), 2);
     }
 }

@@ -2,7 +2,7 @@
 //! until the load on the cluster is within the plan's limits, and vacuums the table if necessary.
 
 use super::job::{Job, StepFailure};
-use super::sql::{Db, field, literal};
+use super::sql::{Db, literal};
 use agent_core::rollout::{ServerLoad, needs_vacuum, throttle_reason};
 use std::time::{Duration, Instant};
 
@@ -66,7 +66,7 @@ async fn vacuum(job: &Job, agent: &Db, table: u32) -> Result<(), StepFailure> {
         "SELECT 'VACUUM (TRUNCATE false, SKIP_LOCKED) ' || string_agg(relid::regclass::text, ', ') FROM {}",
         statistics_sql(table)
     );
-    let Some(statement) = session.query_text(&statement).await? else {
+    let Some(statement) = session.optional_value::<String>(&statement).await? else {
         return Ok(());
     };
     let blocks_others = format!(
@@ -78,7 +78,7 @@ async fn vacuum(job: &Job, agent: &Db, table: u32) -> Result<(), StepFailure> {
         if let Ok(result) = tokio::time::timeout(POLL_INTERVAL, &mut running).await {
             return Ok(result.map(drop)?);
         }
-        if job.ensure_running().is_err() || agent.query_bool(&blocks_others).await? {
+        if job.ensure_running().is_err() || agent.value::<bool>(&blocks_others).await? {
             agent
                 .rows(&format!("SELECT pg_terminate_backend({})", session.pid))
                 .await?;
@@ -106,11 +106,12 @@ async fn measure(job: &Job, agent: &Db, table: u32, commit_ms: u64) -> Result<Se
     let delayed = state.members.keys().filter(|node| state.delay_ms(**node) > 0);
     let delayed_slots: Vec<String> = delayed.map(|node| literal(&state.slot_name(*node))).collect();
     let sql = format!(
-        "SELECT standbys.bytes, standbys.ms, \
+        "SELECT standbys.bytes AS lag_bytes, standbys.ms AS lag_ms, \
            coalesce((SELECT max(pg_wal_lsn_diff(pg_current_wal_flush_lsn(), confirmed_flush_lsn)) \
-             FROM pg_replication_slots WHERE slot_type = 'logical' AND active), 0)::bigint, \
-           (SELECT count(*) FROM pg_locks WHERE locktype = 'relation' AND relation = {table} AND NOT granted), \
-           tables.live, tables.dead \
+             FROM pg_replication_slots WHERE slot_type = 'logical' AND active), 0)::bigint AS slot_lag_bytes, \
+           (SELECT count(*) FROM pg_locks WHERE locktype = 'relation' AND relation = {table} AND NOT granted) \
+             AS lock_waiters, \
+           tables.live AS live_rows, tables.dead AS dead_rows \
          FROM (SELECT coalesce(max(pg_wal_lsn_diff(pg_current_wal_flush_lsn(), replay_lsn)), 0)::bigint AS bytes, \
              coalesce(max(extract(epoch FROM replay_lag) * 1000), 0)::bigint AS ms \
            FROM pg_stat_replication WHERE state = 'streaming' AND NOT EXISTS (SELECT FROM pg_replication_slots \
@@ -119,9 +120,9 @@ async fn measure(job: &Job, agent: &Db, table: u32, commit_ms: u64) -> Result<Se
         delayed_slots.join(", "),
         statistics_sql(table)
     );
-    let row = agent.rows(&sql).await?.pop().unwrap_or_default();
+    let row = agent.rows(&sql).await?.one()?;
     // A lag is negative if a standby's report is newer than the primary's position in the same query.
-    let number = |column: usize| match field(&row, column).parse::<i64>() {
+    let number = |column: &str| match row.get::<i64>(column) {
         Ok(value) => Ok(value.max(0).unsigned_abs()),
         Err(error) => Err(StepFailure::Indeterminate(format!(
             "cannot measure the server's load: {error}"
@@ -129,14 +130,14 @@ async fn measure(job: &Job, agent: &Db, table: u32, commit_ms: u64) -> Result<Se
     };
     let disk_space = job.server.disk_space();
     Ok(ServerLoad {
-        lag_bytes: number(0)?,
-        lag_ms: number(1)?,
-        slot_lag_bytes: number(2)?,
+        lag_bytes: number("lag_bytes")?,
+        lag_ms: number("lag_ms")?,
+        slot_lag_bytes: number("slot_lag_bytes")?,
         archive_queue: job.server.archive_queue(),
-        lock_waiters: number(3)?,
+        lock_waiters: number("lock_waiters")?,
         commit_ms,
-        live_rows: number(4)?,
-        dead_rows: number(5)?,
+        live_rows: number("live_rows")?,
+        dead_rows: number("dead_rows")?,
         free_bytes: disk_space.map(|(free, _)| free),
         volume_bytes: disk_space.map_or(0, |(_, size)| size),
     })

@@ -4,11 +4,12 @@
 //! `worker` is the session that runs the step, and `agent` is the agent's monitoring session.
 
 use super::job::StepFailure;
-use super::sql::{Db, field, literal, regclass_sql};
+use super::sql::{Db, literal};
 use agent_core::cluster::RolloutStep;
 use agent_core::rollout::conflicting_modes;
 use agent_ports::SqlError;
 use futures::future::Either;
+use pg_client::{Row, RowError};
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -42,14 +43,40 @@ pub(super) struct BlockingSession {
     pub idle: bool,
 }
 
+impl BlockingSession {
+    fn from_row(row: &Row) -> Result<BlockingSession, RowError> {
+        let pid: i32 = row.get("pid")?;
+        let role: String = row.get("role_name")?;
+        let application: String = row.get("application")?;
+        let state: String = row.get("state")?;
+        let backend_type: String = row.get("backend_type")?;
+        let is_privileged: bool = row.get("is_privileged")?;
+        let is_client = backend_type == "client backend";
+        let description = if is_client {
+            format!("{role} ({application}, pid {pid}, {state})")
+        } else {
+            format!("{backend_type} (pid {pid})")
+        };
+        let cancelable =
+            is_client && !is_privileged && application != "pgctl-agent" && application != "pg_dump";
+        Ok(BlockingSession {
+            pid,
+            description,
+            role,
+            application,
+            relation: row.get("relation")?,
+            age_ms: row.get("age_ms")?,
+            cancelable,
+            idle: state.starts_with("idle in transaction"),
+        })
+    }
+}
+
 /// Returns the relations that the step locks, omitting those that do not exist.
 pub(super) async fn targets(worker: &Db, step: &RolloutStep) -> Result<Vec<LockTarget>, StepFailure> {
     let mut targets = Vec::new();
     for (name, mode) in &step.locks {
-        let oid: u32 = worker
-            .query_number(&format!("SELECT {}::oid", regclass_sql(name)))
-            .await?;
-        if oid != 0 {
+        if let Some(oid) = worker.relation_oid(name).await? {
             targets.push(LockTarget {
                 oid,
                 conflicting_modes: conflicting_modes(mode),
@@ -84,8 +111,10 @@ pub(super) async fn blocking_sessions(
         })
         .collect();
     let sql = format!(
-        "SELECT a.pid, l.relation::regclass::text, age.ms, coalesce(a.application_name, ''), coalesce(a.usename, ''), \
-         coalesce(a.state, ''), coalesce(a.backend_type, ''), coalesce(r.rolsuper OR r.rolreplication, true) \
+        "SELECT a.pid, l.relation::regclass AS relation, age.ms AS age_ms, \
+         coalesce(a.application_name, '') AS application, coalesce(a.usename, '') AS role_name, \
+         coalesce(a.state, '') AS state, coalesce(a.backend_type, '') AS backend_type, \
+         coalesce(r.rolsuper OR r.rolreplication, true) AS is_privileged \
          FROM pg_locks l JOIN pg_stat_activity a ON a.pid = l.pid LEFT JOIN pg_roles r ON r.oid = a.usesysid \
          CROSS JOIN LATERAL (SELECT coalesce(round(extract(epoch FROM clock_timestamp() - a.xact_start) * 1000), 0)::bigint) age(ms) \
          WHERE l.locktype = 'relation' AND l.pid <> pg_backend_pid() AND a.application_name <> 'pgctl-rollout' \
@@ -93,32 +122,7 @@ pub(super) async fn blocking_sessions(
          AND age.ms >= {min_age_ms} AND ({}) ORDER BY age.ms DESC",
         conditions.join(" OR ")
     );
-    // The columns are the PID, relation, transaction age, application, user, state and backend type, and whether the
-    // role has superuser or replication rights.
-    let blockers = agent.rows(&sql).await?.into_iter().map(|row| {
-        let (application, user) = (field(&row, 3), field(&row, 4));
-        let client = field(&row, 6) == "client backend";
-        let pid = field(&row, 0);
-        let description = if client {
-            format!("{user} ({application}, pid {pid}, {})", field(&row, 5))
-        } else {
-            format!("{} (pid {pid})", field(&row, 6))
-        };
-        BlockingSession {
-            pid: pid.parse().unwrap_or_default(),
-            description,
-            role: user.to_owned(),
-            application: application.to_owned(),
-            relation: field(&row, 1).to_owned(),
-            age_ms: field(&row, 2).parse().unwrap_or_default(),
-            cancelable: client
-                && field(&row, 7) == "f"
-                && application != "pgctl-agent"
-                && application != "pg_dump",
-            idle: field(&row, 5).starts_with("idle in transaction"),
-        }
-    });
-    Ok(blockers.collect())
+    Ok(agent.rows(&sql).await?.read(BlockingSession::from_row)?)
 }
 
 /// Cancels an ordinary client's statement, or terminates the session if it is idle in a transaction.
@@ -180,8 +184,39 @@ async fn sample_waits(agent: &Db, sql: &str, longest: &AtomicU64) -> Infallible 
     loop {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
         // PostgreSQL 13 has no `waitstart`, so the query fails there and no wait is recorded.
-        if let Ok(wait_ms) = agent.query_number::<u64>(sql).await {
+        if let Ok(wait_ms) = agent.value::<u64>(sql).await {
             longest.fetch_max(wait_ms, Ordering::Relaxed);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pg_client::Rows;
+
+    fn blocker(application: &str, backend_type: &str, is_privileged: &str) -> BlockingSession {
+        let cells = [
+            ("pid", "7"),
+            ("relation", "orders"),
+            ("age_ms", "900"),
+            ("application", application),
+            ("role_name", "app"),
+            ("state", "idle in transaction"),
+            ("backend_type", backend_type),
+            ("is_privileged", is_privileged),
+        ];
+        let rows = Rows::from_text(&cells.map(|cell| cell.0), &[&cells.map(|cell| Some(cell.1))]);
+        BlockingSession::from_row(&rows.one().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn only_an_ordinary_client_is_cancelable() {
+        let client = blocker("shop", "client backend", "f");
+        assert!(client.cancelable && client.idle);
+        assert_eq!(client.description, "app (shop, pid 7, idle in transaction)");
+        assert!(!blocker("shop", "client backend", "t").cancelable);
+        assert!(!blocker("pg_dump", "client backend", "f").cancelable);
+        assert!(!blocker("", "autovacuum worker", "f").cancelable);
     }
 }

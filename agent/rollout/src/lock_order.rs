@@ -3,7 +3,8 @@
 //! An attempt that holds one table and waits for another loses against every transaction that goes the other way. So the
 //! next attempt begins with the table at which the last one gave up.
 
-use super::sql::{Db, field};
+use super::sql::Db;
+use pg_client::{Row, RowError};
 use std::convert::Infallible;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -18,6 +19,41 @@ struct Waits {
     /// The statement that requests the lock that was last awaited, and the work that had preceded the wait.
     last: Option<(String, Duration)>,
     has_canceled: bool,
+}
+
+/// The lock for which a backend is waiting.
+struct AwaitedLock {
+    /// `None` for a lock on anything but a table.
+    table: Option<String>,
+    /// As `LOCK TABLE` spells it.
+    mode: String,
+}
+
+impl AwaitedLock {
+    /// Returns `None` if the backend `pid` is not waiting, or if the query fails. The lock timeout then still applies.
+    async fn sample(agent: &Db, pid: i32) -> Option<AwaitedLock> {
+        let sql = format!(
+            "SELECT c.oid::regclass AS table_name, \
+             upper(regexp_replace(left(l.mode, -4), '(.)([A-Z])', '\\1 \\2', 'g')) AS mode FROM pg_locks l \
+             LEFT JOIN pg_class c ON c.oid = l.relation AND l.locktype = 'relation' AND c.relkind IN ('r', 'p') \
+             WHERE l.pid = {pid} AND NOT l.granted LIMIT 1"
+        );
+        let row = agent.optional_row(&sql).await.ok().flatten()?;
+        AwaitedLock::from_row(&row).ok()
+    }
+
+    fn from_row(row: &Row) -> Result<AwaitedLock, RowError> {
+        Ok(AwaitedLock {
+            table: row.get("table_name")?,
+            mode: row.get("mode")?,
+        })
+    }
+
+    /// Returns the statement that requests the same lock, if there is one.
+    fn statement(&self) -> Option<String> {
+        let table = self.table.as_ref()?;
+        Some(format!("LOCK TABLE ONLY {table} IN {} MODE", self.mode))
+    }
 }
 
 /// Watches one attempt.
@@ -35,26 +71,20 @@ impl Watch {
 
     /// Cancels a wait of the backend `pid` once its waits add up to more than `limit`. Zero means no limit.
     pub(super) async fn enforce(&self, agent: &Db, pid: i32, limit: Duration) -> Infallible {
-        let awaited = format!(
-            "SELECT c.oid::regclass, upper(regexp_replace(left(l.mode, -4), '(.)([A-Z])', '\\1 \\2', 'g')) FROM pg_locks l \
-             LEFT JOIN pg_class c ON c.oid = l.relation AND l.locktype = 'relation' AND c.relkind IN ('r', 'p') \
-             WHERE l.pid = {pid} AND NOT l.granted"
-        );
         let cancel = format!("SELECT pg_cancel_backend(pid) FROM pg_locks WHERE pid = {pid} AND NOT granted");
         let (begun, mut sampled_at) = (Instant::now(), Instant::now());
         while !limit.is_zero() {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
-            let row = agent.rows(&awaited).await.unwrap_or_default().concat();
+            let awaited = AwaitedLock::sample(agent, pid).await;
             let interval = std::mem::replace(&mut sampled_at, Instant::now()).elapsed();
-            let is_over = !row.is_empty() && {
+            let is_over = awaited.is_some_and(|lock| {
                 let mut waits = self.waits();
                 waits.total += interval;
-                let lock = format!("LOCK TABLE ONLY {} IN {} MODE", field(&row, 0), field(&row, 1));
-                waits.last =
-                    (!field(&row, 0).is_empty()).then(|| (lock, begun.elapsed().saturating_sub(waits.total)));
+                let work = begun.elapsed().saturating_sub(waits.total);
+                waits.last = lock.statement().map(|statement| (statement, work));
                 waits.has_canceled |= waits.total > limit;
                 waits.has_canceled
-            };
+            });
             if is_over {
                 // The lock timeout ends the wait otherwise.
                 let _ = agent.rows(&cancel).await;

@@ -3,7 +3,7 @@
 
 use super::job::StepFailure;
 use super::ledger;
-use super::sql::{Db, field, literal, name};
+use super::sql::{Db, literal, name};
 use agent_core::cluster::{ClusterState, RolloutPhase};
 use agent_ports::{SchemaServer, SqlError, SqlRole};
 use proto::rollout as wire;
@@ -37,7 +37,7 @@ pub(super) async fn prepare(server: &dyn SchemaServer, database: &str) -> Result
         .rows("SELECT pg_advisory_lock(hashtextextended('pgctl.migrations', 0))")
         .await?;
     let roles = ledger::prepare(&agent, server, database).await?;
-    if !agent.query_bool(HAS_HISTORY).await? {
+    if !agent.value::<bool>(HAS_HISTORY).await? {
         agent.rows(CREATE).await?;
     }
     for role in &roles {
@@ -45,7 +45,7 @@ pub(super) async fn prepare(server: &dyn SchemaServer, database: &str) -> Result
             "SELECT has_function_privilege({}, 'pgctl.record_migrations(jsonb)', 'EXECUTE')",
             literal(role)
         );
-        if !agent.query_bool(&has_access).await? {
+        if !agent.value::<bool>(&has_access).await? {
             let grants = format!(
                 "GRANT EXECUTE ON FUNCTION pgctl.record_migrations(jsonb), pgctl.migration_history() TO {0}; \
              GRANT SELECT ON pgctl.migrations TO {0}",
@@ -82,7 +82,7 @@ pub(super) async fn collect(
         tables,
         advisory_locks,
         publishes_all_tables: agent
-            .query_bool("SELECT EXISTS (SELECT FROM pg_publication WHERE puballtables)")
+            .value::<bool>("SELECT EXISTS (SELECT FROM pg_publication WHERE puballtables)")
             .await?,
         ..Default::default()
     })
@@ -91,26 +91,21 @@ pub(super) async fn collect(
 async fn advisory_locks_in(agent: &Db) -> Result<Vec<i64>, SqlError> {
     let sql = "SELECT DISTINCT classid::int8 << 32 | objid::int8 FROM pg_locks WHERE locktype = 'advisory' AND granted \
                AND objsubid = 1 AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
-    Ok(agent
-        .rows(sql)
-        .await?
-        .iter()
-        .filter_map(|row| field(row, 0).parse().ok())
-        .collect())
+    agent.values(sql).await
 }
 
 async fn history(agent: &Db) -> Result<Option<String>, SqlError> {
-    if !agent.query_bool(HAS_HISTORY).await? {
+    if !agent.value::<bool>(HAS_HISTORY).await? {
         return Ok(None);
     }
-    if !agent.query_bool(OWNED_BY_SUPERUSER).await? {
+    if agent.optional_value::<bool>(OWNED_BY_SUPERUSER).await? != Some(true) {
         return Err(SqlError {
             // insufficient_privilege
             code: Some("42501".to_owned()),
             message: "schema \"pgctl\" or one of its functions is not owned by a superuser".to_owned(),
         });
     }
-    agent.query_text("SELECT pgctl.migration_history()").await
+    agent.optional_value("SELECT pgctl.migration_history()").await
 }
 
 async fn version_table(reader: &Db, table: &str) -> Result<wire::VersionTable, SqlError> {
@@ -120,36 +115,26 @@ async fn version_table(reader: &Db, table: &str) -> Result<wire::VersionTable, S
         format!("pg_catalog.to_regclass({table})"),
         format!("({parts})[cardinality({parts})]"),
     );
-    let list = async |sql: String| -> Result<Vec<String>, SqlError> {
-        Ok(reader
-            .rows(&sql)
-            .await?
-            .iter()
-            .map(|row| field(row, 0).to_owned())
-            .collect())
-    };
     let name = format!(
         "SELECT coalesce((SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = {oid}), \
          quote_ident(coalesce(({parts})[cardinality({parts}) - 1], current_schema(), 'public'))) || '.' || quote_ident({bare})"
     );
-    let name = reader.query_text(&name).await?.unwrap_or_default();
-    let columns = list(format!(
+    let name: String = reader.value(&name).await?;
+    let columns = format!(
         "SELECT attname FROM pg_attribute WHERE attrelid = {oid} AND attnum > 0 AND NOT attisdropped"
-    ))
-    .await?;
-    let namesakes = list(format!(
+    );
+    let columns = reader.values::<String>(&columns).await?;
+    let namesakes = format!(
         "SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class \
          WHERE relname = {bare} AND relkind = 'r' AND oid IS DISTINCT FROM {oid} ORDER BY 1"
-    ))
-    .await?;
+    );
+    let namesakes = reader.values::<String>(&namesakes).await?;
+    // This is NULL if the table does not exist.
     let is_readable =
         format!("SELECT has_table_privilege({oid}, 'SELECT') AND NOT row_security_active({oid})");
-    let rows = if reader.query_bool(&is_readable).await? {
-        reader
-            .query_text(&format!(
-                "SELECT coalesce(jsonb_agg(t.* ORDER BY to_jsonb(t.*)), '[]') FROM {name} t"
-            ))
-            .await?
+    let rows = if reader.optional_value::<bool>(&is_readable).await? == Some(true) {
+        let as_json = format!("SELECT coalesce(jsonb_agg(t.* ORDER BY to_jsonb(t.*)), '[]') FROM {name} t");
+        Some(reader.value::<String>(&as_json).await?)
     } else {
         None
     };

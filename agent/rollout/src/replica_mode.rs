@@ -24,7 +24,12 @@ pub(super) async fn allow(job: &Job, worker: &Db) -> Result<(), StepFailure> {
         )
     };
     let agent = job.agent_session().await?;
-    let allowed = agent.query_text(&session(&worker.pid.to_string())).await?;
+    let allowed = agent
+        .optional_value::<String>(&session(&worker.pid.to_string()))
+        .await?;
+    let allowed =
+        allowed.ok_or_else(|| StepFailure::Indeterminate("the step's session has ended".to_owned()))?;
+    let role: String = worker.value("SELECT current_user").await?;
     let sql = format!(
         "SET LOCAL synchronous_commit = local; DROP FUNCTION IF EXISTS {FUNCTION}; \
          CREATE FUNCTION {FUNCTION} RETURNS void LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$ \
@@ -32,13 +37,8 @@ pub(super) async fn allow(job: &Job, worker: &Db) -> Result<(), StepFailure> {
          PERFORM set_config('session_replication_role', CASE WHEN $1 THEN 'replica' ELSE 'origin' END, true); END $$; \
          REVOKE ALL ON FUNCTION {FUNCTION} FROM PUBLIC; GRANT EXECUTE ON FUNCTION {FUNCTION} TO {}",
         session("pg_backend_pid()"),
-        literal(&allowed.unwrap_or_default()),
-        name(
-            &worker
-                .query_text("SELECT current_user")
-                .await?
-                .unwrap_or_default()
-        )
+        literal(&allowed),
+        name(&role)
     );
     agent.rows(&sql).await?;
     Ok(())

@@ -1,7 +1,8 @@
 //! Defines `Db`, the database session through which a rollout (a multi-step schema change) runs its SQL, and helpers
-//! for quoting and for reading results. All values are exchanged as text.
+//! for quoting.
 
-use agent_ports::{SchemaServer, SqlError, SqlRole, SqlRows, SqlSession};
+use agent_ports::{SchemaServer, SqlError, SqlRole, SqlSession};
+use pg_client::{FromText, Row, Rows};
 pub(super) use pg_quote::{identifier as name, literal};
 use std::time::Duration;
 use units::HumanDuration;
@@ -29,17 +30,17 @@ impl Db {
     ) -> Result<Db, SqlError> {
         let session = server.open(database, role, settings).await?;
         let mut db = Db { session, pid: 0 };
-        db.pid = db.query_number("SELECT pg_catalog.pg_backend_pid()").await?;
+        db.pid = db.value("SELECT pg_catalog.pg_backend_pid()").await?;
         Ok(db)
     }
 
     /// Runs statements without a timeout.
-    pub async fn run(&self, sql: &str) -> Result<SqlRows, SqlError> {
+    pub async fn run(&self, sql: &str) -> Result<Rows, SqlError> {
         self.session.rows(sql).await
     }
 
     /// Runs a short query with a timeout.
-    pub async fn rows(&self, sql: &str) -> Result<SqlRows, SqlError> {
+    pub async fn rows(&self, sql: &str) -> Result<Rows, SqlError> {
         match tokio::time::timeout(QUERY_TIMEOUT, self.session.rows(sql)).await {
             Ok(result) => result,
             Err(_) => Err(SqlError {
@@ -52,34 +53,35 @@ impl Db {
         }
     }
 
-    /// Returns the first column of the first row.
-    pub async fn query_text(&self, sql: &str) -> Result<Option<String>, SqlError> {
-        Ok(first_value(self.rows(sql).await?))
+    /// Returns the value of a short query with exactly one row and one column.
+    pub async fn value<T: FromText>(&self, sql: &str) -> Result<T, SqlError> {
+        Ok(self.rows(sql).await?.value()?)
     }
 
-    pub async fn query_bool(&self, sql: &str) -> Result<bool, SqlError> {
-        Ok(self.query_text(sql).await?.as_deref() == Some("t"))
+    /// Returns the value of a short query with one column, or `None` if there is no row or the value is NULL.
+    pub async fn optional_value<T: FromText>(&self, sql: &str) -> Result<Option<T>, SqlError> {
+        Ok(self.rows(sql).await?.optional_value()?)
     }
 
-    /// Returns the result as a number, or the default value if it is missing or invalid.
-    pub async fn query_number<N: std::str::FromStr + Default>(&self, sql: &str) -> Result<N, SqlError> {
-        let value = self.query_text(sql).await?;
-        Ok(value.and_then(|value| value.parse().ok()).unwrap_or_default())
+    /// Returns the values of a short query with one column.
+    pub async fn values<T: FromText>(&self, sql: &str) -> Result<Vec<T>, SqlError> {
+        Ok(self.rows(sql).await?.values()?)
+    }
+
+    /// Returns the row of a short query that has at most one.
+    pub async fn optional_row(&self, sql: &str) -> Result<Option<Row>, SqlError> {
+        Ok(self.rows(sql).await?.optional()?)
+    }
+
+    /// Returns the OID of a relation named in a script, or `None` if it does not exist.
+    pub async fn relation_oid(&self, relation_name: &str) -> Result<Option<u32>, SqlError> {
+        let sql = format!("SELECT {}::oid", regclass_sql(relation_name));
+        self.optional_value(&sql).await
     }
 
     pub fn take_notices(&mut self) -> Vec<String> {
         self.session.take_notices()
     }
-}
-
-/// Returns the first column of the first row.
-pub(super) fn first_value(rows: SqlRows) -> Option<String> {
-    rows.into_iter().next()?.into_iter().next()?
-}
-
-/// Returns a column's value, or an empty string for NULL.
-pub(super) fn field(row: &[Option<String>], column: usize) -> &str {
-    row.get(column).and_then(Option::as_deref).unwrap_or_default()
 }
 
 /// Returns an SQL expression for the OID of a relation named in a script. It tries the session's search path, then
@@ -98,6 +100,37 @@ pub(super) fn regclass_sql(relation_name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures::future::BoxFuture;
+
+    /// Answers every query with one value.
+    struct Answering(Option<&'static str>);
+
+    impl SqlSession for Answering {
+        fn rows<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Rows, SqlError>> {
+            Box::pin(std::future::ready(Ok(Rows::from_text(&["n"], &[&[self.0]]))))
+        }
+
+        fn take_notices(&mut self) -> Vec<String> {
+            Vec::new()
+        }
+    }
+
+    fn answering(value: Option<&'static str>) -> Db {
+        Db {
+            session: Box::new(Answering(value)),
+            pid: 1,
+        }
+    }
+
+    #[tokio::test]
+    async fn an_invalid_number_is_an_error() {
+        for value in [None, Some(""), Some("-1"), Some("many")] {
+            assert!(answering(value).value::<u64>("").await.is_err(), "{value:?}");
+        }
+        assert!(answering(Some("many")).relation_oid("t").await.is_err());
+        assert_eq!(answering(None).relation_oid("t").await.unwrap(), None);
+        assert_eq!(answering(Some("7")).relation_oid("t").await.unwrap(), Some(7));
+    }
 
     #[test]
     fn quoting_prevents_sql_injection() {

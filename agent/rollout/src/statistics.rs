@@ -1,27 +1,27 @@
 //! Rebuilds the planner statistics that a step has discarded, or that a new expression index lacks. Autovacuum would wait
 //! until a tenth of the rows has changed, and never analyzes a partitioned table.
 
-use super::sql::{Db, field};
+use super::sql::Db;
 use agent_ports::SqlError;
 
 /// Lists the relations on which the calling session has a lock that excludes writers.
-pub(super) const LOCKED_RELATIONS: &str = "SELECT pg_catalog.string_agg(relation::pg_catalog.text, ',') FROM pg_catalog.pg_locks \
-    WHERE pid = pg_catalog.pg_backend_pid() AND mode IN ('AccessExclusiveLock', 'ShareLock')";
+pub(super) const LOCKED_RELATIONS: &str = "SELECT relation FROM pg_catalog.pg_locks WHERE relation IS NOT NULL \
+    AND pid = pg_catalog.pg_backend_pid() AND mode IN ('AccessExclusiveLock', 'ShareLock')";
 
 /// The columns of some tables that had statistics.
 pub(super) struct Analyzed(Option<String>);
 
 impl Analyzed {
-    /// Call this before the step commits. `relations` are OIDs with commas.
-    pub(super) async fn read(agent: &Db, relations: Option<String>) -> Result<Analyzed, SqlError> {
-        let is_valid = |list: &String| list.split(',').all(|oid| oid.parse::<u32>().is_ok());
-        let Some(relations) = relations.filter(is_valid) else {
+    /// Call this before the step commits. `relations` are OIDs.
+    pub(super) async fn read(agent: &Db, relations: &[u32]) -> Result<Analyzed, SqlError> {
+        if relations.is_empty() {
             return Ok(Analyzed(None));
-        };
+        }
+        let relations = Vec::from_iter(relations.iter().map(u32::to_string)).join(",");
         let sql = format!(
             "SELECT string_agg(format('(%s::oid, %s)', starelid, staattnum), ',') FROM pg_statistic WHERE starelid IN ({relations})"
         );
-        Ok(Analyzed(agent.query_text(&sql).await?))
+        Ok(Analyzed(agent.optional_value::<String>(&sql).await?))
     }
 
     /// The step has taken effect, so a failure is only logged.
@@ -37,8 +37,11 @@ impl Analyzed {
                SELECT FROM pg_partition_ancestors(rel) a WHERE a.relid <> rel AND a.relid IN (SELECT rel FROM stale))"
         );
         let analyze = async {
-            for row in agent.rows(&sql).await? {
-                agent.run(&format!("BEGIN; SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = '30s'; ANALYZE {}; COMMIT", field(&row, 0))).await?;
+            for table in agent.values::<String>(&sql).await? {
+                let timeouts = "SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = '30s'";
+                agent
+                    .run(&format!("BEGIN; {timeouts}; ANALYZE {table}; COMMIT"))
+                    .await?;
             }
             Ok::<(), SqlError>(())
         };

@@ -4,8 +4,9 @@
 //! `worker` is the session that runs the step.
 
 use super::job::StepFailure;
-use super::sql::{Db, field, first_value, literal, regclass_sql};
+use super::sql::{Db, literal, regclass_sql};
 use agent_core::cluster::StepClass;
+use pg_client::{Row, RowError};
 
 /// The state of the index that a step builds.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,6 +18,43 @@ pub(super) enum IndexState {
     Invalid(String),
     /// A different index has the same name. Holds its definition.
     Conflicting(String),
+}
+
+/// An index as the system catalogs describe it.
+struct ExistingIndex {
+    /// Quoted, and with its schema if necessary.
+    name: String,
+    is_usable: bool,
+    is_unique: bool,
+    /// `None` if the index was dropped while the query ran.
+    definition: Option<String>,
+}
+
+impl ExistingIndex {
+    /// Looks up an index of `table`. Both names are SQL names.
+    async fn find(worker: &Db, table: &str, index: &str) -> Result<Option<ExistingIndex>, StepFailure> {
+        let sql = format!(
+            "SELECT i.indexrelid::pg_catalog.regclass AS index_name, i.indisunique, \
+             i.indisvalid AND i.indisready AND i.indislive AS is_usable, \
+             pg_catalog.pg_get_indexdef(i.indexrelid) AS index_definition \
+             FROM pg_catalog.pg_index i JOIN pg_catalog.pg_class c ON c.oid = i.indexrelid \
+             WHERE i.indrelid = {}::oid AND pg_catalog.quote_ident(c.relname) = \
+             (SELECT pg_catalog.quote_ident((pg_catalog.parse_ident({}))[1]))",
+            regclass_sql(table),
+            literal(index)
+        );
+        let row = worker.optional_row(&sql).await?;
+        Ok(row.as_ref().map(ExistingIndex::from_row).transpose()?)
+    }
+
+    fn from_row(row: &Row) -> Result<ExistingIndex, RowError> {
+        Ok(ExistingIndex {
+            name: row.get("index_name")?,
+            is_usable: row.get("is_usable")?,
+            is_unique: row.get("indisunique")?,
+            definition: row.get("index_definition")?,
+        })
+    }
 }
 
 /// Returns the state of the index that a step builds, or `Absent` if it builds none. To compare definitions in the
@@ -32,23 +70,15 @@ pub(super) async fn index_state(worker: &Db, class: &StepClass) -> Result<IndexS
     else {
         return Ok(IndexState::Absent);
     };
-    // The columns are the index's quoted name (0), whether it is usable (1), whether it is unique (2), and its
-    // definition (3).
-    let find_index = format!(
-        "SELECT i.indexrelid::pg_catalog.regclass::text, i.indisvalid AND i.indisready AND i.indislive, i.indisunique, \
-         pg_catalog.pg_get_indexdef(i.indexrelid) FROM pg_catalog.pg_index i JOIN pg_catalog.pg_class c ON c.oid = i.indexrelid \
-         WHERE i.indrelid = {}::oid AND pg_catalog.quote_ident(c.relname) = \
-         (SELECT pg_catalog.quote_ident((pg_catalog.parse_ident({}))[1]))",
-        regclass_sql(table),
-        literal(index)
-    );
-    let rows = worker.rows(&find_index).await?;
-    let Some(row) = rows.first() else {
+    let Some(existing) = ExistingIndex::find(worker, table, index).await? else {
         return Ok(IndexState::Absent);
     };
-    if field(row, 1) != "t" {
-        return Ok(IndexState::Invalid(field(row, 0).to_owned()));
+    if !existing.is_usable {
+        return Ok(IndexState::Invalid(existing.name));
     }
+    let Some(existing_definition) = existing.definition else {
+        return Ok(IndexState::Absent);
+    };
     // Build the wanted index on a temporary *twin* of the table, read its definition, and roll back.
     let kind = if *unique { "UNIQUE INDEX" } else { "INDEX" };
     let twin = format!(
@@ -58,18 +88,18 @@ pub(super) async fn index_state(worker: &Db, class: &StepClass) -> Result<IndexS
     let read_twin_definition = async {
         worker.rows(&twin).await?;
         let sql = "SELECT pg_catalog.pg_get_indexdef('pg_temp.pgctl_twin_index'::pg_catalog.regclass)";
-        Ok::<_, StepFailure>(first_value(worker.rows(sql).await?).unwrap_or_default())
+        Ok::<_, StepFailure>(worker.value::<String>(sql).await?)
     };
     // Roll back before returning any error, so that the session does not stay in the transaction.
     let twin = read_twin_definition.await;
     worker.rows("ROLLBACK").await?;
-    let (existing_definition, twin) = (field(row, 3), twin?);
-    let matches_step = definition_suffix(existing_definition) == definition_suffix(&twin)
-        && (field(row, 2) == "t") == *unique;
+    let twin = twin?;
+    let matches_step =
+        definition_suffix(&existing_definition) == definition_suffix(&twin) && existing.is_unique == *unique;
     Ok(if matches_step {
         IndexState::Done
     } else {
-        IndexState::Conflicting(existing_definition.to_owned())
+        IndexState::Conflicting(existing_definition)
     })
 }
 
@@ -93,8 +123,7 @@ pub(super) async fn reindex_leftovers(worker: &Db, relation_name: &str) -> Resul
          WHERE NOT i.indisvalid AND c.relname ~ '_cc(new|old)[0-9]*$' AND c.relkind = 'i' \
          AND i.indrelid IN (SELECT oid FROM it UNION SELECT reltoastrelid FROM it)"
     );
-    let rows = worker.rows(&sql).await?;
-    Ok(rows.iter().map(|row| field(row, 0).to_owned()).collect())
+    Ok(worker.values::<String>(&sql).await?)
 }
 
 /// Returns whether the partition's detach is pending, or `None` if the partition is not attached.
@@ -108,7 +137,7 @@ pub(super) async fn detach_pending(
         regclass_sql(parent),
         regclass_sql(child)
     );
-    Ok(worker.query_text(&sql).await?.map(|pending| pending == "t"))
+    Ok(worker.optional_value::<bool>(&sql).await?)
 }
 
 /// Returns whether an index is valid, or `None` if it does not exist. An interrupted drop leaves the index invalid.
@@ -117,13 +146,13 @@ pub(super) async fn index_is_valid(worker: &Db, index: &str) -> Result<Option<bo
         "SELECT indisvalid AND indisready AND indislive FROM pg_catalog.pg_index WHERE indexrelid = {}::oid",
         regclass_sql(index)
     );
-    Ok(worker.query_text(&sql).await?.map(|is_valid| is_valid == "t"))
+    Ok(worker.optional_value::<bool>(&sql).await?)
 }
 
 /// Returns whether a relation with this name exists.
 pub(super) async fn exists(worker: &Db, relation_name: &str) -> Result<bool, StepFailure> {
     Ok(worker
-        .query_bool(&format!("SELECT {} IS NOT NULL", regclass_sql(relation_name)))
+        .value::<bool>(&format!("SELECT {} IS NOT NULL", regclass_sql(relation_name)))
         .await?)
 }
 

@@ -2,7 +2,7 @@
 //! a publication for all tables.
 
 use super::job::StepFailure;
-use super::sql::{Db, field, literal};
+use super::sql::{Db, literal};
 use agent_core::cluster::{Rollout, RolloutStep};
 use agent_ports::SqlError;
 
@@ -15,11 +15,10 @@ pub(super) async fn store(agent: &Db, sql: &[String]) -> Result<String, SqlError
     let statements = Vec::from_iter(sql.iter().map(|it| literal(it))).join(", ");
     let content = format!("convert_to(to_json(ARRAY[{statements}]::text[])::text, 'UTF8')");
     agent.rows("BEGIN").await?;
-    let row = agent
-        .rows(&format!("SELECT lo_from_bytea(0, it), md5(it) FROM {content} it"))
-        .await?
-        .concat();
-    let (oid, hash) = (field(&row, 0), field(&row, 1));
+    let create = format!("SELECT lo_from_bytea(0, it) AS oid, md5(it) AS hash FROM {content} it");
+    let row = agent.rows(&create).await?.one()?;
+    let oid: u32 = row.get("oid")?;
+    let hash: String = row.get("hash")?;
     agent
         .rows(&format!("COMMENT ON LARGE OBJECT {oid} IS '{COMMENT}'; COMMIT"))
         .await?;
@@ -42,17 +41,17 @@ pub(super) async fn load(agent: &Db, step: &RolloutStep) -> Result<Vec<String>, 
     let Some(object) = object_of(step) else {
         return Ok(step.sql.clone());
     };
-    let rows = agent
-        .rows(&format!(
+    let statements = agent
+        .values::<String>(&format!(
             "SELECT json_array_elements_text(convert_from(lo_get(({object})), 'UTF8')::json)"
         ))
         .await?;
-    match rows.is_empty() {
+    match statements.is_empty() {
         true => Err(StepFailure::Rejected(
             "the database no longer has the step's statements; abort the rollout, and start it again"
                 .to_owned(),
         )),
-        false => Ok(rows.iter().map(|row| field(row, 0).to_owned()).collect()),
+        false => Ok(statements),
     }
 }
 

@@ -47,7 +47,7 @@ impl ToolLock {
         for key in keys {
             // A waiting session would have a snapshot, for which the tool's concurrent index build would wait in turn.
             while !session
-                .query_bool(&format!("SELECT pg_try_advisory_lock({key})"))
+                .value::<bool>(&format!("SELECT pg_try_advisory_lock({key})"))
                 .await?
             {
                 job.ensure_running()?;

@@ -4,10 +4,10 @@
 //! The trace shows which locks a statement takes, which tables it rewrites and which it scans. None of this depends on
 //! the number of rows. The *rollout role* is the database role that executes schema changes.
 
-use super::sql::field;
 use agent_core::cluster::{RolloutStep, StepClass};
 use agent_core::rollout::lock_strength;
-use agent_ports::{PortError, SchemaServer, SqlError, SqlRows, SqlSession};
+use agent_ports::{PortError, SchemaServer, SqlError, SqlSession};
+use pg_client::{Row, RowError, Rows};
 use proto::rollout as wire;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -147,10 +147,10 @@ async fn trace_transaction(
     let held = "SELECT relation, mode FROM pg_catalog.pg_locks WHERE pid = pg_catalog.pg_backend_pid() \
                 AND locktype = 'relation' AND granted";
     for row in session.rows(held).await? {
-        let Some(old_relation) = relations_before.get(field(&row, 0)) else {
+        let Some(old_relation) = relations_before.get(&row.get::<u32>("relation")?) else {
             continue;
         };
-        let mode = field(&row, 1).to_owned();
+        let mode: String = row.get("mode")?;
         let strongest = locks
             .entry(old_relation.name.clone())
             .or_insert_with(|| mode.clone());
@@ -166,9 +166,9 @@ async fn trace_transaction(
         .collect();
     // A table (`r`) or materialized view (`m`) was rewritten if its file changed, and scanned if its counter rose.
     let relations_after = relations(session).await?;
-    let scans_after = scans(session).await?;
+    let scanned = scanned_tables(session).await?;
     for (oid, old_relation) in &relations_before {
-        let is_table = matches!(old_relation.kind.as_str(), "r" | "m");
+        let is_table = matches!(old_relation.kind, 'r' | 'm');
         if is_table
             && relations_after
                 .get(oid)
@@ -176,7 +176,7 @@ async fn trace_transaction(
         {
             traced.rewrites.push(old_relation.name.clone());
         }
-        if scans_after.get(oid).is_some_and(|count| *count > 0) {
+        if scanned.contains(oid) {
             traced.scans.push(old_relation.name.clone());
         }
     }
@@ -201,7 +201,7 @@ fn relevant_notice(notice: &str) -> Option<String> {
         .then(|| text.to_owned())
 }
 
-async fn run_with_timeout(session: &dyn SqlSession, sql: &str) -> Result<SqlRows, SqlError> {
+async fn run_with_timeout(session: &dyn SqlSession, sql: &str) -> Result<Rows, SqlError> {
     match tokio::time::timeout(STEP_TIMEOUT, session.rows(sql)).await {
         Ok(result) => result,
         Err(_) => Err(SqlError {
@@ -217,40 +217,38 @@ async fn run_with_timeout(session: &dyn SqlSession, sql: &str) -> Result<SqlRows
 struct Relation {
     name: String,
     /// The value of `pg_class.relkind`.
-    kind: String,
+    kind: char,
     /// The value of `pg_class.relfilenode`, which changes when the table is rewritten.
-    file: String,
+    file: u32,
+}
+
+impl Relation {
+    fn from_row(row: &Row) -> Result<Relation, RowError> {
+        Ok(Relation {
+            name: row.get("relation_name")?,
+            kind: row.get("relkind")?,
+            file: row.get("relfilenode")?,
+        })
+    }
 }
 
 /// Returns the user relations, except sequences, by OID.
-async fn relations(session: &dyn SqlSession) -> Result<BTreeMap<String, Relation>, SqlError> {
+async fn relations(session: &dyn SqlSession) -> Result<BTreeMap<u32, Relation>, SqlError> {
     let sql = "SELECT c.oid, CASE WHEN n.nspname = 'public' THEN pg_catalog.quote_ident(c.relname) \
-               ELSE pg_catalog.format('%I.%I', n.nspname, c.relname) END, c.relkind, c.relfilenode \
+               ELSE pg_catalog.format('%I.%I', n.nspname, c.relname) END AS relation_name, c.relkind, c.relfilenode \
                FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
                WHERE n.nspname !~ '^pg_' AND n.nspname <> 'information_schema' AND c.relkind <> 'S'";
-    let rows = session.rows(sql).await?;
-    let relations = rows.into_iter().map(|row| {
-        let relation = Relation {
-            name: field(&row, 1).to_owned(),
-            kind: field(&row, 2).to_owned(),
-            file: field(&row, 3).to_owned(),
-        };
-        (field(&row, 0).to_owned(), relation)
-    });
-    Ok(relations.collect())
+    let mut relations = BTreeMap::new();
+    for row in session.rows(sql).await? {
+        relations.insert(row.get::<u32>("oid")?, Relation::from_row(&row)?);
+    }
+    Ok(relations)
 }
 
-/// Returns the number of sequential scans of each table in this transaction, by OID.
-async fn scans(session: &dyn SqlSession) -> Result<BTreeMap<String, u64>, SqlError> {
-    let sql = "SELECT relid, coalesce(seq_scan, 0) FROM pg_catalog.pg_stat_xact_user_tables";
-    let rows = session.rows(sql).await?;
-    let scans = rows.into_iter().map(|row| {
-        (
-            field(&row, 0).to_owned(),
-            field(&row, 1).parse().unwrap_or_default(),
-        )
-    });
-    Ok(scans.collect())
+/// Returns the OIDs of the tables that this transaction has scanned sequentially.
+async fn scanned_tables(session: &dyn SqlSession) -> Result<Vec<u32>, SqlError> {
+    let sql = "SELECT relid FROM pg_catalog.pg_stat_xact_user_tables WHERE seq_scan > 0";
+    Ok(session.rows(sql).await?.values()?)
 }
 
 #[cfg(test)]

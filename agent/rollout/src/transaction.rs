@@ -15,6 +15,7 @@ use super::sql::Db;
 use super::statistics::{Analyzed, LOCKED_RELATIONS};
 use agent_core::cluster::{RolloutStep, StepReport};
 use agent_core::rollout::{SqlErrorClass, classify_sqlstate, lock_timeout_ms, retry_delay_ms};
+use pg_client::Rows;
 use std::time::{Duration, Instant};
 
 /// Also removes the session state that survives a rollback, so that the next attempt starts like the first.
@@ -124,8 +125,9 @@ impl Attempt<'_> {
             // A statement can change the timeout, as `RESET ALL` does. The newline ends a trailing comment.
             self.execute(&format!("{sql}\n; {set_timeout}")).await?;
         }
-        let locked = super::sql::first_value(self.execute(LOCKED_RELATIONS).await?);
-        let analyzed = Analyzed::read(self.agent, locked)
+        let locked = self.execute(LOCKED_RELATIONS).await?;
+        let locked = locked.values::<u32>().map_err(StepFailure::from)?;
+        let analyzed = Analyzed::read(self.agent, &locked)
             .await
             .map_err(StepFailure::from)?;
         self.execute(&ledger::mark_complete_sql(self.job, self.number))
@@ -137,7 +139,7 @@ impl Attempt<'_> {
     }
 
     /// Rolls the attempt back if `sql` fails.
-    async fn execute(&self, sql: &str) -> Result<agent_ports::SqlRows, AttemptError> {
+    async fn execute(&self, sql: &str) -> Result<Rows, AttemptError> {
         let error = match self.worker.run(sql).await {
             Ok(rows) => return Ok(rows),
             Err(error) => error,

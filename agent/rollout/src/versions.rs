@@ -26,14 +26,14 @@ pub(super) async fn collect(
 ) -> Result<wire::VersionsReply, SqlError> {
     let agent = Db::open(server, database, SqlRole::Agent, &[]).await?;
     let names: Vec<String> = tables.iter().map(|table| literal(table)).collect();
-    let role = literal(&super::schema::session_defaults(server, database).await?.0);
+    let role = literal(&super::schema::session_defaults(server, database).await?.role);
     let facts = FACTS
         .replace(":role", &role)
         .replace(":tables", &format!("ARRAY[{}]::text[]", names.join(", ")));
-    let facts = agent.query_text(&facts).await?.unwrap_or_default();
+    let facts = agent.value::<String>(&facts).await?;
     let has_versions_table = "SELECT to_regclass('pgctl.versions') IS NOT NULL";
-    let versions = if agent.query_bool(has_versions_table).await? {
-        agent.query_text(VERSIONS).await?.unwrap_or_default()
+    let versions = if agent.value::<bool>(has_versions_table).await? {
+        agent.value::<String>(VERSIONS).await?
     } else {
         "[]".to_owned()
     };

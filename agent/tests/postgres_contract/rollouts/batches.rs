@@ -47,9 +47,9 @@ fn backfill_vacuums_instead_of_waiting_for_autovacuum() {
             .await;
         assert_eq!(
             others
-                .query_value("SELECT count(*) FROM big WHERE touched = 1")
+                .query_value::<u64>("SELECT count(*) FROM big WHERE touched = 1")
                 .await,
-            "1000"
+            1000
         );
     });
 }
@@ -77,9 +77,9 @@ fn backfill_holds_no_row_while_it_waits_for_a_locked_one() {
         assert_eq!(outcome, DONE, "{}", harness.message());
         assert_eq!(
             others
-                .query_value("SELECT count(*) FROM big WHERE touched = 1")
+                .query_value::<u64>("SELECT count(*) FROM big WHERE touched = 1")
                 .await,
-            "1000"
+            1000
         );
     });
 }
@@ -100,6 +100,9 @@ fn backfill_shrinks_a_batch_that_reaches_expensive_rows() {
         );
         let batches = "SELECT sum(n) || ' ' || (max(n) <= 500) \
              FROM (SELECT count(*) AS n FROM big WHERE touched = 1 GROUP BY xmin::text) batches";
-        assert_eq!(harness.observer().query_value(batches).await, "1200 true");
+        assert_eq!(
+            harness.observer().query_value::<String>(batches).await,
+            "1200 true"
+        );
     });
 }

@@ -4,10 +4,11 @@
 use agent_core::cluster::{Applied, ClusterState, Command, Member};
 use agent_core::ids::{NodeId, RequestId};
 use agent_ports::{
-    Consensus, PortError, ProposeError, SchemaServer, ScratchServer, SqlError, SqlRole, SqlRows, SqlSession,
+    Consensus, PortError, ProposeError, SchemaServer, ScratchServer, SqlError, SqlRole, SqlSession,
 };
 use agent_postgres::Instance;
 use futures::future::BoxFuture;
+use pg_client::Rows;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -135,7 +136,7 @@ struct CrashingSession {
 }
 
 impl SqlSession for CrashingSession {
-    fn rows<'a>(&'a self, sql: &'a str) -> BoxFuture<'a, Result<SqlRows, SqlError>> {
+    fn rows<'a>(&'a self, sql: &'a str) -> BoxFuture<'a, Result<Rows, SqlError>> {
         // Lock monitoring runs on a timer. Counting its queries would make the operation numbers differ between runs.
         if sql.contains("pg_blocking_pids") {
             return self.session.rows(sql);

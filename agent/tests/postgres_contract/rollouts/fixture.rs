@@ -13,6 +13,7 @@ use agent_core::time::WallTime;
 use agent_ports::SchemaServer;
 use agent_rollout::Rollouts;
 use ddl::plan::{Class, PlanOptions, Step};
+use pg_client::Rows;
 use pg_formats::TimelineId;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -139,7 +140,7 @@ impl RolloutHarness {
     }
 
     /// Runs `sql` as the superuser.
-    pub async fn query(&self, sql: &str) -> Vec<Vec<Option<String>>> {
+    pub async fn query(&self, sql: &str) -> Rows {
         self.observer().query(sql).await
     }
 
@@ -171,12 +172,8 @@ impl RolloutHarness {
             .lines()
             .filter(|line| !line.starts_with("\\restrict") && !line.starts_with("\\unrestrict"))
             .collect();
-        let content = self.query(CONTENT).await;
-        format!(
-            "{}\n{}",
-            schema.join("\n"),
-            content[0][0].clone().unwrap_or_default()
-        )
+        let content: String = self.observer().query_value(CONTENT).await;
+        format!("{}\n{content}", schema.join("\n"))
     }
 
     /// Plans a script into the steps that `pgctl ddl apply` would send.

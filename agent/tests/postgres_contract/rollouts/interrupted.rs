@@ -47,8 +47,11 @@ fn backfill_updates_only_selected_rows_once() {
             harness.message()
         );
         assert_eq!(
-            harness.observer().query_value("SELECT sum(day) FROM days").await,
-            "600"
+            harness
+                .observer()
+                .query_value::<u64>("SELECT sum(day) FROM days")
+                .await,
+            600
         );
         assert!(
             harness.request_undo(),
@@ -66,7 +69,10 @@ fn backfill_updates_only_selected_rows_once() {
             harness.message()
         );
         let changed = "SELECT string_agg(DISTINCT tableoid::regclass || ' ' || x, ', ') FROM base";
-        assert_eq!(harness.observer().query_value(changed).await, "base 1, heir 0");
+        assert_eq!(
+            harness.observer().query_value::<String>(changed).await,
+            "base 1, heir 0"
+        );
     });
 }
 
@@ -83,7 +89,7 @@ fn failed_backfill_reports_partial_effect() {
         assert_eq!(harness.run_agent(&CrashPlan::none()).await, FAILED);
         let changed = harness
             .observer()
-            .query_value("SELECT count(*) FROM orders WHERE touched = 1")
+            .query_value::<u64>("SELECT count(*) FROM orders WHERE touched = 1")
             .await;
         assert!(
             !harness.request_undo(),
@@ -148,7 +154,7 @@ fn undo_keeps_preexisting_index() {
         harness.reset().await;
         let definition = harness
             .observer()
-            .query_value("SELECT pg_get_indexdef(to_regclass('orders_state'))")
+            .query_value::<String>("SELECT pg_get_indexdef(to_regclass('orders_state'))")
             .await;
         // The first index exists already, the second is new, and the constraint fails. Undo must drop only the second.
         let change = format!(
@@ -165,7 +171,10 @@ fn undo_keeps_preexisting_index() {
             harness.message()
         );
         let existing = "SELECT concat_ws(' ', to_regclass('orders_state'), to_regclass('orders_new'))";
-        assert_eq!(harness.observer().query_value(existing).await, "orders_state");
+        assert_eq!(
+            harness.observer().query_value::<String>(existing).await,
+            "orders_state"
+        );
     });
 }
 
@@ -200,7 +209,11 @@ fn abort_completes_irreversible_step() {
                 let client = observer.open_transaction("report", read).await;
                 let interference = async {
                     observer.until(is_half_done).await;
-                    let pid = observer.query_value(&format!("SELECT pid {WORKER}")).await;
+                    let pid = observer
+                        .query_value::<i32>(&format!(
+                            "SELECT pid {WORKER} AND backend_type = 'client backend'"
+                        ))
+                        .await;
                     if canceled {
                         observer.query(&format!("SELECT pg_cancel_backend({pid})")).await;
                     } else {
@@ -221,9 +234,8 @@ fn abort_completes_irreversible_step() {
                     outcome = harness.run_agent(&CrashPlan::none()).await;
                 }
                 assert_eq!(outcome, ABORTED, "{change}: {}", harness.message());
-                assert_eq!(
-                    harness.observer().query_value(is_finished).await,
-                    "t",
+                assert!(
+                    harness.observer().query_value::<bool>(is_finished).await,
                     "{change}, canceled: {canceled}"
                 );
                 assert!(
@@ -263,7 +275,8 @@ fn interrupted_reindex_cleans_up_toast_indexes() {
         assert_eq!(outcome, DONE, "{}", harness.message());
         let invalid_indexes =
             "SELECT string_agg(indexrelid::regclass::text, ', ') FROM pg_index WHERE NOT indisvalid";
-        assert_eq!(harness.observer().query_value(invalid_indexes).await, "");
+        let invalid_indexes: Option<String> = harness.observer().query_value(invalid_indexes).await;
+        assert_eq!(invalid_indexes, None);
     });
 }
 

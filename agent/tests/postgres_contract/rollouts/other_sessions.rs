@@ -6,8 +6,9 @@ use crate::fixture::TIMEOUT;
 use agent_core::cluster::{Command, RolloutCommand};
 use agent_core::ids::RequestId;
 use agent_core::time::WallTime;
-use agent_ports::{SchemaServer, SqlRole, SqlRows, SqlSession};
+use agent_ports::{SchemaServer, SqlRole, SqlSession};
 use agent_postgres::Instance;
+use pg_client::{FromText, Rows};
 use std::time::{Duration, Instant};
 
 pub struct OtherSessions {
@@ -25,7 +26,7 @@ impl OtherSessions {
     }
 
     /// Runs `sql` as the superuser.
-    pub async fn query(&self, sql: &str) -> SqlRows {
+    pub async fn query(&self, sql: &str) -> Rows {
         let session = self.session(SqlRole::Agent).await;
         session
             .rows(sql)
@@ -33,18 +34,16 @@ impl OtherSessions {
             .unwrap_or_else(|error| panic!("{sql}: {error:?}"))
     }
 
-    /// Returns the first value of the result.
-    pub async fn query_value(&self, sql: &str) -> String {
+    /// Returns the value of a query with exactly one row and one column.
+    pub async fn query_value<T: FromText>(&self, sql: &str) -> T {
         let rows = self.query(sql).await;
-        rows.first()
-            .and_then(|row| row.first().cloned().flatten())
-            .unwrap_or_default()
+        rows.value().unwrap_or_else(|error| panic!("{sql}: {error}"))
     }
 
-    /// Waits until `sql` returns true.
+    /// Waits until `sql` returns true. Until then, it may also return no row.
     pub async fn until(&self, sql: &str) {
         let started = Instant::now();
-        while self.query_value(sql).await != "t" {
+        while self.query(sql).await.optional_value::<bool>().unwrap() != Some(true) {
             assert!(started.elapsed() < TIMEOUT, "timed out waiting for: {sql}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

@@ -62,6 +62,6 @@ fn rollout_bookkeeping_is_not_published() {
             UPDATE pgctl.versions SET state = 'open' WHERE version = 'v'";
         harness.query(version).await;
         let deleted = harness.query("DELETE FROM pgctl.versions RETURNING state").await;
-        assert_eq!(deleted, [[Some("open".to_owned())]]);
+        assert_eq!(deleted.value::<String>().unwrap(), "open");
     });
 }
