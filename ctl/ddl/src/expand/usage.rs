@@ -15,6 +15,8 @@ const WATCH_BLOCK_BYTES: u64 = 2_000;
 const MIN_WATCH_SECONDS: u64 = 10;
 /// Application names of sessions that do not count as usage.
 const IGNORED_APPLICATIONS: &str = "'pgctl-rollout', 'pgctl-agent', 'pg_dump'";
+const IN_USE_HINT: &str = "Switch the application to the other version and run pgctl ddl resume, or run \
+    pgctl ddl abort, which changes nothing.";
 
 /// Returns steps that poll ten times per second, for at least `seconds` in total, for sessions using the version to be
 /// removed. `keep` is the version that remains.
@@ -63,28 +65,43 @@ pub fn watch(expansion: &Expansion, tables: &[Table], keep: Keep, seconds: u64, 
     } else {
         recent_write_check(expansion, removed_version, step_seconds)
     };
+    let find_user = find_user_sql(&table_view_pairs, condition);
     // The block loops until the step's time is up. Each round checks for recent writes, raises an error if another
-    // session holds a lock that matches `condition`, and sleeps for 0.1 s.
-    //
-    // It reads `pg_locks` once per round, into `held`.
-    // With two reads, a session could appear to hold the table lock without the view
-    // lock. ROW SHARE locks are ignored, because foreign key checks from other tables take them.
+    // session uses the version, and sleeps for 0.1 s.
     let sql = pg_quote::do_block(&format!(
         "DECLARE ends timestamptz := clock_timestamp() + interval '{step_seconds} seconds'; found text; BEGIN LOOP \
-         {write_check} PERFORM pg_stat_clear_snapshot(); WITH held AS MATERIALIZED (SELECT * FROM pg_locks) SELECT format('pid %s (role %s, application %s) uses %s', l.pid, a.usename, \
-         coalesce(a.application_name, '?'), l.relation::regclass) INTO found FROM held l JOIN pg_stat_activity a ON a.pid = l.pid JOIN (VALUES \
-         {}) pair(base, version) ON {condition} WHERE l.locktype = 'relation' AND l.granted AND l.mode IN ('AccessShareLock', \
-         'RowExclusiveLock') AND l.database = (SELECT d.oid FROM pg_database d WHERE d.datname = current_database()) AND l.pid <> \
-         pg_backend_pid() AND a.usesysid IS NOT NULL AND coalesce(a.application_name, '') NOT IN ({IGNORED_APPLICATIONS}) LIMIT 1; IF found IS NOT NULL \
-         THEN RAISE EXCEPTION 'the {removed_version} version is in use: %', found USING HINT = 'Switch the application to the other version and run pgctl ddl resume, or run pgctl ddl abort, which changes nothing.'; END IF; EXIT WHEN clock_timestamp() >= ends; PERFORM \
-         pg_sleep(0.1); END LOOP; END",
-        table_view_pairs.join(", ")
+         {write_check} PERFORM pg_stat_clear_snapshot(); {find_user}; IF found IS NOT NULL \
+         THEN RAISE EXCEPTION 'the {removed_version} version is in use: %', found USING HINT = '{IN_USE_HINT}'; \
+         END IF; EXIT WHEN clock_timestamp() >= ends; PERFORM pg_sleep(0.1); END LOOP; END"
     ));
     // All steps run the same block. They declare no locks (the empty list) and have nothing to undo.
     let step_count = seconds.div_ceil(step_seconds);
     (0..step_count)
         .map(|_| transaction(vec![sql.clone()], Vec::new(), vec![NO_UNDO.to_owned()]))
         .collect()
+}
+
+/// Returns PL/pgSQL that sets `found` to the description of another session with a lock that matches `condition`.
+///
+/// It reads `pg_locks` once, into `held`. With two reads, a session could appear to hold the table lock without the
+/// view lock. ROW SHARE locks are ignored, because foreign key checks from other tables take them.
+///
+/// The rollout role runs it, and a site may have revoked the view `pg_stat_activity` from that role. The function
+/// behind the view shows every role the PID, role and application name of all sessions. Use no other column: those are
+/// NULL for the sessions of other roles, which would then pass as absent.
+fn find_user_sql(table_view_pairs: &[String], condition: &str) -> String {
+    format!(
+        "WITH held AS MATERIALIZED (SELECT * FROM pg_locks) \
+         SELECT format('pid %s (role %s, application %s) uses %s', l.pid, pg_catalog.pg_get_userbyid(a.usesysid), \
+         coalesce(a.application_name, '?'), l.relation::regclass) INTO found \
+         FROM held l JOIN pg_catalog.pg_stat_get_activity(NULL) a ON a.pid = l.pid \
+         JOIN (VALUES {}) pair(base, version) ON {condition} \
+         WHERE l.locktype = 'relation' AND l.granted AND l.mode IN ('AccessShareLock', 'RowExclusiveLock') \
+         AND l.database = (SELECT d.oid FROM pg_database d WHERE d.datname = current_database()) \
+         AND l.pid <> pg_backend_pid() AND a.usesysid IS NOT NULL \
+         AND coalesce(a.application_name, '') NOT IN ({IGNORED_APPLICATIONS}) LIMIT 1",
+        table_view_pairs.join(", ")
+    )
 }
 
 /// Returns the statement that repeats the check for writes under the table's lock, where none can intervene.
@@ -106,7 +123,9 @@ fn recent_write_check(expansion: &Expansion, removed_version: &str, seconds: u64
     let marker = literal(&expansion.usage_marker(removed_version));
     format!(
         "IF to_regclass({marker}) IS NOT NULL AND coalesce(pg_sequence_last_value(to_regclass({marker})), 0) >= \
-         floor(extract(epoch FROM clock_timestamp()))::bigint - {seconds} THEN RAISE EXCEPTION 'the {removed_version} version was written to % s ago, but must be unused for {seconds} s', floor(extract(epoch FROM clock_timestamp()))::bigint - \
-         pg_sequence_last_value(to_regclass({marker})) USING HINT = 'Switch the application to the other version and run pgctl ddl resume, or run pgctl ddl abort, which changes nothing.'; END IF;"
+         floor(extract(epoch FROM clock_timestamp()))::bigint - {seconds} THEN RAISE EXCEPTION \
+         'the {removed_version} version was written to % s ago, but must be unused for {seconds} s', \
+         floor(extract(epoch FROM clock_timestamp()))::bigint - \
+         pg_sequence_last_value(to_regclass({marker})) USING HINT = '{IN_USE_HINT}'; END IF;"
     )
 }

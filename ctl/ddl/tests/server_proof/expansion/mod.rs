@@ -71,6 +71,11 @@ impl Fixture {
             .batch_execute("ALTER SCHEMA public OWNER TO app; GRANT USAGE ON SCHEMA public TO program")
             .await
             .expect("the privileges should be granted");
+        // As on a hardened site. The steps must still find the sessions of other roles.
+        admin
+            .batch_execute("REVOKE SELECT ON pg_stat_activity FROM PUBLIC")
+            .await
+            .expect("the privilege should be revoked");
         admin
             .batch_execute(VERSIONS_TABLE_SQL)
             .await
