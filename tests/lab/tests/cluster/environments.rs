@@ -5,7 +5,7 @@ pub mod file;
 mod shop;
 mod temp_servers;
 
-use crate::cli_helpers::{expect_failure, run_pgctl};
+use crate::cli_helpers::{expect_failure, json, run_pgctl};
 use crate::tour::{Tour, ensure_same};
 use crate::upgrade_fixture::two_versions;
 use anyhow::{Context, Result, ensure};
@@ -62,7 +62,8 @@ macro_rules! environments {
 }
 
 environments!(formats group_role hardened icu impatient legacy logging names objects paths planner read_only sessions shell
-    tablespace timeouts tuned version_18 large_limits wal partitions zones foreign sequences);
+    tablespace timeouts tuned version_18 large_limits wal partitions zones foreign sequences
+    latin1_clients hidden_activity);
 
 async fn open_shop(tour: &Tour) -> Result<()> {
     tour.open_shop().await?;
@@ -153,6 +154,47 @@ async fn a_row_copy_names_what_it_cannot_keep_and_ignores_the_settings() -> Resu
     cluster.pgctl_ok(&["upgrade", "compare"]).await?;
     expect_failure(cluster, &["upgrade", "cutover", "--yes"], 1, &["shop.refunds"]).await?;
     let expected = tour.checksums("shop").await?;
+    tour.cut_over().await?;
+    ensure_same("upgraded rows", &tour.checksums("shop").await?, &expected)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_invalid_database_stops_no_dump_drill_or_upgrade() -> Result<()> {
+    // An interrupted `DROP DATABASE` leaves this limit.
+    const INVALIDATE: &str = "UPDATE pg_database SET datconnlimit = -2 WHERE datname = 'half_dropped'";
+    let (lab, (old, new)) = (Lab::with_hosts()?, two_versions()?);
+    let tour = Tour::start(&lab, &old).await?;
+    // It precedes `shop` by name and by OID, so a job that stops at it misses the rows.
+    tour.sql("postgres", &["CREATE DATABASE half_dropped", INVALIDATE])
+        .await?;
+    tour.open_shop().await?;
+    let expected = tour.checksums("shop").await?;
+    tour.back_up().await?;
+
+    let dumps = json(&tour.cluster, &["dump", "create"]).await?;
+    let all = dumps.as_array().context("no list")?;
+    let dump_of = |database: &str| all.iter().find(|dump| dump["database"] == database);
+    let has_globals = all
+        .iter()
+        .any(|dump| dump["id"].as_str().is_some_and(|id| id.contains("globals")));
+    ensure!(has_globals && dump_of("half_dropped").is_none(), "{dumps}");
+    let id = dump_of("shop").and_then(|dump| dump["id"].as_str());
+    tour.sql("postgres", &["CREATE DATABASE copy TEMPLATE template0"])
+        .await?;
+    tour.pgctl(&[
+        "dump",
+        "restore",
+        id.context("no dump of shop")?,
+        &format!("--connection={}", tour.uri("copy")),
+        &format!("--bin-dir={}", old.display()),
+        &format!("--config={}", tour.cluster.config_path("n1")),
+        &format!("--scratch={}", lab.dir().join("scratch").display()),
+    ])
+    .await?;
+    ensure_same("loaded dump", &tour.checksums("copy").await?, &expected)?;
+    tour.sql("postgres", &["DROP DATABASE copy"]).await?;
+
+    tour.prepare_upgrade(&new, "--copy-rows").await?;
     tour.cut_over().await?;
     ensure_same("upgraded rows", &tour.checksums("shop").await?, &expected)
 }
