@@ -296,6 +296,28 @@ fn a_slow_restart_outlasts_its_time_window_unless_a_standby_is_lost() {
 }
 
 #[test]
+fn a_restart_remembers_its_first_turn_without_the_event_log() {
+    let mut state = serving(SyncMode::Quorum);
+    state.level = FEATURE_LEVEL;
+    let restart_request = RestartCommand::Request {
+        nodes: [N2, N3].into(),
+        due: Some(WallTime(1_000_000)),
+        in_place: false,
+    };
+    apply_restart(&mut state, restart_request);
+    apply_restart(&mut state, RestartCommand::Begin { node: N2 });
+    apply_restart(&mut state, RestartCommand::Done { node: N2 });
+    state.events.clear();
+    // The time window is long over, so only a restart that has begun may continue.
+    let mut view = coordinator_view(N1, &state, reports(&BOTH_STANDBYS));
+    view.wall = WallTime(2_000_000);
+    assert_eq!(
+        next_restart_command(&view),
+        Some(RestartCommand::Begin { node: N3 })
+    );
+}
+
+#[test]
 fn a_delayed_standby_is_back_before_it_streams() {
     // n2 has restarted but does not stream. That suffices only if it is tagged with a replay delay.
     for (delay, expected) in [("0", None), ("1h", Some(RestartCommand::Done { node: N2 }))] {

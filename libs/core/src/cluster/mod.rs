@@ -93,7 +93,7 @@ pub use record::{
 pub use redaction::{RedactedSettings, UnknownSecret, redact_record};
 pub use removal::{Membership, RemovalStep};
 pub use requested_change::{CHANGE_LEVEL, RequestedChange};
-pub use restarts::{RESTART_IN_EPOCH_LEVEL, RestartCommand, RestartOutcome, RollingRestart};
+pub use restarts::{RESTART_IN_EPOCH_LEVEL, RestartCommand, RestartOutcome, RestartTimes, RollingRestart};
 pub use restore::{
     InPlaceRestore, PastRestore, RestoreCommand, RestorePhase, RestorePoint, RestoreReached, RestoreTarget,
     RestoredTimeline, Restores, StopPoint,

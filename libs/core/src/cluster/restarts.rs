@@ -16,6 +16,8 @@ use std::collections::BTreeSet;
 
 /// The feature level from which a primary restarts in place within its epoch.
 pub const RESTART_IN_EPOCH_LEVEL: u64 = 4;
+/// The feature level from which a restart stores its times.
+const RESTART_TIMES_LEVEL: u64 = 6;
 
 /// A restart that is in progress or scheduled.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +35,17 @@ pub struct RollingRestart {
     /// A position after the start of a primary that has restarted within its epoch. Requires feature level 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumed_at: Option<Lsn>,
+    /// `None` if the restart was requested below feature level 6. Read it with [`ClusterState::restart_times`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub times: Option<RestartTimes>,
+}
+
+/// The times from which the timeouts of a restart count.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestartTimes {
+    pub requested: Option<WallTime>,
+    /// When the current or latest turn began; `None` before the first.
+    pub turn_began: Option<WallTime>,
 }
 
 /// The result of the latest restart.
@@ -81,6 +94,26 @@ impl ClusterState {
         self.switchover.as_ref().filter(|it| is_due && it.to == node)
     }
 
+    /// Returns the times of `rolling`, the current restart.
+    #[must_use]
+    pub fn restart_times(&self, rolling: &RollingRestart) -> RestartTimes {
+        rolling
+            .times
+            .unwrap_or_else(|| self.restart_times_of_older_agents())
+    }
+
+    /// Agents below `RESTART_TIMES_LEVEL` would drop `times`, and keep these facts only as events.
+    fn restart_times_of_older_agents(&self) -> RestartTimes {
+        let request = self.last_event(EventKind::RestartRequested);
+        let turn = self
+            .last_event(EventKind::ServerRestarting)
+            .filter(|turn| request.is_none_or(|request| turn.number > request.number));
+        RestartTimes {
+            requested: request.map(|event| event.at),
+            turn_began: turn.map(|event| event.at),
+        }
+    }
+
     fn record_resumption(&mut self, request: &RequestId, lsn: Lsn) -> Applied {
         let Some(running) = self
             .switchover
@@ -109,95 +142,96 @@ impl ClusterState {
         command: &RestartCommand,
         at: WallTime,
     ) -> Outcome {
-        // The switchover outlasts a restart that was canceled meanwhile.
-        if let RestartCommand::Resumed { switchover, lsn } = command {
-            return Ok(self.record_resumption(switchover, *lsn));
-        }
-        let restart = self.restart.as_ref();
-        let paused = restart.is_some_and(|rolling| {
-            self.procedures
-                .is_paused(ProcedureKind::Restart, &rolling.request)
-        });
-        let Some(rolling) = &mut self.restart else {
-            // No restart is in progress or scheduled, so only a request has any effect.
-            return match (command, request) {
-                (RestartCommand::Request { nodes, due, in_place }, Some(request)) => {
-                    let rolling = RollingRestart {
-                        request: request.clone(),
-                        left: nodes.clone(),
-                        turn: None,
-                        due: *due,
-                        in_place: *in_place,
-                        resumed_at: None,
-                    };
-                    self.request_restart(rolling, at)
-                }
-                (RestartCommand::Request { .. }, None) => {
-                    Err(conflict("no-request", "a restart requires a request ID"))
-                }
-                _ => Ok(Applied::Unchanged),
-            };
-        };
         match command {
-            RestartCommand::Request { .. } => Err(conflict(
+            RestartCommand::Request { .. } if self.restart.is_some() => Err(conflict(
                 "restart-under-way",
                 "a restart is already in progress or scheduled; see \"pgctl status\", or run \"pgctl \
                  restart --cancel\"",
             )),
-            RestartCommand::Begin { node }
-                if rolling.turn.is_none() && rolling.left.contains(node) && !paused =>
-            {
-                rolling.turn = Some(*node);
-                // `holder` is the primary.
-                let restarts_primary_in_place =
-                    rolling.in_place && self.holder == Some(*node) && self.switchover.is_none();
-                let switchover_request = rolling.switchover_request_id();
-                if restarts_primary_in_place {
-                    // Switch over to the same node, which is prepared like any switchover.
-                    self.switchover = Some(Switchover {
-                        request: switchover_request,
-                        from: *node,
-                        to: *node,
-                        epoch: self.epoch,
-                        phase: SwitchoverPhase::Preparing,
-                        keeps_slots: false,
-                        since: at,
-                    });
-                }
-                self.record_event(at, EventKind::ServerRestarting, self.name_of(*node));
-                Ok(Applied::Done)
-            }
-            RestartCommand::Done { node } if rolling.turn == Some(*node) => {
-                rolling.turn = None;
-                rolling.left.remove(node);
-                if rolling.left.is_empty() {
-                    self.end_restart(true, "all requested servers were restarted".to_owned(), at);
-                }
-                Ok(Applied::Done)
-            }
-            RestartCommand::Begin { .. } | RestartCommand::Done { .. } | RestartCommand::Resumed { .. } => {
-                Ok(Applied::Unchanged)
-            }
-            RestartCommand::End { why } => {
-                let remaining: Vec<String> = rolling
-                    .left
-                    .clone()
-                    .into_iter()
-                    .map(|node| self.name_of(node))
-                    .collect();
-                // `why` tells what has become of a node that was restarted and has not come back.
-                let is_told =
-                    |name: &&String| self.level >= 6 && why.contains(&format!("\"{name}\" was restarted"));
-                let remaining =
-                    Vec::from_iter(remaining.iter().filter(|name| !is_told(name)).map(String::as_str));
-                let message = match remaining.is_empty() {
-                    true => why.clone(),
-                    false => format!("{why}; not restarted: {}", remaining.join(", ")),
+            RestartCommand::Request { nodes, due, in_place } => {
+                let Some(request) = request else {
+                    return Err(conflict("no-request", "a restart requires a request ID"));
                 };
-                self.end_restart(false, message, at);
-                Ok(Applied::Done)
+                let times = RestartTimes {
+                    requested: Some(at),
+                    turn_began: None,
+                };
+                let rolling = RollingRestart {
+                    request: request.clone(),
+                    left: nodes.clone(),
+                    turn: None,
+                    due: *due,
+                    in_place: *in_place,
+                    resumed_at: None,
+                    times: (self.level >= RESTART_TIMES_LEVEL).then_some(times),
+                };
+                self.request_restart(rolling, at)
             }
+            RestartCommand::Begin { node } => Ok(self.begin_restart_turn(*node, at)),
+            RestartCommand::Done { node } => Ok(self.end_restart_turn(*node, at)),
+            // The switchover outlasts a restart that was canceled meanwhile.
+            RestartCommand::Resumed { switchover, lsn } => Ok(self.record_resumption(switchover, *lsn)),
+            RestartCommand::End { why } => Ok(self.abort_restart(why, at)),
         }
+    }
+
+    fn begin_restart_turn(&mut self, node: NodeId, at: WallTime) -> Applied {
+        let Some(rolling) = &mut self.restart else {
+            return Applied::Unchanged;
+        };
+        let is_paused = self
+            .procedures
+            .is_paused(ProcedureKind::Restart, &rolling.request);
+        if rolling.turn.is_some() || !rolling.left.contains(&node) || is_paused {
+            return Applied::Unchanged;
+        }
+        rolling.turn = Some(node);
+        if let Some(times) = &mut rolling.times {
+            times.turn_began = Some(at);
+        }
+        // The primary restarts in place by a switchover to itself, which is prepared like any switchover.
+        if rolling.in_place && self.holder == Some(node) && self.switchover.is_none() {
+            self.switchover = Some(Switchover {
+                request: rolling.switchover_request_id(),
+                from: node,
+                to: node,
+                epoch: self.epoch,
+                phase: SwitchoverPhase::Preparing,
+                keeps_slots: false,
+                since: at,
+            });
+        }
+        self.record_event(at, EventKind::ServerRestarting, self.name_of(node));
+        Applied::Done
+    }
+
+    fn end_restart_turn(&mut self, node: NodeId, at: WallTime) -> Applied {
+        let Some(rolling) = self.restart.as_mut().filter(|rolling| rolling.turn == Some(node)) else {
+            return Applied::Unchanged;
+        };
+        rolling.turn = None;
+        rolling.left.remove(&node);
+        if rolling.left.is_empty() {
+            self.end_restart(true, "all requested servers were restarted".to_owned(), at);
+        }
+        Applied::Done
+    }
+
+    fn abort_restart(&mut self, why: &str, at: WallTime) -> Applied {
+        let Some(rolling) = &self.restart else {
+            return Applied::Unchanged;
+        };
+        let mut remaining: Vec<String> = rolling.left.iter().map(|node| self.name_of(*node)).collect();
+        if self.level >= 6 {
+            // `why` already describes a node that was restarted and has not come back.
+            remaining.retain(|name| !why.contains(&format!("\"{name}\" was restarted")));
+        }
+        let message = match remaining.is_empty() {
+            true => why.to_owned(),
+            false => format!("{why}; not restarted: {}", remaining.join(", ")),
+        };
+        self.end_restart(false, message, at);
+        Applied::Done
     }
 
     /// Validates and stores a new restart. Only one that starts immediately is checked for conflicting procedures here.

@@ -114,11 +114,12 @@ fn start_next(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingResta
         // Keep waiting, but fail if one of the remaining nodes is lost.
         Err(reason) => Err(blocked(reason.clone()).requiring_nodes(rolling.left.iter().copied())),
     };
+    let has_begun = view.state.restart_times(rolling).turn_began.is_some();
     Step::Start(Start {
         due: rolling.due,
         // `continues` lets a restart that has begun go on after its scheduled time window, which one slow shutdown can
         // outlast. This applies even if it must first wait for the synchronous set to settle.
-        continues: has_begun(view) && (next.is_ok() || all_standbys_are_in_service(view, holder)),
+        continues: has_begun && (next.is_ok() || all_standbys_are_in_service(view, holder)),
         command,
     })
 }
@@ -158,17 +159,12 @@ fn check_may_stop(
 
 /// Waits briefly for a node to repeat the check that failed with `error`, and then fails the restart.
 fn await_recheck(view: &CoordinatorView<'_>, rolling: &RollingRestart, error: &TargetError) -> Wait {
-    let requested = last_event_time(view, "restart-ordered").max(rolling.due);
+    let requested = view.state.restart_times(rolling).requested.max(rolling.due);
     let waited_ms = requested.map_or(u64::MAX, |at| view.wall.0.abs_diff(at.0));
     let left = std::time::Duration::from_millis(RECHECK_GRACE_MS.saturating_sub(waited_ms));
     let failure = format!("{}. {}", error.detail, error.hint.trim_end_matches('.'));
     blocked(check::SERVER_WOULD_RETURN.blocked(&error.detail, &error.hint))
         .until(view.now.plus(left), failure)
-}
-
-fn last_event_time(view: &CoordinatorView<'_>, kind: &str) -> Option<WallTime> {
-    let event = view.state.events.iter().rfind(|event| event.kind == kind);
-    event.map(|event| event.at)
 }
 
 /// Returns the step while it is the turn of `node`: complete the turn, fail, switch over, or keep waiting.
@@ -194,7 +190,7 @@ fn continue_turn(view: &CoordinatorView<'_>, holder: NodeId, rolling: &RollingRe
             "node \"{name}\" is running with its previous settings: {held}"
         ));
     }
-    if let Some(why) = reconnect_failure(view, node).filter(|_| restarted.is_some() && !is_back) {
+    if let Some(why) = reconnect_failure(view, rolling, node).filter(|_| restarted.is_some() && !is_back) {
         return Step::Fail(format!(
             "node \"{name}\" was restarted, but cannot stream from its upstream: {why}"
         ));
@@ -259,9 +255,9 @@ fn start_obstacle(view: &CoordinatorView<'_>, holder: NodeId, node: NodeId) -> O
 }
 
 /// Returns the error with which the upstream of a standby rejects it, once that has lasted too long.
-fn reconnect_failure(view: &CoordinatorView<'_>, node: NodeId) -> Option<String> {
+fn reconnect_failure(view: &CoordinatorView<'_>, rolling: &RollingRestart, node: NodeId) -> Option<String> {
     // The standbys reconnect after each change of primary, too.
-    let turn_began = last_event_time(view, "server-restarts")?;
+    let turn_began = view.state.restart_times(rolling).turn_began?;
     let since = view
         .state
         .history
@@ -275,14 +271,6 @@ fn reconnect_failure(view: &CoordinatorView<'_>, node: NodeId) -> Option<String>
         }
         _ => None,
     }
-}
-
-/// Returns whether a server has begun to restart since the restart was requested, according to the event log.
-fn has_begun(view: &CoordinatorView<'_>) -> bool {
-    let events = view.state.events.iter().rev();
-    events
-        .take_while(|event| event.kind != "restart-ordered")
-        .any(|event| event.kind == "server-restarts")
 }
 
 fn all_standbys_are_in_service(view: &CoordinatorView<'_>, holder: NodeId) -> bool {
