@@ -21,7 +21,7 @@ use agent_core::ids::{DataId, Epoch, NodeId};
 use agent_core::reason::Reason;
 use agent_core::view::FenceReceipt;
 use agent_decide::cluster::{
-    Blocker, ClusterAction, CoordinatorMemory, CoordinatorView, OutageLog, PRIMARY_HEALTHY_RULE,
+    Blocker, ClusterAction, CoordinatorMemory, CoordinatorView, Memory, OutageLog, PRIMARY_HEALTHY_RULE,
     PrimaryWalReport, blocker, decide,
 };
 use agent_ports::trace::Traced;
@@ -64,7 +64,7 @@ pub struct Coordinator {
 #[derive(Default)]
 pub(super) struct CoordinatorState {
     /// What `decide` needs to know about the past, such as since when a condition has held.
-    pub(super) memory: CoordinatorMemory,
+    pub(super) memory: Memory,
     /// The checks that the last decision evaluated.
     reasons: Vec<Reason>,
     /// The ID of the rule that made the last decision.
@@ -232,7 +232,7 @@ impl Coordinator {
                 reports: self.node.reports.view().as_ref().clone(),
                 now: self.node.clock.now(),
                 wall: wall(),
-                memory: self.lock_inner().memory.clone(),
+                memory: CoordinatorMemory::clone(&self.lock_inner().memory),
             };
             let decision = decide(&view);
             let blocker = blocker(&view, &decision);
@@ -346,13 +346,11 @@ impl Coordinator {
         remaining.is_zero().then_some(node)
     }
 
-    /// Records how long the promise of `node` still lasts, unless the epoch has changed since the query.
     fn record_promise(&self, node: NodeId, next: Epoch, remaining: Duration) {
         let now = self.node.clock.now();
-        let mut inner = self.lock_inner();
-        if inner.memory.epoch.next() == next {
-            inner.memory.bound.insert(node, (now, remaining));
-        }
+        self.lock_inner()
+            .memory
+            .record_promise(node, next, remaining, now);
     }
 
     /// Asks every member to release the old epoch, by pledging to the new one.
@@ -433,24 +431,21 @@ impl Coordinator {
         }
     }
 
-    /// Adds what a pledged node knows about the old primary's WAL, unless the epoch has changed since the request.
     fn record_primary_wal(&self, next: Epoch, report: PrimaryWalReport) {
-        let mut inner = self.lock_inner();
-        if inner.memory.epoch.next() == next {
-            inner.memory.primary_wal.merge(report, self.node.clock.now());
-        }
+        let now = self.node.clock.now();
+        self.lock_inner().memory.record_primary_wal(next, report, now);
     }
 
     fn record_release(&self, node: NodeId, epoch: Epoch, answer: Result<ReleaseOutcome, ReleaseError>) {
-        let mut inner = self.lock_inner();
-        let Some(round) = inner.memory.round.as_mut().filter(|round| round.epoch == epoch) else {
-            return;
+        let release = match &answer {
+            Ok(ReleaseOutcome::Pledged(release)) => Some(*release),
+            Ok(ReleaseOutcome::Bound(_)) | Err(_) => None,
         };
-        round.pending.remove(&node);
+        if !self.lock_inner().memory.record_release(node, epoch, release) {
+            return;
+        }
         match answer {
-            Ok(ReleaseOutcome::Pledged(release)) => {
-                round.released.insert(node, release);
-            }
+            Ok(ReleaseOutcome::Pledged(_)) => {}
             Ok(ReleaseOutcome::Bound(bound)) => {
                 tracing::debug!(%node, ?bound, "voter is still bound by its promise")
             }
@@ -458,7 +453,6 @@ impl Coordinator {
                 tracing::debug!(%node, error = error.to_string(), "could not obtain a pledge from the voter")
             }
         }
-        drop(inner);
         self.node.reports.notify_watchers();
     }
 }

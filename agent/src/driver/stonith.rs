@@ -7,10 +7,10 @@
 use super::coordinator::Coordinator;
 use super::node::Node;
 use super::peers::{PeerError, Peers, call_with_timeout, envelope};
-use agent_core::cluster::{ClusterState, Command, StonithMode, StonithProof};
+use agent_core::cluster::{ClusterState, Command, EventKind, Settings, StonithMode, StonithProof};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::time::WallTime;
-use agent_decide::cluster::StonithProgress;
+use agent_decide::cluster::PowerOffAttempt;
 use agent_fencing::stonith::{Power, PowerOffProof};
 use agent_ports::wall_time::stamp as wall_now;
 use agent_ports::{DeviceTest, FenceDevices, ProposeError};
@@ -31,118 +31,90 @@ const ALIVE_WINDOW: Duration = Duration::from_secs(3);
 impl Coordinator {
     /// Powers off the machine of `target` in the background, unless that is already in progress for this epoch.
     pub(super) fn power_off(self: &Arc<Self>, state: &ClusterState, target: NodeId, epoch: Epoch) {
-        {
-            // Mark an attempt as running (`ended` is `None`), and return if one already is.
-            let memory = &mut self.lock_inner().memory;
-            let progress = memory.stonith.take().filter(|progress| progress.epoch == epoch);
-            // An epoch's first call gets a fresh record, which is marked as ended so that it does not count as running.
-            let progress = progress.unwrap_or(StonithProgress {
-                epoch,
-                ended: Some(self.node.clock.now()),
-                ..StonithProgress::default()
-            });
-            let in_progress = progress.ended.is_none();
-            memory.stonith = Some(StonithProgress {
-                ended: None,
-                ..progress
-            });
-            if in_progress {
+        if !self.lock_inner().memory.begin_power_off(epoch) {
+            return;
+        }
+        let power_off = PowerOff {
+            coordinator: self.clone(),
+            target,
+            name: state.name_of(target),
+            epoch,
+            settings: state.settings.clone(),
+        };
+        tokio::spawn(power_off.run());
+    }
+}
+
+/// The background task that powers off the machine of `target`, the primary of `epoch`.
+struct PowerOff {
+    coordinator: Arc<Coordinator>,
+    target: NodeId,
+    name: String,
+    epoch: Epoch,
+    settings: Settings,
+}
+
+impl PowerOff {
+    async fn run(self) {
+        let (name, epoch) = (self.name.as_str(), self.epoch);
+        // Best effort makes all its attempts in this task. If STONITH is required, the coordinator starts another.
+        let tries = match self.settings.stonith {
+            StonithMode::BestEffort => self.settings.stonith_tries,
+            StonithMode::None | StonithMode::Required => 1,
+        };
+        for attempt in 1..=tries {
+            tracing::warn!(%epoch, name, attempt, "powering off the old primary's machine");
+            let result = match self.attempt().await {
+                Ok(()) => PowerOffAttempt::Succeeded,
+                Err(error) if attempt < tries => PowerOffAttempt::Retrying(error),
+                Err(error) => PowerOffAttempt::Failed(error),
+            };
+            self.record(&result).await;
+            if !matches!(result, PowerOffAttempt::Retrying(_)) {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(self.settings.stonith_pause_ms)).await;
+            let report_age = self.coordinator.node.reports.age(self.target);
+            if report_age.is_some_and(|age| age < ALIVE_WINDOW) {
                 return;
             }
         }
-        let (coordinator, name) = (self.clone(), state.name_of(target));
-        let settings = state.settings.clone();
-        tokio::spawn(async move {
-            // Best effort makes all its attempts in this task. If STONITH is required, the coordinator calls again.
-            let tries = match settings.stonith {
-                StonithMode::BestEffort => settings.stonith_tries,
-                StonithMode::None | StonithMode::Required => 1,
-            };
-            let deadline = Duration::from_millis(settings.stonith_deadline_ms);
-            let pause = Duration::from_millis(settings.stonith_pause_ms);
-            for attempt in 1..=tries {
-                // Pause before a retry, and give up if the node has reported again.
-                if attempt > 1 {
-                    tokio::time::sleep(pause).await;
-                    if coordinator
-                        .node
-                        .reports
-                        .age(target)
-                        .is_some_and(|age| age < ALIVE_WINDOW)
-                    {
-                        break;
-                    }
-                }
-                tracing::warn!(%epoch, name, attempt, "powering off the old primary's machine");
-                if coordinator
-                    .attempt(target, &name, epoch, deadline, tries == attempt)
-                    .await
-                {
-                    break;
-                }
-            }
-        });
     }
 
-    /// Makes one attempt. Returns whether the machine is off and the proof is committed.
-    async fn attempt(
-        &self,
-        target: NodeId,
-        name: &str,
-        epoch: Epoch,
-        deadline: Duration,
-        is_last_attempt: bool,
-    ) -> bool {
-        let started = wall_now();
-        let outcome = self.node.stonith.power_off(name, deadline).await;
-        let failure = match outcome {
-            // The device has confirmed the power-off. The attempt can still fail to commit that.
-            Ok(confirmation) => {
-                tracing::warn!(%epoch, name, device = confirmation.device, "the old primary's machine is powered off");
-                commit_proof(
-                    &self.node,
-                    stonith_proof(&self.node, target, epoch, started, confirmation),
-                )
-                .await
-                .err()
-                .map(|error| error.to_string())
-            }
+    /// Operates the device once, and commits its confirmation.
+    async fn attempt(&self) -> Result<(), String> {
+        let (node, name, epoch) = (&self.coordinator.node, self.name.as_str(), self.epoch);
+        let began = wall_now();
+        let deadline = DeviceRequest::PowerOff.timeout(&self.settings);
+        let confirmation = match node.stonith.power_off(name, deadline).await {
+            Ok(confirmation) => confirmation,
             Err(error) => {
                 tracing::error!(%epoch, name, %error, "could not power off the old primary's machine");
-                Some(error.to_string())
+                return Err(error.to_string());
             }
         };
-        let is_proven_off = failure.is_none();
-        let is_first_failure = self.record_attempt(epoch, failure.as_ref(), is_proven_off || is_last_attempt);
-        // Only the first failure becomes a cluster event.
-        if let Some(failure) = failure.filter(|_| is_first_failure) {
+        tracing::warn!(%epoch, name, device = confirmation.device, "the old primary's machine is powered off");
+        let proof = stonith_proof(node, self.target, epoch, began, confirmation);
+        commit_proof(node, proof).await.map_err(|error| error.to_string())
+    }
+
+    /// Reports an attempt to the coordinator. Only the first failure becomes a cluster event.
+    async fn record(&self, attempt: &PowerOffAttempt) {
+        let (node, name, epoch) = (&self.coordinator.node, &self.name, self.epoch);
+        let now = node.clock.now();
+        let is_first_failure = self
+            .coordinator
+            .lock_inner()
+            .memory
+            .record_power_off(epoch, attempt, now);
+        if is_first_failure && let Some(failure) = attempt.error() {
             let text = format!("{name}, the primary of epoch {epoch}: {failure}");
-            let note = Command::Note {
-                kind: "turn-off-failed".to_owned(),
-                text,
-                at: wall_now(),
-            };
-            if let Err(error) = self.node.consensus.propose(note, PROPOSAL_TIMEOUT).await {
+            let note = Command::note(EventKind::PowerOffFailed, text, wall_now());
+            if let Err(error) = node.consensus.propose(note, PROPOSAL_TIMEOUT).await {
                 tracing::debug!(%error, "could not record the STONITH failure");
             }
         }
-        self.node.reports.notify_watchers();
-        is_proven_off
-    }
-    /// Records an attempt's result. `ended` is whether the background task makes no further attempt. Returns whether
-    /// this is the first failure in this epoch.
-    fn record_attempt(&self, epoch: Epoch, failure: Option<&String>, ended: bool) -> bool {
-        let now = self.node.clock.now();
-        let mut inner = self.lock_inner();
-        let progress = inner.memory.stonith.as_mut();
-        let Some(progress) = progress.filter(|progress| progress.epoch == epoch) else {
-            return false;
-        };
-        let is_first_failure = progress.failure.is_none() && failure.is_some();
-        progress.tries += 1;
-        progress.failure = failure.cloned();
-        progress.ended = ended.then_some(now);
-        is_first_failure
+        node.reports.notify_watchers();
     }
 }
 
@@ -183,28 +155,44 @@ async fn commit_proof(node: &Node, stonith_proof: StonithProof) -> Result<(), Pr
     }
 }
 
-/// Uses this node's devices to query the power state of `target` or, with `off`, to power it off.
-pub(super) async fn run_device_request(node: &Node, target: NodeId, off: bool) -> FenceReply {
+/// What an operator asks of a fence device.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum DeviceRequest {
+    /// Query the power state.
+    Status,
+    PowerOff,
+}
+
+impl DeviceRequest {
+    fn timeout(self, settings: &Settings) -> Duration {
+        match self {
+            DeviceRequest::Status => STATUS_TIMEOUT,
+            DeviceRequest::PowerOff => Duration::from_millis(settings.stonith_deadline_ms),
+        }
+    }
+}
+
+/// Executes `request` for the machine of `target`, with this node's devices.
+pub(super) async fn run_device_request(node: &Node, target: NodeId, request: DeviceRequest) -> FenceReply {
     // The monotonic time measures the duration, and the wall-clock time goes into the proof.
-    let started = (Instant::now(), wall_now());
+    let (started, began) = (Instant::now(), wall_now());
     let state = node.consensus.state();
-    let name = state.name_of(target);
-    let outcome = if off {
-        let deadline = Duration::from_millis(state.settings.stonith_deadline_ms);
-        let result = node.stonith.power_off(&name, deadline).await;
-        result.map(|off| (Power::Off, off))
-    } else {
-        node.stonith.status(&name, STATUS_TIMEOUT).await
+    let (name, timeout) = (state.name_of(target), request.timeout(&state.settings));
+    let outcome = match request {
+        DeviceRequest::Status => node.stonith.status(&name, timeout).await,
+        DeviceRequest::PowerOff => {
+            let result = node.stonith.power_off(&name, timeout).await;
+            result.map(|off| (Power::Off, off))
+        }
     };
-    let elapsed_ms = u64::try_from(started.0.elapsed().as_millis()).unwrap_or(u64::MAX);
+    let elapsed_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
     match outcome {
         Ok((power, device_result)) => {
             let mut error = String::new();
             let state = node.consensus.state();
             // If the machine was the primary's, commit the proof, which a failover may need.
-            if off && state.holder == Some(target) {
-                let stonith_proof =
-                    stonith_proof(node, target, state.epoch, started.1, device_result.clone());
+            if request == DeviceRequest::PowerOff && state.holder == Some(target) {
+                let stonith_proof = stonith_proof(node, target, state.epoch, began, device_result.clone());
                 if let Err(failure) = commit_proof(node, stonith_proof).await {
                     error = failure.to_string();
                 }
@@ -247,25 +235,22 @@ impl DriverDevices {
         }
     }
 
-    /// Has the agent of node `by` query the power state of `target` or, with `off`, power it off.
-    async fn request_from(&self, by: NodeId, target: NodeId, off: bool) -> DeviceTest {
+    /// Has the agent of node `by` execute `request` for the machine of `target`.
+    async fn request_from(&self, by: NodeId, target: NodeId, request: DeviceRequest) -> DeviceTest {
         let state = self.node.consensus.state();
         let reply = if by == self.node.id() {
-            Ok(run_device_request(&self.node, target, off).await)
+            Ok(run_device_request(&self.node, target, request).await)
         } else {
-            let device_timeout = match off {
-                true => Duration::from_millis(state.settings.stonith_deadline_ms),
-                false => STATUS_TIMEOUT,
-            };
+            let timeout = request.timeout(&state.settings) + NETWORK_MARGIN;
             match self.peers.client(&state, by) {
                 None => Err(PeerError::UnknownAddress),
                 Some(mut client) => {
-                    let request = FenceRequest {
+                    let message = FenceRequest {
                         envelope: Some(envelope(&state, self.node.id(), by)),
                         node: target.0,
-                        off,
+                        off: request == DeviceRequest::PowerOff,
                     };
-                    call_with_timeout(device_timeout + NETWORK_MARGIN, client.fence(request)).await
+                    call_with_timeout(timeout, client.fence(message)).await
                 }
             }
         };
@@ -291,11 +276,11 @@ impl FenceDevices for DriverDevices {
         let others: Vec<NodeId> = state.members.keys().copied().filter(|by| *by != target).collect();
         let requests = others
             .into_iter()
-            .map(move |by| self.request_from(by, target, false));
+            .map(move |by| self.request_from(by, target, DeviceRequest::Status));
         Box::pin(futures::future::join_all(requests))
     }
 
     fn turn_off(&self, target: NodeId, by: NodeId) -> BoxFuture<'_, DeviceTest> {
-        Box::pin(self.request_from(by, target, true))
+        Box::pin(self.request_from(by, target, DeviceRequest::PowerOff))
     }
 }

@@ -16,7 +16,7 @@ pub(super) mod release;
 use super::coordinator::{Coordinator, encode_json};
 use super::local_server::try_settings;
 use super::node::Node;
-use super::stonith::run_device_request;
+use super::stonith::{DeviceRequest, run_device_request};
 use agent_core::ids::{Epoch, NodeId};
 use agent_core::view::{FenceReceipt, NodeReport};
 use pg_formats::Lsn;
@@ -175,8 +175,12 @@ impl Supervision for SupervisionService {
         if target == self.node.id() {
             return Err(Status::invalid_argument("a node cannot power itself off"));
         }
+        let request = match request.off {
+            true => DeviceRequest::PowerOff,
+            false => DeviceRequest::Status,
+        };
         Ok(Response::new(
-            run_device_request(&self.node, target, request.off).await,
+            run_device_request(&self.node, target, request).await,
         ))
     }
 

@@ -1,81 +1,35 @@
 //! Moves Raft leadership to a voter that can reach the nodes on which writes depend.
 //!
 //! Proposals, reports and the log need a direct link to the Raft leader, whereas the lease needs only some majority. A
-//! node without that link is *stranded*, and sends its report to all other members. They list it in their own reports,
-//! which tells the leader who could do better. If only the leader's connections fail, the node lists itself too.
-//! Safety does not depend on which node leads.
+//! node without that link is *stranded*, and the members that hear it list it in their reports. The leader hands its
+//! role to such a member if writes depend on the stranded node, unless that would disturb a change of primary. Safety
+//! does not depend on which node leads.
 
 use super::candidate::{best_grant, passes_gate};
 use super::failover::holder_is_healthy;
+use super::stranded::LINK_MAX_AGE;
 use super::{ClusterAction, CoordinatorView};
 use crate::Decision;
 use agent_core::catalog::check;
 use agent_core::ids::NodeId;
-use agent_core::time::MonoTime;
-use agent_core::view::Server;
-use std::collections::{BTreeMap, BTreeSet};
+use agent_core::view::{NodeReport, Server};
 use std::time::Duration;
 
-/// A node whose reports have reached no Raft leader for this long is stranded.
-pub const STRANDED_AFTER: Duration = Duration::from_secs(2);
-/// Older reports prove no link.
-const MAX_AGE: Duration = Duration::from_millis(1_500);
-/// After an election, nodes may report to the wrong member for this long.
-const ELECTION_GRACE: Duration = Duration::from_millis(500);
 /// How long a failover that could be completed keeps its coordinator.
 const GRANT_GRACE: Duration = Duration::from_secs(12);
 
-/// When a node other than the Raft leader first and last received each stranded node's report.
-#[derive(Debug, Clone, Default)]
-pub struct StrandedNodes(BTreeMap<NodeId, (MonoTime, MonoTime)>);
-
-impl StrandedNodes {
-    pub fn record(&mut self, node: NodeId, now: MonoTime) {
-        let earlier = self.0.get(&node).filter(|(_, last)| now.since(*last) <= MAX_AGE);
-        self.0
-            .insert(node, (earlier.map_or(now, |(first, _)| *first), now));
-    }
-
-    /// Call this while this node reaches no leader either.
-    pub fn clear(&mut self) {
-        self.0.clear();
-    }
-
-    #[must_use]
-    pub fn list(&self, now: MonoTime) -> BTreeSet<NodeId> {
-        let is_stranded =
-            |first, last: MonoTime| last.since(first) >= ELECTION_GRACE && now.since(last) <= MAX_AGE;
-        let stranded = self
-            .0
-            .iter()
-            .filter(|(_, (first, last))| is_stranded(*first, *last));
-        stranded.map(|(node, _)| *node).collect()
-    }
+/// A better Raft leader, and the stranded node that it hears.
+struct Transfer {
+    to: NodeId,
+    stranded: NodeId,
 }
 
-/// Hands leadership to a voter that hears a stranded node, if that node is the primary or commits may be blocked.
+/// Hands leadership to a voter that hears a stranded node on which writes depend.
 pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterAction>> {
-    let state = &view.state;
     if is_completing_failover(view) || awaits_lease(view) {
         return None;
     }
-    let recent = |node| view.reports.fresh(node, view.now, MAX_AGE);
-    // A new leader may know a node only from the reports that it received before its election.
-    let was_heard = |node: &NodeId| recent(view.me).is_some_and(|own| own.stranded.contains(node));
-    let is_needed = |node: &&NodeId| {
-        state.members.contains_key(node)
-            && recent(**node).map_or_else(|| !was_heard(node), |report| report.stranded.contains(node))
-            && (state.holder == Some(**node) || !commits(view))
-    };
-    // Taking the next voter after this one tries each in turn if several links are cut.
-    let (to, stranded) = view
-        .reports
-        .reports
-        .keys()
-        .filter(|node| **node != view.me && state.voters.votes(**node))
-        .filter_map(|node| Some((*node, *recent(*node)?.stranded.iter().find(is_needed)?)))
-        .filter(|(node, stranded)| node != stranded)
-        .min_by_key(|(node, _)| (*node < view.me, *node))?;
+    let Transfer { to, stranded } = choose_transfer(view)?;
     let (stranded, name) = (view.name(stranded), view.name(to));
     let reason = check::RAFT_LEADER_IS_REACHED.blocked(
         format!(
@@ -88,6 +42,43 @@ pub(super) fn decide(view: &CoordinatorView<'_>) -> Option<Decision<ClusterActio
         Decision::execute("transfer-leadership", ClusterAction::TransferLeadership { to })
             .with_reason(reason),
     )
+}
+
+/// Chooses the next suitable voter after this one, which tries each in turn if several links are cut.
+fn choose_transfer(view: &CoordinatorView<'_>) -> Option<Transfer> {
+    let reporting = view.reports.reports.keys().copied();
+    reporting
+        .filter(|node| *node != view.me && view.state.voters.votes(*node))
+        .filter_map(|voter| transfer_to(view, voter))
+        .min_by_key(|transfer| (transfer.to < view.me, transfer.to))
+}
+
+/// Returns the transfer to `voter`, if it hears another node that this leader needs and cannot reach.
+fn transfer_to(view: &CoordinatorView<'_>, voter: NodeId) -> Option<Transfer> {
+    let mut heard = recent_report(view, voter)?.stranded.iter().copied();
+    let stranded = heard.find(|node| is_cut_off(view, *node) && writes_depend_on(view, *node))?;
+    (stranded != voter).then_some(Transfer { to: voter, stranded })
+}
+
+/// Returns whether this leader lacks a working link to `node`.
+fn is_cut_off(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+    match recent_report(view, node) {
+        // If only the leader's connections fail, the node's reports arrive, and it lists itself.
+        Some(report) => report.stranded.contains(&node),
+        // A new leader may know the node only from the reports that it received before its election.
+        None => !recent_report(view, view.me).is_some_and(|own| own.stranded.contains(&node)),
+    }
+}
+
+/// Writes depend on the primary, and on every member while commits may be blocked.
+fn writes_depend_on(view: &CoordinatorView<'_>, node: NodeId) -> bool {
+    view.state.members.contains_key(&node) && (view.state.holder == Some(node) || !commits(view))
+}
+
+fn recent_report<'a>(view: &'a CoordinatorView<'_>, node: NodeId) -> Option<&'a NodeReport> {
+    view.reports
+        .fresh(node, view.now, LINK_MAX_AGE)
+        .map(|report| &**report)
 }
 
 /// Returns whether the grant only waits for a better candidate, or for a catch-up. The next leader would begin anew.
@@ -106,15 +97,19 @@ fn is_completing_failover(view: &CoordinatorView<'_>) -> bool {
 /// fails, the next leader must begin with the failover, or it would hand leadership back for that node's sake.
 fn awaits_lease(view: &CoordinatorView<'_>) -> bool {
     let (state, memory) = (&view.state, &view.memory);
+    let Some(holder) = state.holder.filter(|_| state.promotion.is_none()) else {
+        return false;
+    };
     // The attempt lasts two leases. No release round ends it in a paused cluster, or during a restore.
-    let is_recent = |since| view.now.since(since) < 3 * state.settings.timing.promise();
-    let is_heard = |holder| view.reports.fresh(holder, view.now, MAX_AGE).is_some();
-    state.promotion.is_none()
-        && memory.epoch_since.is_some_and(is_recent)
-        && memory.round.as_ref().is_none_or(|it| it.epoch <= state.epoch)
-        && state
-            .holder
-            .is_some_and(|it| is_heard(it) && !holder_is_healthy(view, it))
+    let attempt_limit = 3 * state.settings.timing.promise();
+    let is_new = memory
+        .epoch_since
+        .is_some_and(|since| view.now.since(since) < attempt_limit);
+    let is_being_replaced = memory
+        .round
+        .as_ref()
+        .is_some_and(|round| round.epoch > state.epoch);
+    is_new && !is_being_replaced && recent_report(view, holder).is_some() && !holder_is_healthy(view, holder)
 }
 
 /// Returns whether the primary is known to have its lease and enough synchronous standbys, with no change pending.

@@ -19,6 +19,7 @@ mod existing_data;
 mod failover;
 mod feature_level;
 mod leadership;
+mod memory;
 mod outage;
 mod pauses;
 mod procedures;
@@ -27,13 +28,15 @@ mod scheduled_jobs;
 mod site;
 mod slot_keeper;
 mod stonith;
+mod stranded;
 
 pub use catch_up::CatchUpProgress;
-pub use leadership::{STRANDED_AFTER, StrandedNodes};
+pub use memory::{Memory, PowerOffAttempt};
 pub use outage::{Blocker, OutageLog, blocker};
 pub use procedures::switchover_checks;
 pub use reports::{PrimaryWalEstimate, PrimaryWalReport};
 pub use scheduled_jobs::is_reported;
+pub use stranded::{STRANDED_AFTER, StrandedNodes};
 
 use super::Decision;
 use agent_core::cluster::{
