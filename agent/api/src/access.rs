@@ -91,8 +91,45 @@ pub fn server_cas(request_state: &RequestState) -> Result<wire::ServerAuthoritie
     Ok(wire::ServerAuthorities { certificates })
 }
 
-/// Returns the cluster secret to an invited node. An invitation for a named node is single-use, which
-/// `redeem_invitation` enforces. A token with a limit stands for that many invitations.
+/// How often the credential of a joining node can be used.
+#[derive(Debug, PartialEq, Eq)]
+enum Uses {
+    Unlimited,
+    /// Once for each of these invitations.
+    Limited(Vec<String>),
+}
+
+impl Uses {
+    /// `name` is the name of an invited node, or of a join token.
+    fn of_credential(name: &str) -> Uses {
+        if name != join_token::ANY_NODE && !join_token::is_name(name) {
+            return Uses::Limited(vec![name.to_owned()]);
+        }
+        match join_token::uses(name) {
+            None | Some(0) => Uses::Unlimited,
+            Some(uses) => Uses::Limited((1..=uses).map(|number| format!("{name}/{number}")).collect()),
+        }
+    }
+}
+
+/// Redeems the first of `invitations` that has not been used. If all have, returns the rejection of the last.
+async fn redeem_one<F: Future<Output = Result<(), Status>>>(
+    invitations: Vec<String>,
+    granted: WallTime,
+    redeem_invitation: impl Fn(String, WallTime) -> F,
+) -> Result<(), Status> {
+    let mut result = Ok(());
+    for invitation in invitations {
+        result = redeem_invitation(invitation, granted).await;
+        let was_used = matches!(&result, Err(status) if status.code() == Code::FailedPrecondition);
+        if !was_used {
+            break;
+        }
+    }
+    result
+}
+
+/// Returns the cluster secret to an invited node. `redeem_invitation` must reject an invitation that has been used.
 pub async fn join<F: Future<Output = Result<(), Status>>>(
     request_state: &RequestState,
     client: Option<&ClientIdentity>,
@@ -111,24 +148,9 @@ pub async fn join<F: Future<Output = Result<(), Status>>>(
         .ok_or_else(missing_secret)?;
     let file = request_state.secret_file().ok_or_else(missing_secret)?;
     let name = caller.name.ok_or_else(missing_secret)?;
-    let invitations = match (
-        name == join_token::ANY_NODE || join_token::is_name(&name),
-        join_token::uses(&name),
-    ) {
-        (false, _) => vec![name],
-        (true, uses) => Vec::from_iter((1..=uses.unwrap_or(0)).map(|number| format!("{name}/{number}"))),
-    };
-    let mut redeemed = Ok(());
-    for invitation in invitations {
-        redeemed = redeem_invitation(invitation, WallTime(caller.granted_ms)).await;
-        if !redeemed
-            .as_ref()
-            .is_err_and(|status| status.code() == Code::FailedPrecondition)
-        {
-            break;
-        }
+    if let Uses::Limited(invitations) = Uses::of_credential(&name) {
+        redeem_one(invitations, WallTime(caller.granted_ms), redeem_invitation).await?;
     }
-    redeemed?;
     let secret = trust::first_secret(file).map_err(|error| {
         refuse(
             Code::Internal,
@@ -191,4 +213,22 @@ pub async fn audit(
     Ok(wire::Audit {
         visits: records.collect(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_token_without_a_limit_needs_no_invitation() {
+        assert_eq!(
+            Uses::of_credential("db-x2"),
+            Uses::Limited(vec!["db-x2".to_owned()])
+        );
+        assert_eq!(Uses::of_credential(join_token::ANY_NODE), Uses::Unlimited);
+        assert_eq!(Uses::of_credential(&join_token::name(7, None)), Uses::Unlimited);
+        let limited = join_token::name(7, Some(2));
+        let invitations = vec![format!("{limited}/1"), format!("{limited}/2")];
+        assert_eq!(Uses::of_credential(&limited), Uses::Limited(invitations));
+    }
 }

@@ -50,29 +50,41 @@ pub(super) enum Kind {
     Failover,
 }
 
+/// The phase of a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Switchover(SwitchoverPhase),
+    FailoverRequested,
+    Granted,
+    Done,
+    Failed,
+}
+
+impl Phase {
+    fn name(self) -> &'static str {
+        match self {
+            Phase::Switchover(phase) => phase.name(),
+            Phase::FailoverRequested => "ordered",
+            Phase::Granted => "granted",
+            Phase::Done => "done",
+            Phase::Failed => "failed",
+        }
+    }
+
+    fn is_final(self) -> bool {
+        matches!(self, Phase::Done | Phase::Failed)
+    }
+
+    fn with(self, message: String) -> Stage {
+        Stage { phase: self, message }
+    }
+}
+
 /// The current stage of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Stage {
-    pub(super) phase: &'static str,
-    pub(super) message: String,
-    /// Whether the request succeeded, or `None` while it is in progress.
-    pub(super) success: Option<bool>,
-}
-
-fn in_progress(phase: &'static str, message: String) -> Stage {
-    Stage {
-        phase,
-        message,
-        success: None,
-    }
-}
-
-fn finished(succeeded: bool, message: String) -> Stage {
-    Stage {
-        phase: if succeeded { "done" } else { "failed" },
-        message,
-        success: Some(succeeded),
-    }
+    phase: Phase,
+    message: String,
 }
 
 /// Streams each new stage until the request finishes or the client disconnects. If the primary shows no sign of working
@@ -82,62 +94,7 @@ pub(super) fn stream_progress(service: &ControlService, watched: WatchedRequest)
     let (sender, receiver) = mpsc::channel(16);
     tokio::spawn(async move {
         let started = Instant::now();
-        let idle_limit = consensus
-            .state()
-            .settings
-            .switchover_deadline_ms
-            .saturating_mul(2);
-        let idle_limit = Duration::from_millis(idle_limit).saturating_add(GRACE_PERIOD);
-        // This future completes once the primary has been idle for `deadline`. Time spent working does not count,
-        // because a checkpoint, shutdown or promotion may take arbitrarily long. The agents abort those that stall.
-        let idle_timeout = async {
-            let mut idle = Duration::ZERO;
-            while idle < idle_limit {
-                tokio::time::sleep(POLL).await;
-                let state = consensus.state();
-                let stopping = state
-                    .switchover
-                    .as_ref()
-                    .is_some_and(|running| running.phase == SwitchoverPhase::Stopping);
-                // A new epoch has begun, but its primary has not recorded its promotion yet.
-                let promoting = state.epoch > watched.epoch && state.promotion.is_none();
-                let view = overview.view();
-                // Only a recent report shows what the primary is doing.
-                let reporting_primary = state.holder.filter(|reporting_primary| {
-                    overview
-                        .report_age(*reporting_primary)
-                        .is_some_and(|age| age < GRACE_PERIOD)
-                });
-                // The primary counts as working in three cases:
-                // * It prepares the switchover, so its report has a `preparation`.
-                // * It shuts down its server, so the check `server-free` in its report fails (is not `open`).
-                // * It has time `left` on the new lease (`report.holder`), but is still in recovery.
-                let working = reporting_primary
-                    .and_then(|reporting_primary| view.reports.get(&reporting_primary))
-                    .is_some_and(|(_, report)| {
-                        let in_recovery = report
-                            .pg
-                            .as_ref()
-                            .is_some_and(|pg| matches!(pg.server, Server::Standby(_)));
-                        let is_server_busy = report
-                            .explain
-                            .iter()
-                            .any(|reason| reason.id == check::SERVER_FREE.id && !reason.open);
-                        report.preparation.is_some()
-                            || (stopping && is_server_busy)
-                            || (promoting
-                                && in_recovery
-                                && report.holder.is_some_and(|lease| !lease.left.is_zero()))
-                    });
-                let catching_up =
-                    state.epoch == watched.epoch && is_catching_up(&state, overview.as_ref(), watched.to);
-                idle = if working || catching_up {
-                    Duration::ZERO
-                } else {
-                    idle + POLL
-                };
-            }
-        };
+        let idle_timeout = wait_until_idle(consensus.as_ref(), overview.as_ref(), &watched);
         // Send the stages until the client leaves, the request finishes, or the idle timeout expires.
         let send_until_finished =
             send_stages(consensus.as_ref(), overview.as_ref(), &watched, started, &sender);
@@ -155,11 +112,58 @@ pub(super) fn stream_progress(service: &ControlService, watched: WatchedRequest)
     ReceiverStream::new(receiver)
 }
 
+/// Returns once no node has worked on the request for too long. Time spent working does not count, because a
+/// checkpoint, shutdown or promotion may take arbitrarily long. The agents abort those that stall.
+async fn wait_until_idle(consensus: &dyn Consensus, overview: &dyn Overview, watched: &WatchedRequest) {
+    let deadline_ms = consensus.state().settings.switchover_deadline_ms;
+    let idle_limit = Duration::from_millis(deadline_ms.saturating_mul(2)).saturating_add(GRACE_PERIOD);
+    let mut idle = Duration::ZERO;
+    while idle < idle_limit {
+        tokio::time::sleep(POLL).await;
+        let state = consensus.state();
+        let is_working = primary_is_working(&state, overview, watched)
+            || (state.epoch == watched.epoch && is_catching_up(&state, overview, watched.to));
+        idle = if is_working { Duration::ZERO } else { idle + POLL };
+    }
+}
+
+/// Returns whether a recent report shows that the primary prepares a switchover, shuts down, or is being promoted.
+fn primary_is_working(state: &ClusterState, overview: &dyn Overview, watched: &WatchedRequest) -> bool {
+    let view = overview.view();
+    let holder = state
+        .holder
+        .filter(|holder| has_reported_recently(overview, *holder));
+    let Some((_, report)) = holder.and_then(|holder| view.reports.get(&holder)) else {
+        return false;
+    };
+    let must_stop = state
+        .switchover
+        .as_ref()
+        .is_some_and(|running| running.phase == SwitchoverPhase::Stopping);
+    let is_server_busy = report
+        .explain
+        .iter()
+        .any(|reason| reason.id == check::SERVER_FREE.id && !reason.open);
+    let must_promote = state.epoch > watched.epoch && state.promotion.is_none();
+    let has_lease = report.holder.is_some_and(|lease| !lease.left.is_zero());
+    let is_in_recovery = report
+        .pg
+        .as_ref()
+        .is_some_and(|pg| matches!(pg.server, Server::Standby(_)));
+    report.preparation.is_some()
+        || (must_stop && is_server_busy)
+        || (must_promote && has_lease && is_in_recovery)
+}
+
+fn has_reported_recently(overview: &dyn Overview, node: NodeId) -> bool {
+    overview.report_age(node).is_some_and(|age| age < GRACE_PERIOD)
+}
+
 /// Returns whether `target` is fetching WAL before the grant, or the old primary is recovering in order to supply it.
 fn is_catching_up(state: &ClusterState, overview: &dyn Overview, target: NodeId) -> bool {
     let view = overview.view();
     let recent = |node: NodeId| {
-        let is_recent = overview.report_age(node).is_some_and(|age| age < GRACE_PERIOD);
+        let is_recent = has_reported_recently(overview, node);
         view.reports.get(&node).filter(|_| is_recent)?.1.pg.as_ref()
     };
     let holder = state.holder.and_then(recent);
@@ -177,27 +181,21 @@ async fn send_stages(
     sender: &mpsc::Sender<Result<wire::Progress, Status>>,
 ) {
     let mut states = consensus.watch();
-    let mut last_sent = None;
+    let mut last_sent: Option<Stage> = None;
     loop {
         let state = Arc::clone(&states.borrow_and_update());
-        let stage = stage(&state, watched);
-        // A new stage is sent below. Otherwise wait for the next change of the state, and look again. That wait fails
-        // only if the agent is stopping.
-        if stage.is_some() && stage != last_sent {
-            last_sent.clone_from(&stage);
-        } else if states.changed().await.is_err() {
-            let _ = sender
-                .send(Err(errors::unknown_outcome(
-                    "the agent handling the request is stopping",
-                )))
-                .await;
-            return;
-        } else {
+        let new_stage = stage(&state, watched).filter(|stage| Some(stage) != last_sent.as_ref());
+        let Some(stage) = new_stage else {
+            if states.changed().await.is_err() {
+                let error = errors::unknown_outcome("the agent handling the request is stopping");
+                let _ = sender.send(Err(error)).await;
+                return;
+            }
             continue;
-        }
-        let Some(stage) = stage else { continue };
-        let outcome = stage.success.map(|succeeded| wire::Outcome {
-            succeeded,
+        };
+        last_sent = Some(stage.clone());
+        let outcome = stage.phase.is_final().then(|| wire::Outcome {
+            succeeded: stage.phase == Phase::Done,
             from: watched.from.map(|node| state.name_of(node)).unwrap_or_default(),
             to: state.name_of(watched.to),
             epoch: state.epoch.0,
@@ -206,14 +204,14 @@ async fn send_stages(
         let ended = outcome.is_some();
         let elapsed_ms = milliseconds(started.elapsed());
         // Wait until the old primary has rejoined after a switchover, and until the other nodes see the change.
-        if stage.success == Some(true) {
+        if stage.phase == Phase::Done {
             if let (Kind::Switchover, Some(from)) = (watched.kind, watched.from) {
                 visibility::wait_until_rejoined(consensus, overview, from).await;
             }
             visibility::wait_until_visible(consensus, overview).await;
         }
         let progress = wire::Progress {
-            phase: stage.phase.to_owned(),
+            phase: stage.phase.name().to_owned(),
             message: stage.message,
             elapsed_ms,
             outcome,
@@ -240,35 +238,28 @@ fn switchover_stage(state: &ClusterState, watched: &WatchedRequest) -> Option<St
         .filter(|running| running.request == watched.request)
     {
         let (from, to) = (state.name_of(running.from), state.name_of(running.to));
-        return Some(match running.phase {
-            SwitchoverPhase::Preparing => in_progress(
-                "preparing",
-                format!("checking {to} and waiting for it to catch up with {from}"),
-            ),
-            SwitchoverPhase::Stopping => {
-                in_progress("stopping", format!("stopping writes and shutting down {from}"))
-            }
-        });
+        let message = match running.phase {
+            SwitchoverPhase::Preparing => format!("checking {to} and waiting for it to catch up with {from}"),
+            SwitchoverPhase::Stopping => format!("stopping writes and shutting down {from}"),
+        };
+        return Some(Phase::Switchover(running.phase).with(message));
     }
     let last = state
         .last_switchover
         .as_ref()
         .filter(|last| last.request == watched.request)?;
     if !last.succeeded {
-        return Some(finished(false, last.message.clone()));
+        return Some(Phase::Failed.with(last.message.clone()));
     }
     let stage = stage_after_grant(state, watched, &last.message);
     // In `async` mode, a primary that had to be killed can take commits with it.
     let loss = state.history.back().and_then(|record| record.may_have_lost_bytes);
     Some(
-        match loss.filter(|bytes| *bytes > 0 && stage.success == Some(true)) {
-            Some(_) => finished(
-                false,
-                format!(
-                    "{}, but commits may have been lost; see \"pgctl history\"",
-                    stage.message
-                ),
-            ),
+        match loss.filter(|bytes| *bytes > 0 && stage.phase == Phase::Done) {
+            Some(_) => Phase::Failed.with(format!(
+                "{}, but commits may have been lost; see \"pgctl history\"",
+                stage.message
+            )),
             None => stage,
         },
     )
@@ -281,10 +272,9 @@ fn failover_stage(state: &ClusterState, watched: &WatchedRequest) -> Option<Stag
         .as_ref()
         .is_some_and(|failover| failover.request == watched.request)
     {
-        return Some(in_progress(
-            "ordered",
-            format!("{to} will be promoted as soon as the old primary is fenced"),
-        ));
+        return Some(Phase::FailoverRequested.with(format!(
+            "{to} will be promoted as soon as the old primary is fenced"
+        )));
     }
     // `requests` lists the requests that have been applied.
     if !state
@@ -306,19 +296,13 @@ fn failover_stage(state: &ClusterState, watched: &WatchedRequest) -> Option<Stag
     }
     if state.epoch > watched.epoch {
         let holder = state.holder.map(|node| state.name_of(node)).unwrap_or_default();
-        return Some(finished(
-            false,
-            format!("{holder} holds epoch {} instead of {to}", state.epoch),
-        ));
+        return Some(Phase::Failed.with(format!("{holder} holds epoch {} instead of {to}", state.epoch)));
     }
     let dropped = state.last_event(EventKind::FailoverRequestCanceled);
-    Some(finished(
-        false,
-        dropped.map_or_else(
-            || "the failover request was canceled".to_owned(),
-            |event| event.text.clone(),
-        ),
-    ))
+    Some(Phase::Failed.with(dropped.map_or_else(
+        || "the failover request was canceled".to_owned(),
+        |event| event.text.clone(),
+    )))
 }
 
 /// Returns the stage after the target was chosen as primary (granted an epoch). The request is finished once it accepts
@@ -331,20 +315,16 @@ fn stage_after_grant(state: &ClusterState, watched: &WatchedRequest, why: &str) 
         .is_some_and(|promotion| promotion.epoch == state.epoch);
     if state.holder != Some(watched.to) {
         let holder = state.holder.map(|node| state.name_of(node)).unwrap_or_default();
-        return finished(
-            false,
-            format!("{to} was granted an epoch, but {holder} has since replaced it: {why}"),
-        );
+        return Phase::Failed.with(format!(
+            "{to} was granted an epoch, but {holder} has since replaced it: {why}"
+        ));
     }
     if accepts_writes {
-        finished(
-            true,
-            format!(
-                "{to} is the primary in epoch {} on timeline {}",
-                state.epoch, state.timeline
-            ),
-        )
+        Phase::Done.with(format!(
+            "{to} is the primary in epoch {} on timeline {}",
+            state.epoch, state.timeline
+        ))
     } else {
-        in_progress("granted", format!("promoting {to} in epoch {}", state.epoch))
+        Phase::Granted.with(format!("promoting {to} in epoch {}", state.epoch))
     }
 }

@@ -87,6 +87,70 @@ enum NextStep {
     Bootstrap(Vec<Member>),
 }
 
+/// What the reply of a configured member shows.
+enum Standing {
+    /// The member belongs to the cluster with this ID.
+    InCluster(String),
+    /// The member belongs to no cluster, and has the same member list as this node.
+    Unassigned(Member),
+}
+
+/// Returns the standing of `member`, or the reason to wait for it.
+fn standing_of(
+    member: &InitialMember,
+    config: &StartConfig,
+    members: &[InitialMember],
+    members_hash: &str,
+    answers: &Answers,
+) -> Result<Standing, String> {
+    let hello = match answers.get(&member.name) {
+        Some(Ok(hello)) => hello,
+        Some(Err(error)) => return Err(format!("node \"{}\" does not respond: {error}", member.name)),
+        None => return Err(format!("node \"{}\" has not been contacted yet", member.name)),
+    };
+    let agent = format!(
+        "agent at {} (expected to be node \"{}\")",
+        member.peer, member.name
+    );
+    if hello.cluster_name != config.cluster_name {
+        return Err(format!(
+            "{agent} belongs to cluster \"{}\", not \"{}\"; correct cluster.name or cluster.members",
+            hello.cluster_name, config.cluster_name
+        ));
+    }
+    if hello.name != member.name {
+        return Err(format!(
+            "{agent} is named \"{}\"; correct node.name or cluster.members",
+            hello.name
+        ));
+    }
+    // The start ID is unique to a process, so another agent answered under this node's name.
+    if member.name == config.member.name && hello.start_id != config.start_id {
+        return Err(format!(
+            "{agent} is not this agent; node names must be unique, so correct node.name or peer.listen"
+        ));
+    }
+    if !hello.cluster_id.is_empty() {
+        return Ok(Standing::InCluster(hello.cluster_id.clone()));
+    }
+    if hello.members_hash != members_hash {
+        let theirs = hello
+            .members
+            .iter()
+            .map(|other| (&other.name, &other.peer, other.witness));
+        let ours = members.iter().map(|mine| (&mine.name, &mine.peer, mine.witness));
+        return Err(format!(
+            "node \"{}\" has a different member list: it has {}, this node has {}",
+            member.name,
+            format_members(theirs),
+            format_members(ours),
+        ));
+    }
+    wire::from_json::<Member>(&hello.member, "member")
+        .map(Standing::Unassigned)
+        .map_err(|error| format!("{agent} sent an invalid response: {error}"))
+}
+
 /// Decides the next step from the replies. It is pure, so that each case can be tested. `members` is the configured
 /// member list, sorted by name, and `members_hash` is its hash.
 fn next_step(
@@ -96,64 +160,20 @@ fn next_step(
     answers: &Answers,
 ) -> NextStep {
     let me = &config.member.name;
-    // Sort the members into reasons to wait, addresses by cluster ID, and members that have no cluster yet. The flag in
-    // `unassigned` marks this node.
     let mut reasons = Vec::new();
+    // The addresses of the members in each cluster, by its ID.
     let mut clusters: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    let mut unassigned: Vec<(Member, bool)> = Vec::new();
+    let mut unassigned: Vec<Member> = Vec::new();
+    // The first of the unassigned members.
+    let mut founder: Option<&String> = None;
     for member in members {
-        let hello = match answers.get(&member.name) {
-            Some(Ok(hello)) => hello,
-            Some(Err(error)) => {
-                reasons.push(format!("node \"{}\" does not respond: {error}", member.name));
-                continue;
+        match standing_of(member, config, members, members_hash, answers) {
+            Ok(Standing::InCluster(id)) => clusters.entry(id).or_default().push(member.peer.clone()),
+            Ok(Standing::Unassigned(addresses)) => {
+                founder = founder.or(Some(&member.name));
+                unassigned.push(addresses);
             }
-            None => {
-                reasons.push(format!("node \"{}\" has not been contacted yet", member.name));
-                continue;
-            }
-        };
-        let agent = format!(
-            "agent at {} (expected to be node \"{}\")",
-            member.peer, member.name
-        );
-        if hello.cluster_name != config.cluster_name {
-            reasons.push(format!(
-                "{agent} belongs to cluster \"{}\", not \"{}\"; correct cluster.name or cluster.members",
-                hello.cluster_name, config.cluster_name
-            ));
-        } else if hello.name != member.name {
-            reasons.push(format!(
-                "{agent} is named \"{}\"; correct node.name or cluster.members",
-                hello.name
-            ));
-        } else if member.name == *me && hello.start_id != config.start_id {
-            // The start ID is unique to a process, so another agent answered under this node's name.
-            reasons.push(format!(
-                "{agent} is not this agent; node names must be unique, so correct node.name or peer.listen"
-            ));
-        } else if !hello.cluster_id.is_empty() {
-            clusters
-                .entry(hello.cluster_id.clone())
-                .or_default()
-                .push(member.peer.clone());
-        } else if hello.members_hash != members_hash {
-            reasons.push(format!(
-                "node \"{}\" has a different member list: it has {}, this node has {}",
-                member.name,
-                format_members(
-                    hello
-                        .members
-                        .iter()
-                        .map(|other| (&other.name, &other.peer, other.witness))
-                ),
-                format_members(members.iter().map(|mine| (&mine.name, &mine.peer, mine.witness))),
-            ));
-        } else {
-            match wire::from_json::<Member>(&hello.member, "member") {
-                Ok(addresses) => unassigned.push((addresses, member.name == *me)),
-                Err(error) => reasons.push(format!("{agent} sent an invalid response: {error}")),
-            }
+            Err(reason) => reasons.push(reason),
         }
     }
     // A lost machine that has started again still answers for the cluster that a recovery has replaced.
@@ -189,12 +209,10 @@ fn next_step(
     if !reasons.is_empty() {
         return NextStep::Wait(reasons);
     }
-    // The first member is the founder. The flag says whether that is this node.
-    match unassigned.first() {
-        Some((_, true)) => NextStep::Bootstrap(unassigned.into_iter().map(|(member, _)| member).collect()),
-        Some((first, false)) => NextStep::Wait(vec![format!(
-            "node \"{}\" will bootstrap the cluster because its name sorts first",
-            first.name
+    match founder {
+        Some(founder) if founder == me => NextStep::Bootstrap(unassigned),
+        Some(founder) => NextStep::Wait(vec![format!(
+            "node \"{founder}\" will bootstrap the cluster because its name sorts first"
         )]),
         None => NextStep::Wait(vec!["the member list is empty: set cluster.members".to_owned()]),
     }

@@ -34,12 +34,19 @@ pub struct StandbyLiveness {
     cut_off_at: Option<MonoTime>,
     /// Since when too few synchronous standbys have been present.
     short_since: Option<MonoTime>,
-    /// Each standby's flush position, and when it last advanced or had nothing to confirm.
-    confirmed: BTreeMap<NodeId, (Lsn, MonoTime)>,
+    /// The last confirmation of each streaming standby.
+    confirmed: BTreeMap<NodeId, Confirmation>,
     /// Nodes whose connection is still open, although neither their server nor their agent responds.
     pub silent: BTreeSet<NodeId>,
     /// Since when each of these standbys has reported no WAL position, without which it cannot pledge one.
     pub without_position: BTreeMap<NodeId, MonoTime>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+struct Confirmation {
+    flush: Lsn,
+    /// When `flush` last advanced, or the standby had nothing to confirm.
+    at: MonoTime,
 }
 
 impl NodeMemory {
@@ -53,86 +60,125 @@ impl NodeMemory {
         lease_left: Duration,
         now: MonoTime,
     ) {
-        let timing = state.settings.timing;
-        let silence_limit = (timing.lease() / 2).max(MIN_SILENCE);
         let liveness = &mut self.standby_liveness;
-        let mut previous_confirmations = std::mem::take(&mut liveness.confirmed);
-        // Silence proves nothing about a standby while this server is unresponsive or cut off from the majority.
-        let was_unresponsive = liveness
-            .observed_at
-            .replace(now)
-            .is_none_or(|at| now.since(at) >= silence_limit);
-        // Renewals are late if more of the lease (the time-limited permission to be primary) has elapsed than one
-        // renewal interval, with a margin of a quarter and a round trip.
-        let is_cut_off = lease_left + timing.renew() * 5 / 4 + ROUND_TRIP < timing.lease();
-        liveness.has_renewed |= !is_cut_off;
-        if is_cut_off && liveness.has_renewed {
-            liveness.cut_off_at = Some(now);
-        }
+        let mut previous = std::mem::take(&mut liveness.confirmed);
+        let was_in_contact = liveness.track_own_contact(state, lease_left, now);
         // Forgetting the previous confirmations restarts every standby's silence. With `SyncSite::Other` that always
         // happens, because a short outage between sites must not end the replication to another site.
-        if was_unresponsive || is_cut_off || state.settings.sync_site == SyncSite::Other {
-            previous_confirmations.clear();
+        if !was_in_contact || state.settings.sync_site == SyncSite::Other {
+            previous.clear();
         }
-        // Record each streaming standby's flush position, and find the silent ones.
-        liveness.silent.clear();
-        for (node, _) in state
-            .data_members()
-            .filter(|(node, _)| state.holder != Some(*node))
-        {
-            let report = reports.fresh(node, now, REPORT_MAX_AGE);
-            if report.and_then(|it| it.pg.as_ref()?.position()).is_some() {
-                liveness.without_position.remove(&node);
-            } else {
-                liveness.without_position.entry(node).or_insert(now);
-            }
-            let streaming = primary.standbys.iter().filter(|standby| standby.streaming);
-            let connections = streaming.filter(|standby| {
-                state
-                    .parse_application_name(node, &standby.application_name)
-                    .is_some()
-            });
-            let Some(flush) = connections.map(|standby| standby.flush).max() else {
-                continue;
-            };
-            // Keep the earlier time only if the standby has WAL to confirm and has not advanced.
-            let at = match previous_confirmations.get(&node) {
-                Some((previous_flush, at)) if *previous_flush == flush && flush < primary.position.lsn => *at,
-                _ => now,
-            };
-            liveness.confirmed.insert(node, (flush, at));
-            if now.since(at) >= silence_limit && reports.fresh(node, now, silence_limit).is_none() {
-                liveness.silent.insert(node);
-            }
-        }
-        // Update since when each member of the synchronous set has been absent, counting from its last confirmation.
+        liveness.track_positions(state, reports, now);
+        liveness.track_confirmations(state, primary, reports, &previous, now);
+
         let present = &state.members_streaming(&primary.standbys) - &liveness.silent;
-        let absent = state
-            .sync_rule()
-            .map(|rule| &rule.members - &present)
-            .unwrap_or_default();
-        self.absent_since.retain(|node, _| absent.contains(node));
-        // The timeouts do not run while the fault is probably this node's, because without synchronous standbys no
-        // failover could replace it. Late renewals show that sooner than reports, which cross the same network.
-        let was_cut_off = liveness
-            .cut_off_at
-            .is_some_and(|at| now.since(at) < timing.lease() * SUSPICION_LEASES);
-        let is_short = state
-            .sync_rule()
-            .is_some_and(|rule| rule.members.len() - absent.len() < rule.k as usize);
+        let rule = state.sync_rule();
+        let absent = rule.map(|rule| &rule.members - &present).unwrap_or_default();
+        let is_short = rule.is_some_and(|rule| rule.members.len() - absent.len() < rule.k as usize);
         liveness.short_since = is_short.then(|| liveness.short_since.unwrap_or(now));
-        let window = Duration::from_millis(state.settings.service_window_ms());
-        let awaits_verdict = liveness
-            .short_since
-            .is_some_and(|since| now.since(since) < window * 2)
-            && may_be_replaced_soon(state, &reports.recent(now, window));
-        if awaits_verdict || (was_cut_off && present.is_empty() && state.data_members().count() > 2) {
+        // The timeouts do not run while the fault is probably this node's, because without synchronous standbys no
+        // failover could replace it.
+        if liveness.awaits_verdict(state, reports, now) || liveness.seems_isolated(state, &present, now) {
             self.absent_since = absent.into_iter().map(|node| (node, now)).collect();
             return;
         }
+        self.absent_since.retain(|node, _| absent.contains(node));
         for node in absent {
-            let since = previous_confirmations.get(&node).map_or(now, |(_, at)| *at);
+            let since = previous.get(&node).map_or(now, |confirmation| confirmation.at);
             self.absent_since.entry(node).or_insert(since);
         }
     }
+}
+
+impl StandbyLiveness {
+    /// Returns whether this server has been responsive, and its node in contact with the majority. Otherwise silence
+    /// proves nothing about a standby.
+    fn track_own_contact(&mut self, state: &ClusterState, lease_left: Duration, now: MonoTime) -> bool {
+        let timing = state.settings.timing;
+        let last_observed = self.observed_at.replace(now);
+        let was_responsive = last_observed.is_some_and(|at| now.since(at) < silence_limit(state));
+        // Renewals are late if more of the lease (the time-limited permission to be primary) has elapsed than one
+        // renewal interval, with a margin of a quarter and a round trip.
+        let is_cut_off = lease_left + timing.renew() * 5 / 4 + ROUND_TRIP < timing.lease();
+        self.has_renewed |= !is_cut_off;
+        if is_cut_off && self.has_renewed {
+            self.cut_off_at = Some(now);
+        }
+        was_responsive && !is_cut_off
+    }
+
+    /// Updates `without_position`.
+    fn track_positions(&mut self, state: &ClusterState, reports: &ClusterView, now: MonoTime) {
+        for node in standbys(state) {
+            let report = reports.fresh(node, now, REPORT_MAX_AGE);
+            if report.and_then(|it| it.pg.as_ref()?.position()).is_some() {
+                self.without_position.remove(&node);
+            } else {
+                self.without_position.entry(node).or_insert(now);
+            }
+        }
+    }
+
+    /// Records each streaming standby's flush position, and finds the silent ones.
+    fn track_confirmations(
+        &mut self,
+        state: &ClusterState,
+        primary: &PrimaryView,
+        reports: &ClusterView,
+        previous: &BTreeMap<NodeId, Confirmation>,
+        now: MonoTime,
+    ) {
+        let limit = silence_limit(state);
+        self.silent.clear();
+        for node in standbys(state) {
+            let Some(flush) = flush_position(state, primary, node) else {
+                continue;
+            };
+            // Keep the earlier time only if the standby has WAL to confirm and has not advanced.
+            let at = match previous.get(&node) {
+                Some(earlier) if earlier.flush == flush && flush < primary.position.lsn => earlier.at,
+                _ => now,
+            };
+            self.confirmed.insert(node, Confirmation { flush, at });
+            if now.since(at) >= limit && reports.fresh(node, now, limit).is_none() {
+                self.silent.insert(node);
+            }
+        }
+    }
+
+    /// Returns whether synchronous standbys have only just gone missing, and the voters may replace this primary.
+    fn awaits_verdict(&self, state: &ClusterState, reports: &ClusterView, now: MonoTime) -> bool {
+        let window = Duration::from_millis(state.settings.service_window_ms());
+        self.short_since
+            .is_some_and(|since| now.since(since) < window * 2)
+            && may_be_replaced_soon(state, &reports.recent(now, window))
+    }
+
+    /// Returns whether all of several standbys are gone after a late renewal. That shows a fault of this node's network
+    /// sooner than reports, which cross the same network.
+    fn seems_isolated(&self, state: &ClusterState, present: &BTreeSet<NodeId>, now: MonoTime) -> bool {
+        let suspicion = state.settings.timing.lease() * SUSPICION_LEASES;
+        let was_cut_off = self.cut_off_at.is_some_and(|at| now.since(at) < suspicion);
+        was_cut_off && present.is_empty() && state.data_members().count() > 2
+    }
+}
+
+fn silence_limit(state: &ClusterState) -> Duration {
+    (state.settings.timing.lease() / 2).max(MIN_SILENCE)
+}
+
+fn standbys(state: &ClusterState) -> impl Iterator<Item = NodeId> {
+    let nodes = state.data_members().map(|(node, _)| node);
+    nodes.filter(move |node| state.holder != Some(*node))
+}
+
+/// Returns the position up to which `node` has confirmed WAL, if it is streaming.
+fn flush_position(state: &ClusterState, primary: &PrimaryView, node: NodeId) -> Option<Lsn> {
+    let streaming = primary.standbys.iter().filter(|standby| standby.streaming);
+    let connections = streaming.filter(|standby| {
+        state
+            .parse_application_name(node, &standby.application_name)
+            .is_some()
+    });
+    connections.map(|standby| standby.flush).max()
 }

@@ -18,7 +18,7 @@ use super::{NodeAction, NodeView};
 use agent_core::catalog::check;
 use agent_core::cluster::{CheckedTarget, Switchover, SwitchoverPolicy, TargetError};
 use agent_core::ids::RequestId;
-use agent_core::probe_results::{CRASH_LOOP_THRESHOLD, CRASH_WINDOW_MS, ProbeResults};
+use agent_core::probe_results::{CRASH_LOOP_THRESHOLD, CRASH_WINDOW_MS, Disk, ProbeResults};
 use agent_core::reason::Reason;
 use agent_core::time::WallTime;
 use agent_core::view::{Server, ServerPhase};
@@ -165,113 +165,133 @@ fn no_action_hint(view: &NodeView<'_>) -> Option<String> {
 
 /// Returns a failed check for each health problem of this node's server and disks.
 pub(super) fn reasons(view: &NodeView<'_>) -> Vec<Reason> {
-    let probes = &view.pg.probes;
-    let is_holder = view.state.holder == Some(view.me);
-    // A fenced node may have been replaced without knowing it, as when it cannot write its state.
-    let is_primary = is_holder && view.lease.fenced < view.state.epoch;
+    let disks = view.pg.probes.disks.iter();
     let mut reasons = Vec::new();
-    // The server responds late. The hint depends on whether this node is the primary and another can take over.
+    reasons.extend(late_server_reason(view));
+    reasons.extend(disks.filter_map(|disk| stalled_disk_reason(view, disk)));
+    reasons.extend(full_disk_reasons(view));
+    reasons.extend(exhausted_connections_reason(&view.pg.probes));
+    reasons.extend(crash_loop_reason(view));
+    reasons.extend(ineffective_settings_reason(view));
+    reasons
+}
+
+/// A fenced node may have been replaced without knowing it, as when it cannot write its state.
+fn is_acting_primary(view: &NodeView<'_>) -> bool {
+    view.state.holder == Some(view.me) && view.lease.fenced < view.state.epoch
+}
+
+fn late_server_reason(view: &NodeView<'_>) -> Option<Reason> {
+    let probes = &view.pg.probes;
     let (probe_name, probe) = probes.slowest();
     // A suspended server cannot answer, and another check explains that.
-    if probe.is_late() && !view.lease.suspended {
-        let detail = format!(
-            "the health probe for {probe_name} has had no answer for {}: {}",
-            format_seconds(probe.silent_ms),
-            probe.why
-        );
-        let hint = match (no_action_hint(view), is_primary) {
-            (Some(why), _) => why,
-            (None, true) if is_waiting_for_disk(probes) => {
-                "PostgreSQL is waiting for its disk. See the check \"disk-takes-writes\".".to_owned()
-            }
-            (None, true) => format!(
-                "Check the load, pg_hba.conf and locks on system catalogs. If logins keep failing, run \"pgctl \
-                 switchover\" or \"pgctl restart --in-place\". {}",
-                match successor(view) {
-                    Ok(to) => format!(
-                        "Node \"{}\" takes over only if clients cannot commit.",
-                        view.state.name_of(to)
-                    ),
-                    Err(why) => format!("No node can take over, because {why}."),
-                }
-            ),
-            (None, false) => format!(
-                "Check for a stopped process, exhausted memory or a stalled disk, then run \"pgctl restart {}\".",
-                view.state.name_of(view.me)
-            ),
-        };
-        reasons.push(check::SERVER_WORKS.blocked(detail, hint));
+    if !probe.is_late() || view.lease.suspended {
+        return None;
     }
-    // A disk completes writes late.
-    for disk in probes.disks.iter().filter(|disk| disk.write_probe.is_late()) {
-        let detail = format!(
-            "the disk of \"{}\" ({}) has not completed a write for {}: {}",
-            disk.path,
-            disk.purpose(),
-            format_seconds(disk.write_probe.silent_ms),
-            disk.write_probe.why
-        );
-        let hint = match (no_action_hint(view), is_primary) {
-            (Some(why), _) => why,
-            (None, true) => match successor(view) {
+    let detail = format!(
+        "the health probe for {probe_name} has had no answer for {}: {}",
+        format_seconds(probe.silent_ms),
+        probe.why
+    );
+    let hint = match (no_action_hint(view), is_acting_primary(view)) {
+        (Some(why), _) => why,
+        (None, true) if is_waiting_for_disk(probes) => {
+            "PostgreSQL is waiting for its disk. See the check \"disk-takes-writes\".".to_owned()
+        }
+        (None, true) => format!(
+            "Check the load, pg_hba.conf and locks on system catalogs. If logins keep failing, run \"pgctl \
+             switchover\" or \"pgctl restart --in-place\". {}",
+            match successor(view) {
                 Ok(to) => format!(
-                    "If the stall lasts {}, node \"{}\" takes over.",
-                    format_seconds(view.state.settings.io_stall_after_ms),
+                    "Node \"{}\" takes over only if clients cannot commit.",
                     view.state.name_of(to)
                 ),
-                Err(why) => format!("Check the disk. Failover is not possible, because {why}."),
-            },
-            (None, false) => "Check the kernel log for the cause of the stall, and fix the disk.".to_owned(),
-        };
-        reasons.push(check::DISK_TAKES_WRITES.blocked(detail, hint));
+                Err(why) => format!("No node can take over, because {why}."),
+            }
+        ),
+        (None, false) => format!(
+            "Check for a stopped process, exhausted memory or a stalled disk, then run \"pgctl restart {}\".",
+            view.state.name_of(view.me)
+        ),
+    };
+    Some(check::SERVER_WORKS.blocked(detail, hint))
+}
+
+fn stalled_disk_reason(view: &NodeView<'_>, disk: &Disk) -> Option<Reason> {
+    if !disk.write_probe.is_late() {
+        return None;
     }
-    reasons.extend(full_disk_reasons(view, is_holder));
-    // The remaining problems have fixed hints.
-    if let Some(connections) = probes
+    let detail = format!(
+        "the disk of \"{}\" ({}) has not completed a write for {}: {}",
+        disk.path,
+        disk.purpose(),
+        format_seconds(disk.write_probe.silent_ms),
+        disk.write_probe.why
+    );
+    let hint = match (no_action_hint(view), is_acting_primary(view)) {
+        (Some(why), _) => why,
+        (None, true) => match successor(view) {
+            Ok(to) => format!(
+                "If the stall lasts {}, node \"{}\" takes over.",
+                format_seconds(view.state.settings.io_stall_after_ms),
+                view.state.name_of(to)
+            ),
+            Err(why) => format!("Check the disk. Failover is not possible, because {why}."),
+        },
+        (None, false) => "Check the kernel log for the cause of the stall, and fix the disk.".to_owned(),
+    };
+    Some(check::DISK_TAKES_WRITES.blocked(detail, hint))
+}
+
+fn exhausted_connections_reason(probes: &ProbeResults) -> Option<Reason> {
+    let connections = probes
         .connections
-        .filter(|connections| connections.are_exhausted())
-    {
-        reasons.push(check::CONNECTIONS_ARE_FREE.blocked(
-            format!(
-                "{} of {} connections are in use",
-                connections.used, connections.limit
-            ),
-            "PostgreSQL keeps running, and the agent takes no action. Terminate idle sessions, use a \
-             connection pooler, or increase \"max_connections\".",
-        ));
+        .filter(|connections| connections.are_exhausted())?;
+    Some(check::CONNECTIONS_ARE_FREE.blocked(
+        format!(
+            "{} of {} connections are in use",
+            connections.used, connections.limit
+        ),
+        "PostgreSQL keeps running, and the agent takes no action. Terminate idle sessions, use a \
+         connection pooler, or increase \"max_connections\".",
+    ))
+}
+
+fn crash_loop_reason(view: &NodeView<'_>) -> Option<Reason> {
+    let probes = &view.pg.probes;
+    if !probes.is_crash_looping() {
+        return None;
     }
-    if probes.is_crash_looping() {
-        reasons.push(
-            check::SERVER_STAYS_UP.blocked(
-                format!(
-                    "PostgreSQL exited shortly after startup {} times within {}",
-                    probes.crashes,
-                    format_seconds(CRASH_WINDOW_MS)
-                ),
-                match view.pg.position() {
-                    Some(_) => check::SERVER_STAYS_UP
-                        .with_time_limit("PostgreSQL is running again. Wait for this to clear."),
-                    None => super::failed_start::hint(view),
-                },
-            ),
-        );
+    let detail = format!(
+        "PostgreSQL exited shortly after startup {} times within {}",
+        probes.crashes,
+        format_seconds(CRASH_WINDOW_MS)
+    );
+    let hint = match view.pg.position() {
+        Some(_) => {
+            check::SERVER_STAYS_UP.with_time_limit("PostgreSQL is running again. Wait for this to clear.")
+        }
+        None => super::failed_start::hint(view),
+    };
+    Some(check::SERVER_STAYS_UP.blocked(detail, hint))
+}
+
+fn ineffective_settings_reason(view: &NodeView<'_>) -> Option<Reason> {
+    let settings = &view.pg.ineffective_settings;
+    if settings.is_empty() {
+        return None;
     }
-    if !view.pg.ineffective_settings.is_empty() {
-        reasons.push(check::SETTINGS_TAKE_EFFECT.blocked(
-            format!(
-                "settings have no effect: {}",
-                view.pg.ineffective_settings.join("; ")
-            ),
-            "Correct or remove each setting where it is defined. After a change of node.toml, run \
-             \"sudo systemctl reload pgctl-agent\".",
-        ));
-    }
-    reasons
+    Some(check::SETTINGS_TAKE_EFFECT.blocked(
+        format!("settings have no effect: {}", settings.join("; ")),
+        "Correct or remove each setting where it is defined. After a change of node.toml, run \
+         \"sudo systemctl reload pgctl-agent\".",
+    ))
 }
 
 /// Returns a failed check for each volume whose free space is below the reserve. A ballast file is reserved space that
 /// the agent can free in an emergency.
-fn full_disk_reasons(view: &NodeView<'_>, is_primary: bool) -> Vec<Reason> {
+fn full_disk_reasons(view: &NodeView<'_>) -> Vec<Reason> {
+    let is_primary = view.state.holder == Some(view.me);
     let reserve = view.state.settings.disk_reserve_bytes;
     let full = view.pg.probes.disks.iter().filter(|disk| disk.is_full(reserve));
     full.map(|disk| {
