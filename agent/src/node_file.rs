@@ -1,14 +1,14 @@
 //! Chooses the `node.toml` that the agent starts with. A mistake in that file must not take a running server down, so
 //! the agent keeps a copy of the last one that it has started with, and falls back on it.
 
-use agent_config::{ConfigError, Loaded, NodeConfig, process_environment};
+use agent_config::{ConfigError, Loaded, NodeConfig, defaults, guess_state_dirs, process_environment};
 use agent_consensus::IDENTITY_FILE;
+use pg_formats::lock_file::{LOCK_FILE, LockFile};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The copy, in the state directory. Its first line names the original.
 const COPY_FILE: &str = "node.last-valid.toml";
-const DEFAULT_STATE_DIR: &str = "/var/lib/pgctl";
 /// Passes the error of a failed start to the agent that replaces this process.
 pub const START_ERROR_VARIABLE: &str = "PGCTL_START_ERROR";
 
@@ -141,17 +141,14 @@ fn unit_state_dir() -> Option<PathBuf> {
 
 /// Finds the copy of the file at `path`, whose invalid `text` may still name the state directory.
 fn find_copy(path: &Path, text: Option<&str>) -> Option<(Source, Loaded)> {
-    let named = text.unwrap_or_default().lines().filter_map(|line| {
-        let (key, value) = line.split_once('=')?;
-        key.trim()
-            .ends_with("state_dir")
-            .then(|| value.split(['"', '\'']).nth(1))?
-    });
+    let named = guess_state_dirs(text.unwrap_or_default());
     let overridden = std::env::var_os("PGCTL_NODE__STATE_DIR").map(PathBuf::from);
-    let directories = overridden.into_iter().chain(named.map(PathBuf::from));
+    let directories = overridden
+        .into_iter()
+        .chain(named.into_iter().map(Path::to_path_buf));
     directories
         .chain(unit_state_dir())
-        .chain([DEFAULT_STATE_DIR.into()])
+        .chain([PathBuf::from(defaults::STATE_DIR)])
         .find_map(|dir| {
             let text = limits::read_to_string(dir.join(COPY_FILE))
                 .ok()?
@@ -188,14 +185,9 @@ fn endangers_server(old: &NodeConfig, new: &NodeConfig) -> Option<String> {
 /// Returns why `new` would leave the running server of `old` without its agent.
 fn abandons_server(old: &NodeConfig, new: &NodeConfig) -> Option<String> {
     let data_dir = old.postgres.as_ref()?.data_dir.canonicalize().ok()?;
-    let lock_file = std::fs::symlink_metadata(data_dir.join("postmaster.pid"))
-        .ok()
-        .filter(std::fs::Metadata::is_file);
-    let lock_file = limits::read_to_string(lock_file.map(|_| data_dir.join("postmaster.pid"))?).ok()?;
-    let pid: u32 = lock_file.lines().next()?.parse().ok()?;
-    std::fs::read_link(format!("/proc/{pid}/cwd"))
-        .ok()
-        .filter(|directory| *directory == data_dir)?;
+    if !has_running_server(&data_dir) {
+        return None;
+    }
     let differs =
         |old: &Path, new: Option<&Path>| new.and_then(|it| it.canonicalize().ok()) != old.canonicalize().ok();
     let changes = [
@@ -214,4 +206,19 @@ fn abandons_server(old: &NodeConfig, new: &NodeConfig) -> Option<String> {
         "\"{key}\" cannot change while the server in \"{}\" is running",
         data_dir.display()
     ))
+}
+
+/// Returns whether the postmaster that the lock file names is running in `data_dir`, which is a canonical path.
+fn has_running_server(data_dir: &Path) -> bool {
+    let path = data_dir.join(LOCK_FILE);
+    // The server's account controls this path, so only a regular file is opened.
+    if !std::fs::symlink_metadata(&path).is_ok_and(|metadata| metadata.is_file()) {
+        return false;
+    }
+    let lock_file = limits::read_to_string(&path)
+        .ok()
+        .and_then(|text| LockFile::parse(&text));
+    lock_file.filter(|it| !it.single_user).is_some_and(|it| {
+        std::fs::read_link(format!("/proc/{}/cwd", it.pid)).is_ok_and(|directory| directory == data_dir)
+    })
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// The default gRPC port of agents.
-const DEFAULT_PORT: u16 = 7432;
+const DEFAULT_PORT: u16 = node_toml::defaults::PEER_PORT;
 /// The file in which an agent started by systemd publishes the addresses of all agents.
 const LOCAL_ENDPOINTS_FILE: &str = "/run/pgctl/endpoints";
 

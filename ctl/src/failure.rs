@@ -194,7 +194,7 @@ fn connection_failure(tried: &[FailedAttempt]) -> (&'static str, &'static str) {
             "could not connect to any agent",
             "Renew the agents' certificates, or correct this machine's clock.",
         )
-    } else if !std::path::Path::new("/var/lib/pgctl").exists()
+    } else if !std::path::Path::new(node_toml::defaults::STATE_DIR).exists()
         && tried.iter().all(|it| it.message.starts_with("127.0.0.1:7432"))
     {
         (

@@ -3,28 +3,32 @@
 use crate::failure::Failure;
 use crate::session::Session;
 use nix::unistd::{Uid, User, seteuid};
+use node_toml::{Document, Successor, defaults};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use toml::{Table, Value};
 
-pub const DEFAULT_CONFIG: &str = "/etc/pgctl/node.toml";
+pub const DEFAULT_CONFIG: &str = defaults::CONFIG_FILE;
 /// A value for `postgres.hba` that adds no entry. An empty list would make the agent add an entry that accepts
 /// passwords from any address.
 pub const NO_HBA_ENTRY: &str = "# Clients use the existing entries below.";
 
 /// Reads a `node.toml` as the agent does: `PGCTL_SECTION__KEY` variables override it, or replace the default file.
-pub fn read(path: &Path) -> Result<Table, Failure> {
-    let is_replaced =
-        path == Path::new(DEFAULT_CONFIG) && !path.exists() && std::env::var_os("PGCTL_NODE__NAME").is_some();
-    Ok(with_environment(if is_replaced {
-        Table::new()
-    } else {
-        read_file(path)?
-    }))
+pub fn read(path: &Path) -> Result<Document, Failure> {
+    let mut file = match node_toml::is_replaced_by_environment(path) {
+        true => Document::default(),
+        false => read_file(path)?,
+    };
+    file.apply_environment(node_toml::environment::of_process());
+    Ok(file)
+}
+
+/// Returns the configuration file of this machine's node, for a command that has no `--config` option.
+fn own_config() -> PathBuf {
+    std::env::var_os("PGCTL_NODE_CONFIG").map_or(DEFAULT_CONFIG.into(), PathBuf::from)
 }
 
 /// Reads only what the file says.
-pub fn read_file(path: &Path) -> Result<Table, Failure> {
+pub fn read_file(path: &Path) -> Result<Document, Failure> {
     let shown = path.display();
     let text = limits::read_to_string(path).map_err(|error| {
         let hint = match error.kind() {
@@ -33,7 +37,7 @@ pub fn read_file(path: &Path) -> Result<Table, Failure> {
         };
         Failure::usage(format!("could not read file \"{shown}\": {error}; {hint}"))
     })?;
-    text.parse().map_err(|error| unparsable(path, &error))
+    Document::parse(&text).map_err(|error| unparsable(path, &error))
 }
 
 pub fn unparsable(path: &Path, error: &toml::de::Error) -> Failure {
@@ -44,33 +48,10 @@ pub fn unparsable(path: &Path, error: &toml::de::Error) -> Failure {
     ))
 }
 
-/// Applies the `PGCTL_SECTION__KEY` variables. A value that starts with `[` or `{` is parsed as TOML if possible, and any
-/// other is a string.
-fn with_environment(mut file: Table) -> Table {
-    for (name, text) in
-        std::env::vars_os().filter_map(|(name, text)| name.into_string().ok().zip(text.into_string().ok()))
-    {
-        let name = name.to_ascii_lowercase();
-        let Some((section, key)) = name.strip_prefix("pgctl_").and_then(|rest| rest.split_once("__")) else {
-            continue;
-        };
-        let structured = format!("value = {text}")
-            .parse::<Table>()
-            .ok()
-            .filter(|_| text.starts_with(['[', '{']));
-        let value = structured
-            .and_then(|mut table| table.remove("value"))
-            .unwrap_or(Value::String(text));
-        if let Value::Table(section) = file.entry(section).or_insert_with(|| Table::new().into()) {
-            section.insert(key.to_owned(), value);
-        }
-    }
-    file
-}
-
-/// The string at `section.key`.
-pub fn text<'a>(file: &'a Table, section: &str, key: &str) -> Option<&'a str> {
-    file.get(section)?.get(key)?.as_str()
+/// Returns the string `key` of the `file` that was read from `path`.
+pub fn required<'a>(file: &'a Document, path: &Path, key: &str) -> Result<&'a str, Failure> {
+    let missing = || Failure::usage(format!("file \"{}\" has no {key}", path.display()));
+    file.text(key).ok_or_else(missing)
 }
 
 /// Fails if `path` belongs on a volume that is not mounted, according to the system or the node of the file `config`.
@@ -83,15 +64,14 @@ pub fn require_volume(config: &Path, path: &Path) -> Result<(), Failure> {
 /// Makes the volumes that the node has recorded expected. Returns its state directory, if this machine is a node.
 fn register_volumes(config: &Path) -> Option<PathBuf> {
     mounts::Record::next_to_config(config).register();
-    let state_dir = PathBuf::from(text(&read(config).ok()?, "node", "state_dir")?);
+    let state_dir = read(config).ok()?.state_dir()?;
     mounts::Record::in_state_dir(&state_dir).register();
     Some(state_dir)
 }
 
 /// Warns if this machine's agent waits for the volume of its state directory, which it cannot report itself.
 pub fn warn_of_missing_state_volume() {
-    let path = std::env::var_os("PGCTL_NODE_CONFIG").map_or(DEFAULT_CONFIG.into(), PathBuf::from);
-    if let Some(state_dir) = register_volumes(&path)
+    if let Some(state_dir) = register_volumes(&own_config())
         && let Err(error) = mounts::require_mounted(&state_dir)
     {
         let state_dir = state_dir.display();
@@ -121,30 +101,21 @@ pub struct LocalNode {
 impl LocalNode {
     pub fn read(path: &Path) -> Result<LocalNode, Failure> {
         let file = read(path)?;
-        let required = |section, key| {
-            let missing = || Failure::usage(format!("file \"{}\" has no {section}.{key}", path.display()));
-            text(&file, section, key).map(str::to_owned).ok_or_else(missing)
-        };
         Ok(LocalNode {
-            name: required("node", "name")?,
-            cluster: required("cluster", "name")?,
-            state_dir: text(&file, "node", "state_dir")
-                .unwrap_or("/var/lib/pgctl")
-                .into(),
-            peer: required("peer", "advertise").or_else(|_| required("peer", "listen"))?,
-            secret_file: text(&file, "security", "secret_file").map(PathBuf::from),
+            name: required(&file, path, "node.name")?.to_owned(),
+            cluster: required(&file, path, "cluster.name")?.to_owned(),
+            state_dir: file
+                .state_dir()
+                .unwrap_or_else(|| PathBuf::from(defaults::STATE_DIR)),
+            peer: file.peer_address(),
+            secret_file: file.text("security.secret_file").map(PathBuf::from),
         })
     }
 
     /// Returns the state directory in use, which each major upgrade moves into a subdirectory.
     pub fn current_state_dir(&self) -> PathBuf {
-        let successor = |dir: &PathBuf| {
-            let file = read_file(&dir.join("successor.toml")).ok()?;
-            Some(PathBuf::from(file.get("state_dir")?.as_str()?)).filter(|it| it.parent() == Some(dir))
-        };
-        std::iter::successors(Some(self.state_dir.clone()), successor)
-            .last()
-            .unwrap_or_default()
+        let newest = Successor::readable_chain(&self.state_dir).pop();
+        newest.map_or_else(|| self.state_dir.clone(), |successor| successor.state_dir)
     }
 
     /// Returns a session with the `agents` of this node's cluster.
@@ -159,7 +130,7 @@ pub struct LocalServer {
     pub cluster: String,
     pub node: String,
     pub socket_dir: String,
-    pub port: String,
+    pub port: u16,
     pub superuser: String,
     pub account: User,
 }
@@ -174,21 +145,17 @@ impl LocalServer {
         if !Uid::effective().is_root() || has_libpq_override {
             return None;
         }
-        let path = std::env::var_os("PGCTL_NODE_CONFIG").map_or(DEFAULT_CONFIG.into(), PathBuf::from);
-        let file = read(&path).ok()?;
-        let key = |key| text(&file, "postgres", key);
+        let file = read(&own_config()).ok()?;
         // A node without a data directory is a witness, which has no server.
-        key("data_dir")?;
+        file.text("postgres.data_dir")?;
         Some(LocalServer {
-            cluster: text(&file, "cluster", "name")?.to_owned(),
-            node: text(&file, "node", "name")?.to_owned(),
-            socket_dir: key("socket_dir").unwrap_or("/run/pgctl").to_owned(),
-            port: key("listen")
-                .and_then(|it| it.rsplit_once(':'))
-                .map_or("5432", |(_, port)| port)
-                .to_owned(),
-            superuser: key("superuser").unwrap_or("postgres").to_owned(),
-            account: User::from_name(key("os_user").unwrap_or("postgres")).ok()??,
+            cluster: file.text("cluster.name")?.to_owned(),
+            node: file.text("node.name")?.to_owned(),
+            socket_dir: file.socket_dir().to_owned(),
+            // No server listens on port 0. Without a local server, libpq's defaults could select another one.
+            port: file.postgres_port().unwrap_or(0),
+            superuser: file.superuser().to_owned(),
+            account: User::from_name(file.text("postgres.os_user").unwrap_or("postgres")).ok()??,
         })
     }
 

@@ -37,10 +37,10 @@ impl LocalCluster {
             let paths = path.into_iter().chain([DEFAULT_CONFIG.into()]);
             // Skip unreadable files: a user who cannot read `node.toml` is not acting for that node.
             let mut files = paths.filter_map(|path| local_node::read(&path).ok());
-            files.find_map(|file| state_dir(&file))
+            files.find_map(|file| file.state_dir())
         };
         let mut ids = Vec::new();
-        if let Some(directory) = state_dir(&local_node::read(&repositories.config)?) {
+        if let Some(directory) = local_node::read(&repositories.config)?.state_dir() {
             read_ids(&directory, &mut ids)?;
             if ids.is_empty() && repositories.postgres()?.system_id().is_some() {
                 return Ok(Some(LocalCluster { ids }));
@@ -131,10 +131,6 @@ impl Repositories {
         check_owner(self, &targets).await?;
         Ok(opened)
     }
-}
-
-fn state_dir(file: &toml::Table) -> Option<PathBuf> {
-    local_node::text(file, "node", "state_dir").map(PathBuf::from)
 }
 
 /// Appends the cluster ID in `directory` to `ids`. Also searches the subdirectories that are named after a major

@@ -6,52 +6,39 @@
 use crate::failure::Failure;
 use crate::table_restore::Psql;
 use nix::unistd::{Uid, User};
+use node_toml::Document;
 use pg_client::settings::{Group, OLDEST_MAJOR, options, overrides};
-use serde::Deserialize;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// The keys of `[postgres]` in `node.toml` that matter to a restore.
-#[derive(Default, Deserialize)]
+/// The keys of `[postgres]` in `node.toml` that matter to a restore, with the directories of any major upgrades.
 pub struct PostgresSection {
     pub os_user: Option<String>,
-    superuser: Option<String>,
-    bin_dir: Option<PathBuf>,
+    superuser: String,
     pub data_dir: Option<PathBuf>,
-    /// The binaries of the versions that have replaced the configured one.
-    #[serde(skip)]
-    newer_bin_dirs: Vec<PathBuf>,
-}
-
-/// The agent's `successor.toml`, which overrides `node.toml` after a major upgrade.
-#[derive(Deserialize)]
-struct Successor {
-    state_dir: PathBuf,
-    data_dir: Option<PathBuf>,
-    bin_dir: Option<PathBuf>,
+    bin_dirs: Vec<PathBuf>,
 }
 
 impl PostgresSection {
-    /// Applies the major upgrades that are recorded below the node's state directory.
-    pub fn follow_upgrades(&mut self, state_dir: &Path) {
-        let text = limits::read_to_string(state_dir.join("successor.toml")).ok();
-        let successor = text.and_then(|text| toml::from_str::<Successor>(&text).ok());
-        if let Some(successor) = successor.filter(|it| it.state_dir.parent() == Some(state_dir)) {
-            self.data_dir = successor.data_dir;
-            self.newer_bin_dirs.extend(successor.bin_dir);
-            self.follow_upgrades(&successor.state_dir);
-        }
+    /// A file without the section yields the defaults.
+    pub fn of(file: &Document) -> Result<PostgresSection, toml::de::Error> {
+        let directories = file.directories()?;
+        Ok(PostgresSection {
+            os_user: file.typed::<String>("postgres.os_user")?,
+            superuser: file.superuser().to_owned(),
+            data_dir: directories.data_dir,
+            bin_dirs: directories.bin_dirs,
+        })
     }
 
     /// The system identifier of this node's data directory, if it can be read.
     pub fn system_id(&self) -> Option<u64> {
-        let control = limits::read(self.data_dir.as_ref()?.join("global/pg_control")).ok()?;
-        control.first_chunk().copied().map(u64::from_ne_bytes)
+        system_id(self.data_dir.as_ref()?)
     }
 
     pub fn superuser(&self) -> &str {
-        self.superuser.as_deref().unwrap_or("postgres")
+        &self.superuser
     }
 
     /// The directory with the binaries of a major version: the node's own, or the distribution's.
@@ -60,8 +47,7 @@ impl PostgresSection {
             format!("/usr/lib/postgresql/{major}/bin"),
             format!("/usr/pgsql-{major}/bin"),
         ];
-        let own = self.bin_dir.iter().chain(&self.newer_bin_dirs);
-        let mut candidates = own.cloned().chain(packaged.map(PathBuf::from));
+        let mut candidates = self.bin_dirs.iter().cloned().chain(packaged.map(PathBuf::from));
         candidates.find(|directory| major_version(directory) == Some(major))
     }
 
@@ -110,6 +96,12 @@ impl PostgresSection {
         }
         psql
     }
+}
+
+/// Returns the system identifier of a data directory, if it can be read.
+pub fn system_id(data_dir: &Path) -> Option<u64> {
+    let control = limits::read(data_dir.join("global/pg_control")).ok()?;
+    control.first_chunk().copied().map(u64::from_ne_bytes)
 }
 
 /// The user and group ID of `nobody`.

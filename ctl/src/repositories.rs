@@ -6,26 +6,20 @@
 mod selection;
 
 use crate::failure::Failure;
-use crate::local_node;
+use crate::local_node::{self, DEFAULT_CONFIG};
 use crate::output::escape_control;
 use crate::pg_tools::PostgresSection;
 use repository::{
     BackupMetadata, IncarnationKey, Repository, RepositoryConfig, aborted_upgrades, predecessors,
     readable_backups,
 };
-use serde::Deserialize;
 use std::path::{Path, PathBuf};
 
 /// The options that select a repository. They take effect through [`RepositoryArgs::select`].
 #[derive(Debug, Clone, clap::Args)]
 pub struct RepositoryArgs {
     /// Node configuration file, or any file with [[archive.repositories]] entries
-    #[arg(
-        long,
-        value_name = "FILE",
-        env = "PGCTL_NODE_CONFIG",
-        default_value = "/etc/pgctl/node.toml"
-    )]
+    #[arg(long, value_name = "FILE", env = "PGCTL_NODE_CONFIG", default_value = DEFAULT_CONFIG)]
     pub config: PathBuf,
     /// Repository name, if several are configured
     #[arg(long, value_name = "NAME")]
@@ -45,32 +39,6 @@ pub struct Repositories {
     cluster: Option<String>,
     /// The cluster's system identifier, if its agents have reported it.
     system_id: Option<String>,
-}
-
-/// The parts of `node.toml` that repository commands need.
-#[derive(Deserialize)]
-struct NodeFile {
-    node: Option<NodeSection>,
-    archive: Option<ArchiveSection>,
-    cluster: Option<ClusterSection>,
-    #[serde(default)]
-    postgres: PostgresSection,
-}
-
-#[derive(Deserialize)]
-struct NodeSection {
-    state_dir: Option<PathBuf>,
-}
-
-#[derive(Deserialize)]
-struct ArchiveSection {
-    #[serde(default)]
-    repositories: Vec<RepositoryConfig>,
-}
-
-#[derive(Deserialize)]
-struct ClusterSection {
-    name: String,
 }
 
 /// An open repository and the selected incarnation in it.
@@ -133,7 +101,8 @@ impl Repositories {
 
     /// Returns the name and the system identifier of the file's own cluster, as far as they are known.
     pub fn own_cluster(&self) -> Result<(Option<String>, Option<String>), Failure> {
-        let name = self.parse()?.cluster.map(|cluster| cluster.name);
+        let name = local_node::read(&self.config)?.typed::<String>("cluster.name");
+        let name = name.map_err(|error| local_node::unparsable(&self.config, &error))?;
         Ok((name, self.postgres()?.system_id().map(|id| id.to_string())))
     }
 
@@ -143,23 +112,10 @@ impl Repositories {
         Ok(own.is_some() && self.cluster.is_some() && own != self.cluster)
     }
 
-    fn parse(&self) -> Result<NodeFile, Failure> {
-        let file = local_node::read(&self.config)?;
-        file.try_into()
-            .map_err(|error| local_node::unparsable(&self.config, &error))
-    }
-
     /// Returns the file's `[postgres]` section, or the defaults if there is none.
     pub fn postgres(&self) -> Result<PostgresSection, Failure> {
-        let NodeFile {
-            node, mut postgres, ..
-        } = self.parse()?;
-        if let Some(state_dir) = node.and_then(|node| node.state_dir) {
-            // After a major upgrade, the node's current directories are recorded in its state directory, not in the
-            // file.
-            postgres.follow_upgrades(&state_dir);
-        }
-        Ok(postgres)
+        let section = PostgresSection::of(&local_node::read(&self.config)?);
+        section.map_err(|error| local_node::unparsable(&self.config, &error))
     }
 
     /// Returns the selected or first repository's configuration, and the cluster name if it is known.
@@ -184,11 +140,11 @@ impl Repositories {
     /// Fails if the file cannot be read or has no repository of that name.
     pub fn read_each(&self) -> Result<(Vec<RepositoryConfig>, Option<String>), Failure> {
         let config_path = self.config.display();
-        let file = self.parse()?;
-        let mut repositories = file
-            .archive
-            .map(|archive| archive.repositories)
-            .unwrap_or_default();
+        let file = local_node::read(&self.config)?;
+        let unparsable = |error: toml::de::Error| local_node::unparsable(&self.config, &error);
+        let repositories = file.typed::<Vec<RepositoryConfig>>("archive.repositories");
+        let mut repositories = repositories.map_err(unparsable)?.unwrap_or_default();
+        let own_cluster = file.typed::<String>("cluster.name").map_err(unparsable)?;
         if let Some(name) = &self.repository {
             let names: Vec<&str> = repositories.iter().map(|it| it.name.as_str()).collect();
             let listed = names.join(", ");
@@ -205,7 +161,7 @@ impl Repositories {
         for repository in &mut repositories {
             repository.inherit_permissions = nix::unistd::Uid::effective().is_root();
         }
-        let cluster = self.cluster.clone().or(file.cluster.map(|cluster| cluster.name));
+        let cluster = self.cluster.clone().or(own_cluster);
         Ok((repositories, cluster))
     }
 

@@ -67,7 +67,7 @@ impl Server {
             let local = LocalServer::for_root().filter(|_| !has_server_or_user);
             if let Some(local) = &local {
                 given.set("host", local.socket_dir.clone())?;
-                given.set("port", local.port.clone())?;
+                given.set("port", local.port.to_string())?;
                 given.set("user", local.superuser.clone())?;
                 if given.get("dbname").is_none_or(str::is_empty) && std::env::var_os("PGDATABASE").is_none() {
                     given.set("dbname", "postgres".to_owned())?;

@@ -4,6 +4,7 @@
 use super::HostPort;
 use super::model::{ClusterMember, Listener};
 use super::reader::Reader;
+use node_toml::defaults;
 use std::net::SocketAddr;
 
 /// Reads the addresses for connections from other agents. `own_member` is this node's entry in `cluster.members`, and
@@ -13,7 +14,7 @@ pub(super) fn peer(
     own_member: Option<&ClusterMember>,
     is_unlisted: bool,
 ) -> Option<Listener> {
-    let listen = listen(reader, "peer.listen", "0.0.0.0:7432")?;
+    let listen = listen(reader, "peer.listen", defaults::PEER_PORT)?;
     let advertise = match (advertise(reader, "peer.advertise"), own_member) {
         (Advertise::Valid(given), _) => given,
         (Advertise::Invalid, _) => return None,
@@ -35,7 +36,7 @@ pub(super) fn peer(
 }
 
 pub(super) fn http(reader: &mut Reader, peer: Option<&Listener>) -> Option<Listener> {
-    let listen = listen(reader, "http.listen", "0.0.0.0:8008")?;
+    let listen = listen(reader, "http.listen", defaults::HTTP_PORT)?;
     let advertise = match advertise(reader, "http.advertise") {
         Advertise::Valid(given) => given,
         Advertise::Invalid => return None,
@@ -50,12 +51,12 @@ pub(super) fn http(reader: &mut Reader, peer: Option<&Listener>) -> Option<Liste
 }
 
 /// Reads the address to listen on.
-pub(super) fn listen(reader: &mut Reader, key: &str, default: &str) -> Option<SocketAddr> {
-    let text = if reader.is_set(key) {
-        reader.text(key)?
-    } else {
-        default.to_owned()
-    };
+pub(super) fn listen(reader: &mut Reader, key: &str, default_port: u16) -> Option<SocketAddr> {
+    let default = defaults::listen(default_port);
+    if !reader.is_set(key) {
+        return Some(default);
+    }
+    let text = reader.text(key)?;
     match text.parse::<SocketAddr>() {
         Ok(address) if address.port() > 0 => Some(address),
         _ => {

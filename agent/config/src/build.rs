@@ -13,6 +13,7 @@ use super::{HostPort, closest_match, cross_checks};
 use ::config::{Value, ValueKind};
 use agent_core::cluster::{AssignError, SETTING_KEYS, Settings, SettingsError, SourceSite, normalize_tag};
 use agent_ports::source_conninfo;
+use node_toml::defaults;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 use trust::PkiFiles;
@@ -289,7 +290,7 @@ fn all_or_none<const N: usize>(
 fn postgres(reader: &mut Reader) -> Option<Postgres> {
     let data_dir = path(reader, "postgres.data_dir", true);
     let bin_dir = path(reader, "postgres.bin_dir", false);
-    let listen = listen(reader, "postgres.listen", "0.0.0.0:5432");
+    let listen = listen(reader, "postgres.listen", defaults::POSTGRES_PORT);
     let advertise = match (advertise(reader, "postgres.advertise"), listen) {
         (Advertise::Valid(given), _) => Some(given),
         (Advertise::Unset, Some(listen)) => {
@@ -306,7 +307,7 @@ fn postgres(reader: &mut Reader) -> Option<Postgres> {
         (Advertise::Invalid, _) | (Advertise::Unset, None) => None,
     };
     let socket_dir =
-        path(reader, "postgres.socket_dir", false).unwrap_or_else(|| PathBuf::from("/run/pgctl"));
+        path(reader, "postgres.socket_dir", false).unwrap_or_else(|| PathBuf::from(defaults::SOCKET_DIR));
     if socket_dir.as_os_str().len() + SOCKET_NAME_LEN > SOCKET_PATH_MAX {
         let max_len = SOCKET_PATH_MAX - SOCKET_NAME_LEN;
         reader.add_problem(
@@ -319,7 +320,7 @@ fn postgres(reader: &mut Reader) -> Option<Postgres> {
     if os_user.as_deref().is_some_and(str::is_empty) {
         reader.reject_value("postgres.os_user");
     }
-    let superuser = role(reader, "postgres.superuser").unwrap_or_else(|| "postgres".to_owned());
+    let superuser = role(reader, "postgres.superuser").unwrap_or_else(|| defaults::SUPERUSER.to_owned());
     let hba = hba(reader);
     let parameters = reader.table("postgres.parameters");
     for (name, value) in &parameters {

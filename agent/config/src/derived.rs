@@ -2,8 +2,9 @@
 //! starts for the new cluster.
 
 use super::ConfigError;
+use node_toml::Document;
 use std::path::Path;
-use toml::{Table, Value};
+use toml::Value;
 
 /// Rereads the file at `path`, applies `environment` and then `changes` (keyed by `section.key`), and returns the
 /// result as TOML. Unlike `--dump-config`, the result includes secrets.
@@ -18,40 +19,13 @@ pub fn with_changes(
         error,
     };
     let text = limits::read_to_string(path).map_err(unreadable)?;
-    let mut table: Table = text
-        .parse()
-        .map_err(|error: toml::de::Error| unreadable(std::io::Error::other(error.message().to_owned())))?;
-    // A variable such as `PGCTL_LOG__LEVEL` overrides `log.level`. As in `Reader`, only lists and tables are TOML:
-    // a name such as `1` is a string.
-    for (name, value) in environment {
-        let Some(key) = name.strip_prefix("PGCTL_").filter(|key| key.contains("__")) else {
-            continue;
-        };
-        let structured = format!("value = {value}").parse::<Table>().ok();
-        let structured = structured.and_then(|mut table| table.remove("value"));
-        let structured = structured.filter(|value| value.is_array() || value.is_table());
-        let key = key.to_ascii_lowercase().replace("__", ".");
-        set(&mut table, &key, structured.unwrap_or(Value::String(value)));
-    }
+    let mut document = Document::parse(&text)
+        .map_err(|error| unreadable(std::io::Error::other(error.message().to_owned())))?;
+    document.apply_environment(environment);
     for (key, value) in changes {
-        set(&mut table, key, value);
+        document.set(key, value);
     }
-    Ok(table.to_string())
-}
-
-/// Sets the dotted `key`, and creates the tables that lead to it.
-fn set(table: &mut Table, key: &str, value: Value) {
-    match key.split_once('.') {
-        None => {
-            table.insert(key.to_owned(), value);
-        }
-        Some((section, rest)) => {
-            let inner = table.entry(section).or_insert_with(|| Value::Table(Table::new()));
-            if let Value::Table(inner) = inner {
-                set(inner, rest, value);
-            }
-        }
-    }
+    Ok(document.table().to_string())
 }
 
 #[cfg(test)]
@@ -78,7 +52,7 @@ mod tests {
             ("peer.listen", Value::from("127.0.0.1:7433")),
         ];
         let text = with_changes(file.path(), environment, changes).expect("the result is valid TOML");
-        let table: Table = text.parse().expect("it is TOML");
+        let table: toml::Table = text.parse().expect("it is TOML");
         assert_eq!(table["node"]["name"].as_str(), Some("n2"));
         assert_eq!(table["cluster"]["name"].as_str(), Some("2026"));
         assert_eq!(table["node"]["overrides"][0].as_str(), Some("hooks.run"));

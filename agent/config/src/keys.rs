@@ -499,8 +499,3 @@ pub(super) fn all() -> Vec<Key> {
     });
     node_keys.chain(bootstrap_keys).collect()
 }
-
-/// The environment variable that overrides `key`.
-pub(super) fn variable_name(key: &str) -> String {
-    format!("PGCTL_{}", key.replace('.', "__").to_ascii_uppercase())
-}

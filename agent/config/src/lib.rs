@@ -1,4 +1,4 @@
-//! Node configuration: a TOML file with overrides from environment variables.
+//! Validates the node configuration, which the crate `node-toml` reads: a file with overrides from the environment.
 //!
 //! [`load`] validates everything and reports all problems together. It has no side effects. Cluster-wide settings are
 //! stored in the replicated state; `[bootstrap]` only supplies their initial values.
@@ -42,6 +42,8 @@ pub use ipnet::IpNet;
 pub use model::{
     Cluster, ClusterMember, Fencing, Listener, Log, LogFormat, Node, NodeConfig, Postgres, Security,
 };
+pub use node_toml::environment::of_process as process_environment;
+pub use node_toml::{defaults, guess_state_dirs, is_replaced_by_environment};
 pub use problem::{ConfigError, Problem};
 
 use reader::Reader;
@@ -175,10 +177,4 @@ pub fn parse(
         }),
         _ => Err(ConfigError::Invalid { problems }),
     }
-}
-
-/// Returns the process's environment variables, skipping those that are not UTF-8.
-pub fn process_environment() -> impl Iterator<Item = (String, String)> {
-    std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
 }

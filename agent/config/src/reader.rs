@@ -1,14 +1,16 @@
 //! Reads typed values from `node.toml` and from `PGCTL_SECTION__KEY` environment variables, which override the file.
 //!
 //! A method that finds an invalid value records a problem and returns `None` or a default, so that all problems can be
-//! reported together. The `config` crate merges the two sources, and `keys` lists the valid keys.
+//! reported together. `node_toml` merges the two sources, and `keys` lists the valid keys.
 
 use super::keys::{self, Key};
 use super::{ConfigError, Problem, closest_match};
-use ::config::{Config, Environment, File, FileFormat, Source, Value, ValueKind};
-use std::collections::BTreeMap;
+use ::config::{Value, ValueKind};
+use node_toml::Document;
+use node_toml::environment::{PREFIX, parse_value, variable_name};
+use std::collections::{BTreeMap, BTreeSet};
 
-/// The origin that the `config` crate gives to values from environment variables.
+/// The origin of a value from an environment variable.
 const ENVIRONMENT: &str = "the environment";
 
 /// The supplied value of each known key, and the problems found so far.
@@ -34,58 +36,39 @@ impl Reader {
             sections: Vec::new(),
             problems: Vec::new(),
         };
-        let overrides = reader.config_variables(environment);
-        let source = Environment::with_prefix("PGCTL")
-            .prefix_separator("_")
-            .separator("__")
-            .source(Some(overrides));
-        let syntax = |error: ::config::ConfigError| ConfigError::Syntax {
+        let variables: Vec<(String, String)> = environment.into_iter().collect();
+        for (name, value) in &variables {
+            reader.reject_single_underscores(name, value);
+        }
+        let mut document = Document::parse(text).map_err(|error| ConfigError::Syntax {
             file: file.to_owned(),
             detail: redact::toml_error(&error.to_string()),
-        };
-        let merged = Config::builder()
-            .add_source(File::from_str(text, FileFormat::Toml))
-            .add_source(source)
-            .build()
-            .map_err(syntax)?;
-        for (section, value) in merged.collect().map_err(syntax)? {
+        })?;
+        let overridden = document.apply_environment(variables);
+        for (section, value) in document.table() {
             reader.sections.push(section.clone());
-            reader.insert_value(section, value);
+            reader.insert_value(section.clone(), with_origins(section, value, &overridden));
         }
         Ok(reader)
     }
 
-    /// Returns the variables of the form `PGCTL_SECTION__KEY`. Records a problem for a known key written with single
-    /// underscores.
-    fn config_variables(
-        &mut self,
-        environment: impl IntoIterator<Item = (String, String)>,
-    ) -> ::config::Map<String, String> {
-        let mut overrides = ::config::Map::new();
-        for (name, value) in environment {
-            let Some(rest) = name.strip_prefix("PGCTL_") else {
-                continue;
-            };
-            if rest.contains("__") {
-                overrides.insert(name, value);
-            } else if let Some(key) = self
-                .known
-                .iter()
-                .find(|key| key.name.replace('.', "_") == rest.to_ascii_lowercase())
-            {
-                let text = format!(
+    /// Records a problem if the variable `name` is that of a known key, but written with single underscores.
+    fn reject_single_underscores(&mut self, name: &str, value: &str) {
+        let Some(rest) = name.strip_prefix(PREFIX) else {
+            return;
+        };
+        let rest = rest.to_ascii_lowercase();
+        if let Some(key) = self.known.iter().find(|key| key.name.replace('.', "_") == rest) {
+            self.problems.push(Problem {
+                origin: "environment".to_owned(),
+                key: name.to_owned(),
+                value: Some(redact_input(&key.name, value)),
+                text: format!(
                     "separate the section and key with two underscores: {}",
-                    keys::variable_name(&key.name)
-                );
-                self.problems.push(Problem {
-                    origin: "environment".to_owned(),
-                    key: name,
-                    value: Some(redact_input(&key.name, &value)),
-                    text,
-                });
-            }
+                    variable_name(&key.name)
+                ),
+            });
         }
-        overrides
     }
 
     /// Stores the value of a known key, and descends into tables. Records a problem for an unknown key.
@@ -145,7 +128,7 @@ impl Reader {
 
     fn origin_of(&self, key: &str, value: &Value) -> String {
         if value.origin() == Some(ENVIRONMENT) {
-            keys::variable_name(key)
+            variable_name(key)
         } else {
             self.file.clone()
         }
@@ -264,16 +247,13 @@ impl Reader {
         texts
     }
 
-    /// Returns the value of `key`, parsing environment values as TOML: `PGCTL_POSTGRES__HBA='["local all all trust"]'`.
+    /// Returns the value of `key` with the type that it would have in the file: `true` in a variable is a Boolean.
     pub(super) fn structured(&self, key: &str) -> Option<Value> {
         let value = self.values.get(key)?;
-        if let (ValueKind::String(text), Some(ENVIRONMENT)) = (&value.kind, value.origin()) {
-            let parsed = Config::builder()
-                .add_source(File::from_str(&format!("value = {text}"), FileFormat::Toml))
-                .build();
-            if let Ok(mut table) = parsed.and_then(|parsed| parsed.collect()) {
-                return table.remove("value");
-            }
+        if let (ValueKind::String(text), Some(ENVIRONMENT)) = (&value.kind, value.origin())
+            && let Some(parsed) = parse_value(text)
+        {
+            return Some(convert(&parsed));
         }
         Some(value.clone())
     }
@@ -287,6 +267,41 @@ impl Reader {
             .collect();
         (self.problems, origins)
     }
+}
+
+/// Converts the value of `key`, and marks the parts of it that come from the variables for the `overridden` keys.
+fn with_origins(key: &str, value: &toml::Value, overridden: &BTreeSet<String>) -> Value {
+    let kind = match value {
+        toml::Value::Table(table) => {
+            let fields = table.iter().map(|(name, inner)| {
+                (
+                    name.clone(),
+                    with_origins(&format!("{key}.{name}"), inner, overridden),
+                )
+            });
+            ValueKind::Table(fields.collect())
+        }
+        other => convert(other).kind,
+    };
+    let origin = overridden.contains(key).then(|| ENVIRONMENT.to_owned());
+    Value::new(origin.as_ref(), kind)
+}
+
+/// Converts a value to the type of the `config` crate, which can deserialize numbers and Booleans from strings.
+fn convert(value: &toml::Value) -> Value {
+    let kind = match value {
+        toml::Value::String(text) => ValueKind::String(text.clone()),
+        toml::Value::Integer(number) => ValueKind::I64(*number),
+        toml::Value::Float(number) => ValueKind::Float(*number),
+        toml::Value::Boolean(flag) => ValueKind::Boolean(*flag),
+        toml::Value::Datetime(time) => ValueKind::String(time.to_string()),
+        toml::Value::Array(items) => ValueKind::Array(items.iter().map(convert).collect()),
+        toml::Value::Table(table) => {
+            let fields = table.iter().map(|(name, inner)| (name.clone(), convert(inner)));
+            ValueKind::Table(fields.collect())
+        }
+    };
+    Value::new(None, kind)
 }
 
 /// Converts a scalar to text. Returns `None` for a list or table.

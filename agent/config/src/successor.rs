@@ -1,19 +1,15 @@
-//! Redirects the agent to the directories of the new PostgreSQL version after a major upgrade.
-//!
-//! When `pgctl upgrade start --replace` finishes, it names those directories in a file in the old state directory. They
-//! override `node.toml`, which the agent cannot write and which configuration management may restore.
+//! Records a major upgrade in [`successor.toml`](node_toml::Successor), and applies that file to the configuration.
 
-use super::{ConfigError, Loaded, keys};
-use serde::{Deserialize, Serialize};
+use super::{ConfigError, Loaded};
+use node_toml::environment::variable_name;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The file name. `pgctl` also reads this file.
-pub const FILE: &str = "successor.toml";
+const FILE: &str = node_toml::Successor::FILE;
 
-/// The content of [`FILE`]: the directories of the cluster that has replaced this one.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// The directories of the cluster that replaces this one.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Successor {
     pub state_dir: PathBuf,
     /// `None` on a witness (a member without PostgreSQL), like `bin_dir`.
@@ -24,26 +20,13 @@ pub struct Successor {
 impl Successor {
     /// Writes the file durably. From then on, an agent that starts on this node belongs to the new cluster.
     pub fn write(&self, old_state_dir: &Path) -> io::Result<()> {
-        let text = toml::to_string(self).map_err(io::Error::other)?;
-        agent_ports::durable::replace(&old_state_dir.join(FILE), text.as_bytes())
-    }
-
-    fn read(path: &Path, state_dir: &Path) -> io::Result<Option<Successor>> {
-        let text = match limits::read_to_string(path) {
-            Ok(text) => text,
-            // Treat an inaccessible file as absent. An account that cannot enter the state directory may validate the
-            // configuration, but cannot run an agent.
-            Err(_) if !path.exists() => return Ok(None),
-            Err(error) => return Err(error),
+        let content = node_toml::Successor {
+            state_dir: self.state_dir.clone(),
+            data_dir: self.data_dir.clone(),
+            bin_dir: self.bin_dir.clone(),
         };
-        let successor: Successor =
-            toml::from_str(&text).map_err(|error| io::Error::other(error.message().to_owned()))?;
-        match successor.state_dir.parent() == Some(state_dir) {
-            true => Ok(Some(successor)),
-            false => Err(io::Error::other(
-                "\"state_dir\" must be a subdirectory of this directory",
-            )),
-        }
+        let text = toml::to_string(&content).map_err(io::Error::other)?;
+        agent_ports::durable::replace(&old_state_dir.join(FILE), text.as_bytes())
     }
 }
 
@@ -57,12 +40,12 @@ pub(super) fn parse(
     let mut loaded = super::parse(file, text, environment.clone())?;
     loop {
         let old_state_dir = loaded.config.node.state_dir.clone();
-        let path = old_state_dir.join(FILE);
-        let origin = path.display().to_string();
-        let successor = Successor::read(&path, &old_state_dir).map_err(|error| ConfigError::Unreadable {
-            file: origin.clone(),
-            error,
-        })?;
+        let origin = old_state_dir.join(FILE).display().to_string();
+        let successor =
+            node_toml::Successor::read(&old_state_dir).map_err(|error| ConfigError::Unreadable {
+                file: origin.clone(),
+                error,
+            })?;
         let Some(successor) = successor else {
             return Ok(loaded);
         };
@@ -76,7 +59,7 @@ pub(super) fn parse(
             .filter_map(|(key, path)| Some((key, path?)))
             .collect();
         for (key, path) in &overrides {
-            environment.insert(keys::variable_name(key), path.display().to_string());
+            environment.insert(variable_name(key), path.display().to_string());
         }
         loaded = super::parse(file, text, environment.clone())?;
         let origins = overrides

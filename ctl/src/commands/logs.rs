@@ -148,15 +148,10 @@ fn is_about_leftover_processes(line: &str) -> bool {
 /// Returns the data directory, or `None` on a witness, which runs no server.
 fn data_directory(config: &Path) -> Result<Option<PathBuf>, Failure> {
     let file = local_node::read(config)?;
-    let Some(section) = file.get("postgres").cloned() else {
+    if file.is_witness() {
         return Ok(None);
-    };
-    let mut postgres: PostgresSection = section
-        .try_into()
-        .map_err(|error| local_node::unparsable(config, &error))?;
-    if let Some(state_dir) = local_node::text(&file, "node", "state_dir") {
-        postgres.follow_upgrades(Path::new(state_dir));
     }
+    let postgres = PostgresSection::of(&file).map_err(|error| local_node::unparsable(config, &error))?;
     // The server's account controls these paths, so they are opened with its privileges.
     if Uid::effective().is_root() {
         let name = postgres.os_user.as_deref().unwrap_or("postgres");

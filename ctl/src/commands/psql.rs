@@ -27,11 +27,7 @@ pub struct Args {
 
 /// Returns the port to which the local server refers its superuser during a major upgrade.
 async fn other_clusters_port(local: &LocalServer) -> Result<Option<u16>, Failure> {
-    // psql reports an invalid port.
-    let Ok(port) = local.port.parse() else {
-        return Ok(None);
-    };
-    let target = pg_client::Target::socket(&local.socket_dir, port, &local.superuser)
+    let target = pg_client::Target::socket(&local.socket_dir, local.port, &local.superuser)
         .with("dbname", "template1")
         .with("connect_timeout", "10")
         .for_pooler();
@@ -87,7 +83,7 @@ pub async fn run(ctx: &CommandContext, args: &Args) -> Result<(), Failure> {
                 .or_else(|| std::env::var("PGDATABASE").ok());
             psql.envs([
                 ("PGHOST", local.socket_dir),
-                ("PGPORT", port.map_or(local.port, |port| port.to_string())),
+                ("PGPORT", port.unwrap_or(local.port).to_string()),
                 ("PGUSER", local.superuser),
             ])
             .env("PGDATABASE", database.as_deref().unwrap_or("postgres"))

@@ -169,7 +169,11 @@ impl Options {
 
 impl NodeOptions {
     fn state_dir(&self) -> Result<PathBuf, Failure> {
-        absolute(self.state_dir.as_deref().unwrap_or(Path::new("/var/lib/pgctl")))
+        absolute(
+            self.state_dir
+                .as_deref()
+                .unwrap_or(Path::new(node_toml::defaults::STATE_DIR)),
+        )
     }
 }
 

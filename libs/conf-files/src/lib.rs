@@ -1,9 +1,11 @@
 //! Reads a server's configuration files as PostgreSQL does, with the permissions of the server's account.
 
 mod copy;
+mod existing;
 pub mod publisher_block;
 
 pub use copy::{Activity, COPY_FILE, CopySetting, PRELOADED, copy_settings, other_libraries};
+pub use existing::{DEBIAN_CONFIG_DIR, existing_port, find_external_file, operator_settings};
 
 use pg_formats::parse_setting;
 use std::collections::BTreeMap;

@@ -44,7 +44,11 @@ pub(super) fn page() -> String {
         if let Some(scope) = describe_scope(key.scope) {
             let _ = writeln!(page, "- scope: {scope}");
         }
-        let _ = writeln!(page, "- variable: `{}`\n", keys::variable_name(&key.name));
+        let _ = writeln!(
+            page,
+            "- variable: `{}`\n",
+            node_toml::environment::variable_name(&key.name)
+        );
     }
     page.truncate(page.trim_end().len());
     page.push('\n');

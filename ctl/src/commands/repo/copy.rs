@@ -26,7 +26,7 @@ pub struct Args {
         long,
         value_name = "FILE",
         env = "PGCTL_NODE_CONFIG",
-        default_value = "/etc/pgctl/node.toml"
+        default_value = crate::local_node::DEFAULT_CONFIG
     )]
     config: PathBuf,
     /// Copy only this incarnation, if several clusters have used the same name

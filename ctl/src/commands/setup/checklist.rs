@@ -4,8 +4,9 @@ use super::node_file::NodeFile;
 use super::{repositories, setup_error};
 use crate::failure::Failure;
 use agent_core::cluster::{KEPT_ARCHIVE_COMMAND, LEFT_ARCHIVE_PREFIX};
+use pg_conf_files::{DEBIAN_CONFIG_DIR, operator_settings};
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use toml::{Value, toml};
 
 #[derive(Debug, clap::Args)]
@@ -95,7 +96,7 @@ impl ChecklistArgs {
         if self.replace_archive_command || data_dir.join("pgctl.conf").exists() {
             return Ok(());
         }
-        let current = server_settings(data_dir);
+        let current = operator_settings(data_dir, Path::new(DEBIAN_CONFIG_DIR));
         let value = |name: &str| current.get(name).map_or("", |it| it.trim());
         if ["", "off", "false", "no", "0"].contains(&value("archive_mode").to_ascii_lowercase().as_str()) {
             return Ok(());
@@ -125,25 +126,4 @@ impl ChecklistArgs {
         }
         Ok(())
     }
-}
-
-/// Reads the settings of a data directory, whose main file Debian keeps elsewhere.
-fn server_settings(data_dir: &Path) -> BTreeMap<String, String> {
-    let version = os_account::read_to_string(data_dir.join("PG_VERSION")).unwrap_or_default();
-    let debian = PathBuf::from_iter([
-        Path::new("/etc/postgresql"),
-        version.trim().as_ref(),
-        data_dir.file_name().unwrap_or_default().as_ref(),
-    ]);
-    let is_debian = !version.is_empty() && !data_dir.join("postgresql.conf").exists();
-    let external = if is_debian {
-        pg_conf_files::setting_lines(&debian.join("postgresql.conf"))
-    } else {
-        Vec::new()
-    };
-    external
-        .into_iter()
-        .map(|line| (line.name, line.value))
-        .chain(pg_conf_files::file_settings(data_dir))
-        .collect()
 }

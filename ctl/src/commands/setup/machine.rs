@@ -5,7 +5,9 @@ use super::{NodeOptions, absolute, setup_error};
 use crate::failure::Failure;
 use crate::pg_tools::major_version;
 use nix::unistd::{Uid, User};
+use pg_conf_files::{DEBIAN_CONFIG_DIR, existing_port};
 use pg_formats::SUPPORTED_VERSIONS;
+use pg_formats::lock_file::{LOCK_FILE, LockFile};
 use proto::control::Cluster;
 use std::net::{IpAddr, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -130,7 +132,7 @@ pub(super) fn server(
         ));
     }
     let socket_dir = is_running.then(|| socket_dir(&data_dir)).transpose()?;
-    let adopted_port = data_version.map(|major| configured_port(&data_dir, major));
+    let adopted_port = data_version.is_some().then(|| configured_port(&data_dir));
     let bin_dir = binaries(
         options.bin_dir.as_deref(),
         data_version.or(cluster_version.filter(|major| *major > 0)),
@@ -184,42 +186,25 @@ fn existing_version(data_dir: &Path, cluster: Option<&Cluster>) -> Result<Option
     }
 }
 
-/// The port of the running server, or else the last `port` setting in its main configuration files.
-fn configured_port(data_dir: &Path, major: u32) -> u16 {
-    let read = |path: PathBuf| os_account::read_to_string(path).unwrap_or_default();
-    // The fourth line of `postmaster.pid` is the port.
-    let running = read(data_dir.join("postmaster.pid"))
-        .lines()
-        .nth(3)
-        .and_then(|it| it.trim().parse().ok());
-    // Debian keeps the configuration outside the data directory. Later files and lines take precedence.
-    let debian =
-        Path::new(&format!("/etc/postgresql/{major}")).join(data_dir.file_name().unwrap_or_default());
-    let files = [
-        debian.join("postgresql.conf"),
-        data_dir.join("postgresql.conf"),
-        data_dir.join("postgresql.auto.conf"),
-    ];
-    let text = files.map(read).join("\n");
-    let configured = text.lines().rev().find_map(|line| {
-        let mut words = line
-            .split([' ', '\t', '=', '\'', '#'])
-            .filter(|word| !word.is_empty());
-        let is_port = !line.trim_start().starts_with('#') && words.next()? == "port";
-        words.next().filter(|_| is_port)?.parse().ok()
-    });
-    running.or(configured).unwrap_or(5432)
+fn lock_file(data_dir: &Path) -> Option<LockFile> {
+    LockFile::parse(&os_account::read_to_string(data_dir.join(LOCK_FILE)).ok()?)
 }
 
-/// Returns the first socket directory of a running server, which is the fifth line of `postmaster.pid`.
+/// The port on which the server runs or ran until a crash, or else the one in its configuration.
+fn configured_port(data_dir: &Path) -> u16 {
+    lock_file(data_dir)
+        .and_then(|file| file.port)
+        .or_else(|| existing_port(data_dir, Path::new(DEBIAN_CONFIG_DIR)))
+        .unwrap_or(node_toml::defaults::POSTGRES_PORT)
+}
+
+/// Returns the first socket directory of a running server.
 fn socket_dir(data_dir: &Path) -> Result<PathBuf, Failure> {
-    let text = os_account::read_to_string(data_dir.join("postmaster.pid")).unwrap_or_default();
     // `@` marks a socket in the abstract namespace. A relative path starts at the data directory.
-    let line = text
-        .lines()
-        .nth(4)
-        .filter(|line| !line.is_empty() && !line.starts_with('@'));
-    line.map(|line| data_dir.join(line).components().collect())
+    lock_file(data_dir)
+        .and_then(|file| file.socket_dir)
+        .filter(|dir| !dir.to_string_lossy().starts_with('@'))
+        .map(|dir| data_dir.join(dir).components().collect::<PathBuf>())
         .ok_or_else(|| {
             setup_error(
                 format!(
@@ -231,11 +216,11 @@ fn socket_dir(data_dir: &Path) -> Result<PathBuf, Failure> {
         })
 }
 
-/// Returns whether the process named in `postmaster.pid` exists and has `data_dir` as its working directory.
+/// Returns whether the postmaster named in `postmaster.pid` exists and has `data_dir` as its working directory.
 fn is_running(data_dir: &Path) -> bool {
-    let pid = os_account::read_to_string(data_dir.join("postmaster.pid"))
-        .ok()
-        .and_then(|text| text.lines().next()?.parse::<u32>().ok());
+    let pid = lock_file(data_dir)
+        .filter(|file| !file.single_user)
+        .map(|file| file.pid);
     let directory = pid.and_then(|pid| std::fs::read_link(format!("/proc/{pid}/cwd")).ok());
     directory.is_some() && directory == data_dir.canonicalize().ok()
 }

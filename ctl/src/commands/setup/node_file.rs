@@ -4,10 +4,10 @@
 
 use super::{NodeOptions, absolute, machine, private_file, repositories, service, setup_error, volumes};
 use crate::failure::Failure;
-use crate::local_node::{self, is_listening, text};
+use crate::local_node::{self, is_listening};
 use crate::new_file::NewFile;
-use crate::pg_tools::PostgresSection;
 use agent_core::cluster::InitialState;
+use node_toml::{Document, defaults};
 use proto::control::Cluster;
 use repository::RepositoryConfig;
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ const HEADER: &str = "# Written by pgctl init or join. docs/config.md describes 
 #[derive(Clone)]
 pub(super) struct NodeFile {
     path: PathBuf,
-    table: Table,
+    document: Document,
     /// Whether pgctl may rewrite the file. A file with an operator's comments is never rewritten, because they would be
     /// lost.
     is_generated: bool,
@@ -61,19 +61,20 @@ impl NodeFile {
         ) {
             return Ok(None);
         }
-        let table = local_node::read_file(path)?;
+        let document = local_node::read_file(path)?;
         // The file must have pgctl's header, and no comment. A `#` in a value is not one.
         let count_hashes = |text: &str| text.matches('#').count();
         let is_generated = content.is_ok_and(|text| {
-            text.strip_prefix(HEADER).map(count_hashes) == Some(count_hashes(&table.to_string()))
+            text.strip_prefix(HEADER).map(count_hashes) == Some(count_hashes(&document.table().to_string()))
         });
         let file = NodeFile {
             path: path.to_owned(),
-            table,
+            document,
             is_generated,
         };
         // These helpers turn the options and the file's values into comparable strings.
-        let file_string = |section, key| text(&file.table, section, key).map(str::to_owned);
+        let file_string =
+            |section: &str, key: &str| file.document.text(&format!("{section}.{key}")).map(str::to_owned);
         let file_listen_address =
             |section| file_string(section, "listen").and_then(|it| it.parse::<SocketAddr>().ok());
         let file_port = |section| file_listen_address(section).map(|it| it.port().to_string());
@@ -83,12 +84,7 @@ impl NodeFile {
                 .as_deref()
                 .map(path_string)
         };
-        let file_postgres_list = |key| {
-            file.table
-                .get("postgres")
-                .and_then(|it| it.get(key))
-                .map(Value::to_string)
-        };
+        let file_postgres_list = |key: &str| file.get(&format!("postgres.{key}")).map(Value::to_string);
         let given_list = |items: Vec<String>| (!items.is_empty()).then(|| Value::from(items).to_string());
         // Each entry is an option, its value on the command line, and its value in the file.
         let comparisons = [
@@ -275,8 +271,8 @@ impl NodeFile {
         service::check_writable_by_service(options, &state_dir)?;
         // `peer` is where the agents connect to each other, and `http` serves health checks and metrics.
         let (peer, http) = (
-            listen_address(options.peer_port, 7432),
-            listen_address(options.http_port, 8008),
+            listen_address(options.peer_port, defaults::PEER_PORT),
+            listen_address(options.http_port, defaults::HTTP_PORT),
         );
         // In `toml!`, the name on the right of each `=` is a Rust variable.
         let (state, secret, own_name, own_peer) = (
@@ -313,7 +309,10 @@ impl NodeFile {
                 .as_deref()
                 .map_or(sockets.to_owned(), path_string);
             // `adopted_port` is set if the data directory already holds a database, which the node adopts.
-            let port = options.port.or(server.adopted_port).unwrap_or(5432);
+            let port = options
+                .port
+                .or(server.adopted_port)
+                .unwrap_or(defaults::POSTGRES_PORT);
             service::check_server(options, &server, port)?;
             let wildcard_address = if ip.is_ipv4() { "0.0.0.0" } else { "[::]" };
             let (listen, advertise) = (
@@ -356,82 +355,79 @@ impl NodeFile {
         }
         Ok(NodeFile {
             path: path.to_owned(),
-            table,
+            document: table.into(),
             is_generated: true,
         })
     }
 
     pub(super) fn required(&self, section: &str, key: &str) -> Result<&str, Failure> {
-        let missing = || Failure::usage(format!("file \"{}\" has no {section}.{key}", self.path.display()));
-        text(&self.table, section, key).ok_or_else(missing)
+        local_node::required(&self.document, &self.path, &format!("{section}.{key}"))
     }
 
     pub(super) fn name(&self) -> Result<&str, Failure> {
         self.required("node", "name")
     }
 
-    /// The address at which the other agents reach this node's agent.
+    /// The address at which the other agents reach this node's agent. Setup writes it into `cluster.members`, so it
+    /// cannot be taken from there.
     pub(super) fn peer(&self) -> Result<&str, Failure> {
         self.required("peer", "advertise")
             .or_else(|_| self.required("peer", "listen"))
     }
 
     pub(super) fn http_address(&self) -> Option<&str> {
-        text(&self.table, "http", "listen")
+        self.document.text("http.listen")
     }
 
     pub(super) fn postgres_address(&self) -> Option<&str> {
-        text(&self.table, "postgres", "advertise").or_else(|| text(&self.table, "postgres", "listen"))
+        self.document
+            .text("postgres.advertise")
+            .or_else(|| self.document.text("postgres.listen"))
     }
 
     pub(super) fn postgres_listen_address(&self) -> Option<&str> {
-        text(&self.table, "postgres", "listen")
+        self.document.text("postgres.listen")
     }
 
     /// Whether the agent would create a new cluster if it lost its state. This reads the file on disk, which differs
-    /// from `table` if `install` had to leave it unchanged.
+    /// from `document` if `install` had to leave it unchanged.
     pub(super) fn could_bootstrap_alone(&self) -> Result<bool, Failure> {
         let written = local_node::read_file(&self.path)?;
-        let key = |key: &str| written.get("cluster")?.get(key);
-        let is_alone = key("members")
+        let is_alone = written
+            .get("cluster.members")
             .and_then(Value::as_array)
             .is_none_or(|members| members.len() < 2);
-        Ok(is_alone && key("join_only").and_then(Value::as_bool) != Some(true))
+        Ok(is_alone && written.get("cluster.join_only").and_then(Value::as_bool) != Some(true))
     }
 
     pub(super) fn unix_socket(&self) -> Option<PathBuf> {
         let (_, port) = self.postgres_address()?.rsplit_once(':')?;
-        Some(Path::new(text(&self.table, "postgres", "socket_dir")?).join(format!(".s.PGSQL.{port}")))
+        Some(Path::new(self.document.text("postgres.socket_dir")?).join(format!(".s.PGSQL.{port}")))
     }
 
     pub(super) fn is_witness(&self) -> bool {
-        !self.table.contains_key("postgres")
+        self.document.is_witness()
     }
 
     pub(super) fn adopts_running_server(&self) -> bool {
-        self.table
-            .get("postgres")
-            .and_then(|it| it.get("adopt_running")?.as_bool())
-            == Some(true)
+        self.get("postgres.adopt_running").and_then(Value::as_bool) == Some(true)
     }
 
     pub(super) fn secret_file(&self) -> PathBuf {
-        text(&self.table, "security", "secret_file").map_or_else(|| secret_file(&self.path), PathBuf::from)
+        self.document
+            .text("security.secret_file")
+            .map_or_else(|| secret_file(&self.path), PathBuf::from)
     }
 
     pub(super) fn repositories(&self) -> Result<Vec<RepositoryConfig>, Failure> {
-        let Some(list) = self.table.get("archive").and_then(|it| it.get("repositories")) else {
-            return Ok(Vec::new());
-        };
-        list.clone()
-            .try_into()
+        let list = self.document.typed::<Vec<RepositoryConfig>>(repositories::KEY);
+        list.map(Option::unwrap_or_default)
             .map_err(|error| local_node::unparsable(&self.path, &error))
     }
 
     /// The system identifier of an existing database.
     pub(super) fn system_id(&self) -> Option<u64> {
-        let section: PostgresSection = self.table.get("postgres")?.clone().try_into().ok()?;
-        section.system_id()
+        crate::pg_tools::system_id(Path::new(self.document.text("postgres.data_dir")?))
     }
 
     /// Fails if the node is set up for another cluster, has the state of a former member, or conflicts with a member: one
@@ -441,9 +437,8 @@ impl NodeFile {
             (self.name()?, self.peer()?, self.required("cluster", "name")?);
         let is_listed = cluster.members.iter().any(|member| member.name == name);
         let is_first_node = self
-            .table
-            .get("cluster")
-            .and_then(|it| it.get("members")?.as_array())
+            .get("cluster.members")
+            .and_then(Value::as_array)
             .is_some_and(|it| it.len() == 1);
         let state_dir = Path::new(self.required("node", "state_dir")?);
         let has_state = std::fs::read_dir(state_dir).is_ok_and(|mut it| it.next().is_some());
@@ -493,21 +488,19 @@ impl NodeFile {
 
     /// Returns the value of `key`, which has the form `section.name`.
     pub(super) fn get(&self, key: &str) -> Option<&Value> {
-        let (section, name) = key.split_once('.')?;
-        self.table.get(section)?.get(name)
+        self.document.get(key)
     }
 
+    /// Ignores a key of another form than `section.name`. One from a repository could otherwise evade the checks of
+    /// individual keys.
     pub(super) fn set(&mut self, key: &str, value: Value) {
-        if let Some((section, name)) = key.split_once('.')
-            && let Value::Table(section) = self.table.entry(section).or_insert_with(|| Table::new().into())
-        {
-            section.insert(name.to_owned(), value);
+        if key.split('.').count() == 2 {
+            self.document.set(key, value);
         }
     }
 
     pub(super) fn remove(&mut self, key: &str) -> Option<Value> {
-        let (section, name) = key.split_once('.')?;
-        self.table.get_mut(section)?.as_table_mut()?.remove(name)
+        self.document.remove(key)
     }
 
     /// Replaces `cluster.members` with the current members, through which the agent finds the cluster, and sets
@@ -540,7 +533,7 @@ impl NodeFile {
     /// Writes the content to a temporary file, and has the agent check it.
     pub(super) fn write_draft(&self) -> Result<(PathBuf, NewFile), Failure> {
         let draft = self.path.with_extension(format!("new-{}", std::process::id()));
-        let file = private_file(&draft, &format!("{HEADER}{}", self.table), 0o640)?;
+        let file = private_file(&draft, &format!("{HEADER}{}", self.document.table()), 0o640)?;
         service::check_config(&draft)?;
         Ok((draft, file))
     }
@@ -548,7 +541,7 @@ impl NodeFile {
     /// Writes the file, once the agent's configuration check has accepted a draft of it. Does nothing if the file is
     /// unchanged or has an operator's comments.
     pub(super) fn install(&self) -> Result<(), Failure> {
-        let content = format!("{HEADER}{}", self.table);
+        let content = format!("{HEADER}{}", self.document.table());
         if !self.is_generated || limits::read_to_string(&self.path).is_ok_and(|text| text == content) {
             return Ok(());
         }

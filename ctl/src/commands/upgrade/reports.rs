@@ -44,7 +44,7 @@ pub(super) fn print_finished(state: &UpgradeState) -> Result<(), Failure> {
         // Agents before 0.6.0 do not report theirs.
         Some(state.old_node_file.as_str())
             .filter(|it| !it.is_empty())
-            .unwrap_or("/etc/pgctl/node.toml")
+            .unwrap_or(crate::local_node::DEFAULT_CONFIG)
     ))
 }
 

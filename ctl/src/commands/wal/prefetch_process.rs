@@ -38,7 +38,7 @@ fn is_run_by_server(data_dir: &Path) -> bool {
 }
 
 fn is_recovering(data_dir: &Path) -> bool {
-    ["postmaster.pid", "recovery.signal"]
+    [pg_formats::lock_file::LOCK_FILE, "recovery.signal"]
         .iter()
         .all(|name| data_dir.join(name).exists())
 }

@@ -1,9 +1,10 @@
 //! Tests that agents adopt running servers without a restart and without closing any session.
 //!
-//! Each test sets up a primary and a standby without pgctl, either with Patroni or by hand. It records a `Baseline`,
-//! starts the agents, and verifies that the baseline is unchanged.
+//! Those tests set up a primary and a standby without pgctl, either with Patroni or by hand. They record a `Baseline`,
+//! start the agents, and verify that the baseline is unchanged. One more test covers the port of a stopped server.
 
 use crate::fixture::RECOVERY_TIMEOUT;
+use crate::setup_fixture::{boot, config_file, set_up};
 use anyhow::{Context, Result, bail, ensure};
 use lab::{Cluster, DEADLINE, Lab, Node, Program, binaries, http, sql, wait_until};
 use nix::sys::signal::Signal;
@@ -350,5 +351,29 @@ async fn adopts_primary_and_standby_without_restart() -> Result<()> {
     let primary = cluster.wait_all_in_sync(RECOVERY_TIMEOUT).await?;
     let rows = sql::value(cluster.node(&primary).pg_address()?, "SELECT count(*) FROM goods").await?;
     ensure!(rows == "1", "{rows}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stopped_server_keeps_the_port_of_an_included_file() -> Result<()> {
+    let lab = Lab::with_hosts()?;
+    let mut cluster = Cluster::builder(&lab, "stopped").data_nodes(1).build()?;
+    boot(&mut cluster).await?;
+    let node = cluster.node("n1");
+    let postgres = node.config.postgres.as_ref().context("a data node")?;
+    let (user, data) = (lab.servers_run_as(), postgres.data_dir.display().to_string());
+    let initdb_args = ["-D", &data, "-U", "postgres", "-A", "trust", "-N"];
+    node.host()
+        .output(user, &postgres.bin_dir.join("initdb"), &initdb_args)?;
+    let configure = format!(
+        "cd {data:?}; mkdir conf.d; echo 'port = 5440' > conf.d/port.conf; \
+         printf '%s\\n' 'port = 5439' \"include_dir 'conf.d'\" >> postgresql.conf"
+    );
+    node.host()
+        .output(user, Path::new("/bin/sh"), &["-ec", &configure])?;
+
+    set_up(&mut cluster, "n1", "init")?;
+    let written = std::fs::read_to_string(config_file(cluster.node("n1")))?;
+    ensure!(written.contains("listen = \"0.0.0.0:5440\""), "{written}");
     Ok(())
 }

@@ -178,8 +178,9 @@ fn repository_entry(location: &str, key_file: Option<&Path>) -> Result<Value, Fa
     if is_file {
         let file = local_node::read(Path::new(location))?;
         entries.extend(
-            file.get("archive")
-                .and_then(|it| it.get("repositories")?.get(0).cloned()),
+            file.get("archive.repositories")
+                .and_then(|list| list.get(0))
+                .cloned(),
         );
     } else {
         entries.push(toml::toml! { name = UNNAMED }.into());
