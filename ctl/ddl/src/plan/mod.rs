@@ -1,7 +1,8 @@
 //! Turns scripts into the steps of a rollout, which is a schema change that `pgctl-agent` runs one step at a time and
 //! can resume after an interruption.
 //!
-//! * `transactions` reads a script as its migration tool would.
+//! * `commit_mode` decides whether a script runs in a transaction, as its migration tool would.
+//! * `transactions` cuts a script into its transactions.
 //! * `rearrange` turns two common transactions into equivalent ones that can be divided.
 //! * `division` decides where a transaction may be divided, by the list in `separable`.
 //! * `online` finds the form of a statement that does not block other sessions.
@@ -12,6 +13,7 @@
 
 mod bookkeeping;
 mod classify;
+mod commit_mode;
 mod division;
 mod effects;
 mod online;

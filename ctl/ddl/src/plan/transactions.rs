@@ -1,16 +1,15 @@
 //! Reads a script as the sequence of transactions that its migration tool, or psql, would run.
 //!
-//! A script is one transaction unless it says otherwise: with its tool's marker, with `BEGIN`, or with a statement that
-//! cannot run in a transaction. Each step has its own session, so a script whose transactions share anything but
-//! settings is rejected.
+//! Each step has its own session, so a script whose transactions share anything but settings is rejected.
 
+use super::commit_mode::CommitMode;
 use super::effects::{self, Words};
 use super::unsupported::Unsupported;
 use crate::catalog::Catalog;
-use crate::lint::{Options, transaction_wrapping_tool};
+use crate::lint::Options;
 use crate::model::{Statement, StatementKind};
 use crate::parse::Script;
-use crate::text::{detect_tool, lines};
+use crate::text::lines;
 
 /// Limits the time for comparing statements in pairs. A longer script would hardly fit into a stored plan.
 const MAX_STATEMENTS: usize = 3_000;
@@ -38,6 +37,15 @@ pub struct Transaction {
     pub sources: Vec<Source>,
 }
 
+/// What ends a transaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Commit {
+    /// The script's own `BEGIN` or `COMMIT`.
+    Written,
+    /// The end of a statement in autocommit mode.
+    Automatic,
+}
+
 /// The line of a statement that cannot run, and the reason.
 pub type Rejection = (usize, Unsupported);
 
@@ -53,35 +61,31 @@ pub fn read(
     if !rejections.is_empty() {
         return Err(rejections);
     }
-    let has = |test: fn(&StatementKind) -> bool| script.statements.iter().any(|each| test(&each.kind));
-    let needs_autocommit = has(effects::is_non_transactional);
-    let wrapped = options.transaction
-        || transaction_wrapping_tool(path, text, script, options).is_some_and(|tool| {
-            !(needs_autocommit && (tool.version_dependent || script.statements.len() == 1))
-        });
-    let opts_out = match options.up_sections.get(path) {
-        Some(up) => up.wrapping == crate::text::Wrapping::Statements,
-        None => options.alone.contains(path) || has_no_transaction_marker(text),
-    };
-    let autocommit =
-        !wrapped && (opts_out || needs_autocommit || has(|kind| matches!(kind, StatementKind::Begin)));
+    let mode = CommitMode::of(path, text, script, options);
     let block_scope = if is_generated(text, script) {
         Scope::Generated
     } else {
         Scope::Explicit
     };
-    let read = || {
-        let mut transactions = blocks(script, block_scope, wrapped, options.transaction)?;
-        if autocommit || transactions.len() > 1 {
-            check_length(script)?;
-        }
-        if autocommit {
-            transactions = commit_each_statement(transactions, catalog)?;
-        }
-        check_boundaries(&transactions, catalog, autocommit)?;
-        Ok(transactions)
-    };
-    read().map_err(|rejection| vec![rejection])
+    cut(script, mode, block_scope, catalog).map_err(|rejection| vec![rejection])
+}
+
+/// Cuts the script at every commit. `block_scope` is the scope of the statements between `BEGIN` and `COMMIT`.
+fn cut(
+    script: &Script,
+    mode: CommitMode,
+    block_scope: Scope,
+    catalog: &Catalog,
+) -> Result<Vec<Transaction>, Rejection> {
+    let mut transactions = blocks(script, mode, block_scope)?;
+    if mode == CommitMode::Autocommit || transactions.len() > 1 {
+        check_length(script)?;
+    }
+    if mode == CommitMode::Autocommit {
+        transactions = commit_each_statement(transactions, catalog)?;
+    }
+    check_boundaries(&transactions, catalog, mode)?;
+    Ok(transactions)
 }
 
 pub fn check_length(script: &Script) -> Result<(), Rejection> {
@@ -89,11 +93,6 @@ pub fn check_length(script: &Script) -> Result<(), Rejection> {
     excess.map_or(Ok(()), |it| {
         Err((it.line, Unsupported::TooManyStatements(MAX_STATEMENTS)))
     })
-}
-
-/// Only a marker in the text keeps a file with Diesel's name from running in a transaction.
-fn has_no_transaction_marker(text: &str) -> bool {
-    detect_tool("0_migration/up.sql", text).is_none()
 }
 
 /// Recognizes Alembic by its version table, and Django by the comment that frames each operation.
@@ -139,17 +138,13 @@ fn check_statement(statement: &Statement, options: &Options) -> Result<(), Unsup
     })
 }
 
-/// Cuts the script at `BEGIN` and `COMMIT`. If a tool has `wrapped` it, the statements before a `BEGIN` belong to that
-/// transaction. `forced` stands for `--transaction`.
-fn blocks(
-    script: &Script,
-    block_scope: Scope,
-    wrapped: bool,
-    forced: bool,
-) -> Result<Vec<Transaction>, Rejection> {
+/// Cuts the script at `BEGIN` and `COMMIT`. If it starts in a transaction, the statements before a `BEGIN` belong to
+/// that transaction.
+fn blocks(script: &Script, mode: CommitMode, block_scope: Scope) -> Result<Vec<Transaction>, Rejection> {
     let mut blocks = Vec::new();
     let mut sources = Vec::new();
-    let mut begun = None;
+    // The line of the `BEGIN` that is not committed yet.
+    let mut open_begin = None;
     let mut end = |scope, sources: &mut Vec<Source>| {
         if !sources.is_empty() {
             blocks.push(Transaction {
@@ -165,21 +160,23 @@ fn blocks(
         };
         let line = statement.line;
         match &statement.kind {
-            StatementKind::Begin if forced || begun.is_some() => {
+            StatementKind::Begin if mode == CommitMode::Forced || open_begin.is_some() => {
                 return Err((line, Unsupported::NestedBegin));
             }
             StatementKind::Begin => {
-                if !wrapped {
+                if !mode.starts_in_transaction() {
                     end(Scope::Implicit, &mut sources);
                 }
-                begun = Some(line);
+                open_begin = Some(line);
                 sources.extend(isolation_level(statement).map(source));
             }
             StatementKind::Commit => {
-                begun.take().ok_or((line, Unsupported::MissingBegin))?;
+                open_begin.take().ok_or((line, Unsupported::MissingBegin))?;
                 end(block_scope, &mut sources);
             }
-            kind if effects::is_non_transactional(kind) && (wrapped || begun.is_some()) => {
+            kind if effects::is_non_transactional(kind)
+                && (mode.starts_in_transaction() || open_begin.is_some()) =>
+            {
                 return Err((line, Unsupported::InTransaction));
             }
             // The rollout controls the timeouts itself.
@@ -191,11 +188,14 @@ fn blocks(
             _ => sources.push(source(statement.clone())),
         }
     }
-    end(
-        if forced { Scope::Explicit } else { Scope::Implicit },
-        &mut sources,
-    );
-    begun.map_or(Ok(blocks), |line| Err((line, Unsupported::MissingCommit)))
+    if let Some(line) = open_begin {
+        return Err((line, Unsupported::MissingCommit));
+    }
+    match mode {
+        CommitMode::Forced => end(Scope::Explicit, &mut sources),
+        _ => end(Scope::Implicit, &mut sources),
+    }
+    Ok(blocks)
 }
 
 /// Returns the statement that sets the isolation level of a `BEGIN`.
@@ -231,12 +231,7 @@ fn commit_each_statement(blocks: Vec<Transaction>, catalog: &Catalog) -> Result<
             .sources
             .chunk_by(|left, right| transactional(left) && transactional(right))
         {
-            let is_needed_later = |(at, source): (usize, &Source)| {
-                run[at + 1..]
-                    .iter()
-                    .any(|later| dependency(source, later, catalog, true).is_some())
-            };
-            let length = if run.iter().enumerate().any(is_needed_later) {
+            let length = if has_dependency(run, catalog) {
                 run.len()
             } else {
                 1
@@ -250,18 +245,22 @@ fn commit_each_statement(blocks: Vec<Transaction>, catalog: &Catalog) -> Result<
     Ok(transactions)
 }
 
+/// Returns whether an automatic commit would separate one of `sources` from a later one that needs it.
+fn has_dependency(sources: &[Source], catalog: &Catalog) -> bool {
+    sources.iter().enumerate().any(|(at, source)| {
+        sources[at + 1..]
+            .iter()
+            .any(|later| dependency(source, later, catalog, Commit::Automatic).is_some())
+    })
+}
+
 /// Returns why `later` must share a step with `source`. Copied rows count only if the author has not placed a commit.
-fn dependency(
-    source: &Source,
-    later: &Source,
-    catalog: &Catalog,
-    implicit_commit: bool,
-) -> Option<Unsupported> {
+fn dependency(source: &Source, later: &Source, catalog: &Catalog, commit: Commit) -> Option<Unsupported> {
     let (source, later) = (&source.statement, &later.statement);
     if effects::shares_session_state(source, later, catalog) {
         return Some(Unsupported::SessionState(later.line));
     }
-    (implicit_commit && effects::removes_source(source, &later.kind))
+    (commit == Commit::Automatic && effects::removes_source(source, &later.kind))
         .then_some(Unsupported::SourceRemoved(later.line))
 }
 
@@ -269,10 +268,13 @@ fn dependency(
 fn check_boundaries(
     transactions: &[Transaction],
     catalog: &Catalog,
-    autocommit: bool,
+    mode: CommitMode,
 ) -> Result<(), Rejection> {
     for (at, transaction) in transactions.iter().enumerate() {
-        let implicit_commit = autocommit && transaction.scope == Scope::Implicit;
+        let commit = match (mode, transaction.scope) {
+            (CommitMode::Autocommit, Scope::Implicit) => Commit::Automatic,
+            _ => Commit::Written,
+        };
         let mut has_setting = false;
         for source in &transaction.sources {
             let kind = &source.statement.kind;
@@ -285,7 +287,7 @@ fn check_boundaries(
                         Unsupported::SessionState(later.statement.line),
                     ));
                 }
-                if let Some(reason) = dependency(source, later, catalog, implicit_commit) {
+                if let Some(reason) = dependency(source, later, catalog, commit) {
                     return Err((source.statement.line, reason));
                 }
             }

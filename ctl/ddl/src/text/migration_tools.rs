@@ -21,6 +21,31 @@ pub enum TransactionMode {
     UnlessAllConcurrent,
 }
 
+const DIESEL: MigrationTool = MigrationTool {
+    transaction_mode: TransactionMode::Always,
+    hint: " Diesel runs the file in a transaction unless its metadata.toml sets run_in_transaction = false.",
+    version_dependent: false,
+};
+pub(super) const PRISMA: MigrationTool = MigrationTool {
+    transaction_mode: TransactionMode::IfMultipleStatements,
+    hint: " Prisma runs the file as one transaction before 7.4, and in later versions if it cannot parse the file: \
+           move the statement to a separate migration.",
+    version_dependent: true,
+};
+/// sqlx, and other tools that send a file as one message.
+pub(super) const ONE_MESSAGE: MigrationTool = MigrationTool {
+    transaction_mode: TransactionMode::IfMultipleStatements,
+    hint: " The file is sent as a whole and runs as one transaction: move the statement to a separate file (with \
+           sqlx, also put `-- no-transaction` on the first line).",
+    version_dependent: false,
+};
+pub(super) const FLYWAY: MigrationTool = MigrationTool {
+    transaction_mode: TransactionMode::UnlessAllConcurrent,
+    hint: " Flyway runs the file in a transaction unless every statement uses CONCURRENTLY: move the statement to a \
+           separate file.",
+    version_dependent: false,
+};
+
 /// The comment prefixes that identify a tool, and those that disable its transaction.
 struct ToolMarkers {
     identifying: &'static [&'static str],
@@ -96,6 +121,27 @@ const NO_TRANSACTION_MARKERS: [&str; 4] = [
 /// Returns the tool that runs this file in a transaction, or `None` if there is no sign of one.
 #[must_use]
 pub fn detect_tool(path: &str, text: &str) -> Option<MigrationTool> {
+    match by_comments(text) {
+        Marked::Transaction(tool) => Some(tool),
+        Marked::NoTransaction => None,
+        Marked::Nothing => by_name(path),
+    }
+}
+
+/// Returns whether a comment disables the transaction that a migration tool would add.
+pub(crate) fn has_no_transaction_marker(text: &str) -> bool {
+    matches!(by_comments(text), Marked::NoTransaction)
+}
+
+/// What a file's comments say about its transaction.
+enum Marked {
+    /// They identify a tool, and leave its transaction enabled.
+    Transaction(MigrationTool),
+    NoTransaction,
+    Nothing,
+}
+
+fn by_comments(text: &str) -> Marked {
     // Normalize the comments to the form of the markers: lowercase, single spaces and no surrounding dashes.
     let comments: Vec<String> = super::lines(text)
         .filter_map(|line| line.trim_start().strip_prefix("--"))
@@ -119,57 +165,37 @@ pub fn detect_tool(path: &str, text: &str) -> Option<MigrationTool> {
         let no_transaction = has_marker(markers.no_transaction)
             || markers.identifying == ["liquibase formatted sql"]
                 && text.to_ascii_lowercase().contains("runintransaction:false");
-        return (!no_transaction).then_some(MigrationTool {
+        if no_transaction {
+            return Marked::NoTransaction;
+        }
+        return Marked::Transaction(MigrationTool {
             transaction_mode: TransactionMode::Always,
             hint: markers.hint,
             version_dependent: false,
         });
     }
     if has_marker(&NO_TRANSACTION_MARKERS) {
-        return None;
+        return Marked::NoTransaction;
     }
-    by_name(path)
+    Marked::Nothing
 }
 
 /// Recognizes a tool by its naming convention: `123_name/up.sql` (Diesel), `123_name/migration.sql` (Prisma),
 /// `name.up.sql` (sqlx and similar tools), and `V1__name.sql` or `R__name.sql` (Flyway).
-pub(super) fn by_name(path: &str) -> Option<MigrationTool> {
+fn by_name(path: &str) -> Option<MigrationTool> {
     let mut parts = path.rsplit(['/', '\\']);
     let (file, dir) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
     let numbered = dir.starts_with(|c: char| c.is_ascii_digit()) && dir.contains('_');
     let versioned = file.strip_prefix(['V', 'R']).is_some_and(|rest| {
         rest.contains("__") && (rest.starts_with(|c: char| c.is_ascii_digit()) || rest.starts_with("__"))
     });
-    let (transaction_mode, hint) = if numbered && file == "up.sql" {
-        (
-            TransactionMode::Always,
-            " Diesel runs the file in a transaction unless its metadata.toml sets run_in_transaction = false.",
-        )
-    } else if numbered && file == "migration.sql" {
-        (
-            TransactionMode::IfMultipleStatements,
-            " Prisma runs the file as one transaction before 7.4, and in later versions if it cannot parse the file: move the \
-             statement to a separate migration.",
-        )
-    } else if file.ends_with(".up.sql") {
-        (
-            TransactionMode::IfMultipleStatements,
-            " The file is sent as a whole and runs as one transaction: move the statement to a separate file (with sqlx, also \
-             put `-- no-transaction` on the first line).",
-        )
-    } else if versioned {
-        (
-            TransactionMode::UnlessAllConcurrent,
-            " Flyway runs the file in a transaction unless every statement uses CONCURRENTLY: move the statement to a separate file.",
-        )
-    } else {
-        return None;
-    };
-    Some(MigrationTool {
-        transaction_mode,
-        hint,
-        version_dependent: file == "migration.sql",
-    })
+    match file {
+        "up.sql" if numbered => Some(DIESEL),
+        "migration.sql" if numbered => Some(PRISMA),
+        _ if file.ends_with(".up.sql") => Some(ONE_MESSAGE),
+        _ if versioned => Some(FLYWAY),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! What a known migration tool runs of a file. With this, no other tool's markers apply.
 
+use super::migration_tools::{FLYWAY, ONE_MESSAGE, PRISMA};
 use super::{MigrationTool, NEWLINE, TransactionMode};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,12 +47,10 @@ impl Wrapping {
                 version_dependent: false,
             }),
             Wrapping::OneMessageOrStatements if needs_autocommit => None,
-            Wrapping::OneMessage | Wrapping::OneMessageOrStatements => {
-                super::migration_tools::by_name("1_a.up.sql")
-            }
+            Wrapping::OneMessage | Wrapping::OneMessageOrStatements => Some(ONE_MESSAGE),
             Wrapping::Statements => None,
-            Wrapping::Flyway => super::migration_tools::by_name("V1__a.sql"),
-            Wrapping::Prisma => super::migration_tools::by_name("1_a/migration.sql"),
+            Wrapping::Flyway => Some(FLYWAY),
+            Wrapping::Prisma => Some(PRISMA),
         }
     }
 }
