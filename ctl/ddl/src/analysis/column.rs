@@ -20,6 +20,9 @@ enum Volatility {
     Unknown(String),
 }
 
+/// The rule ID and message of a dangerous finding.
+type Danger = (&'static str, String);
+
 impl Analyzer<'_> {
     fn volatility(&self, expr: &Expr) -> Volatility {
         let mut unknown = None;
@@ -36,132 +39,27 @@ impl Analyzer<'_> {
     /// Reports the findings for `ADD COLUMN`, and returns its `Effect`: the lock that it takes, and whether it scans or
     /// rewrites the table.
     pub(super) fn add_column(&mut self, table: &Name, column: &Column) -> Effect {
-        let mut effect = Effect::brief(AccessExclusive);
         let name = &column.name;
-        let ty = &column.ty;
-        // Whether existing rows get a value other than NULL.
-        let mut fills_existing_rows = column.default.as_ref().is_some_and(|default| !default.is_null());
-        // The rule IDs and messages of the dangerous findings. They are reported at the end, because they share one
-        // suggestion.
-        let mut dangers: Vec<(&'static str, String)> = Vec::new();
-        let mut default_forces_rewrite = false;
-        // The default: a volatile one is evaluated for each row.
-        if let Some(default) = &column.default {
-            let rewrite_message = match self.volatility(default) {
-                Volatility::NonVolatile => None,
-                Volatility::Volatile => Some(format!(
-                    "{} is evaluated for each row, so the table and all its indexes are rewritten while reads and writes are \
-                     blocked.",
-                    default.sql
-                )),
-                Volatility::Unknown(function) => Some(format!(
-                    "The volatility of {function}() is unknown. If it is volatile (the default for functions), the table is \
-                     rewritten while reads and writes are blocked."
-                )),
-            };
-            if let Some(message) = rewrite_message {
-                dangers.push(("H03", message));
-                default_forces_rewrite = true;
-                effect = Effect::rewriting();
-            }
-        }
-        // Generated values: sequences and stored expressions rewrite the table, but virtual columns do not.
-        match &column.generated {
-            _ if ty.is_serial() || column.generated == Some(Generated::Identity) => {
-                fills_existing_rows = true;
-                let message = "Every row gets a value from a sequence, so the table is rewritten while reads and writes are \
-                    blocked. Adding a plain column and then setting a default avoids the rewrite.".to_string();
-                dangers.push(("H04", message));
-                effect = Effect::rewriting();
-            }
-            Some(Generated::Stored(_)) => {
-                fills_existing_rows = true;
-                let message = format!(
-                    "The value of {name} is computed and stored for every row, so the table is rewritten while reads and \
-                     writes are blocked."
-                );
-                dangers.push(("H05", message));
-                effect = Effect::rewriting();
-            }
-            Some(Generated::Virtual(_)) => fills_existing_rows = true,
-            // The column is not generated.
-            _ => {}
-        }
-        // The type: a domain with constraints rewrites the table. Unless the catalog is complete, an unknown type may
-        // be such a domain.
-        if let Some(domain) = self.catalog.domain_of(ty) {
-            if domain.constrained {
-                let message = format!(
-                    "{ty} is a domain with constraints, so PostgreSQL rewrites the table to check them while reads and writes \
-                     are blocked."
-                );
-                dangers.push(("H11", message));
-                effect = Effect::rewriting();
-            }
-        } else if !self.catalog.complete && !is_built_in(ty) && !ty.array {
-            let message = format!(
-                "Type {ty} is unknown. If it is a domain with a constraint, the table is rewritten. Use --schema to check."
-            );
-            self.add_relation_finding(table, "H11", Severity::Advice, message, String::new());
-        }
-        if ty.base == "json" {
-            let message = "Type json has no equality operator, so SELECT DISTINCT, GROUP BY and UNION on this column fail. Use jsonb."
-                .to_owned();
-            let safe_sql = format!("ALTER TABLE {table} ADD COLUMN {} jsonb;", quote(name));
-            self.add_relation_finding(table, "H12", Severity::Warning, message, safe_sql);
-        }
-        // The constraints: most of them scan the table.
+        let default_rewrite = self.default_rewrite(column);
+        let default_forces_rewrite = default_rewrite.is_some();
+        let rewrites = [
+            default_rewrite,
+            generated_rewrite(column),
+            self.domain_rewrite(&column.ty),
+        ];
+        let mut dangers: Vec<Danger> = rewrites.into_iter().flatten().collect();
+        let mut effect = match dangers.is_empty() {
+            true => Effect::brief(AccessExclusive),
+            false => Effect::rewriting(),
+        };
+        self.check_new_column_type(table, column);
         for constraint in &column.constraints {
-            match &constraint.kind {
-                // Existing rows are checked if they get no value, or only a virtual one, which may be NULL.
-                ConstraintKind::NotNull { .. }
-                    if !fills_existing_rows || matches!(column.generated, Some(Generated::Virtual(_))) =>
-                {
-                    let message = format!(
-                        "Column {name} has no default, so the NOT NULL check, which blocks reads and writes, fails if the \
-                         table has any rows."
-                    );
-                    dangers.push(("H02", message));
-                    effect.scan = true;
-                }
-                ConstraintKind::Check(_) => {
-                    let message =
-                        "The CHECK constraint is validated against every row while reads and writes are blocked."
-                            .to_owned();
-                    dangers.push(("H07", message));
-                    effect.scan = true;
-                }
-                ConstraintKind::Unique { .. } | ConstraintKind::PrimaryKey { .. } => {
-                    let message =
-                        "The constraint's index is built while reads and writes are blocked.".to_owned();
-                    dangers.push(("H08", message));
-                    effect.scan = true;
-                }
-                ConstraintKind::ForeignKey { parent, .. } => {
-                    let parent = self.catalog.resolve(parent);
-                    self.lock(&parent, ShareRowExclusive);
-                    if fills_existing_rows {
-                        let message = format!(
-                            "Every row immediately references {parent}, and validation blocks reads and writes on {table} and \
-                             writes on {parent}."
-                        );
-                        dangers.push(("H10", message));
-                        effect.scan = true;
-                        self.scan_for_foreign_key(table, &parent);
-                    } else {
-                        let message = format!(
-                            "The statement holds a lock on {table} while waiting for {parent}. It can deadlock with a \
-                             transaction that locks them in the opposite order."
-                        );
-                        self.add_relation_finding(table, "H09", Severity::Warning, message, String::new());
-                    }
-                    self.check_foreign_key_index(table, std::slice::from_ref(name));
-                }
-                // This leaves NOT NULL on a column that gets a value, and exclusion constraints.
-                _ => {}
+            if let Some(danger) = self.new_column_constraint(table, column, &constraint.kind) {
+                dangers.push(danger);
+                effect.scan = true;
             }
         }
-        // Report the dangers, with SQL that adds the column in safe steps.
+        // The dangers share one suggestion: SQL that adds the column in safe steps.
         if !dangers.is_empty() {
             let safe_sql = self.column_in_steps(table, column, default_forces_rewrite);
             for (rule, message) in dangers {
@@ -176,6 +74,112 @@ impl Analyzer<'_> {
             self.add_relation_finding(table, "H79", Severity::Warning, message, String::new());
         }
         effect
+    }
+
+    /// A volatile default is evaluated for each row, which rewrites the table.
+    fn default_rewrite(&self, column: &Column) -> Option<Danger> {
+        let default = column.default.as_ref()?;
+        let message = match self.volatility(default) {
+            Volatility::NonVolatile => return None,
+            Volatility::Volatile => format!(
+                "{} is evaluated for each row, so the table and all its indexes are rewritten while reads and writes \
+                 are blocked.",
+                default.sql
+            ),
+            Volatility::Unknown(function) => format!(
+                "The volatility of {function}() is unknown. If it is volatile (the default for functions), the table \
+                 is rewritten while reads and writes are blocked."
+            ),
+        };
+        Some(("H03", message))
+    }
+
+    /// A domain with constraints rewrites the table.
+    fn domain_rewrite(&self, ty: &TypeName) -> Option<Danger> {
+        if !self.catalog.domain_of(ty)?.constrained {
+            return None;
+        }
+        let message = format!(
+            "{ty} is a domain with constraints, so PostgreSQL rewrites the table to check them while reads and writes \
+             are blocked."
+        );
+        Some(("H11", message))
+    }
+
+    /// Reports `json`, and a type that may be a domain with constraints because the catalog is not complete.
+    fn check_new_column_type(&mut self, table: &Name, column: &Column) {
+        let ty = &column.ty;
+        if self.catalog.domain_of(ty).is_none() && !self.catalog.complete && !is_built_in(ty) && !ty.array {
+            let message = format!(
+                "Type {ty} is unknown. If it is a domain with a constraint, the table is rewritten. Use --schema to \
+                 check."
+            );
+            self.add_relation_finding(table, "H11", Severity::Advice, message, String::new());
+        }
+        if ty.base == "json" {
+            let message = "Type json has no equality operator, so SELECT DISTINCT, GROUP BY and UNION on this column \
+                           fail. Use jsonb.";
+            let safe_sql = format!("ALTER TABLE {table} ADD COLUMN {} jsonb;", quote(&column.name));
+            self.add_relation_finding(table, "H12", Severity::Warning, message.to_owned(), safe_sql);
+        }
+    }
+
+    /// Analyzes a constraint of a new column. Returns a danger if the constraint makes PostgreSQL scan the table.
+    fn new_column_constraint(
+        &mut self,
+        table: &Name,
+        column: &Column,
+        kind: &ConstraintKind,
+    ) -> Option<Danger> {
+        match kind {
+            // Existing rows are checked if they get no value, or only a virtual one, which may be NULL.
+            ConstraintKind::NotNull { .. }
+                if !fills_existing_rows(column)
+                    || matches!(column.generated, Some(Generated::Virtual(_))) =>
+            {
+                let message = format!(
+                    "Column {} has no default, so the NOT NULL check, which blocks reads and writes, fails if the \
+                     table has any rows.",
+                    column.name
+                );
+                Some(("H02", message))
+            }
+            ConstraintKind::Check(_) => {
+                let message =
+                    "The CHECK constraint is validated against every row while reads and writes are blocked.";
+                Some(("H07", message.to_owned()))
+            }
+            ConstraintKind::Unique { .. } | ConstraintKind::PrimaryKey { .. } => {
+                let message = "The constraint's index is built while reads and writes are blocked.";
+                Some(("H08", message.to_owned()))
+            }
+            ConstraintKind::ForeignKey { parent, .. } => self.new_column_foreign_key(table, column, parent),
+            // This leaves NOT NULL on a column that gets a value, and exclusion constraints.
+            _ => None,
+        }
+    }
+
+    /// Analyzes the foreign key of a new column. It is validated only if existing rows get a value.
+    fn new_column_foreign_key(&mut self, table: &Name, column: &Column, parent: &Name) -> Option<Danger> {
+        let parent = self.catalog.resolve(parent);
+        self.lock(&parent, ShareRowExclusive);
+        let danger = if fills_existing_rows(column) {
+            self.scan_for_foreign_key(table, &parent);
+            let message = format!(
+                "Every row immediately references {parent}, and validation blocks reads and writes on {table} and \
+                 writes on {parent}."
+            );
+            Some(("H10", message))
+        } else {
+            let message = format!(
+                "The statement holds a lock on {table} while waiting for {parent}. It can deadlock with a \
+                 transaction that locks them in the opposite order."
+            );
+            self.add_relation_finding(table, "H09", Severity::Warning, message, String::new());
+            None
+        };
+        self.check_foreign_key_index(table, std::slice::from_ref(&column.name));
+        danger
     }
 
     /// Reports the table scan of `SET NOT NULL`, unless an existing constraint lets PostgreSQL skip it.
@@ -227,6 +231,30 @@ impl Analyzer<'_> {
         }
         effect
     }
+}
+
+/// Returns whether existing rows get a value other than NULL in a new column.
+fn fills_existing_rows(column: &Column) -> bool {
+    let has_default = column.default.as_ref().is_some_and(|default| !default.is_null());
+    has_default || column.ty.is_serial() || column.generated.is_some()
+}
+
+/// Sequences and stored expressions rewrite the table, but virtual columns do not.
+fn generated_rewrite(column: &Column) -> Option<Danger> {
+    if column.ty.is_serial() || column.generated == Some(Generated::Identity) {
+        let message = "Every row gets a value from a sequence, so the table is rewritten while reads and writes are \
+            blocked. Adding a plain column and then setting a default avoids the rewrite.";
+        return Some(("H04", message.to_owned()));
+    }
+    if let Some(Generated::Stored(_)) = &column.generated {
+        let message = format!(
+            "The value of {} is computed and stored for every row, so the table is rewritten while reads and \
+             writes are blocked.",
+            column.name
+        );
+        return Some(("H05", message));
+    }
+    None
 }
 
 /// Returns whether the column is already `NOT NULL` or has a valid, enforced `CHECK (column IS NOT NULL)`.

@@ -9,6 +9,7 @@
 //! `tree(table, only)` lists a table and, unless `only` is set as in SQL's `ONLY`, its descendants. `catalog.complete`
 //! means that the whole schema is known. Otherwise, a relation that the catalog lacks may still exist.
 
+mod indexes;
 mod types;
 
 use super::lock::LockMode::{
@@ -19,9 +20,7 @@ use super::{Analyzer, LockMode, Severity};
 use crate::batches::{self, Unbatchable};
 use crate::catalog::Kind;
 use crate::catalog::functions::function_kind;
-use crate::model::{
-    ConstraintKind, IndexAction, Name, ReindexTarget, SequenceAction, Statement, StatementKind,
-};
+use crate::model::{Name, SequenceAction, Statement, StatementKind};
 use crate::parse::insert_concurrently;
 
 impl Analyzer<'_> {
@@ -53,15 +52,8 @@ impl Analyzer<'_> {
                 ..
             } => {
                 self.lock_for_reading(reads);
-                let view = self.catalog.qualify_new(view);
-                if *or_replace && self.catalog.table(&view).is_some() {
-                    self.lock(&view, AccessExclusive);
-                }
-                if *or_replace && (!self.catalog.complete || self.catalog.table(&view).is_some()) {
-                    let message = format!(
-                        "If {view} exists, replacing it needs a brief ACCESS EXCLUSIVE lock, and queries on the view queue behind it."
-                    );
-                    self.add_relation_finding(&view, "H68", Severity::Advice, message, String::new());
+                if *or_replace {
+                    self.replace_view(view);
                 }
             }
             StatementKind::CreateSequence {
@@ -70,73 +62,10 @@ impl Analyzer<'_> {
             } => {
                 self.lock_relation(table, AccessShare);
             }
-            StatementKind::AlterSequence { sequence, what } => {
-                let sequence = self.catalog.resolve(sequence);
-                // An empty text means that the action has no consequence worth reporting.
-                let (mode, consequence) = match what {
-                    SequenceAction::Rename(_) => (
-                        AccessExclusive,
-                        "renamed: clients that use the old name fail immediately",
-                    ),
-                    SequenceAction::Other => (AccessExclusive, ""),
-                    SequenceAction::OwnedBy(_) => (ShareRowExclusive, ""),
-                    SequenceAction::Options => (
-                        ShareRowExclusive,
-                        "altered: calls to nextval() wait until the transaction commits",
-                    ),
-                };
-                self.lock(&sequence, mode);
-                if let SequenceAction::OwnedBy(Some(table)) = what {
-                    self.lock_relation(table, AccessShare);
-                }
-                if !consequence.is_empty() {
-                    let message = format!("{sequence} is {consequence}.");
-                    self.add_relation_finding(&sequence, "H72", Severity::Warning, message, String::new());
-                }
-            }
-            StatementKind::CreateTrigger { table, .. } => {
-                let table = self.catalog.resolve(table);
-                for relation in self.tree(&table, false) {
-                    self.lock(&relation, ShareRowExclusive);
-                }
-                let message = format!(
-                    "Writes to {table} are blocked while the statement waits for or holds its lock; reads are not. After the \
-                     commit, every write runs the trigger."
-                );
-                self.add_relation_finding(
-                    &table,
-                    "H54",
-                    Severity::Warning,
-                    message,
-                    "SET lock_timeout = '100ms'; -- and try again".to_owned(),
-                );
-            }
-            // `what` is the name of the command, such as `DROP TRIGGER`.
+            StatementKind::AlterSequence { sequence, what } => self.alter_sequence(sequence, what),
+            StatementKind::CreateTrigger { table, .. } => self.create_trigger(table),
             StatementKind::TableProperty { what, table, name } => {
-                let table = self.catalog.resolve(table);
-                let includes_descendants = *what == "DROP TRIGGER";
-                for relation in self.tree(&table, !includes_descendants) {
-                    self.lock(&relation, AccessExclusive);
-                }
-                // Dropping a trigger has its own rule and is a warning. The other commands get the general
-                // advice about a brief lock.
-                let rule = if *what == "DROP TRIGGER" { "H55" } else { "H53" };
-                let severity = if rule == "H55" {
-                    Severity::Warning
-                } else {
-                    Severity::Advice
-                };
-                let message = format!(
-                    "{what} {name} needs a brief ACCESS EXCLUSIVE lock on {table}, and other queries queue behind it while it \
-                     waits for running transactions."
-                );
-                self.add_relation_finding(
-                    &table,
-                    rule,
-                    severity,
-                    message,
-                    "SET lock_timeout = '100ms'; -- and try again".to_owned(),
-                );
+                self.change_table_property(what, name, table)
             }
             StatementKind::AlterDomain { domain, what } => self.alter_domain(domain, what),
             StatementKind::AlterType { name, what } => self.alter_type(name, what),
@@ -187,18 +116,7 @@ impl Analyzer<'_> {
                 calls,
                 ..
             } => {
-                // Built-in functions (those with a `function_kind`) do not change the schema. Functions that are
-                // known not to be volatile, that is, IMMUTABLE or STABLE ones, change nothing.
-                let may_have_effects = |function: &&String| {
-                    function_kind(function).is_none() && self.catalog.volatile(function) != Some(false)
-                };
-                if let Some(function) = calls.iter().find(may_have_effects) {
-                    let message = format!(
-                        "The effects of {function} cannot be analyzed: if it changes the schema or many rows, its locks, \
-                         rewrites and scans are unknown. Use `pgctl ddl plan` to trace it on a copy of the schema."
-                    );
-                    self.add_finding("H74", Severity::Advice, message, String::new());
-                }
+                self.check_calls(calls);
                 self.lock_for_reading(reads);
                 // The query has a locking clause, such as `FOR UPDATE`.
                 if *locking {
@@ -218,14 +136,7 @@ impl Analyzer<'_> {
             }
             StatementKind::RenameSchema { from, to } => self.rename_schema(from, to),
             StatementKind::MoveAllInTablespace { what, tablespace } => {
-                let message = format!(
-                    "All {what} in {tablespace} are locked together and copied in turn. Reads and writes are blocked until the \
-                     last copy completes, so move them one by one."
-                );
-                self.add_finding("H51", Severity::Danger, message, String::new());
-                // The relations are not listed, so record the rewrite and the scan under the tablespace's name.
-                self.analysis.rewrites.insert(Name::plain(tablespace));
-                self.analysis.scans.insert(Name::plain(tablespace));
+                self.move_all_in_tablespace(what, tablespace)
             }
             StatementKind::Opaque { what } => {
                 let message = format!(
@@ -237,6 +148,110 @@ impl Analyzer<'_> {
             // The remaining statements are analyzed elsewhere, or have no lock or finding to record.
             _ => {}
         }
+    }
+
+    /// Analyzes the `OR REPLACE` of `CREATE VIEW`.
+    fn replace_view(&mut self, view: &Name) {
+        let view = self.catalog.qualify_new(view);
+        if self.catalog.table(&view).is_some() {
+            self.lock(&view, AccessExclusive);
+        } else if self.catalog.complete {
+            return;
+        }
+        let message = format!(
+            "If {view} exists, replacing it needs a brief ACCESS EXCLUSIVE lock, and queries on the view queue \
+             behind it."
+        );
+        self.add_relation_finding(&view, "H68", Severity::Advice, message, String::new());
+    }
+
+    fn alter_sequence(&mut self, sequence: &Name, action: &SequenceAction) {
+        let sequence = self.catalog.resolve(sequence);
+        // An empty text means that the action has no consequence worth reporting.
+        let (mode, consequence) = match action {
+            SequenceAction::Rename(_) => (
+                AccessExclusive,
+                "renamed: clients that use the old name fail immediately",
+            ),
+            SequenceAction::Other => (AccessExclusive, ""),
+            SequenceAction::OwnedBy(_) => (ShareRowExclusive, ""),
+            SequenceAction::Options => (
+                ShareRowExclusive,
+                "altered: calls to nextval() wait until the transaction commits",
+            ),
+        };
+        self.lock(&sequence, mode);
+        if let SequenceAction::OwnedBy(Some(table)) = action {
+            self.lock_relation(table, AccessShare);
+        }
+        if !consequence.is_empty() {
+            let message = format!("{sequence} is {consequence}.");
+            self.add_relation_finding(&sequence, "H72", Severity::Warning, message, String::new());
+        }
+    }
+
+    fn create_trigger(&mut self, table: &Name) {
+        let table = self.catalog.resolve(table);
+        for relation in self.tree(&table, false) {
+            self.lock(&relation, ShareRowExclusive);
+        }
+        let message = format!(
+            "Writes to {table} are blocked while the statement waits for or holds its lock; reads are not. After the \
+             commit, every write runs the trigger."
+        );
+        self.add_relation_finding(
+            &table,
+            "H54",
+            Severity::Warning,
+            message,
+            "SET lock_timeout = '100ms'; -- and try again".to_owned(),
+        );
+    }
+
+    /// Analyzes `DROP TRIGGER`, or a command on a rule or policy.
+    fn change_table_property(&mut self, command: &str, name: &str, table: &Name) {
+        let table = self.catalog.resolve(table);
+        let (relations, rule, severity) = match command {
+            "DROP TRIGGER" => (self.tree(&table, false), "H55", Severity::Warning),
+            _ => (self.tree(&table, true), "H53", Severity::Advice),
+        };
+        for relation in &relations {
+            self.lock(relation, AccessExclusive);
+        }
+        let message = format!(
+            "{command} {name} needs a brief ACCESS EXCLUSIVE lock on {table}, and other queries queue behind it \
+             while it waits for running transactions."
+        );
+        let safe_sql = "SET lock_timeout = '100ms'; -- and try again".to_owned();
+        self.add_relation_finding(&table, rule, severity, message, safe_sql);
+    }
+
+    /// Reports the first function that a query may call for its side effects.
+    fn check_calls(&mut self, calls: &[String]) {
+        // Built-in functions (those with a `function_kind`) do not change the schema. Functions that are
+        // known not to be volatile, that is, IMMUTABLE or STABLE ones, change nothing.
+        let may_have_effects = |function: &&String| {
+            function_kind(function).is_none() && self.catalog.volatile(function) != Some(false)
+        };
+        if let Some(function) = calls.iter().find(may_have_effects) {
+            let message = format!(
+                "The effects of {function} cannot be analyzed: if it changes the schema or many rows, its locks, \
+                 rewrites and scans are unknown. Use `pgctl ddl plan` to trace it on a copy of the schema."
+            );
+            self.add_finding("H74", Severity::Advice, message, String::new());
+        }
+    }
+
+    /// `what` is the kind of relation that is moved, in the plural.
+    fn move_all_in_tablespace(&mut self, what: &str, tablespace: &str) {
+        let message = format!(
+            "All {what} in {tablespace} are locked together and copied in turn. Reads and writes are blocked until the \
+             last copy completes, so move them one by one."
+        );
+        self.add_finding("H51", Severity::Danger, message, String::new());
+        // The relations are not listed, so record the rewrite and the scan under the tablespace's name.
+        self.analysis.rewrites.insert(Name::plain(tablespace));
+        self.analysis.scans.insert(Name::plain(tablespace));
     }
 
     /// Reports that the rename breaks clients, unless the schema is known to be empty or to contain only new relations.
@@ -260,119 +275,6 @@ impl Analyzer<'_> {
     pub(super) fn lock_relation(&mut self, table: &Name, mode: LockMode) {
         let table = self.catalog.resolve(table);
         self.lock(&table, mode);
-    }
-
-    fn alter_index(&mut self, index: &Name, what: &IndexAction) {
-        let index = self.catalog.resolve(index);
-        let table = self.catalog.indexes.get(&index).map(|entry| entry.table.clone());
-        match what {
-            IndexAction::Rename(_) | IndexAction::SetOptions | IndexAction::SetStatistics => {
-                self.lock(&index, ShareUpdateExclusive)
-            }
-            IndexAction::Attach(child) => {
-                let child = self.catalog.resolve(child);
-                self.lock(&index, ShareUpdateExclusive);
-                self.lock(&child, AccessExclusive);
-                let tables = [
-                    table,
-                    self.catalog.indexes.get(&child).map(|entry| entry.table.clone()),
-                ];
-                for table in tables.into_iter().flatten() {
-                    self.lock(&table, AccessShare);
-                }
-            }
-            IndexAction::SetTablespace => {
-                self.lock(&index, AccessExclusive);
-                let message =
-                    format!("Copying {index} blocks use of the index and query planning on its table.");
-                let safe_sql = format!("REINDEX (CONCURRENTLY, TABLESPACE new_space) INDEX {index};");
-                self.danger(&index, "H51", message, safe_sql);
-                self.rewrite(&index);
-            }
-            IndexAction::Other => self.lock(&index, AccessExclusive),
-        }
-    }
-
-    fn reindex(
-        &mut self,
-        target: ReindexTarget,
-        name: Option<&Name>,
-        concurrently: bool,
-        statement: &Statement,
-    ) {
-        let name = name.map(|name| self.catalog.resolve(name));
-        // Find the affected table and indexes. They are not listed for a whole schema or database.
-        let (table, indexes): (Option<Name>, Vec<Name>) = match (target, &name) {
-            (ReindexTarget::Index, Some(index)) => (
-                self.catalog.indexes.get(index).map(|entry| entry.table.clone()),
-                vec![index.clone()],
-            ),
-            (ReindexTarget::Table, Some(table)) => (
-                Some(table.clone()),
-                self.catalog
-                    .indexes_of(table)
-                    .map(|(name, _)| name.clone())
-                    .collect(),
-            ),
-            _ => (None, Vec::new()),
-        };
-        let subject = name.clone().unwrap_or_else(|| Name::plain("database"));
-        if concurrently {
-            for relation in table.iter().chain(&indexes) {
-                self.lock(relation, ShareUpdateExclusive);
-            }
-            if self.context.in_transaction {
-                self.report_transaction_block(&subject, "REINDEX CONCURRENTLY");
-            }
-            return;
-        }
-        if let Some(table) = &table {
-            self.lock(table, Share);
-            self.scan(table);
-        }
-        for index in &indexes {
-            self.lock(index, AccessExclusive);
-        }
-        let message = format!(
-            "Reindexing {subject} blocks writes to the table and the planning of queries that would use the index."
-        );
-        let keyword = match target {
-            ReindexTarget::Index => "index",
-            ReindexTarget::Table => "table",
-            ReindexTarget::Schema => "schema",
-            ReindexTarget::Database => "database",
-        };
-        let has_exclusion_constraint = table
-            .as_ref()
-            .and_then(|table| self.catalog.table(table))
-            .into_iter()
-            .flat_map(|entry| &entry.constraints)
-            .any(|constraint| matches!(constraint.kind, ConstraintKind::Exclude { .. }));
-        // Determine why CONCURRENTLY cannot be added automatically, if at all. `fix_version` is the oldest major
-        // version that must accept the fix.
-        let fix_blocker = if target == ReindexTarget::Database || subject.name.starts_with("pg_") {
-            Some("CONCURRENTLY skips system catalogs")
-        } else if has_exclusion_constraint {
-            Some("CONCURRENTLY skips the index of an EXCLUDE constraint")
-        } else if self.context.fix_version < 14
-            && table
-                .as_ref()
-                .is_some_and(|table| self.catalog.partitioned(table))
-        {
-            Some("CONCURRENTLY on a partitioned table requires PostgreSQL 14")
-        } else {
-            None
-        };
-        // The safer form is the same statement with CONCURRENTLY inserted after the keyword.
-        let safe_sql = match insert_concurrently(&statement.sql, keyword) {
-            Some(sql) if fix_blocker.is_none() => format!("{sql};"),
-            _ => String::new(),
-        };
-        self.danger_with_fix(&subject, "H49", message, safe_sql, fix_blocker);
-        // No table is known, so record the scan under the name of the reindexed object.
-        if table.is_none() && !self.catalog.is_new(&subject) {
-            self.analysis.scans.insert(subject);
-        }
     }
 
     /// Analyzes a command that rewrites whole tables, such as `VACUUM FULL` or `CLUSTER`.

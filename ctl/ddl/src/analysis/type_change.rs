@@ -28,27 +28,8 @@ impl Analyzer<'_> {
         sql: &str,
     ) -> Effect {
         let old_column = self.catalog.column(table, column).cloned();
-        // A USING clause that does more than cast the column itself always forces a rewrite.
-        let casts = match using {
-            Some(expr) => expr
-                .column_casts
-                .as_deref()
-                .filter(|_| expr.names.first().is_some_and(|it| it == column)),
-            None => Some(&[][..]),
-        };
-        let cost = casts.map_or(TypeChangeCost::Rewrite, |casts| {
-            let old_type = old_column.as_ref().map(|old_column| &old_column.ty);
-            // A cast to another type on the way can truncate or convert each value.
-            let mut from = old_type;
-            let mut steps = casts
-                .iter()
-                .chain([ty])
-                .map(|to| type_change(self.catalog, from.replace(to), to));
-            match steps.any(|step| step == TypeChangeCost::Rewrite) {
-                true => TypeChangeCost::Rewrite,
-                false => type_change(self.catalog, old_type, ty),
-            }
-        });
+        let old_type = old_column.as_ref().map(|old_column| &old_column.ty);
+        let cost = self.type_change_cost(column, old_type, ty, using);
         let mut effect = Effect::brief(AccessExclusive);
         let mut rebuilds = DependentRebuilds::default();
         let shadow_column_sql = self.shadow_column(table, column, ty, collation, using);
@@ -99,26 +80,11 @@ impl Analyzer<'_> {
                 effect = Effect::rewriting();
             }
         }
-        // Report the indexes that a new collation rebuilds. Without a schema dump, the catalog is not `complete`, so
-        // assume that there are some.
-        if let Some(collation) = collation {
-            let indexed = self
-                .catalog
-                .indexes_of(table)
-                .any(|(_, index)| index.keys.iter().flatten().any(|key| key == column));
-            if indexed || !self.catalog.complete {
-                let message = format!(
-                    "Collation {collation} changes the sort order, so the indexes on {column} are rebuilt while reads and \
-                     writes are blocked."
-                );
-                let safe_sql = format!(
-                    "CREATE INDEX CONCURRENTLY ON {table} (({} COLLATE {collation}));\n-- then let queries name \
-                     the collation, and drop the old index CONCURRENTLY",
-                    quote(column)
-                );
-                self.danger(table, "H30", message, safe_sql);
-                effect.scan = true;
-            }
+        if let Some(collation) = collation
+            && self.may_be_indexed(table, column)
+        {
+            self.report_new_collation(table, column, collation);
+            effect.scan = true;
         }
         // Report the dependent indexes and constraints, with one safe form that covers them all.
         self.find_revalidated_checks(table, column, &mut rebuilds);
@@ -140,6 +106,57 @@ impl Analyzer<'_> {
             }
         }
         effect
+    }
+
+    fn type_change_cost(
+        &self,
+        column: &str,
+        old_type: Option<&TypeName>,
+        new_type: &TypeName,
+        using: Option<&Expr>,
+    ) -> TypeChangeCost {
+        let casts = match using {
+            Some(expr) => expr
+                .column_casts
+                .as_deref()
+                .filter(|_| expr.names.first().is_some_and(|it| it == column)),
+            None => Some(&[][..]),
+        };
+        // A USING clause that does more than cast the column itself always forces a rewrite.
+        let Some(casts) = casts else {
+            return TypeChangeCost::Rewrite;
+        };
+        // A cast to another type on the way can truncate or convert each value.
+        let mut from = old_type;
+        for to in casts.iter().chain([new_type]) {
+            if type_change(self.catalog, from, to) == TypeChangeCost::Rewrite {
+                return TypeChangeCost::Rewrite;
+            }
+            from = Some(to);
+        }
+        type_change(self.catalog, old_type, new_type)
+    }
+
+    /// Without a schema dump, the catalog is not `complete`, so any column may be the key of an index.
+    fn may_be_indexed(&self, table: &Name, column: &str) -> bool {
+        let is_indexed = self
+            .catalog
+            .indexes_of(table)
+            .any(|(_, index)| index.keys.iter().flatten().any(|key| key == column));
+        is_indexed || !self.catalog.complete
+    }
+
+    fn report_new_collation(&mut self, table: &Name, column: &str, collation: &str) {
+        let message = format!(
+            "Collation {collation} changes the sort order, so the indexes on {column} are rebuilt while reads and \
+             writes are blocked."
+        );
+        let safe_sql = format!(
+            "CREATE INDEX CONCURRENTLY ON {table} (({} COLLATE {collation}));\n-- then let queries name \
+             the collation, and drop the old index CONCURRENTLY",
+            quote(column)
+        );
+        self.danger(table, "H30", message, safe_sql);
     }
 
     /// Finds the indexes that are rebuilt although the table is not rewritten. `operators_change` is whether the type's

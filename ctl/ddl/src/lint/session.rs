@@ -4,7 +4,7 @@ use super::savepoints::Savepoints;
 use super::{AnalyzedStatement, OLDEST, Options, is_concurrent, step_severity};
 use crate::analysis::{Analysis, AnalysisContext, Finding, LockMode, Severity, analyze_statement};
 use crate::catalog::Catalog;
-use crate::model::{Name, Statement, StatementKind};
+use crate::model::{Name, Statement, StatementKind, TypeAction};
 use crate::parse::{Script, without_trailing_comment};
 use crate::rules;
 use crate::suppression::{Suppression, of_file, of_statement};
@@ -144,122 +144,121 @@ impl<'o> Session<'o> {
 
     /// Applies the rules that depend on earlier statements or settings, and warns about the WAL of a table rewrite.
     fn check_across_statements(&mut self, statement: &Statement, analysis: &mut Analysis, catalog: &Catalog) {
-        let mut report = |rule, severity, message: String, safe_sql: &str| {
-            analysis.findings.push(Finding {
-                rule,
-                severity,
-                message,
-                safe_sql: safe_sql.to_owned(),
-            });
-        };
-        // A transaction boundary only resets the state. H64: a new enum value cannot be used before it is committed.
-        match &statement.kind {
-            StatementKind::Commit | StatementKind::Rollback | StatementKind::Begin => {
-                self.held_locks.clear();
-                self.uncommitted_enum_values.clear();
-                return;
-            }
-            StatementKind::AlterType {
-                what: crate::model::TypeAction::AddValue(value),
-                ..
-            } if self.in_transaction() => self.uncommitted_enum_values.push(value.clone()),
-            kind => {
-                let used = self.uncommitted_enum_values.iter().find(|value| {
-                    string_literals(kind).contains(value) || statement.sql.contains(&format!("'{value}'"))
-                });
-                if let Some(value) = used {
-                    let message = format!(
-                        "Enum value '{value}' was added in this transaction and cannot be used until it commits (55P04). Add \
-                         the value in a separate transaction."
-                    );
-                    report("H64", Severity::Danger, message, "");
-                }
-            }
+        let kind = &statement.kind;
+        if matches!(
+            kind,
+            StatementKind::Commit | StatementKind::Rollback | StatementKind::Begin
+        ) {
+            self.held_locks.clear();
+            self.uncommitted_enum_values.clear();
+            return;
         }
-        // Find the tables that this statement locks against writes. New tables have no other users, so skip them.
-        let write_locked: Vec<Name> = analysis
-            .locks
-            .iter()
-            .filter(|(name, _)| !catalog.is_new(name) && !catalog.indexes.contains_key(name))
-            .filter(|(_, mode)| **mode >= LockMode::ShareRowExclusive)
-            .map(|(name, _)| name.clone())
-            .collect();
-        // H75: a transaction that has locked a table should not go on to lock another one or to write rows.
+        let write_locked = write_locked_tables(analysis, catalog);
+        let findings = [
+            self.check_enum_values(statement),
+            self.check_held_locks(kind, &write_locked),
+            self.check_missing_lock_timeout(kind, &write_locked),
+            self.check_concurrent_lock_timeout(kind),
+            check_rewrite_wal(analysis),
+        ];
+        analysis.findings.extend(findings.into_iter().flatten());
         if self.in_transaction() {
-            let writes_rows = matches!(
-                statement.kind,
-                StatementKind::Update { .. }
-                    | StatementKind::Delete { .. }
-                    | StatementKind::Insert { from_query: true, .. }
-                    | StatementKind::With { .. }
-            );
-            if let Some(already_locked) = self.held_locks.first() {
-                let newly_locked = write_locked.iter().find(|name| !self.held_locks.contains(name));
-                if let Some(newly_locked) = newly_locked {
-                    let message = format!(
-                        "The transaction holds a lock on {already_locked} while waiting for {newly_locked}, which blocks both tables and can \
-                         deadlock with a transaction that locks them in the opposite order. Change one table per transaction."
-                    );
-                    report("H75", Severity::Warning, message, "COMMIT;\nBEGIN;");
-                } else if writes_rows {
-                    let message = format!(
-                        "The lock that earlier DDL took on {already_locked} blocks other sessions until these rows are written. Commit \
-                         the DDL first."
-                    );
-                    report("H75", Severity::Warning, message, "COMMIT;\nBEGIN;");
+            for name in write_locked {
+                if !self.held_locks.contains(&name) {
+                    self.held_locks.push(name);
                 }
             }
-            for name in &write_locked {
-                if !self.held_locks.contains(name) {
-                    self.held_locks.push(name.clone());
-                }
-            }
-        }
-        // H76: DDL that blocks writes should run with a `lock_timeout`.
-        let is_ddl = !matches!(
-            statement.kind,
-            StatementKind::Insert { .. } | StatementKind::Update { .. } | StatementKind::Delete { .. }
-        );
-        if is_ddl
-            && !write_locked.is_empty()
-            && self.lock_timeout.is_none()
-            && !self.reported_missing_lock_timeout
-        {
-            self.reported_missing_lock_timeout = true;
-            let message = format!(
-                "Without a lock_timeout, waiting for the lock on {} blocks later queries until the longest transaction ends.",
-                write_locked[0]
-            );
-            report("H76", Severity::Advice, message, "SET lock_timeout = '100ms';");
         }
         if let (Some(timeout), Some(fix)) = (&self.lock_timeout, &mut analysis.fix) {
-            // Make the fix suspend the timeout around each CONCURRENTLY command. Canceling one leaves an invalid index.
-            *fix = std::mem::take(fix)
-                .into_iter()
-                .flat_map(|step| {
-                    if step.contains(" CONCURRENTLY") {
-                        vec!["SET lock_timeout = 0;".to_owned(), step, format!("{timeout};")]
-                    } else {
-                        vec![step]
-                    }
-                })
-                .collect();
+            *fix = suspend_lock_timeout(std::mem::take(fix), timeout);
         }
-        // H46: a `CONCURRENTLY` command should run without a `lock_timeout`.
-        if self.lock_timeout.is_some() && is_concurrent(&statement.kind) {
-            let message = "A lock_timeout can cancel a CONCURRENTLY command while it waits for old transactions, leaving an \
-                invalid index. Disable the timeout, because this wait does not block reads or writes."
-                .to_owned();
-            report("H46", Severity::Advice, message, "SET lock_timeout = 0;");
+    }
+
+    /// H64: a new enum value cannot be used before it is committed. Also remembers the value that the statement adds.
+    fn check_enum_values(&mut self, statement: &Statement) -> Option<Finding> {
+        if let StatementKind::AlterType {
+            what: TypeAction::AddValue(value),
+            ..
+        } = &statement.kind
+            && self.in_transaction()
+        {
+            self.uncommitted_enum_values.push(value.clone());
+            return None;
         }
-        // H78: a table rewrite also affects the standbys.
-        if let Some(table) = analysis.rewrites.iter().next() {
-            let message = format!(
-                "All of {table} is written to WAL, which causes replication lag, and standby queries are canceled when the \
-                 lock is replayed."
-            );
-            report("H78", Severity::Advice, message, "");
+        let value = self.uncommitted_enum_values.iter().find(|value| {
+            string_literals(&statement.kind).contains(value) || statement.sql.contains(&format!("'{value}'"))
+        })?;
+        let message = format!(
+            "Enum value '{value}' was added in this transaction and cannot be used until it commits (55P04). Add \
+             the value in a separate transaction."
+        );
+        Some(finding("H64", Severity::Danger, message, ""))
+    }
+
+    /// H75: a transaction that has locked a table should not go on to lock another one or to write rows.
+    fn check_held_locks(&self, kind: &StatementKind, write_locked: &[Name]) -> Option<Finding> {
+        if !self.in_transaction() {
+            return None;
         }
+        let already_locked = self.held_locks.first()?;
+        let writes_rows = matches!(
+            kind,
+            StatementKind::Update { .. }
+                | StatementKind::Delete { .. }
+                | StatementKind::Insert { from_query: true, .. }
+                | StatementKind::With { .. }
+        );
+        let message = match write_locked.iter().find(|name| !self.held_locks.contains(name)) {
+            Some(newly_locked) => format!(
+                "The transaction holds a lock on {already_locked} while waiting for {newly_locked}, which blocks both \
+                 tables and can deadlock with a transaction that locks them in the opposite order. Change one table \
+                 per transaction."
+            ),
+            None if writes_rows => format!(
+                "The lock that earlier DDL took on {already_locked} blocks other sessions until these rows are \
+                 written. Commit the DDL first."
+            ),
+            None => return None,
+        };
+        Some(finding("H75", Severity::Warning, message, "COMMIT;\nBEGIN;"))
+    }
+
+    /// H76: DDL that blocks writes should run with a `lock_timeout`.
+    fn check_missing_lock_timeout(&mut self, kind: &StatementKind, write_locked: &[Name]) -> Option<Finding> {
+        let table = write_locked.first()?;
+        let changes_rows = matches!(
+            kind,
+            StatementKind::Insert { .. } | StatementKind::Update { .. } | StatementKind::Delete { .. }
+        );
+        if changes_rows || self.lock_timeout.is_some() || self.reported_missing_lock_timeout {
+            return None;
+        }
+        self.reported_missing_lock_timeout = true;
+        let message = format!(
+            "Without a lock_timeout, waiting for the lock on {table} blocks later queries until the longest \
+             transaction ends."
+        );
+        Some(finding(
+            "H76",
+            Severity::Advice,
+            message,
+            "SET lock_timeout = '100ms';",
+        ))
+    }
+
+    /// H46: a `CONCURRENTLY` command should run without a `lock_timeout`.
+    fn check_concurrent_lock_timeout(&self, kind: &StatementKind) -> Option<Finding> {
+        if self.lock_timeout.is_none() || !is_concurrent(kind) {
+            return None;
+        }
+        let message = "A lock_timeout can cancel a CONCURRENTLY command while it waits for old transactions, leaving \
+            an invalid index. Disable the timeout, because this wait does not block reads or writes.";
+        Some(finding(
+            "H46",
+            Severity::Advice,
+            message.to_owned(),
+            "SET lock_timeout = 0;",
+        ))
     }
 
     fn track_settings(&mut self, statement: &Statement) {
@@ -280,6 +279,54 @@ impl<'o> Session<'o> {
             _ => {}
         }
     }
+}
+
+fn finding(rule: &'static str, severity: Severity, message: String, safe_sql: &str) -> Finding {
+    Finding {
+        rule,
+        severity,
+        message,
+        safe_sql: safe_sql.to_owned(),
+    }
+}
+
+/// Returns the tables that a statement locks against writes. New tables have no other users, so they are omitted.
+fn write_locked_tables(analysis: &Analysis, catalog: &Catalog) -> Vec<Name> {
+    analysis
+        .locks
+        .iter()
+        .filter(|(name, _)| !catalog.is_new(name) && !catalog.indexes.contains_key(name))
+        .filter(|(_, mode)| **mode >= LockMode::ShareRowExclusive)
+        .map(|(name, _)| name.clone())
+        .collect()
+}
+
+/// H78: a table rewrite also affects the standbys.
+fn check_rewrite_wal(analysis: &Analysis) -> Option<Finding> {
+    let table = analysis.rewrites.iter().next()?;
+    let message = format!(
+        "All of {table} is written to WAL, which causes replication lag, and standby queries are canceled when the \
+         lock is replayed."
+    );
+    Some(finding("H78", Severity::Advice, message, ""))
+}
+
+/// Disables the timeout around each CONCURRENTLY command of a fix, because canceling one leaves an invalid index.
+/// `set_timeout` is the statement that restores it.
+fn suspend_lock_timeout(fix: Vec<String>, set_timeout: &str) -> Vec<String> {
+    fix.into_iter()
+        .flat_map(|step| {
+            if step.contains(" CONCURRENTLY") {
+                vec![
+                    "SET lock_timeout = 0;".to_owned(),
+                    step,
+                    format!("{set_timeout};"),
+                ]
+            } else {
+                vec![step]
+            }
+        })
+        .collect()
 }
 
 fn string_literals(kind: &StatementKind) -> &[String] {
