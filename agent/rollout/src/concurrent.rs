@@ -57,62 +57,72 @@ pub(super) async fn execute(
     let queue = LockQueue::new(job, agent, &worker, step).await?;
     loop {
         job.ensure_not_aborted()?;
-        match remaining_work(&worker, step).await? {
+        let sql = match remaining_work(&worker, step).await? {
+            RemainingWork::Run(sql) => sql,
+            RemainingWork::Remove(invalid_indexes) => {
+                drop_indexes(job, &worker, agent, &invalid_indexes).await?;
+                continue;
+            }
             RemainingWork::Nothing(note) => {
                 // The note applies only if this attempt has run no statement.
                 report.note = if report.tries == 0 { note } else { String::new() };
                 break;
             }
-            RemainingWork::Remove(invalid_indexes) => {
-                drop_indexes(job, &worker, agent, &invalid_indexes).await?;
-                continue;
+        };
+        // A step that would block other sessions waits for a good moment, and runs with a lock timeout.
+        if !step.may_wait_for_locks {
+            let timeout = queue.wait_for_turn(report.tries).await?;
+            worker.rows(&format!("SET lock_timeout = {timeout}")).await?;
+        }
+        report.tries += 1;
+        let tries = report.tries;
+        job.update_status(|status| {
+            status.activity = "running";
+            status.tries = tries;
+        });
+        let (stall_ms, result) = run_monitored(job, &worker, agent, &sql).await;
+        report.stall_ms = report.stall_ms.max(stall_ms);
+        let error = match result {
+            // The progress of these classes cannot be detected, so they are done once the statement succeeds.
+            Ok(()) if matches!(step.class, StepClass::Outside | StepClass::Reindex { .. }) => break,
+            // For the other classes, the next iteration confirms the result in the catalogs.
+            Ok(()) => continue,
+            Err(Interruption::Canceled) => return Err(StepFailure::Canceled),
+            Err(Interruption::Error(error)) => error,
+        };
+        match classify_sqlstate(error.code.as_deref()) {
+            // The lock was not granted in time, so pause and retry.
+            SqlErrorClass::LockUnavailable if !step.may_wait_for_locks => {
+                queue.back_off(tries, &error.message).await?;
             }
-            RemainingWork::Run(sql) => {
-                // A step that would block other sessions waits for a good moment, and runs with a lock timeout.
-                if !step.may_wait_for_locks {
-                    let timeout = queue.wait_for_turn(report.tries).await?;
-                    worker.rows(&format!("SET lock_timeout = {timeout}")).await?;
-                }
-                report.tries += 1;
-                let tries = report.tries;
-                job.update_status(|status| {
-                    status.activity = "running";
-                    status.tries = tries;
-                });
-                let (stall_ms, result) = run_monitored(job, &worker, agent, &sql).await;
-                report.stall_ms = report.stall_ms.max(stall_ms);
-                match result {
-                    // The progress of these classes cannot be detected, so they are done once the statement succeeds.
-                    Ok(()) if matches!(step.class, StepClass::Outside | StepClass::Reindex { .. }) => break,
-                    // For the other classes, the next iteration confirms the result in the catalogs.
-                    Ok(()) => {}
-                    Err(Interruption::Canceled) => return Err(StepFailure::Canceled),
-                    Err(Interruption::Error(error)) => match classify_sqlstate(error.code.as_deref()) {
-                        // The lock was not granted in time, so pause and retry.
-                        SqlErrorClass::LockUnavailable if !step.may_wait_for_locks => {
-                            queue.back_off(report.tries, &error.message).await?;
-                        }
-                        // Without a lock timeout, this is a deadlock. Retry a few times.
-                        SqlErrorClass::LockUnavailable if report.tries < MAX_DEADLOCK_ATTEMPTS => {}
-                        SqlErrorClass::ConnectionLost => return Err(error.into()),
-                        // A permanent error, or too many deadlocks, fails the step.
-                        _ => {
-                            // Do not keep invalid indexes while the rollout waits for an operator.
-                            drop_leftover_indexes(job, &worker, agent, step).await?;
-                            // If the step had no effect, remove the record that it has started.
-                            if partial_effect(&worker, step).await?.is_none() {
-                                worker.rows(&ledger::delete_sql(job, number)).await?;
-                            }
-                            return Err(StepFailure::Rejected(error.message));
-                        }
-                    },
-                }
+            // Without a lock timeout, this is a deadlock. Retry a few times.
+            SqlErrorClass::LockUnavailable if tries < MAX_DEADLOCK_ATTEMPTS => {}
+            SqlErrorClass::ConnectionLost => return Err(error.into()),
+            SqlErrorClass::LockUnavailable | SqlErrorClass::Permanent => {
+                clean_up_rejected_step(job, number, step, &worker, agent).await?;
+                return Err(StepFailure::Rejected(error.message));
             }
         }
     }
     worker.rows(&ledger::mark_complete_sql(job, number)).await?;
     report.took_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
     Ok(report)
+}
+
+/// Leaves no invalid index while the rollout waits for an operator. If the step had no effect, also removes the record
+/// that it has started.
+async fn clean_up_rejected_step(
+    job: &Job,
+    number: u32,
+    step: &RolloutStep,
+    worker: &Db,
+    agent: &Db,
+) -> Result<(), StepFailure> {
+    drop_leftover_indexes(job, worker, agent, step).await?;
+    if partial_effect(worker, step).await?.is_none() {
+        worker.rows(&ledger::delete_sql(job, number)).await?;
+    }
+    Ok(())
 }
 
 /// The next action that a step needs.

@@ -102,9 +102,9 @@ async fn execute_move(job: &Job, action: RolloutAction) -> Result<(), StepFailur
             job.update_status(|status| status.activity = "verifying");
             let completed_steps = ledger::completed(&job.agent_session().await?, job).await?;
             // Verification can only lower the replicated progress, never raise it. `next_index` is the number of steps
-            // that it counts as done. `false` means that no step was reverted on purpose.
+            // that it counts as done.
             let completed_steps = completed_steps.min(job.rollout.next_index());
-            record_verified_steps(job, completed_steps, false).await
+            record_verified_steps(job, completed_steps, LaterSteps::Lost).await
         }
         RolloutAction::RecordIntent(step) => {
             // Announce in the replicated state that this node is about to execute the step.
@@ -191,11 +191,11 @@ async fn execute_step(
     }
     let step = job.step(number)?;
     // This step continues a statement that was split into several steps. If the ledger lacks the earlier ones, go back
-    // and repeat them. `true` records them as reverted.
+    // and repeat them.
     if step.parts_before > 0 {
         let completed_steps = ledger::completed(agent_session, job).await?;
         if completed_steps < number {
-            record_verified_steps(job, completed_steps, true).await?;
+            record_verified_steps(job, completed_steps, LaterSteps::Reverted).await?;
             return Err(StepFailure::Indeterminate(
                 "repeating the earlier steps of this statement".to_owned(),
             ));
@@ -222,14 +222,26 @@ async fn execute_step(
     }
 }
 
-/// Records in the replicated state how many steps are in effect in the database. `reverted` means that the later steps
-/// were reverted on purpose.
-async fn record_verified_steps(job: &Job, completed_steps: u32, reverted: bool) -> Result<(), StepFailure> {
+/// Why steps that the replicated state counts as done may be missing from the database.
+#[derive(PartialEq, Eq)]
+enum LaterSteps {
+    /// An asynchronous failover lost them.
+    Lost,
+    /// They were reverted on purpose.
+    Reverted,
+}
+
+/// Records in the replicated state how many steps are in effect in the database.
+async fn record_verified_steps(
+    job: &Job,
+    completed_steps: u32,
+    later: LaterSteps,
+) -> Result<(), StepFailure> {
     let command = RolloutCommand::Verified {
         id: job.rollout.id.clone(),
         epoch: job.epoch,
         kept: completed_steps,
-        reverted,
+        reverted: later == LaterSteps::Reverted,
     };
     job.propose(command).await
 }
@@ -277,20 +289,22 @@ async fn revert_rejected_statement(job: &Job, step: u32, reason: String) -> (Rol
     match cleanup::revert_statement(job, step).await {
         // There was nothing to revert.
         Ok(None) => (RolloutAction::Execute(step), StepFailure::Rejected(reason)),
-        // Move the replicated progress back, marked as reverted on purpose (`true`).
-        Ok(Some(first_reverted_step)) => match record_verified_steps(job, first_reverted_step, true).await {
-            Ok(()) => {
-                let reason = format!("{reason}; the statement was fully reverted");
-                (
-                    RolloutAction::Execute(first_reverted_step),
-                    StepFailure::Rejected(reason),
-                )
+        // Move the replicated progress back.
+        Ok(Some(first_reverted_step)) => {
+            match record_verified_steps(job, first_reverted_step, LaterSteps::Reverted).await {
+                Ok(()) => {
+                    let reason = format!("{reason}; the statement was fully reverted");
+                    (
+                        RolloutAction::Execute(first_reverted_step),
+                        StepFailure::Rejected(reason),
+                    )
+                }
+                Err(failure) => (
+                    RolloutAction::Execute(step),
+                    StepFailure::Indeterminate(failure.to_string()),
+                ),
             }
-            Err(failure) => (
-                RolloutAction::Execute(step),
-                StepFailure::Indeterminate(failure.to_string()),
-            ),
-        },
+        }
         Err(StepFailure::Rejected(revert_error)) => {
             let reason = format!(
                 "{reason}; earlier steps of the statement remain in effect because they could not be reverted: {revert_error}"

@@ -71,10 +71,9 @@ pub(super) async fn prepare(
     server: &dyn SchemaServer,
     database: &str,
 ) -> Result<[String; 2], StepFailure> {
-    if !agent
-        .value::<bool>("SELECT to_regclass('pgctl.rollout_steps') IS NOT NULL AND to_regclass('pgctl.versions') IS NOT NULL")
-        .await?
-    {
+    let has_both_relations =
+        "SELECT to_regclass('pgctl.rollout_steps') IS NOT NULL AND to_regclass('pgctl.versions') IS NOT NULL";
+    if !agent.value::<bool>(has_both_relations).await? {
         let views = agent.value::<bool>(NEEDS_VIEWS).await?;
         agent.rows(if views { CREATE_VIEWS } else { CREATE }).await?;
     }
