@@ -33,7 +33,7 @@ build: ## Build optimized pgctl, pgctl-agent and pgctl-wal binaries
 	SOURCE_COMMIT='$(SOURCE_COMMIT)' cargo build --release --locked --package agent --package ctl --package wal-helper --bins
 
 .PHONY: demo
-demo: ## Show a failover and a switchover under load; KEEP=1 leaves the cluster running
+demo: ## Show a failover and a switchover under load, and a restore; KEEP=1 leaves the cluster running
 	@scripts/install-deps demo
 	@# Use the unoptimized test profile: it halves the build time, and `make test` reuses the result.
 	@# With --workspace, the dependencies get the same features as in the tests.

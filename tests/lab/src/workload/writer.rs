@@ -112,6 +112,9 @@ impl Log {
 }
 
 impl Writer {
+    /// The qualified name of the table that the clients fill.
+    pub const TABLE: &str = TABLE;
+
     /// Creates the table on the primary if it does not exist.
     pub async fn prepare(primary: SocketAddr) -> Result<()> {
         let create = format!("CREATE TABLE IF NOT EXISTS {TABLE} (client int NOT NULL, seq bigint NOT NULL)");
