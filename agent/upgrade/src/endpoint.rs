@@ -3,6 +3,7 @@
 use super::error::UpgradeError;
 use super::primary::{Primary, query_without_timeout};
 use agent_postgres::{LocalServer, Login, Session};
+use pg_client::catalog::{DATABASES, Database};
 
 #[derive(Clone, Copy)]
 pub(super) enum Endpoint<'a> {
@@ -36,11 +37,11 @@ impl<'a> Endpoint<'a> {
         }
     }
 
-    /// Lists the databases that allow connections, including templates.
+    /// Lists the valid databases that allow connections, including templates.
     pub async fn all_databases(self) -> Result<Vec<String>, UpgradeError> {
-        let sql =
-            "SELECT datname FROM pg_database WHERE datallowconn AND datname <> 'template0' ORDER BY oid";
-        let rows = query_without_timeout(&self.open("postgres").await?, sql).await?;
-        Ok(rows.into_iter().flatten().flatten().collect())
+        let rows = query_without_timeout(&self.open("postgres").await?, DATABASES).await?;
+        let mut databases = rows.read(Database::from_row)?;
+        databases.retain(|database| database.allows_connections && database.name != "template0");
+        Ok(databases.into_iter().map(|database| database.name).collect())
     }
 }

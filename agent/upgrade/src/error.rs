@@ -8,6 +8,7 @@ use agent_config::HostPort;
 use agent_core::cluster::{ErrorClass, StepError};
 use agent_ports::{ProposeError, SqlError};
 use agent_postgres::{PgError, sql_literal};
+use pg_client::RowError;
 use std::io;
 use std::time::Duration;
 use tokio::task::JoinError;
@@ -73,6 +74,8 @@ pub(super) enum UpgradeError {
     #[error(transparent)]
     Sql(#[from] SqlError),
     #[error(transparent)]
+    Row(#[from] RowError),
+    #[error(transparent)]
     Propose(#[from] ProposeError),
     #[error(transparent)]
     Agent(#[from] AgentError),
@@ -112,8 +115,6 @@ pub(super) enum UpgradeError {
     StatementStalled { server: HostPort, after: Duration },
     #[error("a query unexpectedly returned no value")]
     NoValue,
-    #[error("the server reported no process ID")]
-    NoBackendPid,
     /// The rows of a query do not have the expected form. The field names the action that needed them.
     #[error("could not {0}")]
     UnexpectedRows(&'static str),
@@ -152,8 +153,6 @@ pub(super) enum UpgradeError {
     SlotMissingOrAhead { slot: String },
     #[error("could not drop replication slot \"{slot}\": the slot is still active")]
     SlotActive { slot: String },
-    #[error("the replication slot for database \"{database}\" has no position")]
-    SlotWithoutPosition { database: String },
     #[error("timed out after {}", HumanDuration(*.0))]
     SlotSyncTimeout(Duration),
     #[error("could not clean up database \"{database}\": {object} still exists")]
@@ -186,10 +185,6 @@ pub(super) enum UpgradeError {
         database: String,
         timeout: Duration,
     },
-    #[error("could not create the replacement for replication slot \"{slot}\": the server returned no name")]
-    ConsumerSlotNotCreated { slot: String },
-    #[error("replication slot \"{slot}\" has no position on the other cluster")]
-    ConsumerSlotWithoutPosition { slot: String },
     #[error("disconnecting clients and applying the last changes took longer than {}; the next attempt may pause them for {}", HumanDuration(*limit), HumanDuration(*next))]
     PauseTooLong { limit: Duration, next: Duration },
 
@@ -256,11 +251,10 @@ impl UpgradeError {
             | LagTooHigh { .. } | PreparedTransaction { .. } | ConsumerLagging { .. } | PauseTooLong { .. }
             | NoStandbyForSwap | LastWalNotReplicated
             // The cause is unknown. If it lasts, the step's deadline calls an operator.
-            | Io(_) | Json(_) | Task(_) | NoValue | NoBackendPid | UnexpectedRows(_) | MissingParameter(_)
+            | Io(_) | Json(_) | Task(_) | Row(_) | NoValue | UnexpectedRows(_) | MissingParameter(_)
             | Client(_)
             | DatabaseReplication { .. } | WorkerRestarting { .. } | PublicationMissing(_)
-            | SlotWithoutPosition { .. } | LeftoverObject { .. } | ConsumerSlotNotCreated { .. }
-            | ConsumerSlotWithoutPosition { .. } => ErrorClass::Retry,
+            | LeftoverObject { .. } => ErrorClass::Retry,
         }
     }
 

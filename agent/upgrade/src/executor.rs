@@ -17,7 +17,6 @@ use super::endpoint::Endpoint;
 use super::error::{Gap, UpgradeError};
 use super::primary::{Primary, connect, fetch_new_cluster, query_without_timeout};
 
-use super::replication::database::Database;
 use super::replication::schema::{self, SchemaCopy};
 use super::replication::{self, ReplicationLink, ReplicationStatus, SubscriptionStart};
 use super::service::set_new_cluster_admission;
@@ -32,6 +31,7 @@ use agent_core::cluster::{
 use agent_core::ids::Epoch;
 use agent_ports::{ProposeError, SchemaServer, SqlRole};
 use agent_postgres::{Instance, upgrade_role_sql};
+use pg_client::catalog::Database;
 
 /// The context of one step: the local node, and the state that the step is based on.
 pub(super) struct UpgradeExecutor<'a> {

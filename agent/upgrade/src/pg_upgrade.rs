@@ -30,7 +30,8 @@ use std::time::Duration;
 /// A marker in the new agent's state directory: the work after the conversion is complete.
 const DONE_FILE: &str = "pg_upgrade.done";
 /// Selects the streaming synchronous standbys.
-const SYNC_STANDBYS_SQL: &str = "SELECT pid::text FROM pg_stat_replication WHERE state = 'streaming' AND sync_state IN ('sync', 'quorum')";
+const SYNC_STANDBYS_SQL: &str =
+    "SELECT pid FROM pg_stat_replication WHERE state = 'streaming' AND sync_state IN ('sync', 'quorum')";
 
 impl super::Upgrades {
     /// Whether the extensions and statistics of the converted databases are up to date.
@@ -309,12 +310,7 @@ async fn analyze_parents(server: Endpoint<'_>) -> Result<(), UpgradeError> {
         JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind = 'p' AND NOT relispartition AND relpersistence <> 't'";
     for database in server.all_databases().await? {
         let session = server.open(&database).await?;
-        for analyze in query_without_timeout(&session, ROOTS)
-            .await?
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
+        for analyze in query_without_timeout(&session, ROOTS).await?.values::<String>()? {
             query_without_timeout(&session, &analyze).await?;
         }
     }

@@ -12,10 +12,11 @@ use agent_core::cluster::{ClusterState, Member, MemberKind, Upgrade};
 use agent_core::time::WallTime;
 use redact::Secret;
 
-use agent_ports::{SqlRows, SqlSession};
+use agent_ports::SqlSession;
 use agent_postgres::{PgError, Session, UPGRADE_ROLE, write_conninfo};
 use futures::future::join_all;
 use pg_client::settings::{Group, OLDEST_MAJOR};
+use pg_client::{FromText, Rows};
 use proto::control::control_client::ControlClient;
 use proto::control::{Cluster, GetClusterRequest};
 use std::collections::BTreeMap;
@@ -180,12 +181,11 @@ impl Primary {
         }?;
         // For a moment after a rollback, an old port can still lead to the new cluster.
         let (new_version, is_new) = self.version;
-        let sql =
-            format!("SELECT 1 WHERE current_setting('server_version_num')::int / 10000 = {new_version}");
-        let runs_new_version = session
-            .text("read the server version", &sql, CONNECT_TIMEOUT)
+        let sql = "SELECT current_setting('server_version_num')::int / 10000";
+        let major: u32 = session
+            .value("read the server version", sql, CONNECT_TIMEOUT)
             .await?;
-        match runs_new_version.is_some() == is_new {
+        match (major == new_version) == is_new {
             true => Ok(session),
             false => Err(UpgradeError::WrongCluster {
                 address: self.address.clone(),
@@ -216,23 +216,22 @@ impl Primary {
 
     /// Runs a statement whose duration grows with the data. It times out only if its backend stops making progress.
     /// `session` must come from [`Primary::open`], which sets a lock timeout.
-    pub async fn run_long(&self, session: &Session, sql: &str) -> Result<SqlRows, UpgradeError> {
-        let pid = session
-            .text("identify a backend", "SELECT pg_backend_pid()", STALL_TIMEOUT)
+    pub async fn run_long(&self, session: &Session, sql: &str) -> Result<Rows, UpgradeError> {
+        let pid: i32 = session
+            .value("identify a backend", "SELECT pg_backend_pid()", STALL_TIMEOUT)
             .await?;
-        let pid = pid.ok_or(UpgradeError::NoBackendPid)?;
         // The backend makes progress if it or one of its parallel workers is running or waiting for I/O.
         let is_working_sql = format!(
-            "SELECT 1 FROM pg_stat_activity WHERE {pid} IN (pid, leader_pid) \
-             AND (wait_event_type IS NULL OR wait_event_type = 'IO')"
+            "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE {pid} IN (pid, leader_pid) \
+             AND (wait_event_type IS NULL OR wait_event_type = 'IO'))"
         );
         let stalled = Box::pin(async {
             let mut last_progress = Instant::now();
             while last_progress.elapsed() < STALL_TIMEOUT {
                 tokio::time::sleep(SAMPLE_INTERVAL).await;
                 if let Ok(observer) = self.open("postgres").await
-                    && let Ok(Some(_)) = observer
-                        .text("check a backend", &is_working_sql, SAMPLE_INTERVAL)
+                    && let Ok(true) = observer
+                        .value::<bool>("check a backend", &is_working_sql, SAMPLE_INTERVAL)
                         .await
                 {
                     last_progress = Instant::now();
@@ -276,35 +275,22 @@ impl Primary {
     }
 }
 
-pub(super) async fn query_without_timeout(session: &Session, sql: &str) -> Result<SqlRows, UpgradeError> {
+pub(super) async fn query_without_timeout(session: &Session, sql: &str) -> Result<Rows, UpgradeError> {
     Ok(SqlSession::rows(session, sql).await?)
 }
 
-/// Runs a query and returns the first column of its first row.
-pub(super) async fn query_value(session: &Session, sql: &str) -> Result<String, UpgradeError> {
-    let first = query_without_timeout(session, sql)
-        .await?
-        .into_iter()
-        .flatten()
-        .next()
-        .flatten();
-    first.ok_or(UpgradeError::NoValue)
-}
-
-/// Runs a query with two non-null columns, and returns the rows as a map.
-pub(super) async fn query_pairs(
+/// Runs a query, and maps the column `key` of each row to its column `value`.
+pub(super) async fn query_map<K: FromText + Ord, V: FromText>(
     session: &Session,
     sql: &str,
-) -> Result<BTreeMap<String, String>, UpgradeError> {
-    let pair = |row: Vec<Option<String>>| match <[_; 2]>::try_from(row) {
-        Ok([Some(key), Some(value)]) => Ok((key, value)),
-        _ => Err(UpgradeError::NoValue),
-    };
-    query_without_timeout(session, sql)
-        .await?
-        .into_iter()
-        .map(pair)
-        .collect()
+    key: &str,
+    value: &str,
+) -> Result<BTreeMap<K, V>, UpgradeError> {
+    let mut map = BTreeMap::new();
+    for row in query_without_timeout(session, sql).await? {
+        map.insert(row.get::<K>(key)?, row.get::<V>(value)?);
+    }
+    Ok(map)
 }
 
 /// Asks all agents of the new cluster for its status, and returns the most recent answer.

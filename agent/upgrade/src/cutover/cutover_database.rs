@@ -16,10 +16,10 @@ use crate::cutover::sequences::Sequences;
 use crate::error::{Gap, UpgradeError};
 use crate::primary::Primary;
 use crate::replication::continuity;
-use crate::replication::database::Database;
 use crate::replication::slot_copies;
 use agent_config::HostPort;
 use agent_ports::trace::Traced;
+use pg_client::catalog::Database;
 
 use crate::replication::{self, ReplicationLink, SubscriptionStart};
 

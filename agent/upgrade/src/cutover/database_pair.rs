@@ -7,10 +7,11 @@
 use crate::cutover::extension_rows::ExtensionRows;
 use crate::cutover::sequences::Sequences;
 use crate::error::UpgradeError;
-use crate::replication::database::Database;
 use crate::replication::marker::{MarkerKind, wait_for_marker};
-use crate::replication::query_text;
+use crate::replication::query_optional;
 use agent_postgres::Session;
+use pg_client::catalog::Database;
+use pg_formats::Lsn;
 use std::time::Duration;
 
 /// How long replication may take to catch up before clients are paused.
@@ -33,7 +34,7 @@ pub(crate) struct DatabasePair {
 pub(crate) struct ConsumerSlot {
     pub slot: String,
     /// The LSN at which the slot's changes begin.
-    pub start_lsn: String,
+    pub start_lsn: Lsn,
     pub origin: SlotOrigin,
 }
 
@@ -72,7 +73,7 @@ impl DatabasePair {
 
     pub(super) async fn require_no_prepared_transaction(&self) -> Result<(), UpgradeError> {
         let sql = "SELECT gid FROM pg_prepared_xacts WHERE database = current_database() LIMIT 1";
-        match query_text(&self.from, "check for prepared transactions", sql).await? {
+        match query_optional::<String>(&self.from, "check for prepared transactions", sql).await? {
             None => Ok(()),
             Some(gid) => Err(UpgradeError::PreparedTransaction {
                 database: self.database.name.clone(),

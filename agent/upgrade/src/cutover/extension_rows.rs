@@ -10,10 +10,11 @@
 
 use super::reconcile::{Difference, Direction, rejection};
 use crate::error::UpgradeError;
-use crate::primary::{query_pairs, query_value, query_without_timeout};
-use crate::replication::query_text;
+use crate::primary::{query_map, query_without_timeout};
 use crate::replication::schema::UPGRADE_SCHEMA;
+use crate::replication::{has_rows, query_optional, query_value};
 use agent_postgres::{Session, quote_name, sql_literal};
+use pg_client::{Row, RowError};
 use std::collections::BTreeMap;
 
 /// Describes the failed action in the error of a query.
@@ -23,6 +24,28 @@ const MAX_ROWS: u32 = 10_000;
 /// The size up to which an undeclared table is compared again while clients are paused.
 const MAX_RECHECKED_BYTES: u32 = 1 << 20;
 
+/// A table that its extension declares as user data. See [`config_tables_query`].
+struct DeclaredTable {
+    extension: String,
+    name: String,
+    /// A `WHERE` clause that selects the user's rows. Empty for all rows.
+    condition: String,
+    /// Whether the cluster has received the extension's rows.
+    is_received: bool,
+}
+
+impl DeclaredTable {
+    fn from_row(row: &Row) -> Result<DeclaredTable, RowError> {
+        Ok(DeclaredTable {
+            extension: row.get("extname")?,
+            name: row.get("name")?,
+            condition: row.get("condition")?,
+            is_received: row.get("is_received")?,
+        })
+    }
+}
+
+/// A table that is copied.
 struct Table {
     name: String,
     /// A `WHERE` clause that selects the user's rows. Empty for all rows.
@@ -60,10 +83,9 @@ impl ExtensionRows {
         direction: Direction,
     ) -> Result<ExtensionRows, UpgradeError> {
         let mut rows = ExtensionRows::default();
-        for row in query_without_timeout(from, &config_tables_query()).await? {
-            let [Some(extension), Some(name), Some(condition), Some(received)] = row.as_slice() else {
-                return Err(UpgradeError::UnexpectedRows(ACTION));
-            };
+        let declared = query_without_timeout(from, &config_tables_query()).await?;
+        for table in declared.read(DeclaredTable::from_row)? {
+            let (extension, name, condition) = (&table.extension, &table.name, &table.condition);
             let selection = format!("{name} {condition}");
             let is_rollback = direction == Direction::Rollback;
             let obstacle = if columns(to, name).await?.is_empty() {
@@ -77,7 +99,7 @@ impl ExtensionRows {
                         format!("has more than {MAX_ROWS} rows: it loses its changes since the cutover")
                     }
                 }
-            } else if is_rollback && (received != "t" || has_more_rows(to, &selection, MAX_ROWS).await?) {
+            } else if is_rollback && (!table.is_received || has_more_rows(to, &selection, MAX_ROWS).await?) {
                 "was not synchronized at the cutover, so it loses its changes since then".to_owned()
             } else {
                 rows.add_table(from, to, extension, name, condition).await?;
@@ -210,7 +232,7 @@ impl ExtensionTables {
         } in &self.tables
         {
             let read = format!("SELECT json_agg(t.*) FROM (SELECT {columns} FROM {name} {condition}) t");
-            if let Some(rows) = query_text(from, ACTION, &read).await? {
+            if let Some(rows) = query_optional::<String>(from, ACTION, &read).await? {
                 let rows = sql_literal(&rows);
                 sql.push(format!(
                     "INSERT INTO {name} ({columns}) OVERRIDING SYSTEM VALUE \
@@ -225,9 +247,7 @@ impl ExtensionTables {
 /// Records that a cluster has received the rows of `extension`, and may be their source from now on. The list is stored
 /// as the comment of pgctl's upgrade schema.
 async fn record_received(extension: &str, session: &Session) -> Result<(), UpgradeError> {
-    let received = query_text(session, ACTION, &format!("SELECT {RECEIVED_SQL}"))
-        .await?
-        .unwrap_or_default();
+    let received: String = query_value(session, ACTION, &format!("SELECT {RECEIVED_SQL}")).await?;
     if received.split('\n').any(|known| known == extension) {
         return Ok(());
     }
@@ -239,14 +259,14 @@ async fn record_received(extension: &str, session: &Session) -> Result<(), Upgra
 /// An SQL expression for the extensions whose rows this cluster has received, one per line.
 const RECEIVED_SQL: &str = "coalesce(obj_description(to_regnamespace('pgctl_upgrade'), 'pg_namespace'), '')";
 
-/// Returns the query for the declared tables. Each row has the extension, the table, its `WHERE` clause, and whether
-/// the cluster has received the extension's rows.
+/// Returns the query for each [`DeclaredTable`].
 ///
 /// The old cluster and a file copy of it have always had all rows. They are recognized by the view `other_side`.
 fn config_tables_query() -> String {
     format!(
-        "SELECT e.extname, format('%I.%I', n.nspname, c.relname), coalesce(kept.condition, ''), \
+        "SELECT e.extname, format('%I.%I', n.nspname, c.relname) AS name, coalesce(kept.condition, '') AS condition, \
          to_regclass('{UPGRADE_SCHEMA}.other_side') IS NOT NULL OR e.extname = ANY (string_to_array({RECEIVED_SQL}, E'\\n')) \
+         AS is_received \
          FROM pg_extension e CROSS JOIN LATERAL unnest(e.extconfig, e.extcondition) AS kept (id, condition) \
          JOIN pg_class c ON c.oid = kept.id JOIN pg_namespace n ON n.oid = c.relnamespace \
          WHERE c.relkind = 'r' ORDER BY c.oid"
@@ -260,8 +280,9 @@ async fn has_more_rows(session: &Session, selection: &str, count: u32) -> Result
 }
 
 /// Selects the tables that an extension has not declared, each with the transactions that ran the extension's scripts.
-const UNDECLARED_TABLES: &str = "SELECT c.oid::regclass, e.xmin::text || array(SELECT DISTINCT m.xmin::text FROM pg_depend m \
-      WHERE (m.refclassid, m.refobjid, m.deptype) = (e.tableoid, e.oid, 'e')) \
+const UNDECLARED_TABLES: &str = "SELECT c.oid::regclass AS name, \
+    e.xmin::text || array(SELECT DISTINCT m.xmin::text FROM pg_depend m \
+      WHERE (m.refclassid, m.refobjid, m.deptype) = (e.tableoid, e.oid, 'e')) AS scripts \
     FROM pg_extension e JOIN pg_depend d ON (refclassid, refobjid, deptype) = (e.tableoid, e.oid, 'e') \
     JOIN pg_class c ON (classid, objid) = (c.tableoid, c.oid) \
     WHERE relkind = 'r' AND relpersistence = 'p' AND c.oid <> ALL (coalesce(extconfig, '{}'))";
@@ -278,17 +299,14 @@ async fn changed_tables(
     tables_sql: &str,
 ) -> Result<Vec<Difference>, UpgradeError> {
     let mut losses = Vec::new();
-    for (name, scripts) in query_pairs(from, tables_sql).await? {
+    for (name, scripts) in query_map::<String, String>(from, tables_sql, "name", "scripts").await? {
         let written_later = format!("{name} WHERE xmin::text <> ALL ({})", sql_literal(&scripts));
         if !has_more_rows(from, &written_later, 0).await? {
             continue;
         }
-        let digest = format!(
-            "SELECT coalesce(sum(('x' || left(md5((t.*)::text), 16))::bit(64)::int8), 0) FROM {name} t"
-        );
         if columns(to, &name).await?.is_empty()
             || !has_more_rows(to, &name, 0).await?
-            || query_value(from, &digest).await? != query_value(to, &digest).await?
+            || digest(from, &name).await? != digest(to, &name).await?
         {
             let detail =
                 "has rows that are not copied, because its extension does not declare them as user data";
@@ -298,6 +316,13 @@ async fn changed_tables(
     Ok(losses)
 }
 
+/// Returns the sum of the hashes of the table's rows.
+async fn digest(session: &Session, table: &str) -> Result<i128, UpgradeError> {
+    let sql =
+        format!("SELECT coalesce(sum(('x' || left(md5((t.*)::text), 16))::bit(64)::int8), 0) FROM {table} t");
+    Ok(query_without_timeout(session, &sql).await?.value()?)
+}
+
 /// Returns whether `table` is the target of a foreign key from outside its extension's tables.
 async fn is_referenced(session: &Session, table: &str) -> Result<bool, UpgradeError> {
     let sql = format!(
@@ -305,7 +330,7 @@ async fn is_referenced(session: &Session, table: &str) -> Result<bool, UpgradeEr
          AND NOT EXISTS (SELECT FROM pg_extension WHERE conrelid = ANY (extconfig) AND confrelid = ANY (extconfig)) LIMIT 1",
         sql_literal(table)
     );
-    Ok(query_text(session, ACTION, &sql).await?.is_some())
+    has_rows(session, ACTION, &sql).await
 }
 
 /// Returns the names of the table's columns, except generated ones. The list is empty if the table does not exist.
@@ -315,9 +340,5 @@ async fn columns(session: &Session, table: &str) -> Result<Vec<String>, UpgradeE
          AND attgenerated = '' ORDER BY attnum",
         sql_literal(table)
     );
-    let rows = query_without_timeout(session, &sql).await?;
-    Ok(rows
-        .into_iter()
-        .filter_map(|row| row.into_iter().next()?)
-        .collect())
+    Ok(query_without_timeout(session, &sql).await?.values()?)
 }

@@ -36,7 +36,9 @@ async fn update_database(
     mode: UpdateMode,
 ) -> Result<Vec<Difference>, UpgradeError> {
     let session = server.open(database).await?;
-    let outdated = query_without_timeout(&session, OUTDATED).await?;
+    let outdated = query_without_timeout(&session, OUTDATED)
+        .await?
+        .values::<String>()?;
     // Run the updates as the bootstrap superuser (OID 10). An extension's new objects belong to the user that runs the
     // script, and PostgreSQL records that user in their privileges.
     query_without_timeout(
@@ -45,7 +47,7 @@ async fn update_database(
     )
     .await?;
     let mut failures = Vec::new();
-    for name in outdated.into_iter().flatten().flatten() {
+    for name in outdated {
         let quoted = agent_postgres::quote_name(&name);
         let sql =
             format!("SAVEPOINT attempt; ALTER EXTENSION {quoted} UPDATE; SET CONSTRAINTS ALL IMMEDIATE");

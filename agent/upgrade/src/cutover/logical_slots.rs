@@ -9,9 +9,11 @@
 
 use crate::cutover::database_pair::{CATCH_UP_TIMEOUT, ConsumerSlot, DatabasePair, SlotOrigin};
 use crate::error::UpgradeError;
-use crate::primary::query_without_timeout;
-use crate::replication::query_text;
+use crate::replication::slots::{find_slot, slots_where};
+use crate::replication::{execute_sql, query_optional, query_value};
 use agent_postgres::{Session, UPGRADE_SLOT_PREFIX, sql_literal};
+use pg_client::RowError;
+use pg_formats::Lsn;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -60,30 +62,28 @@ pub(crate) async fn migrate_logical_slots(pair: &mut DatabasePair) -> Result<(),
 
 /// Lists the database's usable logical slots, except those of the upgrade and of table synchronization.
 async fn consumer_slots(session: &Session) -> Result<Vec<SourceSlot>, UpgradeError> {
-    let sql = format!(
-        "SELECT slot_name, plugin, active::text FROM pg_replication_slots \
-         WHERE slot_type = 'logical' AND NOT temporary AND wal_status <> 'lost' AND database = current_database() \
-         AND slot_name NOT LIKE '{UPGRADE_SLOT_PREFIX}%' AND slot_name !~ '^pg_[0-9]+_sync_' ORDER BY slot_name"
+    let condition = format!(
+        "database = current_database() AND NOT temporary AND wal_status <> 'lost' \
+         AND NOT starts_with(slot_name, '{UPGRADE_SLOT_PREFIX}') AND slot_name !~ '^pg_[0-9]+_sync_'"
     );
-    let rows = query_without_timeout(session, &sql).await?;
-    let slots = rows.iter().map(|row| match row.as_slice() {
-        [Some(name), Some(plugin), Some(active)] => Ok(SourceSlot {
-            name: name.clone(),
-            plugin: plugin.clone(),
-            is_active: active == "true",
-        }),
-        _ => Err(UpgradeError::UnexpectedRows("list the logical replication slots")),
-    });
-    slots.collect()
+    let mut consumers = Vec::new();
+    for slot in slots_where(session, &condition).await? {
+        // A slot has no plugin while it is being created. Leaving it out would lose its consumer.
+        let plugin = slot.logical.and_then(|logical| logical.plugin);
+        consumers.push(SourceSlot {
+            name: slot.name,
+            plugin: plugin.ok_or_else(|| RowError::Null("plugin".to_owned()))?,
+            is_active: slot.active,
+        });
+    }
+    Ok(consumers)
 }
 
-/// Returns the slot's confirmed LSN, or `None` if the slot is missing or has lost its WAL.
-async fn slot_start_lsn(session: &Session, slot: &str) -> Result<Option<String>, UpgradeError> {
-    let sql = format!(
-        "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = {} AND wal_status <> 'lost'",
-        sql_literal(slot)
-    );
-    query_text(session, "check a consumer's logical replication slot", &sql).await
+/// Returns the slot's confirmed LSN, or `None` if the slot is missing or retains no WAL.
+async fn slot_start_lsn(session: &Session, name: &str) -> Result<Option<Lsn>, UpgradeError> {
+    let slot = find_slot(session, name).await?;
+    let usable = slot.filter(|slot| slot.wal_status.is_some() && !slot.is_lost());
+    Ok(usable.and_then(|slot| slot.logical?.confirmed_flush_lsn))
 }
 
 /// Creates a temporary slot with the plugin of `source`, and returns its name. `number` makes the name unique within
@@ -97,10 +97,7 @@ async fn create_temporary_slot(
         "SELECT slot_name FROM pg_create_logical_replication_slot('{UPGRADE_SLOT_PREFIX}reader_{number}_' || pg_backend_pid(), {}, true)",
         sql_literal(&source.plugin)
     );
-    let name = query_text(session, "create a logical replication slot for a consumer", &sql).await?;
-    name.ok_or_else(|| UpgradeError::ConsumerSlotNotCreated {
-        slot: source.name.clone(),
-    })
+    query_value(session, "create a logical replication slot for a consumer", &sql).await
 }
 
 /// Waits until every consumer has confirmed the current WAL position.
@@ -108,13 +105,12 @@ async fn wait_for_consumers(
     pair: &DatabasePair,
     pending_slots: &[(String, SourceSlot)],
 ) -> Result<(), UpgradeError> {
-    let target_lsn = query_text(
+    let target_lsn: Lsn = query_value(
         &pair.from,
         "read the current WAL position",
         "SELECT pg_current_wal_lsn()",
     )
     .await?;
-    let target_lsn = target_lsn.ok_or(UpgradeError::UnexpectedRows("read the current WAL position"))?;
     let names: Vec<String> = pending_slots
         .iter()
         .map(|(_, slot)| sql_literal(&slot.name))
@@ -124,7 +120,7 @@ async fn wait_for_consumers(
         names.join(", ")
     );
     let begun = Instant::now();
-    while let Some(slot) = query_text(
+    while let Some(slot) = query_optional::<String>(
         &pair.from,
         "wait for a logical replication consumer",
         &lagging_sql,
@@ -158,7 +154,7 @@ async fn make_permanent(
         "SELECT lsn FROM pg_copy_logical_replication_slot('{temporary}', {}, false)",
         sql_literal(&slot)
     );
-    let start_lsn = query_text(
+    let start_lsn: Lsn = query_value(
         session,
         "make a consumer's logical replication slot permanent",
         &sql,
@@ -166,8 +162,7 @@ async fn make_permanent(
     .await?;
     drop_slot(session, temporary).await?;
     Ok(ConsumerSlot {
-        start_lsn: start_lsn
-            .ok_or_else(|| UpgradeError::ConsumerSlotWithoutPosition { slot: slot.clone() })?,
+        start_lsn,
         slot,
         origin,
     })
@@ -179,7 +174,5 @@ pub(crate) async fn drop_slot(session: &Session, slot: &str) -> Result<(), Upgra
         "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = {}",
         sql_literal(slot)
     );
-    query_text(session, "drop a consumer's logical replication slot", &sql)
-        .await
-        .map(drop)
+    execute_sql(session, "drop a consumer's logical replication slot", &sql).await
 }

@@ -4,15 +4,15 @@
 use super::reconcile::{Difference, query_differences, rejection};
 use crate::endpoint::Endpoint;
 use crate::error::UpgradeError;
-use crate::primary::{query_pairs, query_without_timeout};
+use crate::primary::{query_map, query_without_timeout};
 use agent_postgres::{Session, UPGRADE_SLOT_PREFIX};
 
 /// From this major version on, a materialized view is refreshed with a restricted search path.
 pub(crate) const RESTRICTED_REFRESH_VERSION: u32 = 17;
 
 /// `pg_upgrade` keeps subscriptions and logical slots only from PostgreSQL 17 on.
-const REPLICATION_STATE: &str = "SELECT * FROM (SELECT format('subscription:%s:%s', datname, subname), \
-      'is disabled by pg_upgrade, and loses its position and its list of tables' \
+const REPLICATION_STATE: &str = "SELECT * FROM (SELECT format('subscription:%s:%s', datname, subname) AS name, \
+      'is disabled by pg_upgrade, and loses its position and its list of tables' AS detail \
     FROM pg_subscription JOIN pg_database d ON d.oid = subdbid \
     UNION ALL SELECT 'logical-slot:' || slot_name, 'is dropped by pg_upgrade, with the changes that its consumer has not read' \
     FROM pg_replication_slots WHERE slot_type = 'logical' AND NOT temporary) lost \
@@ -21,7 +21,7 @@ const REPLICATION_STATE: &str = "SELECT * FROM (SELECT format('subscription:%s:%
 /// The converted server starts in recovery, which resets unlogged relations. A sequence of an unlogged table is named
 /// only if the table is not.
 const UNLOGGED: &str = "WITH tables AS (SELECT oid FROM pg_class WHERE relkind = 'r' AND relpersistence = 'u' AND pg_relation_size(oid) > 0) \
-    SELECT 'unlogged-table:' || oid::regclass, 'has rows, and will be emptied' FROM tables \
+    SELECT 'unlogged-table:' || oid::regclass AS name, 'has rows, and will be emptied' AS detail FROM tables \
     UNION ALL SELECT 'unlogged-sequence:' || c.oid::regclass, 'will start again' FROM pg_class c \
     WHERE CASE WHEN relkind = 'S' AND relpersistence = 'u' THEN pg_is_in_recovery() OR pg_sequence_last_value(c.oid) IS NOT NULL END \
     AND NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid, refclassid) = (c.tableoid, c.oid, c.tableoid) AND refobjid IN (TABLE tables))";
@@ -38,8 +38,9 @@ pub(crate) async fn by_pg_upgrade(old: Endpoint<'_>) -> Result<Vec<Difference>, 
 
 /// On a standby, returns every unlogged table, because only the primary knows which have rows.
 pub(crate) async fn unlogged_on_standby(session: &Session) -> Result<Vec<Difference>, UpgradeError> {
-    let sql = "SELECT 'unlogged-table:' || oid::regclass, 'loses any rows that it has on the primary' FROM pg_class \
-               WHERE relkind = 'r' AND relpersistence = 'u' AND pg_is_in_recovery()";
+    let sql = "SELECT 'unlogged-table:' || oid::regclass AS name, \
+               'loses any rows that it has on the primary' AS detail \
+               FROM pg_class WHERE relkind = 'r' AND relpersistence = 'u' AND pg_is_in_recovery()";
     query_differences(session, sql).await
 }
 
@@ -47,16 +48,17 @@ pub(crate) async fn unlogged_on_standby(session: &Session) -> Result<Vec<Differe
 /// changed and the new version lacks.
 pub(crate) async fn by_new_version(old: &Session, new: &Session) -> Result<Vec<Difference>, UpgradeError> {
     let slots = format!(
-        "SELECT 'physical-slot:' || slot_name, 'has a receiver that cannot follow another major version' \
+        "SELECT 'physical-slot:' || slot_name AS name, \
+         'has a receiver that cannot follow another major version' AS detail \
          FROM pg_replication_slots WHERE slot_type = 'physical' AND NOT temporary \
          AND NOT starts_with(slot_name, 'pgctl_') AND NOT starts_with(slot_name, '{UPGRADE_SLOT_PREFIX}')"
     );
     let mut losses = query_differences(old, &slots).await?;
     // A name with a dot belongs to a library that may not be loaded. Debian sets `stats_temp_directory`, which is
     // unnecessary since the statistics are in shared memory.
-    let changed = "SELECT lower(name), '' FROM pg_settings WHERE source = 'configuration file' \
-        AND reset_val IS DISTINCT FROM boot_val AND name NOT LIKE '%.%' AND name <> 'stats_temp_directory'";
-    for name in query_pairs(old, changed).await?.into_keys() {
+    let changed = "SELECT lower(name) FROM pg_settings WHERE source = 'configuration file' \
+        AND reset_val IS DISTINCT FROM boot_val AND name NOT LIKE '%.%' AND name <> 'stats_temp_directory' ORDER BY 1";
+    for name in query_without_timeout(old, changed).await?.values::<String>()? {
         // Unlike `pg_settings`, this function also knows the former names of renamed parameters.
         let known = format!(
             "SELECT 1 WHERE current_setting({}, true) IS NOT NULL",
@@ -89,9 +91,11 @@ const REFRESH_TRIALS: &str = "WITH RECURSIVE uses (view, classid, objid) AS ( \
       UNION SELECT view, d.refclassid, d.refobjid FROM uses u \
       JOIN pg_class c ON (c.tableoid, c.oid) = (u.classid, u.objid) AND (relkind = 'v' OR c.oid = view) \
       JOIN pg_rewrite r ON ev_class = c.oid AND ev_type = '1' JOIN pg_depend d ON (d.classid, d.objid) = (r.tableoid, r.oid)) \
-    SELECT oid::regclass, format('CREATE MATERIALIZED VIEW %1$s AS SELECT count(t.*) FROM (%2$s) t LIMIT %3$s WITH NO DATA; \
+    SELECT oid::regclass AS name, \
+      format('CREATE MATERIALIZED VIEW %1$s AS SELECT count(t.*) FROM (%2$s) t LIMIT %3$s WITH NO DATA; \
         ALTER MATERIALIZED VIEW %1$s OWNER TO %4$s; REFRESH MATERIALIZED VIEW %1$s', \
       relnamespace::regnamespace || '.pgctl_upgrade_trial', rtrim(pg_get_viewdef(oid), ';'), $EXECUTES::int, relowner::regrole) \
+      AS trial \
     FROM pg_class WHERE oid IN (SELECT view FROM uses WHERE classid IN ('pg_proc'::regclass, 'pg_operator'::regclass)) \
     AND CASE WHEN $EXECUTES THEN relispopulated ELSE oid NOT IN \
       (SELECT view FROM uses JOIN pg_foreign_table ON classid = 'pg_class'::regclass AND objid = ftrelid) END";
@@ -112,7 +116,7 @@ pub(crate) async fn unrefreshable_views(
             "SET search_path = pg_catalog, pg_temp; SET session_replication_role = replica",
         )
         .await?;
-        for (view, sql) in query_pairs(&session, &trials).await? {
+        for (view, sql) in query_map::<String, String>(&session, &trials, "name", "trial").await? {
             let result = server.run_long(&session, &format!("BEGIN; {sql}")).await;
             query_without_timeout(&session, "ROLLBACK").await?;
             // Other errors on a server without rows prove nothing.

@@ -461,6 +461,5 @@ impl UpgradeExecutor<'_> {
 async fn tcp_backend_pids(session: &Session) -> Result<BTreeSet<i32>, UpgradeError> {
     let sql = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend' AND client_port > 0";
     let rows = session.rows("list the backends", sql, WAIT_TIMEOUT).await?;
-    let pids = rows.into_iter().flatten().flatten();
-    Ok(pids.filter_map(|pid| pid.parse().ok()).collect())
+    Ok(rows.values::<i32>()?.into_iter().collect())
 }

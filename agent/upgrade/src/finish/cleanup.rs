@@ -3,10 +3,10 @@
 use crate::error::UpgradeError;
 use crate::primary::Primary;
 use crate::replication;
-use crate::replication::database::Database;
 use crate::replication::schema::UPGRADE_SCHEMA;
 use agent_ports::SqlSession;
-use agent_postgres::{Session, UPGRADE_ROLE};
+use agent_postgres::{Session, UPGRADE_ROLE, UPGRADE_SLOT_PREFIX};
+use pg_client::catalog::{Database, VALID_DATABASE};
 use std::time::Duration;
 
 const SQL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -49,9 +49,9 @@ async fn find_leftover(session: &Session) -> Result<Option<String>, UpgradeError
            AND subdbid = (SELECT oid FROM pg_database WHERE datname = current_database()) \
          UNION ALL SELECT 'the event trigger ' || evtname FROM pg_event_trigger WHERE evtname LIKE 'pgctl_upgrade%' \
          UNION ALL SELECT 'the slot ' || slot_name FROM pg_replication_slots \
-           WHERE slot_name LIKE 'upgrade_%' AND database = current_database() LIMIT 1"
+           WHERE starts_with(slot_name, '{UPGRADE_SLOT_PREFIX}') AND database = current_database() LIMIT 1"
     );
-    Ok(session.text(ACTION, &sql, SQL_TIMEOUT).await?)
+    Ok(session.optional_value(ACTION, &sql, SQL_TIMEOUT).await?)
 }
 
 /// Returns whether the upgrade's role exists. It is dropped last, so other objects may remain while it does.
@@ -63,7 +63,12 @@ pub(crate) async fn role_exists(session: &dyn SqlSession) -> Result<bool, Upgrad
 
 /// Drops the upgrade's role. `session` must belong to another role.
 pub(crate) async fn drop_role(session: &dyn SqlSession) -> Result<(), UpgradeError> {
-    let sql = format!("DROP ROLE IF EXISTS {UPGRADE_ROLE}");
+    // No session can drop the role's objects in an invalid database. That database will never be used again, so only
+    // the records of the dependencies are removed, as its `DROP DATABASE` would.
+    let sql = format!(
+        "DELETE FROM pg_shdepend WHERE refclassid = 'pg_authid'::regclass AND refobjid = to_regrole('{UPGRADE_ROLE}') \
+         AND dbid IN (SELECT oid FROM pg_database WHERE NOT ({VALID_DATABASE})); DROP ROLE IF EXISTS {UPGRADE_ROLE}"
+    );
     session.rows(&sql).await?;
     Ok(())
 }

@@ -7,9 +7,11 @@ use crate::cutover::database_pair::DatabasePair;
 use crate::error::UpgradeError;
 use crate::executor::UpgradeExecutor;
 use crate::new_cluster::node_file::NodeFile;
+use crate::primary::query_without_timeout;
 use agent_core::cluster::ClusterState;
 use agent_ports::{Consensus, SchemaServer, SqlRole, SqlSession, durable};
 use agent_postgres::{Instance, sql_literal};
+use pg_client::catalog::VALID_DATABASE;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -52,18 +54,14 @@ impl JobPorts {
              OR nodename IN (current_setting('cron.host', true), 'localhost', '127.0.0.1', '::1'{hosts}))"
         );
         let find = format!("SELECT pg_is_in_recovery() FROM cron.job WHERE {is_wrong} LIMIT 1");
-        let is_standby = first_value(session, &find).await?;
-        if is_standby.as_deref() == Some("f") {
+        let is_standby = session.rows(&find).await?.optional_value::<bool>()?;
+        if is_standby == Some(false) {
             session
                 .rows(&format!("UPDATE cron.job SET nodeport = {port} WHERE {is_wrong}"))
                 .await?;
         }
         Ok(is_standby.is_none())
     }
-}
-
-async fn first_value(session: &dyn SqlSession, sql: &str) -> Result<Option<String>, UpgradeError> {
-    Ok(session.rows(sql).await?.into_iter().flatten().flatten().next())
 }
 
 /// Returns how long a switch of clients must wait at `second` of a minute, if it can take `duration`.
@@ -88,10 +86,8 @@ impl<'a> CronJobs<'a> {
             "SELECT floor(extract(milliseconds FROM clock_timestamp())) WHERE EXISTS ({HAS_JOBS_SQL})"
         );
         for pair in pairs {
-            if let Some(millis) = first_value(&pair.from, &sql).await? {
-                let millis = millis
-                    .parse()
-                    .map_err(|_| UpgradeError::UnexpectedRows("read the server's clock"))?;
+            let rows = query_without_timeout(&pair.from, &sql).await?;
+            if let Some(millis) = rows.optional_value::<u64>()? {
                 tokio::time::sleep(delay_at(Duration::from_millis(millis), duration)).await;
                 return Ok(CronJobs(Some(pair)));
             }
@@ -156,8 +152,12 @@ async fn check_job_ports(
             .open(database, SqlRole::Agent, &["statement_timeout=5000"])
             .await
     };
-    let sql = "SELECT setting FROM pg_settings JOIN pg_database ON datname = setting WHERE name = 'cron.database_name'";
-    let (are_correct, delay) = match first_value(open("postgres").await?.as_ref(), sql).await? {
+    let sql = format!(
+        "SELECT setting FROM pg_settings JOIN pg_database ON datname = setting \
+         WHERE name = 'cron.database_name' AND {VALID_DATABASE}"
+    );
+    let rows = open("postgres").await?.rows(&sql).await?;
+    let (are_correct, delay) = match rows.optional_value::<String>()? {
         Some(database) => (
             ports.apply(open(&database).await?.as_ref(), state).await?,
             CHECK_INTERVAL,

@@ -20,11 +20,11 @@ use crate::new_cluster::node_file::NodeFile;
 use crate::new_cluster::self_connections::ServerGroups;
 use crate::primary::Primary;
 use crate::replication::ReplicationLink;
-use crate::replication::database::Database;
 use agent_core::cluster::{ClusterState, UPGRADE_OPTIONS_LEVEL, Upgrade, UpgradePhase, UpgradeUpdate};
 use agent_fencing::kernel_lease::{Redirect, Redirects};
 use agent_ports::Consensus;
 use agent_postgres::UPGRADE_SLOT_PREFIX;
+use pg_client::catalog::{Database, VALID_DATABASE};
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -294,10 +294,11 @@ impl UpgradeExecutor<'_> {
         let sql = format!(
             "SELECT slot_name FROM pg_replication_slots WHERE plugin = 'pgoutput' AND NOT temporary \
              AND NOT starts_with(slot_name, '{UPGRADE_SLOT_PREFIX}') \
+             AND datoid IN (SELECT oid FROM pg_database WHERE {VALID_DATABASE}) \
              AND NOT ({is_offline} AND current_setting('server_version_num')::int >= 170000)"
         );
         let rows = self.local_session().await?.rows(&sql).await?;
-        let slots = rows.into_iter().flatten().flatten();
+        let slots = rows.values::<String>()?.into_iter();
         let detail = "has a consumer that must be stopped now, and its position reset after the cutover";
         Ok(slots
             .map(|slot| Difference::new(format!("logical-slot:{slot}"), detail))

@@ -317,8 +317,7 @@ impl Upgrades {
         };
         let session: &dyn SqlSession = &session;
         let work = async {
-            let is_standby = session.rows("SELECT pg_is_in_recovery()").await?;
-            let is_standby = is_standby.first().and_then(|row| row.first()?.as_deref()) != Some("f");
+            let is_standby: bool = session.rows("SELECT pg_is_in_recovery()").await?.value()?;
             match (is_standby, upgrade.phase) {
                 (true, _) => Ok(()),
                 (false, UpgradePhase::Finished) => cleanup::drop_role(session).await,

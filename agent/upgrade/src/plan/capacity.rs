@@ -6,6 +6,7 @@ use crate::error::UpgradeError;
 use crate::plan::findings::{Severity, check_result};
 use agent_core::catalog::plan;
 use agent_ports::SqlSession;
+use pg_formats::Lsn;
 use proto::upgrade::Check;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,13 +37,12 @@ pub(crate) struct Parameters(BTreeMap<String, u64>);
 
 impl Parameters {
     pub async fn read(session: &dyn SqlSession) -> Result<Parameters, UpgradeError> {
-        let sql = "SELECT name, setting FROM pg_settings WHERE vartype = 'integer'";
-        let rows = session.rows(sql).await?;
-        let read = |row: Vec<Option<String>>| {
-            let [name, value] = <[_; 2]>::try_from(row).ok()?;
-            Some((name?, value?.parse().ok()?))
-        };
-        Ok(Parameters(rows.into_iter().filter_map(read).collect()))
+        let sql = "SELECT name, setting FROM pg_settings WHERE vartype = 'integer' AND setting ~ '^[0-9]+$'";
+        let mut parameters = BTreeMap::new();
+        for row in session.rows(sql).await? {
+            parameters.insert(row.get::<String>("name")?, row.get::<u64>("setting")?);
+        }
+        Ok(Parameters(parameters))
     }
 
     fn get(&self, name: &'static str) -> Result<u64, UpgradeError> {
@@ -100,9 +100,10 @@ pub(crate) async fn checks(
     // For a rollback, the old cluster must be able to subscribe to every database of the new one. The query returns
     // each parameter that is too low for that.
     let sql = SUBSCRIBER_LIMITS.replace("$DATABASES", &scale.databases.to_string());
-    let low_subscriber_limits = session.rows(&sql).await?.into_iter();
-    let low_subscriber_limits =
-        low_subscriber_limits.map(|row| row.into_iter().flatten().collect::<Vec<_>>().join(" "));
+    let low_subscriber_limits = session.rows(&sql).await?.read(|row| {
+        let (name, detail): (String, String) = (row.get("name")?, row.get("detail")?);
+        Ok(format!("{name} {detail}"))
+    })?;
 
     // `pg_dump` and `CREATE PUBLICATION` lock every table. That may fill three quarters of the lock table, because
     // applications need the rest. Its size is about `max_locks_per_transaction` times `max_connections`.
@@ -158,11 +159,7 @@ pub(crate) async fn checks(
     });
 
     Ok(vec![
-        check_result(
-            plan::ROLLBACK_WORKERS,
-            Severity::Block,
-            low_subscriber_limits.collect(),
-        ),
+        check_result(plan::ROLLBACK_WORKERS, Severity::Block, low_subscriber_limits),
         check_result(plan::LOCKS, Severity::Block, lacks_locks.into_iter().collect()),
         check_result(plan::MEMORY, Severity::Warn, lacks_memory.into_iter().collect()),
         check_result(
@@ -187,22 +184,13 @@ fn available_memory() -> Option<u64> {
 
 /// Measures the current WAL rate, in bytes per second.
 async fn wal_rate(session: &dyn SqlSession) -> Result<u64, UpgradeError> {
-    let position = async || {
-        let sql = "SELECT CASE WHEN pg_is_in_recovery() THEN coalesce(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) \
-                   ELSE pg_current_wal_lsn() END - '0/0'";
-        let rows = session.rows(sql).await?;
-        let bytes = rows
-            .into_iter()
-            .flatten()
-            .flatten()
-            .next()
-            .and_then(|it| it.parse::<u64>().ok());
-        bytes.ok_or(UpgradeError::UnexpectedRows("read the WAL position"))
-    };
-    let first = position().await?;
+    let sql = "SELECT CASE WHEN pg_is_in_recovery() THEN coalesce(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) \
+               ELSE pg_current_wal_lsn() END";
+    let first: Lsn = session.rows(sql).await?.value()?;
     tokio::time::sleep(WAL_SAMPLE_INTERVAL).await;
+    let second: Lsn = session.rows(sql).await?.value()?;
     // The samples are half a second apart.
-    Ok(position().await?.saturating_sub(first) * 2)
+    Ok(second.bytes_since(first) * 2)
 }
 
 #[cfg(test)]

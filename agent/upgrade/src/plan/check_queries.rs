@@ -1,12 +1,15 @@
-//! The checks of `pgctl upgrade plan` that are a single query. `$TO` stands for the new major version, and
-//! `$MAX_TEMPLATE_BYTES` for the size limit of a template database.
+//! The checks of `pgctl upgrade plan` that are a single query. `$TO` stands for the new major version,
+//! `$MAX_TEMPLATE_BYTES` for the size limit of a template database, and `$VALID_DATABASE` for the condition that a row
+//! of `pg_database` is valid.
 //!
 //! The cutover is the moment at which clients are switched to the new cluster.
 
+use crate::cutover::reconcile::MAX_TEMPLATE_BYTES;
 use crate::plan::findings::Severity;
 use crate::plan::replica_identities;
 use crate::replication::wal_marker;
 use agent_core::catalog::{Entry, plan};
+use pg_client::catalog::VALID_DATABASE;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CheckScope {
@@ -22,7 +25,17 @@ pub(crate) struct Check {
     pub scope: CheckScope,
     /// The severity of the check if it has findings.
     pub verdict: Severity,
-    pub sql: &'static str,
+    sql: &'static str,
+}
+
+impl Check {
+    /// Returns the query for an upgrade to major version `to`.
+    pub fn query(&self, to: u32) -> String {
+        self.sql
+            .replace("$TO", &to.to_string())
+            .replace("$MAX_TEMPLATE_BYTES", &MAX_TEMPLATE_BYTES.to_string())
+            .replace("$VALID_DATABASE", VALID_DATABASE)
+    }
 }
 
 /// The checks that also apply to the `pg_upgrade` method. `pg_upgrade --check` covers the rest once the new data
@@ -79,9 +92,11 @@ pub(crate) const CHECKS: &[Check] = &[
               WHERE lower(name) = 'standard_conforming_strings' AND applied AND setting ~* '^(of|f|n|0)' \
               UNION SELECT 'role or database setting ' || entry FROM pg_db_role_setting, unnest(setconfig) entry \
               WHERE entry ~* '^(escape_string_warning=|standard_conforming_strings=(of|f|n|0))' \
+              AND (setdatabase = 0 OR setdatabase IN (SELECT oid FROM pg_database WHERE $VALID_DATABASE)) \
               UNION SELECT 'MULE_INTERNAL in database ' || datname FROM pg_database \
-              WHERE pg_encoding_to_char(encoding) = 'MULE_INTERNAL' \
+              WHERE pg_encoding_to_char(encoding) = 'MULE_INTERNAL' AND $VALID_DATABASE \
               UNION SELECT 'line break in the name ' || to_json(name)::text FROM (SELECT datname FROM pg_database \
+              WHERE $VALID_DATABASE \
               UNION SELECT rolname FROM pg_roles UNION SELECT spcname FROM pg_tablespace) names (name) \
               WHERE name ~ E'[\\r\\n]') found WHERE $TO >= 19 ORDER BY 1",
     },
@@ -100,7 +115,7 @@ pub(crate) const CHECKS: &[Check] = &[
         // adds the existing slots, and two more.
         sql: "SELECT format('%s = %s, %s are needed; run \"pgctl config set postgres.%1$s=%3$s\"', name, setting, needed) FROM pg_settings, \
               (SELECT 2 + 3 * count(*) + (SELECT count(*) FROM pg_replication_slots) AS needed FROM pg_database \
-               WHERE datallowconn AND NOT datistemplate) n \
+               WHERE datallowconn AND NOT datistemplate AND $VALID_DATABASE) n \
               WHERE name IN ('max_replication_slots', 'max_wal_senders') AND setting::int < needed",
     },
     Check {
@@ -155,14 +170,15 @@ pub(crate) const CHECKS: &[Check] = &[
         verdict: Severity::Warn,
         sql: "SELECT datname || CASE WHEN datallowconn THEN ': a large template' ELSE ': does not allow connections' END \
               || format('; to replicate it, run \"ALTER DATABASE %I ALLOW_CONNECTIONS true IS_TEMPLATE false\"', datname) \
-              FROM pg_database WHERE datname <> 'template0' \
+              FROM pg_database WHERE datname <> 'template0' AND $VALID_DATABASE \
               AND (NOT datallowconn OR datistemplate AND pg_database_size(oid) > $MAX_TEMPLATE_BYTES)",
     },
     Check {
         entry: plan::TEMPLATE_DATABASES,
         scope: CheckScope::Cluster,
         verdict: Severity::Warn,
-        sql: "SELECT datname FROM pg_database WHERE datistemplate AND datname NOT IN ('template0', 'template1')",
+        sql: "SELECT datname FROM pg_database WHERE datistemplate AND datname NOT IN ('template0', 'template1') \
+              AND $VALID_DATABASE",
     },
     Check {
         entry: plan::STANDBY_CLUSTERS,
@@ -247,7 +263,7 @@ pub(crate) const CHECKS: &[Check] = &[
         scope: CheckScope::Cluster,
         verdict: Severity::Warn,
         sql: "SELECT slot_name || ' (' || plugin || ') of ' || database || CASE WHEN active THEN '' ELSE ', inactive' END \
-              FROM pg_replication_slots WHERE slot_type = 'logical' AND slot_name NOT LIKE 'upgrade_%'",
+              FROM pg_replication_slots WHERE slot_type = 'logical' AND NOT starts_with(slot_name, 'upgrade_')",
     },
     Check {
         entry: plan::ALL_TABLES_PUBLICATIONS,
@@ -255,7 +271,7 @@ pub(crate) const CHECKS: &[Check] = &[
         verdict: Severity::Block,
         sql: "SELECT 'publication ' || quote_ident(pubname) || ' is FOR ALL TABLES' FROM pg_publication \
               WHERE puballtables AND EXISTS (SELECT FROM pg_replication_slots WHERE plugin = 'pgoutput' \
-              AND database = current_database() AND slot_name NOT LIKE 'upgrade_%')",
+              AND database = current_database() AND NOT starts_with(slot_name, 'upgrade_'))",
     },
     Check {
         entry: plan::SUBSCRIPTIONS,
@@ -296,6 +312,15 @@ pub(crate) const CHECKS: &[Check] = &[
 mod tests {
     use super::*;
     use agent_core::cluster::{FEATURE_LEVEL, UPGRADE_LEVEL};
+
+    #[test]
+    fn no_check_reports_an_invalid_database() {
+        for check in CHECKS {
+            let sql = check.query(18);
+            let lists = sql.matches("FROM pg_database").count();
+            assert_eq!(sql.matches(VALID_DATABASE).count(), lists, "{}", check.entry.id);
+        }
+    }
 
     #[test]
     fn all_tables_check_needs_replication_and_outdated_agents() {

@@ -3,7 +3,6 @@
 //! `Check` is the definition of a check that consists of one query, and `Found` is the result of any check. Check IDs,
 //! such as `room` (disk space), are part of the public API.
 
-use crate::cutover::reconcile::MAX_TEMPLATE_BYTES;
 use crate::error::UpgradeError;
 use crate::find_bin_dir;
 use crate::plan::capacity::{self, ClusterScale, Parameters};
@@ -17,6 +16,7 @@ use agent_core::cluster::{ClusterState, TransferMode, UPGRADE_LEVEL};
 use agent_core::view::ClusterView;
 use agent_ports::{SchemaServer, SqlRole, SqlSession};
 use agent_postgres::Instance;
+use pg_client::catalog::VALID_DATABASE;
 use proto::upgrade::{Check as Found, PlanReply, SuggestedStatement};
 use std::path::Path;
 
@@ -45,14 +45,17 @@ pub(crate) async fn plan(
         side_by_side::check_watchdog(state, view),
     ];
     // List the databases with their total size, and check their extensions.
-    let databases = "SELECT datname, pg_database_size(oid) FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY oid";
-    let databases = cluster_session.rows(databases).await?;
+    let databases = format!(
+        "SELECT datname, pg_database_size(oid) AS bytes FROM pg_database \
+         WHERE datallowconn AND NOT datistemplate AND {VALID_DATABASE} ORDER BY oid"
+    );
     let mut bytes = 0;
     let mut database_names: Vec<String> = Vec::new();
-    for row in databases {
-        if let [Some(name), Some(size)] = row.as_slice() {
-            bytes += size.parse::<u64>().unwrap_or_default();
-            database_names.push(name.clone());
+    for row in cluster_session.rows(&databases).await? {
+        // A database that was dropped meanwhile has no size.
+        if let Some(size) = row.get::<Option<u64>>("bytes")? {
+            bytes += size;
+            database_names.push(row.get("datname")?);
         }
     }
     if let Ok(new_bin_dir) = find_bin_dir(bin_dir, to_major).await {
@@ -60,11 +63,7 @@ pub(crate) async fn plan(
     }
     // Check the disk space for the part of the data that is not in a tablespace.
     let tablespaces = "SELECT coalesce(sum(pg_tablespace_size(oid)), 0) FROM pg_tablespace WHERE pg_tablespace_location(oid) <> ''";
-    let tablespaces = query_column(cluster_session.as_ref(), tablespaces).await?;
-    let tablespaces: u64 = tablespaces
-        .first()
-        .and_then(|bytes| bytes.parse().ok())
-        .ok_or(UpgradeError::UnexpectedRows("read the size of the tablespaces"))?;
+    let tablespaces: u64 = cluster_session.rows(tablespaces).await?.value()?;
     let data_dir_bytes = bytes.saturating_sub(tablespaces);
     results.push(check_result(
         plan::ROOM,
@@ -78,15 +77,11 @@ pub(crate) async fn plan(
         .filter(is_applicable)
         .map(|it| (it, Vec::new()))
         .collect();
-    let sql_for = |check: &Check| {
-        let sql = check.sql.replace("$TO", &to_major.to_string());
-        sql.replace("$MAX_TEMPLATE_BYTES", &MAX_TEMPLATE_BYTES.to_string())
-    };
     for (check, findings) in checks
         .iter_mut()
         .filter(|(it, _)| it.scope == CheckScope::Cluster)
     {
-        *findings = query_column(cluster_session.as_ref(), &sql_for(check)).await?;
+        *findings = query_findings(cluster_session.as_ref(), &check.query(to_major)).await?;
     }
     let mut scale = ClusterScale {
         databases: database_names.len() as u64,
@@ -99,7 +94,7 @@ pub(crate) async fn plan(
             .iter_mut()
             .filter(|(it, _)| it.scope == CheckScope::Database)
         {
-            let found = query_column(session.as_ref(), &sql_for(check)).await?;
+            let found = query_findings(session.as_ref(), &check.query(to_major)).await?;
             findings.extend(found.into_iter().map(|line| format!("{name}: {line}")));
         }
         // Track the largest number of user tables and relations (OIDs from 16384 upward) in any database.
@@ -109,13 +104,8 @@ pub(crate) async fn plan(
         ] {
             let sql =
                 format!("SELECT count(*) FROM pg_class WHERE oid >= 16384 AND relkind {relkind_condition}");
-            let count = query_column(session.as_ref(), &sql)
-                .await?
-                .first()
-                .and_then(|it| it.parse().ok());
-            *max_count = count
-                .ok_or(UpgradeError::UnexpectedRows("count the tables"))
-                .map(|count: u64| count.max(*max_count))?;
+            let count: u64 = session.rows(&sql).await?.value()?;
+            *max_count = count.max(*max_count);
         }
     }
     // Turn the findings of each query into a result.
@@ -126,6 +116,12 @@ pub(crate) async fn plan(
             false => check.verdict,
         };
         results.push(check_result(check.entry, severity, findings));
+    }
+    if (transfer.is_some() || copies_files)
+        && let Some(blocker) = check_invalid_databases(cluster_session.as_ref()).await?
+    {
+        results.retain(|result| result.id != blocker.id);
+        results.push(blocker);
     }
     results.extend(side_by_side::checks(server, state, to_major, transfer.is_none()).await?);
     let mut reply = PlanReply {
@@ -156,12 +152,25 @@ async fn open(server: &Instance, database: &str) -> Result<Box<dyn SqlSession>, 
     Ok(server.open(database, SqlRole::Agent, &settings).await?)
 }
 
-async fn query_column(session: &dyn SqlSession, sql: &str) -> Result<Vec<String>, UpgradeError> {
-    let rows = session.rows(sql).await?;
-    Ok(rows
-        .into_iter()
-        .filter_map(|row| row.into_iter().next()?)
-        .collect())
+/// Runs a query whose rows are findings. One about an object that was dropped meanwhile is NULL, and is left out.
+async fn query_findings(session: &dyn SqlSession, sql: &str) -> Result<Vec<String>, UpgradeError> {
+    let findings = session.rows(sql).await?.values::<Option<String>>()?;
+    Ok(findings.into_iter().flatten().collect())
+}
+
+/// Returns a blocking result if an interrupted `DROP DATABASE` has left a database invalid. `pg_upgrade` then refuses
+/// the whole cluster.
+async fn check_invalid_databases(session: &dyn SqlSession) -> Result<Option<Found>, UpgradeError> {
+    let sql = format!(
+        "SELECT format('%s: is invalid; run \"DROP DATABASE %1$I\"', datname) FROM pg_database \
+         WHERE NOT ({VALID_DATABASE}) ORDER BY oid"
+    );
+    let findings = query_findings(session, &sql).await?;
+    let hint = "An interrupted DROP DATABASE has left these databases unusable. pg_upgrade fails until they are dropped.";
+    Ok((!findings.is_empty()).then(|| Found {
+        next: hint.to_owned(),
+        ..check_result(plan::CLOSED_DATABASES, Severity::Block, findings)
+    }))
 }
 
 async fn check_new_version(server: &Instance, to: u32, bin_dir: Option<&str>, replicates: bool) -> Found {
@@ -203,11 +212,8 @@ async fn check_extensions(
     let mut findings = Vec::new();
     for database in databases {
         let session = open(server, database).await?;
-        let used = query_column(
-            session.as_ref(),
-            "SELECT extname FROM pg_extension ORDER BY extname",
-        )
-        .await?;
+        let sql = "SELECT extname FROM pg_extension ORDER BY extname";
+        let used = session.rows(sql).await?.values::<String>()?;
         let missing = used.into_iter().filter(|name| !available.contains(name));
         findings.extend(missing.map(|name| format!("{database}: {name}")));
     }
@@ -219,12 +225,12 @@ async fn check_schema_versions(server: &Instance, databases: &[String]) -> Resul
     let mut findings = Vec::new();
     for database in databases {
         let session = open(server, database).await?;
-        let ledger = query_column(session.as_ref(), "SELECT to_regclass('pgctl.versions')").await?;
-        if !ledger.is_empty() {
+        let has_ledger = "SELECT to_regclass('pgctl.versions') IS NOT NULL";
+        if session.rows(has_ledger).await?.value::<bool>()? {
             let sql = "SELECT version, state FROM pgctl.versions WHERE state <> 'contracted'";
             for row in session.rows(sql).await? {
-                let [version, state] = [0, 1].map(|at| row[at].as_deref().unwrap_or_default());
-                let [name, word] = [database, version].map(pg_quote::shell_word);
+                let (version, state): (String, String) = (row.get("version")?, row.get("state")?);
+                let (name, word) = (pg_quote::shell_word(database), pg_quote::shell_word(&version));
                 findings.push(format!(
                     "{database}: version {version} is {state}; run \"pgctl ddl contract --database {name} --version {word}\""
                 ));
@@ -242,7 +248,8 @@ async fn suggest_identities(
     let query = replica_identities::SUGGESTIONS.replace("$TO", &to.to_string());
     let mut statements = Vec::new();
     for database in databases {
-        for sql in query_column(open(server, database).await?.as_ref(), &query).await? {
+        let session = open(server, database).await?;
+        for sql in session.rows(&query).await?.values::<String>()? {
             let database = database.clone();
             statements.push(SuggestedStatement { database, sql });
         }

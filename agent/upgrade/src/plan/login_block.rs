@@ -7,14 +7,18 @@ use agent_core::cluster::ClusterState;
 use agent_core::view::ClusterView;
 
 /// Selects the name and detail of each value that takes precedence over the agent's file for a superuser.
-pub(super) const OVERRIDES: &str = "SELECT format('login-block:%s:%s', coalesce(datname, 'all'), coalesce(rolname, 'all')), \
+pub(super) const OVERRIDES: &str = concat!(
+    "SELECT format('login-block:%s:%s', coalesce(datname, 'all'), coalesce(rolname, 'all')) AS name, \
       format('is set; run ALTER ROLE %s%s RESET local_preload_libraries', coalesce(quote_ident(rolname), 'ALL'), \
-        ' IN DATABASE ' || quote_ident(datname)) \
+        ' IN DATABASE ' || quote_ident(datname)) AS detail \
     FROM pg_db_role_setting LEFT JOIN pg_database d ON d.oid = setdatabase LEFT JOIN pg_roles r ON r.oid = setrole, \
       unnest(setconfig) entry \
     WHERE starts_with(lower(entry), 'local_preload_libraries=') AND (setrole = 0 OR rolsuper AND rolname <> 'pgctl_upgrade') \
-    UNION SELECT 'login-block:system', 'is set; run ALTER SYSTEM RESET local_preload_libraries on each server' \
-    FROM pg_file_settings WHERE lower(name) = 'local_preload_libraries' AND sourcefile LIKE '%/postgresql.auto.conf'";
+    AND (setdatabase = 0 OR ",
+    pg_client::valid_database!(),
+    ") UNION SELECT 'login-block:system', 'is set; run ALTER SYSTEM RESET local_preload_libraries on each server' \
+    FROM pg_file_settings WHERE lower(name) = 'local_preload_libraries' AND sourcefile LIKE '%/postgresql.auto.conf'"
+);
 
 /// Returns the overrides on the servers of the cluster that is about to lose its clients.
 pub(crate) async fn differences(primary: &Primary) -> Result<Vec<Difference>, UpgradeError> {

@@ -2,13 +2,13 @@
 //! functions, constraints, index expressions and replica triggers without a search path.
 
 use crate::error::UpgradeError;
-use crate::primary::{query_pairs, query_without_timeout};
+use crate::primary::{query_map, query_without_timeout};
 use agent_postgres::Session;
 
 /// Selects each table's name, and a query that prints an `INSERT` for each of its first rows.
-const TABLES: &str = "SELECT c.oid::regclass, format('SELECT %L || %s || '')'' FROM ONLY %s LIMIT 3', \
+const TABLES: &str = "SELECT c.oid::regclass AS name, format('SELECT %L || %s || '')'' FROM ONLY %s LIMIT 3', \
       format('INSERT INTO %s (%s) OVERRIDING SYSTEM VALUE VALUES (', c.oid::regclass, string_agg(quote_ident(attname), ', ' ORDER BY attnum)), \
-      string_agg(format('format(''%%L'', %I)', attname), ' || '', '' || ' ORDER BY attnum), c.oid::regclass) \
+      string_agg(format('format(''%%L'', %I)', attname), ' || '', '' || ' ORDER BY attnum), c.oid::regclass) AS query \
     FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = '' \
     WHERE c.oid >= 16384 AND relkind = 'r' AND relpersistence = 'p' AND relnamespace::regnamespace::text !~ '^pgctl(_upgrade)?$' \
       AND NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid, deptype) = ('pg_class'::regclass, c.oid, 'e')) \
@@ -18,12 +18,12 @@ const TABLES: &str = "SELECT c.oid::regclass, format('SELECT %L || %s || '')'' F
 pub(super) async fn failures(from: &Session, to: &Session) -> Result<Vec<String>, UpgradeError> {
     let mut failures = Vec::new();
     let formats = pg_client::settings::set_local(&[pg_client::settings::Group::Output]);
-    for (table, query) in query_pairs(from, TABLES).await? {
+    for (table, query) in query_map::<String, String>(from, TABLES, "name", "query").await? {
         // A schema change can hold a lock, and the rows of an SQL_ASCII database need not be UTF-8.
         let Ok(inserts) = query_without_timeout(from, &format!("{formats}{query}")).await else {
             continue;
         };
-        let inserts = Vec::from_iter(inserts.into_iter().flatten().flatten()).join("; ");
+        let inserts = inserts.values::<String>()?.join("; ");
         let trial = format!(
             "BEGIN; SET LOCAL search_path = ''; SET LOCAL session_replication_role = replica; {inserts}"
         );

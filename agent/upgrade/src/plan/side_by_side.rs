@@ -15,6 +15,8 @@ use agent_core::view::{ClusterView, WatchdogState};
 use agent_fencing::kernel_lease::Redirects;
 use agent_ports::{SchemaServer, SqlRole, SqlSession};
 use agent_postgres::Instance;
+use pg_client::catalog::{DATABASES, ordinary_databases};
+use pg_client::{Row, RowError};
 use proto::upgrade::Check;
 
 /// The first major version that no `pg_cron` before 1.6 supports.
@@ -23,10 +25,11 @@ const STOPPABLE_CRON_VERSION: u32 = 16;
 const UNSTOPPABLE_CRON: &str = "SELECT 1 FROM pg_settings WHERE name = 'cron.database_name' \
     AND NOT EXISTS (SELECT FROM pg_settings WHERE name = 'cron.launch_active_jobs')";
 
-// Each of the following queries returns the name and the detail of its findings.
+// Each of the following queries returns the columns of a `Finding`.
 
 /// Background workers that are not known, and values that would override those with which the agent stops jobs.
-const UNCONTROLLED_WORKERS: &str = "SELECT DISTINCT 'background-worker:' || backend_type, 'would run on both clusters' \
+const UNCONTROLLED_WORKERS: &str = "SELECT DISTINCT 'background-worker:' || backend_type AS name, \
+    'would run on both clusters' AS detail \
     FROM pg_stat_activity WHERE datid IS NOT NULL AND client_port IS NULL AND application_name !~ '^pg_partman' \
     AND backend_type !~* '^(client backend|walsender|autovacuum|parallel worker|logical replication|slotsync|\
       datachecksum|repack|autoprewarm|pg_cron|pg_partman|pg_wait_sampling|pg_failover_slots)' \
@@ -35,7 +38,8 @@ const UNCONTROLLED_WORKERS: &str = "SELECT DISTINCT 'background-worker:' || back
 
 /// Preloaded libraries, except those that are known to run no jobs or that the agent stops. A worker that has no
 /// database connection, or runs only occasionally, appears in no view.
-const UNKNOWN_LIBRARIES: &str = r#"SELECT 'background-worker:' || library, 'is preloaded, and may run jobs on both clusters'
+const UNKNOWN_LIBRARIES: &str = r#"SELECT 'background-worker:' || library AS name,
+      'is preloaded, and may run jobs on both clusters' AS detail
     FROM unnest(string_to_array(current_setting('shared_preload_libraries'), ',')) entry,
       regexp_replace(btrim(entry, ' "'), '^.*/|(-[0-9.]+)?(\.so)?$', '', 'g') library
     WHERE library NOT IN ('', 'auth_delay', 'auto_explain', 'basebackup_to_shell', 'decoderbufs', 'hypopg',
@@ -44,22 +48,24 @@ const UNKNOWN_LIBRARIES: &str = r#"SELECT 'background-worker:' || library, 'is p
       'plpgsql_check', 'plugin_debugger', 'postgis', 'sepgsql', 'set_user', 'vector', 'wal2json')"#;
 
 /// With a `pg_cron` before 1.6: the reasons why a server would not reject its own jobs.
-const UNREJECTED_JOBS: &str = "SELECT 'job:' || name, 'needs pg_cron 1.6 or later; update it, or turn this off' \
+const UNREJECTED_JOBS: &str = "SELECT 'job:' || name AS name, \
+    'needs pg_cron 1.6 or later; update it, or turn this off' AS detail \
     FROM pg_settings WHERE name = 'cron.use_background_workers' AND setting = 'on' \
     UNION ALL SELECT 'job:control-group', 'is missing for a server with pg_cron before 1.6; update pg_cron, or let \
     the agent restart the server in a control group' WHERE pg_read_file('/proc/self/cgroup') !~ '(?n)^0::.*/pgctl/[^/]+$'";
 
 /// With a `pg_cron` before 1.6: the jobs that may connect to anything but their own server's TCP port. `$SINGLE` is
 /// whether the cluster has one data node, whose address is then local after every failover.
-const NONLOCAL_JOBS: &str = "SELECT 'job:' || jobid, format('connects to %L, port %s; update pg_cron to 1.6 or later, or \
-    use localhost and the server''s port in cron.job', nodename, nodeport) FROM cron.job \
+const NONLOCAL_JOBS: &str = "SELECT 'job:' || jobid AS name, \
+    format('connects to %L, port %s; update pg_cron to 1.6 or later, or \
+    use localhost and the server''s port in cron.job', nodename, nodeport) AS detail FROM cron.job \
     WHERE active AND NOT (nodeport = current_setting('port')::int AND (nodename IN ('localhost', '127.0.0.1', '::1') \
       OR $SINGLE AND nodename = current_setting('listen_addresses')))";
 
 /// Foreign servers that name this server's Unix socket, which cannot be redirected. Also code that calls `dblink`,
 /// unless it names a TCP host or a foreign server, or asks the server for its port.
-const SOCKET_CONNECTIONS: &str = r"SELECT format('self-connection:%s:%s', current_database(), name),
-      'may use the old server''s Unix socket until finish; connect over TCP' FROM (
+const SOCKET_CONNECTIONS: &str = r"SELECT format('self-connection:%s:%s', current_database(), name) AS name,
+      'may use the old server''s Unix socket until finish; connect over TCP' AS detail FROM (
     SELECT srvname::text FROM pg_foreign_server s JOIN pg_foreign_data_wrapper w ON w.oid = srvfdw
     WHERE fdwvalidator::regproc::text ~ '(postgres|postgresql|dblink)_fdw_validator'
       AND NOT EXISTS (SELECT FROM unnest(srvoptions) o WHERE o ~ '^host(addr)?=[^/@]+$')
@@ -74,11 +80,25 @@ const SOCKET_CONNECTIONS: &str = r"SELECT format('self-connection:%s:%s', curren
       AND NOT EXISTS (SELECT FROM pg_foreign_server WHERE strpos(source, quote_literal(srvname)) > 0)
     ) found (name)";
 const JOB_COMMANDS: &str = "UNION ALL SELECT 'job-' || jobid, command FROM cron.job";
-const DBLINK: &str =
-    "SELECT current_database(), 'has the extension dblink' FROM pg_extension WHERE extname = 'dblink'";
+const DBLINK: &str = "SELECT current_database() AS name, 'has the extension dblink' AS detail \
+    FROM pg_extension WHERE extname = 'dblink'";
 
-/// A name as `--accept` takes it, and the rest of the sentence.
-type Finding = (String, String);
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Finding {
+    /// As `--accept` takes it.
+    name: String,
+    /// Continues a sentence that begins with the name.
+    detail: String,
+}
+
+impl Finding {
+    fn from_row(row: &Row) -> Result<Finding, RowError> {
+        Ok(Finding {
+            name: row.get("name")?,
+            detail: row.get("detail")?,
+        })
+    }
+}
 
 #[derive(Default)]
 struct Findings {
@@ -93,11 +113,7 @@ struct Findings {
 }
 
 async fn find(session: &dyn SqlSession, sql: &str) -> Result<Vec<Finding>, UpgradeError> {
-    let finding = |row: Vec<Option<String>>| match <[_; 2]>::try_from(row) {
-        Ok([Some(name), Some(detail)]) => Ok((name, detail)),
-        _ => Err(UpgradeError::UnexpectedRows("check jobs and connections")),
-    };
-    session.rows(sql).await?.into_iter().map(finding).collect()
+    Ok(session.rows(sql).await?.read(Finding::from_row)?)
 }
 
 async fn has_rows(session: &dyn SqlSession, sql: &str) -> Result<bool, UpgradeError> {
@@ -114,10 +130,10 @@ async fn inspect_server(session: &dyn SqlSession) -> Result<Vec<Finding>, Upgrad
 }
 
 fn outdated_cron(why: &str) -> Finding {
-    (
-        "job:pg_cron".to_owned(),
-        format!("must be version 1.6 or later {why}"),
-    )
+    Finding {
+        name: "job:pg_cron".to_owned(),
+        detail: format!("must be version 1.6 or later {why}"),
+    }
 }
 
 /// Inspects the local server and each of its databases. `to` is the new major version.
@@ -139,16 +155,9 @@ async fn inspect(server: &Instance, state: &ClusterState, to: u32) -> Result<Fin
             .push(outdated_cron("where nf_tables cannot match control groups"));
     }
     let is_single = state.data_members().count() == 1;
-    let databases = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate";
-    let databases: Vec<String> = session
-        .rows(databases)
-        .await?
-        .into_iter()
-        .flatten()
-        .flatten()
-        .collect();
+    let databases = ordinary_databases(&session.rows(DATABASES).await?)?;
     for database in databases {
-        let session = server.open(&database, SqlRole::Agent, SETTINGS).await?;
+        let session = server.open(&database.name, SqlRole::Agent, SETTINGS).await?;
         let has_jobs = has_rows(session.as_ref(), HAS_JOBS_SQL).await?;
         if has_jobs && is_unstoppable {
             let sql = NONLOCAL_JOBS.replace("$SINGLE", &is_single.to_string());
@@ -171,7 +180,7 @@ pub(super) async fn checks(
     let found = inspect(server, state, to).await?;
     let lines = |all: Vec<Finding>| {
         all.iter()
-            .map(|(name, detail)| format!("\"{name}\" {detail}"))
+            .map(|Finding { name, detail }| format!("\"{name}\" {detail}"))
             .collect()
     };
     let mut checks = vec![check_result(
@@ -224,7 +233,7 @@ impl UpgradeExecutor<'_> {
         found.dedup();
         Ok(found
             .into_iter()
-            .map(|(name, detail)| Difference::new(name, detail))
+            .map(|Finding { name, detail }| Difference::new(name, detail))
             .collect())
     }
 }

@@ -12,11 +12,12 @@
 use crate::Upgrades;
 use crate::error::UpgradeError;
 use crate::primary::{Primary, query_without_timeout};
-use crate::replication::database::Database;
 use crate::replication::marker::{MarkerKind, wait_for_marker};
 use crate::replication::schema;
 use agent_core::cluster::UpgradePhase;
 use agent_postgres::Session;
+use pg_client::catalog::Database;
+use pg_client::{Row, RowError};
 use proto::upgrade::{CompareReply, ComparedTable};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -44,8 +45,24 @@ struct TableComparison {
     differing: usize,
 }
 
-/// The row count and sum of hashes of each bucket.
-type Buckets = BTreeMap<String, (String, String)>;
+/// The checksum of the rows in one bucket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Checksum {
+    rows: u64,
+    hash_sum: i128,
+}
+
+impl Checksum {
+    fn from_row(row: &Row) -> Result<Checksum, RowError> {
+        Ok(Checksum {
+            rows: row.get("row_count")?,
+            hash_sum: row.get("hash_sum")?,
+        })
+    }
+}
+
+/// The checksum of each bucket that has rows.
+type Buckets = BTreeMap<String, Checksum>;
 
 /// Compares the table that comes after `after_table` of `after_database` and, with `batch`, further ones of its
 /// database. Empty names start with the first table. Returns `None` after the last table.
@@ -164,7 +181,7 @@ async fn tables_after(
          AND prrelid <> 'pgctl_upgrade.mark'::regclass ORDER BY prrelid LIMIT {limit}"
     );
     let rows = query_without_timeout(&from.open(&database.name).await?, &sql).await?;
-    Ok(rows.into_iter().flatten().flatten().collect())
+    Ok(rows.values()?)
 }
 
 /// Starts a transaction on both servers in which `table` has the same rows, if replication is correct.
@@ -238,10 +255,7 @@ async fn compare_table(
                 query_without_timeout(to, "ROLLBACK")
             )?;
         }
-        rows = publisher_buckets
-            .values()
-            .filter_map(|(count, _)| count.parse::<u64>().ok())
-            .sum();
+        rows = publisher_buckets.values().map(|checksum| checksum.rows).sum();
         // Keep the buckets that still differ.
         let differs = |bucket: &&String| publisher_buckets.get(*bucket) != subscriber_buckets.get(*bucket);
         let still_unmatched: Vec<String> = match &unmatched {
@@ -280,36 +294,29 @@ async fn checksum_query(session: &Session, table: &str) -> Result<String, Upgrad
     let literal = agent_postgres::sql_literal(table);
     // The columns are named, because an inheritance child can have them in another order on the new cluster.
     let columns = format!(
-        "SELECT 'ROW(' || concat(string_agg(format('t.%I', attname), ', ' ORDER BY attnum)) || ')::text', \
+        "SELECT 'ROW(' || concat(string_agg(format('t.%I', attname), ', ' ORDER BY attnum)) || ')::text' AS whole_row, \
            'concat_ws(''/'', ' || string_agg(format('t.%I::text', attname), ', ' ORDER BY attnum) FILTER (WHERE attnum = ANY (indkey)) || ')' \
+           AS primary_key \
          FROM pg_attribute LEFT JOIN pg_index ON indrelid = attrelid AND indisprimary \
          WHERE attrelid = {literal}::regclass AND attnum > 0 AND NOT attisdropped"
     );
-    let expressions = Vec::from_iter(
-        query_without_timeout(session, &columns)
-            .await?
-            .into_iter()
-            .flatten()
-            .flatten(),
-    );
-    let (row, key) = expressions
-        .first()
-        .zip(expressions.last())
-        .ok_or(UpgradeError::UnexpectedRows("list the columns of a table"))?;
+    let expressions = query_without_timeout(session, &columns).await?.one()?;
+    let row: String = expressions.get("whole_row")?;
+    let primary_key: Option<String> = expressions.get("primary_key")?;
+    let key = primary_key.as_ref().unwrap_or(&row);
     // The first two hex digits of the key's hash select the bucket. The first 60 bits of each row's hash are summed.
     Ok(format!(
-        "SELECT substr(md5({key}), 1, 2), count(*), sum(('x' || substr(md5({row}), 1, 15))::bit(60)::bigint::numeric) \
+        "SELECT substr(md5({key}), 1, 2) AS bucket, count(*) AS row_count, \
+         sum(('x' || substr(md5({row}), 1, 15))::bit(60)::bigint::numeric) AS hash_sum \
          FROM ONLY {table} t GROUP BY 1"
     ))
 }
 
 /// Runs `sql`, the result of `checksum_query`, on one cluster.
 async fn buckets(server: &Primary, session: &Session, sql: &str) -> Result<Buckets, UpgradeError> {
-    let rows = server.run_long(session, sql).await?;
-    let parse_row = |row: Vec<Option<String>>| {
-        let [bucket, count, sum] = <[Option<String>; 3]>::try_from(row).ok()?;
-        Some((bucket?, (count?, sum?)))
-    };
-    let buckets: Option<Buckets> = rows.into_iter().map(parse_row).collect();
-    buckets.ok_or(UpgradeError::UnexpectedRows("compute the checksum of a table"))
+    let mut buckets = Buckets::new();
+    for row in server.run_long(session, sql).await? {
+        buckets.insert(row.get("bucket")?, Checksum::from_row(&row)?);
+    }
+    Ok(buckets)
 }

@@ -7,9 +7,9 @@ use crate::error::UpgradeError;
 use crate::executor::UpgradeExecutor;
 use crate::primary::{Primary, fetch_new_cluster};
 use crate::replication::continuity::lost_commits_since;
-use crate::replication::database::Database;
 use crate::replication::schema;
 use crate::replication::{self, ReplicationLink, SubscriptionStart};
+use pg_client::catalog::Database;
 
 use agent_core::cluster::UpgradeRequest;
 use agent_postgres::{ConversionProgress, PgError, Successor};
@@ -100,7 +100,7 @@ impl UpgradeExecutor<'_> {
             let session = old.open(&database.name).await?;
             replication::advance_slot_to(&session, database, end).await?;
             // Write WAL beyond the target, or the copy's recovery would wait for it.
-            replication::query_text(
+            replication::execute_sql(
                 &session,
                 "write WAL after the file copy",
                 "SELECT pg_logical_emit_message(true, 'pgctl', '')",

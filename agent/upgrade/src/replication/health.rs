@@ -112,17 +112,7 @@ async fn worker_failure_count(subscriber: &Session) -> Result<u64, UpgradeError>
     let sql = format!(
         "SELECT sum({WORKER_ERRORS}) FROM pg_stat_subscription_stats s WHERE subname = '{UPGRADE_OBJECT_NAME}'"
     );
-    let count = query_without_timeout(subscriber, &sql)
-        .await?
-        .into_iter()
-        .flatten()
-        .flatten()
-        .next();
-    count
-        .and_then(|count| count.parse().ok())
-        .ok_or(UpgradeError::UnexpectedRows(
-            "read the error counters of the subscriptions",
-        ))
+    Ok(query_without_timeout(subscriber, &sql).await?.value()?)
 }
 
 /// Returns how much WAL the slowest of the upgrade's slots has not confirmed, or `None` if no slot has a position.
@@ -133,14 +123,9 @@ async fn lag_bytes(publisher: &Session) -> Result<Option<u64>, UpgradeError> {
     );
     let bytes = query_without_timeout(publisher, &sql)
         .await?
-        .into_iter()
-        .flatten()
-        .flatten()
-        .next();
+        .optional_value::<u64>()?;
     // Round down to whole MiB, because every change of the value is a Raft entry.
-    Ok(bytes
-        .and_then(|it| it.parse::<u64>().ok())
-        .map(|bytes| bytes >> 20 << 20))
+    Ok(bytes.map(|bytes| bytes >> 20 << 20))
 }
 
 /// Returns the error that stops replication, if any.
@@ -168,20 +153,16 @@ async fn find_failure(
          JOIN pg_stat_activity a USING (pid) WHERE w.subid = s.oid AND w.relid IS {relid_test} \
          AND a.backend_start < now() - interval '2 s') LIMIT 1"
     );
-    let Some(database) = query_without_timeout(subscriber, &failing_database_sql)
-        .await?
-        .into_iter()
-        .flatten()
-        .flatten()
-        .next()
-    else {
+    let failing_database = query_without_timeout(subscriber, &failing_database_sql).await?;
+    let Some(database) = failing_database.optional_value::<String>()? else {
         return Ok(None);
     };
-    let log = query_without_timeout(subscriber, LOG_TAIL)
-        .await
-        .unwrap_or_default();
-    let log: String = log.into_iter().flatten().flatten().collect();
-    Ok(match last_worker_error(&log) {
+    // The log only adds the cause. The failure is reported even if the server has no log file, or cannot read it.
+    let log = match query_without_timeout(subscriber, LOG_TAIL).await {
+        Ok(rows) => rows.optional_value::<String>()?,
+        Err(_) => None,
+    };
+    Ok(match log.as_deref().and_then(last_worker_error) {
         Some((Some(table), detail)) => Some(UpgradeError::TableReplication { table, detail }),
         Some((None, detail)) => Some(UpgradeError::DatabaseReplication { database, detail }),
         // The counters also include old errors that have been resolved.

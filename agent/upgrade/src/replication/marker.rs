@@ -4,9 +4,9 @@
 //! The marker is the value of column `turn` in a row of the table `pgctl_upgrade.mark`.
 
 use crate::error::UpgradeError;
-use crate::replication::database::Database;
-use crate::replication::{query_text, wal_marker};
+use crate::replication::{has_rows, wal_marker};
 use agent_postgres::Session;
+use pg_client::catalog::Database;
 use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(1);
@@ -53,13 +53,11 @@ pub(crate) async fn wait_for_marker(
     }
     let (row, number) = (kind as i32, rand::random::<u64>() >> 1);
     let sent = format!("UPDATE pgctl_upgrade.mark SET turn = {number} WHERE id = {row} RETURNING 1");
-    let sent = query_text(from, "write a replication marker", &sent).await?;
-    sent.ok_or(UpgradeError::MarkerRowMissing)?;
+    if !has_rows(from, "write a replication marker", &sent).await? {
+        return Err(UpgradeError::MarkerRowMissing);
+    }
     let arrived_sql = format!("SELECT 1 FROM pgctl_upgrade.mark WHERE id = {row} AND turn = {number}");
-    while query_text(to, "wait for a replication marker", &arrived_sql)
-        .await?
-        .is_none()
-    {
+    while !has_rows(to, "wait for a replication marker", &arrived_sql).await? {
         pause().await?;
     }
     Ok(())

@@ -10,13 +10,13 @@
 
 pub(super) mod compare;
 pub(super) mod continuity;
-pub(super) mod database;
 pub(super) mod file_copy;
 pub(super) mod health;
 pub(super) mod marker;
 pub(super) mod persistent_error;
 pub(super) mod schema;
 pub(super) mod slot_copies;
+pub(super) mod slots;
 pub(super) mod transactions;
 pub(super) mod wal_marker;
 pub(super) mod wal_senders;
@@ -25,7 +25,8 @@ use super::error::UpgradeError;
 use super::new_cluster::node_file::FAILOVER_SLOTS_VERSION;
 use super::primary::{Primary, query_without_timeout};
 use agent_postgres::{Session, UPGRADE_SLOT_PREFIX, sql_literal};
-use database::Database;
+use pg_client::catalog::Database;
+use pg_client::{FromText, Row, RowError, Rows};
 use pg_formats::Lsn;
 use schema::UPGRADE_SCHEMA;
 use std::time::Duration;
@@ -64,33 +65,76 @@ pub(super) struct CopyProgress {
     pub errors: u64,
 }
 
+impl CopyProgress {
+    fn from_row(row: &Row) -> Result<CopyProgress, RowError> {
+        Ok(CopyProgress {
+            tables: row.get("tables")?,
+            ready: row.get("ready")?,
+            errors: row.get("errors")?,
+        })
+    }
+}
+
 pub(super) fn slot_name(database: &Database) -> String {
     format!("{UPGRADE_SLOT_PREFIX}{}", database.oid)
 }
 
-async fn execute_sql(session: &Session, action: &'static str, sql: &str) -> Result<(), UpgradeError> {
-    Ok(session.execute(action, sql, SQL_TIMEOUT).await?)
-}
-
-pub(super) async fn query_text(
+pub(super) async fn execute_sql(
     session: &Session,
     action: &'static str,
     sql: &str,
-) -> Result<Option<String>, UpgradeError> {
-    Ok(session.text(action, sql, SQL_TIMEOUT).await?)
+) -> Result<(), UpgradeError> {
+    Ok(session.execute(action, sql, SQL_TIMEOUT).await?)
 }
 
-/// Reads one `pg_subscription` column of this database's upgrade subscription. Returns `None` if there is no
-/// subscription.
-pub(super) async fn subscription_column(
+async fn query_rows(session: &Session, action: &'static str, sql: &str) -> Result<Rows, UpgradeError> {
+    Ok(session.rows(action, sql, SQL_TIMEOUT).await?)
+}
+
+pub(super) async fn has_rows(
     session: &Session,
-    column: &str,
-) -> Result<Option<String>, UpgradeError> {
-    let sql = format!(
-        "SELECT {column} FROM pg_subscription WHERE subname = '{UPGRADE_OBJECT_NAME}' \
+    action: &'static str,
+    sql: &str,
+) -> Result<bool, UpgradeError> {
+    Ok(!query_rows(session, action, sql).await?.is_empty())
+}
+
+/// See [`Session::value`].
+pub(super) async fn query_value<T: FromText>(
+    session: &Session,
+    action: &'static str,
+    sql: &str,
+) -> Result<T, UpgradeError> {
+    Ok(session.value::<T>(action, sql, SQL_TIMEOUT).await?)
+}
+
+/// See [`Session::optional_value`].
+pub(super) async fn query_optional<T: FromText>(
+    session: &Session,
+    action: &'static str,
+    sql: &str,
+) -> Result<Option<T>, UpgradeError> {
+    Ok(session.optional_value::<T>(action, sql, SQL_TIMEOUT).await?)
+}
+
+/// Returns a query for `expression` on the `pg_subscription` row of this database's upgrade subscription.
+fn subscription_query(expression: &str) -> String {
+    format!(
+        "SELECT {expression} FROM pg_subscription WHERE subname = '{UPGRADE_OBJECT_NAME}' \
          AND subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())"
-    );
-    query_text(session, "check the subscription", &sql).await
+    )
+}
+
+/// Runs [`subscription_query`]. Returns `None` if there is no subscription, or the value is NULL.
+async fn subscription_column<T: FromText>(
+    session: &Session,
+    expression: &str,
+) -> Result<Option<T>, UpgradeError> {
+    query_optional::<T>(session, "check the subscription", &subscription_query(expression)).await
+}
+
+async fn is_subscribed(session: &Session) -> Result<bool, UpgradeError> {
+    has_rows(session, "check the subscription", &subscription_query("1")).await
 }
 
 /// Selects the replicated tables: all logged tables that belong neither to an extension nor to pgctl.
@@ -103,14 +147,12 @@ const REPLICATED_TABLES: &str = "FROM pg_class c JOIN pg_namespace n ON n.oid = 
 /// Returns the replicated tables as a list for a statement, or `None` if there are none.
 async fn replicated_tables(session: &Session, action: &'static str) -> Result<Option<String>, UpgradeError> {
     let list = "string_agg(format('%I.%I', n.nspname, c.relname), ', ' ORDER BY c.oid)";
-    query_text(session, action, &format!("SELECT {list} {REPLICATED_TABLES}")).await
+    query_optional(session, action, &format!("SELECT {list} {REPLICATED_TABLES}")).await
 }
 
 async fn is_published(session: &Session) -> Result<bool, UpgradeError> {
     let sql = format!("SELECT 1 FROM pg_publication WHERE pubname = '{UPGRADE_OBJECT_NAME}'");
-    Ok(query_text(session, "check the publication", &sql)
-        .await?
-        .is_some())
+    has_rows(session, "check the publication", &sql).await
 }
 
 /// Returns the tables that exist on both clusters and should be replicated, but are not in the publication of `from`.
@@ -120,12 +162,14 @@ pub(super) async fn unpublished_tables(from: &Session, to: &Session) -> Result<V
         "{names} AND NOT EXISTS (SELECT FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid \
          WHERE r.prrelid = c.oid AND p.pubname = '{UPGRADE_OBJECT_NAME}')"
     );
-    let mut tables = query_without_timeout(from, &unpublished).await?;
+    let mut tables = query_without_timeout(from, &unpublished)
+        .await?
+        .values::<String>()?;
     if !tables.is_empty() {
-        let on_target = query_without_timeout(to, &names).await?;
+        let on_target = query_without_timeout(to, &names).await?.values::<String>()?;
         tables.retain(|table| on_target.contains(table));
     }
-    Ok(tables.into_iter().flatten().flatten().collect())
+    Ok(tables)
 }
 
 /// Creates the publication of all replicated tables, unless it exists.
@@ -164,12 +208,9 @@ impl ReplicationLink<'_> {
         let action = "subscribe to the other cluster";
         let subscriber_session = self.to.open(&self.database.name).await?;
         // An existing subscription needs at most to be enabled.
-        match subscription_column(&subscriber_session, "subenabled")
-            .await?
-            .as_deref()
-        {
-            Some("t") => return Ok(()),
-            Some(_) => return self.enable(&subscriber_session, start).await,
+        match subscription_column::<bool>(&subscriber_session, "subenabled").await? {
+            Some(true) => return Ok(()),
+            Some(false) => return self.enable(&subscriber_session, start).await,
             None => {}
         }
         // Before the initial copy, remove what earlier attempts have left in both clusters.
@@ -183,9 +224,7 @@ impl ReplicationLink<'_> {
             drop_slot(&publisher_session, self.database).await?;
             // An earlier copy may have left rows. User tables have OIDs from 16384 on.
             let has_rows_sql = "SELECT 1 FROM pg_class WHERE oid >= 16384 AND relkind = 'r' AND pg_relation_size(oid) > 0 LIMIT 1";
-            if query_text(&subscriber_session, action, has_rows_sql)
-                .await?
-                .is_some()
+            if has_rows(&subscriber_session, action, has_rows_sql).await?
                 && let Some(tables) = replicated_tables(&subscriber_session, action).await?
             {
                 self.to
@@ -211,9 +250,10 @@ impl ReplicationLink<'_> {
         // apply to that role. `run_as_owner` makes them act as the subscription's owner instead.
         let forces_policies_sql = "SELECT 1 FROM pg_class WHERE relforcerowsecurity AND relrowsecurity \
                                AND current_setting('server_version_num')::int >= 160000 LIMIT 1";
-        let owner_option = query_text(&subscriber_session, action, forces_policies_sql)
-            .await?
-            .map_or("", |_| ", run_as_owner = true");
+        let owner_option = match has_rows(&subscriber_session, action, forces_policies_sql).await? {
+            true => ", run_as_owner = true",
+            false => "",
+        };
         let mut sql = format!(
             "CREATE SUBSCRIPTION {UPGRADE_OBJECT_NAME} CONNECTION {} PUBLICATION {UPGRADE_OBJECT_NAME} \
              WITH (slot_name = '{}', create_slot = {copies_rows}, copy_data = {copies_rows}, enabled = {copies_rows}, {commit_settings}{owner_option}{})",
@@ -253,7 +293,7 @@ impl ReplicationLink<'_> {
                      WHERE subname = '{UPGRADE_OBJECT_NAME}' AND subdbid = (SELECT oid FROM pg_database WHERE datname = current_database()) \
                      AND pg_replication_origin_progress('pg_' || oid, false) IS NULL"
                 );
-                query_text(to, action, &advance_sql).await?;
+                execute_sql(to, action, &advance_sql).await?;
             }
         }
         // A gap is permanent, so the caller's own check finds it too.
@@ -284,20 +324,15 @@ impl ReplicationLink<'_> {
         );
         let has_arrived = marker.await.is_ok();
         // Fail if the publisher is down, because that is no evidence of a slow subscriber.
-        query_text(&from, "measure the replication lag", "SELECT 1").await?;
+        execute_sql(&from, "measure the replication lag", "SELECT 1").await?;
         Ok(has_arrived)
     }
 
     /// Returns whether the publisher's slot exists and has not lost WAL.
     pub async fn has_slot(&self) -> Result<bool, UpgradeError> {
         let from = self.from.open(&self.database.name).await?;
-        let sql = format!(
-            "SELECT 1 FROM pg_replication_slots WHERE slot_name = '{}' AND wal_status IS DISTINCT FROM 'lost'",
-            slot_name(self.database)
-        );
-        Ok(query_text(&from, "check the replication slot", &sql)
-            .await?
-            .is_some())
+        let slot = slots::find_slot(&from, &slot_name(self.database)).await?;
+        Ok(slot.is_some_and(|slot| !slot.is_lost()))
     }
 
     pub async fn copy_progress(&self) -> Result<CopyProgress, UpgradeError> {
@@ -310,27 +345,11 @@ impl ReplicationLink<'_> {
             health::WORKER_ERRORS
         );
         let sql = format!(
-            "SELECT count(*), count(*) FILTER (WHERE srsubstate = 'r'), ({errors}) FROM pg_subscription_rel"
+            "SELECT count(*) AS tables, count(*) FILTER (WHERE srsubstate = 'r') AS ready, ({errors}) AS errors \
+             FROM pg_subscription_rel"
         );
-        let rows = to
-            .rows("check the progress of the initial copy", &sql, SQL_TIMEOUT)
-            .await?;
-        let number_in_column = |column: usize| {
-            let text = rows.first()?.get(column)?.as_deref()?;
-            text.parse::<u64>().ok()
-        };
-        let (Some(tables), Some(ready), Some(errors)) =
-            (number_in_column(0), number_in_column(1), number_in_column(2))
-        else {
-            return Err(UpgradeError::UnexpectedRows(
-                "read the progress of the initial copy from the new cluster",
-            ));
-        };
-        Ok(CopyProgress {
-            tables,
-            ready,
-            errors,
-        })
+        let rows = query_rows(&to, "check the progress of the initial copy", &sql).await?;
+        Ok(CopyProgress::from_row(&rows.one()?)?)
     }
 }
 
@@ -340,8 +359,8 @@ impl ReplicationLink<'_> {
 /// to free their disk space.
 pub(super) async fn pause(to: &Session) -> Result<(), UpgradeError> {
     let action = "disable the subscription";
-    match subscription_column(to, "subenabled").await?.as_deref() {
-        Some("t") => {
+    match subscription_column::<bool>(to, "subenabled").await? {
+        Some(true) => {
             execute_sql(
                 to,
                 action,
@@ -349,20 +368,18 @@ pub(super) async fn pause(to: &Session) -> Result<(), UpgradeError> {
             )
             .await?
         }
-        Some(_) => {}
+        Some(false) => {}
         None => return Ok(()),
     }
     let terminate_sql = format!(
         "SELECT count(pg_terminate_backend(pid, 5000)) FROM pg_stat_subscription WHERE subname = '{UPGRADE_OBJECT_NAME}' AND relid IS NOT NULL"
     );
-    query_text(to, action, &terminate_sql).await?;
+    execute_sql(to, action, &terminate_sql).await?;
     // The state `d` means that the table's data is being copied.
     let partial_tables_sql = "SELECT srrelid::regclass FROM pg_subscription_rel WHERE srsubstate = 'd' AND pg_relation_size(srrelid) > 0";
     for table in query_without_timeout(to, partial_tables_sql)
         .await?
-        .into_iter()
-        .flatten()
-        .flatten()
+        .values::<String>()?
     {
         query_without_timeout(to, &format!("VACUUM {table}")).await?;
     }
@@ -376,14 +393,13 @@ pub(super) async fn supports_failover_slots(session: &Session) -> Result<bool, U
         "SELECT current_setting('server_version_num')::int >= {}",
         FAILOVER_SLOTS_VERSION * 10_000
     );
-    let answer = query_text(session, "read the server version", &sql).await?;
-    Ok(answer.as_deref() == Some("t"))
+    query_value(session, "read the server version", &sql).await
 }
 
 /// Drops the subscription, if there is one. It is first detached from its slot, so that the publisher's slot is kept.
 pub(super) async fn unsubscribe(to: &Session) -> Result<(), UpgradeError> {
     let action = "drop the subscription";
-    if subscription_column(to, "subname").await?.is_none() {
+    if !is_subscribed(to).await? {
         return Ok(());
     }
     continuity::password_file::remove(to).await?;
@@ -402,13 +418,13 @@ pub(super) async fn drop_slot(session: &Session, database: &Database) -> Result<
     let action = "drop the upgrade's replication slot";
     // The slots of table synchronization workers have names that end with the subscriber's system identifier. The view
     // `other_side` provides it, if it exists here.
-    let find_other_side_sql = format!("SELECT to_regclass('{UPGRADE_SCHEMA}.other_side')");
-    let or_table_sync_slots = match query_text(session, action, &find_other_side_sql).await? {
-        Some(_) => format!(
+    let find_other_side_sql = format!("SELECT to_regclass('{UPGRADE_SCHEMA}.other_side') IS NOT NULL");
+    let or_table_sync_slots = match query_value::<bool>(session, action, &find_other_side_sql).await? {
+        true => format!(
             "OR database = current_database() \
              AND slot_name ~ ('^pg_[0-9]+_sync_[0-9]+_' || (SELECT system_id FROM {UPGRADE_SCHEMA}.other_side) || '$')"
         ),
-        None => String::new(),
+        false => String::new(),
     };
     let (anchor, stream_slots) = (slot_name(database), continuity::stream_slots(database));
     let condition = format!("slot_name = '{anchor}' OR {stream_slots} {or_table_sync_slots}");
@@ -428,19 +444,19 @@ async fn drop_slots_where(
         format!("SELECT 1 FROM pg_replication_slots WHERE active_pid IS NOT NULL AND ({condition})");
     // An active slot cannot be dropped, so terminate the WAL senders until none is left.
     let begun = tokio::time::Instant::now();
-    while query_text(session, action, &active_sql).await?.is_some() {
+    while has_rows(session, action, &active_sql).await? {
         if begun.elapsed() > SQL_TIMEOUT {
             return Err(UpgradeError::SlotActive {
                 slot: slot_name(database),
             });
         }
-        query_text(session, action, &terminate_sql).await?;
+        execute_sql(session, action, &terminate_sql).await?;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let drop_sql = format!(
         "SELECT count(pg_drop_replication_slot(slot_name)) FROM pg_replication_slots WHERE {condition}"
     );
-    query_text(session, action, &drop_sql).await.map(drop)
+    execute_sql(session, action, &drop_sql).await
 }
 
 /// Makes the replicated changes durable, and advances the reverse slot past them. The server must have no clients, so
@@ -469,11 +485,7 @@ pub(super) async fn create_initial_slot(session: &Session, database: &Database) 
         "SELECT lsn FROM pg_create_logical_replication_slot('{}', 'pgoutput')",
         slot_name(database)
     );
-    let rows = query_without_timeout(session, &sql).await?;
-    let lsn = rows.first().and_then(|row| row.first()?.as_deref()?.parse().ok());
-    lsn.ok_or_else(|| UpgradeError::SlotWithoutPosition {
-        database: database.name.clone(),
-    })
+    Ok(query_without_timeout(session, &sql).await?.value()?)
 }
 
 /// Advances the slot to `end`, so that earlier commits are not sent.

@@ -10,16 +10,15 @@ mod dump_text;
 use crate::endpoint::Endpoint;
 use crate::error::UpgradeError;
 use crate::plan::check_queries::CHECKS;
-use crate::replication::database::Database;
-use crate::replication::query_text;
-use crate::replication::wal_marker;
+use crate::replication::{execute_sql, has_rows, query_optional, wal_marker};
 use dump_text::{
     defines_agent_role, omit_fixed_extension_schemas, split_at_connect, tolerate_missing_functions,
     without_upgrade_objects,
 };
 
 use agent_core::catalog::plan;
-use agent_postgres::{ClientPrograms, Instance, Session, sql_literal};
+use agent_postgres::{ClientPrograms, Instance, Session, quote_name, sql_literal};
+use pg_client::catalog::{DATABASES, Database, VALID_DATABASE, ordinary_databases};
 use std::path::Path;
 use std::time::Duration;
 
@@ -37,16 +36,13 @@ const EXCLUDE_HEARTBEAT: &str = "--exclude-table=pgctl.(epoch|epoch_unix_us|puls
 
 /// Lists the databases that are replicated.
 pub(crate) async fn databases(old: &Session) -> Result<Vec<Database>, UpgradeError> {
-    let sql = "SELECT datname, oid FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY oid";
-    let rows = old.rows("list the databases", sql, SQL_TIMEOUT).await?;
-    let parse_row = |row: Vec<Option<String>>| {
-        let [name, oid] = <[Option<String>; 2]>::try_from(row).ok()?;
-        Some(Database {
-            name: name?,
-            oid: oid?,
-        })
-    };
-    Ok(rows.into_iter().filter_map(parse_row).collect())
+    let rows = old.rows("list the databases", DATABASES, SQL_TIMEOUT).await?;
+    Ok(ordinary_databases(&rows)?)
+}
+
+async fn has_upgrade_schema(session: &Session) -> Result<bool, UpgradeError> {
+    let sql = format!("SELECT 1 FROM pg_namespace WHERE nspname = '{UPGRADE_SCHEMA}'");
+    has_rows(session, "check for the upgrade's schema", &sql).await
 }
 
 /// Creates the upgrade's objects in a database of the old cluster: a marker table or sequence, which is written to
@@ -61,22 +57,17 @@ pub(crate) async fn prepare(
     new_major: u32,
     feature_level: u64,
 ) -> Result<(), UpgradeError> {
-    let exists = format!(
-        "SELECT 1 FROM pg_namespace WHERE nspname = {}",
-        sql_literal(UPGRADE_SCHEMA)
-    );
     let action = "prepare a database for the upgrade";
-    let found = session.text(action, &exists, SQL_TIMEOUT).await?;
-    if found.is_some() {
+    if has_upgrade_schema(session).await? {
         return Ok(());
     }
     require_replica_identities(session, new_major).await?;
     // The event triggers prevent new publications from here on.
-    let all_tables_publication =
-        query_text(session, action, "SELECT 1 FROM pg_publication WHERE puballtables").await?;
+    let publishes_all_tables =
+        has_rows(session, action, "SELECT 1 FROM pg_publication WHERE puballtables").await?;
     // A `FOR ALL TABLES` publication would include a marker table, so use a sequence if all agents support that.
-    let marker = match all_tables_publication {
-        Some(_) if feature_level >= wal_marker::MIN_FEATURE_LEVEL => MARKER_SEQUENCE.to_owned(),
+    let marker = match publishes_all_tables {
+        true if feature_level >= wal_marker::MIN_FEATURE_LEVEL => MARKER_SEQUENCE.to_owned(),
         _ => format!("{MARKER_TABLE} INSERT INTO {UPGRADE_SCHEMA}.mark VALUES (1, 0), (2, 0);"),
     };
     let sql = format!(
@@ -106,9 +97,9 @@ pub(crate) async fn require_replica_identities(
     {
         let sql = format!(
             "SELECT format('%s in database %I', found, current_database()) FROM ({}) checked (found) LIMIT 1",
-            check.sql.replace("$TO", &new_major.to_string())
+            check.query(new_major)
         );
-        if let Some(table) = query_text(session, "check the replica identities", &sql).await? {
+        if let Some(table) = query_optional::<String>(session, "check the replica identities", &sql).await? {
             return Err(UpgradeError::NoReplicaIdentity {
                 table,
                 hint: check.entry.hint(""),
@@ -183,16 +174,10 @@ impl SchemaCopy<'_> {
         new: Endpoint<'_>,
         database: &Database,
     ) -> Result<(), UpgradeError> {
-        let action = "check for a schema on the new cluster";
         // Stop if an earlier attempt has already copied this database.
-        if has_database(new, &database.name).await? {
+        if database_state(new, &database.name).await? == DatabaseState::Valid {
             let session = new.open(&database.name).await?;
-            let complete = format!(
-                "SELECT 1 FROM pg_namespace WHERE nspname = {}",
-                sql_literal(UPGRADE_SCHEMA)
-            );
-            let complete = session.text(action, &complete, SQL_TIMEOUT).await?;
-            if complete.is_some() {
+            if has_upgrade_schema(&session).await? {
                 return Ok(());
             }
         }
@@ -206,7 +191,8 @@ impl SchemaCopy<'_> {
         self.load_schema(old, new, &database.name, &own_objects).await
     }
 
-    /// Creates `database` if it is missing, and loads its schema, followed by `own_objects`. The roles must exist.
+    /// Creates `database` if it is missing or invalid, and loads its schema, followed by `own_objects`. The roles must
+    /// exist.
     pub async fn load_schema(
         &self,
         old: Endpoint<'_>,
@@ -225,17 +211,20 @@ impl SchemaCopy<'_> {
         let dump = self.dump("pg_dump", &arguments, old, database).await?;
         let (create_database_sql, schema) =
             split_at_connect(&dump).ok_or(UpgradeError::DumpWithoutConnect)?;
-        if !has_database(new, database).await? {
+        let state = database_state(new, database).await?;
+        if state == DatabaseState::Invalid {
+            let session = new.open("postgres").await?;
+            let sql = format!("DROP DATABASE {}", quote_name(database));
+            execute_sql(&session, "drop an invalid database", &sql).await?;
+        }
+        if state != DatabaseState::Valid {
             self.load(new, create_database_sql.to_owned()).await?;
         }
         // Adapt the dump to the new version, and load it together with the upgrade's own objects.
         let sql = "SELECT DISTINCT name FROM pg_available_extension_versions WHERE schema IS NOT NULL";
         let admin_session = new.open("postgres").await?;
         let rows = admin_session.rows("list extensions", sql, SQL_TIMEOUT).await?;
-        let fixed_schema_extensions: Vec<String> = rows
-            .into_iter()
-            .filter_map(|row| row.into_iter().next()?)
-            .collect();
+        let fixed_schema_extensions = rows.values::<String>()?;
         let schema =
             omit_fixed_extension_schemas(&without_upgrade_objects(&schema), &fixed_schema_extensions);
         // The new cluster's agents may already have created the schema `pgctl`.
@@ -309,10 +298,24 @@ fn bytes(script: &str) -> Vec<u8> {
     script.chars().map(|byte| byte as u8).collect()
 }
 
-async fn has_database(server: Endpoint<'_>, name: &str) -> Result<bool, UpgradeError> {
-    let sql = format!("SELECT 1 FROM pg_database WHERE datname = {}", sql_literal(name));
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DatabaseState {
+    Missing,
+    /// Its `DROP DATABASE` was interrupted.
+    Invalid,
+    Valid,
+}
+
+async fn database_state(server: Endpoint<'_>, name: &str) -> Result<DatabaseState, UpgradeError> {
+    let sql = format!(
+        "SELECT {VALID_DATABASE} FROM pg_database WHERE datname = {}",
+        sql_literal(name)
+    );
     let session = server.open("postgres").await?;
-    Ok(query_text(&session, "check for a database", &sql)
-        .await?
-        .is_some())
+    let is_valid = query_optional::<bool>(&session, "check for a database", &sql).await?;
+    Ok(match is_valid {
+        None => DatabaseState::Missing,
+        Some(false) => DatabaseState::Invalid,
+        Some(true) => DatabaseState::Valid,
+    })
 }

@@ -12,9 +12,8 @@ use crate::cutover::database_pair::DatabasePair;
 use crate::error::UpgradeError;
 use crate::executor::UpgradeExecutor;
 use crate::primary::{Primary, query_without_timeout};
-use crate::replication::{
-    ReplicationLink, execute_sql, query_text, slot_name, subscription_column, supports_failover_slots,
-};
+use crate::replication::slots::{is_failover_slot, slots_where};
+use crate::replication::{ReplicationLink, execute_sql, is_subscribed, slot_name, supports_failover_slots};
 use agent_config::HostPort;
 use agent_core::cluster::{Candidates, Replication};
 use agent_ports::wall_time::stamp;
@@ -38,9 +37,7 @@ impl ReplicationLink<'_> {
     pub(super) async fn enable_anchor_failover(&self) -> Result<(), UpgradeError> {
         let name = &self.database.name;
         if !self.from.supports_anchors
-            || subscription_column(&self.to.open(name).await?, "subname")
-                .await?
-                .is_some()
+            || is_subscribed(&self.to.open(name).await?).await?
             || !supports_failover_slots(&self.from.open(name).await?).await?
         {
             return Ok(());
@@ -79,14 +76,13 @@ impl UpgradeExecutor<'_> {
         if waited > COPY_TIMEOUT || standbys.all(is_ready) {
             return Ok(false);
         }
-        let sql = format!(
-            "SELECT 1 FROM pg_replication_slots s \
-             WHERE starts_with(slot_name, '{UPGRADE_SLOT_PREFIX}') AND to_jsonb(s) ->> 'failover' = 'true'"
-        );
         let session = old.open("postgres").await?;
-        Ok(query_text(&session, "check the anchor slots", &sql)
-            .await?
-            .is_some())
+        let slots = slots_where(
+            &session,
+            &format!("starts_with(slot_name, '{UPGRADE_SLOT_PREFIX}')"),
+        )
+        .await?;
+        Ok(slots.iter().any(is_failover_slot))
     }
 }
 

@@ -3,7 +3,7 @@
 use crate::error::UpgradeError;
 use crate::executor::UpgradeExecutor;
 use crate::primary::Primary;
-use crate::replication::{is_published, query_text, schema};
+use crate::replication::{is_published, query_optional, schema};
 use agent_postgres::{Session, UPGRADE_ROLE};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -26,7 +26,7 @@ async fn describe_oldest(session: &Session, condition: &str) -> Result<Option<St
         "SELECT format('waiting for %s in database \"%s\" to end', label, datname) FROM {TRANSACTIONS} \
          WHERE {condition} ORDER BY since LIMIT 1"
     );
-    query_text(session, ACTION, &sql).await
+    query_optional(session, ACTION, &sql).await
 }
 
 /// Returns a status message about a long transaction for which a session or WAL sender of the upgrade waits.
@@ -50,7 +50,7 @@ impl UpgradeExecutor<'_> {
         }
         schema::prepare(session, system_id, self.upgrade.to, self.state.level).await?;
         let sql = format!("SELECT array_agg(id) FROM {TRANSACTIONS} WHERE datname = current_database()");
-        if let Some(ids) = query_text(session, ACTION, &sql).await? {
+        if let Some(ids) = query_optional::<String>(session, ACTION, &sql).await? {
             let begun = Instant::now();
             while let Some(message) = describe_oldest(session, &format!("id = ANY ('{ids}')")).await? {
                 if begun.elapsed() > REPORT_AFTER {

@@ -5,9 +5,12 @@
 //! position that the apply worker must pass. The proof is in "WAL marker" in `docs/safety.md`.
 
 use crate::error::UpgradeError;
-use crate::replication::database::Database;
-use crate::replication::{UPGRADE_OBJECT_NAME, query_text, slot_name, subscription_column};
+use crate::replication::{
+    UPGRADE_OBJECT_NAME, has_rows, is_published, query_rows, slot_name, subscription_column,
+    subscription_query,
+};
 use agent_postgres::Session;
+use pg_client::catalog::Database;
 use pg_formats::Lsn;
 
 /// The feature level (protocol version) from which every agent can continue an upgrade that uses WAL markers.
@@ -17,9 +20,7 @@ const ACTION: &str = "wait for a replication marker";
 /// Whether this database uses WAL markers instead of marker rows.
 pub(crate) async fn is_used(session: &Session) -> Result<bool, UpgradeError> {
     let sql = "SELECT 1 FROM pg_class WHERE oid = 'pgctl_upgrade.mark'::regclass AND relkind = 'S'";
-    Ok(query_text(session, "check the replication marker", sql)
-        .await?
-        .is_some())
+    has_rows(session, "check the replication marker", sql).await
 }
 
 /// The subscription's apply worker, and the highest position among the messages that it has started to process.
@@ -33,14 +34,17 @@ impl Worker {
     /// Reads the worker's state. Returns `None` until a worker has received a message. Parallel apply workers have no
     /// position, and are ignored.
     async fn read(subscriber: &Session) -> Result<Option<Worker>, UpgradeError> {
-        let sql = "(SELECT pid || ' ' || received_lsn FROM pg_stat_subscription \
-                   WHERE subid = pg_subscription.oid AND relid IS NULL AND received_lsn IS NOT NULL)";
-        Ok(subscription_column(subscriber, sql).await?.and_then(|found| {
-            let (pid, received) = found.split_once(' ')?;
-            Some(Worker {
-                pid: pid.parse().ok()?,
-                received: received.parse().ok()?,
-            })
+        let sql = format!(
+            "SELECT pid, received_lsn FROM pg_stat_subscription \
+             WHERE subid = ({}) AND relid IS NULL AND received_lsn IS NOT NULL",
+            subscription_query("oid")
+        );
+        let Some(row) = query_rows(subscriber, ACTION, &sql).await?.optional()? else {
+            return Ok(None);
+        };
+        Ok(Some(Worker {
+            pid: row.get("pid")?,
+            received: row.get("received_lsn")?,
         }))
     }
 }
@@ -75,7 +79,7 @@ impl MarkerWait {
         to: &Session,
         database: &Database,
     ) -> Result<bool, UpgradeError> {
-        let slot = subscription_column(to, "subslotname").await?;
+        let slot = subscription_column::<String>(to, "subslotname").await?;
         let slot = slot.unwrap_or_else(|| slot_name(database));
         let Some(marker) = self.marker else {
             if let Some(before) = Worker::read(to).await? {
@@ -89,7 +93,7 @@ impl MarkerWait {
              WHERE s.slot_name = '{slot}' AND r.sent_lsn > '{}'",
             marker.lsn
         );
-        if query_text(from, ACTION, &sent_sql).await?.is_none() {
+        if !has_rows(from, ACTION, &sent_sql).await? {
             return Ok(false);
         }
         let Some(worker) = Worker::read(to).await? else {
@@ -106,19 +110,20 @@ impl MarkerWait {
 /// Returns the end of the WAL, and commits after it so that the WAL sender has a later position to report.
 async fn write(publisher: &Session, slot: &str) -> Result<Lsn, UpgradeError> {
     // Without the publication, PostgreSQL 18 sends no rows but still reports progress.
-    let published = format!("SELECT 1 FROM pg_publication WHERE pubname = '{UPGRADE_OBJECT_NAME}'");
-    if query_text(publisher, ACTION, &published).await?.is_none() {
+    if !is_published(publisher).await? {
         return Err(UpgradeError::PublicationMissing(UPGRADE_OBJECT_NAME));
     }
     let sql = format!(
-        "SELECT pg_current_wal_insert_lsn(), setval('pgctl_upgrade.mark', 1) FROM pg_replication_slots \
+        "SELECT pg_current_wal_insert_lsn() AS lsn, setval('pgctl_upgrade.mark', 1) FROM pg_replication_slots \
          WHERE slot_name = '{slot}' AND confirmed_flush_lsn <= pg_current_wal_insert_lsn()"
     );
-    let lsn = query_text(publisher, "write a replication marker", &sql).await?;
-    lsn.and_then(|lsn| lsn.parse().ok())
-        .ok_or_else(|| UpgradeError::SlotMissingOrAhead {
-            slot: slot.to_owned(),
-        })
+    let row = query_rows(publisher, "write a replication marker", &sql)
+        .await?
+        .optional()?;
+    let row = row.ok_or_else(|| UpgradeError::SlotMissingOrAhead {
+        slot: slot.to_owned(),
+    })?;
+    Ok(row.get("lsn")?)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use super::Difference;
 use crate::error::UpgradeError;
-use crate::primary::{query_pairs, query_without_timeout};
+use crate::primary::{query_map, query_without_timeout};
 use agent_core::cluster::ARCHIVE_PARAMETERS;
 use agent_postgres::{LOGIN_BLOCK_FILE, PREVIEW_MARK, Session};
 use std::collections::BTreeMap;
@@ -46,14 +46,14 @@ const MANAGED_PARAMETERS: [&str; 30] = [
 /// Selects the last configured value of each parameter. Paths next to the data directory and the archive helper's
 /// socket differ by design, so they are normalized. The settings that stop jobs and logins on a server without clients
 /// are ignored.
-const CONFIGURED_VALUES_SQL: &str = "SELECT DISTINCT ON (lower(name)) lower(name), \
+const CONFIGURED_VALUES_SQL: &str = "SELECT DISTINCT ON (lower(name)) lower(name) AS parameter, \
     CASE WHEN name = 'archive_command' AND setting LIKE '%pgctl-wal%' THEN 'pgctl-wal' \
     WHEN starts_with(setting, own || '/') THEN substr(setting, length(own) + 2) \
-    WHEN starts_with(setting, own || '.') THEN '$PGDATA' || substr(setting, length(own) + 1) ELSE setting END \
+    WHEN starts_with(setting, own || '.') THEN '$PGDATA' || substr(setting, length(own) + 1) ELSE setting END AS value \
     FROM pg_file_settings, current_setting('data_directory') own \
     WHERE name IS NOT NULL AND sourcefile NOT LIKE '%/pgctl.clients.conf' \
     AND sourcefile NOT LIKE '%/$LOGIN_BLOCK_FILE' ORDER BY lower(name), seqno DESC";
-const PENDING_RESTART_SQL: &str = "SELECT lower(name), pending_restart FROM pg_settings";
+const PENDING_RESTART_SQL: &str = "SELECT lower(name) AS parameter, pending_restart FROM pg_settings";
 
 /// Returns a query for the entries of the file that `setting` names, without comments, extra whitespace, and the lines
 /// that end with `PREVIEW_MARK`.
@@ -67,8 +67,13 @@ fn entries_query(setting: &str) -> String {
 
 pub(super) async fn compare(from: &Session, to: &Session) -> Result<Vec<Difference>, UpgradeError> {
     let sql = CONFIGURED_VALUES_SQL.replace("$LOGIN_BLOCK_FILE", LOGIN_BLOCK_FILE);
-    let (source, target) = tokio::try_join!(query_pairs(from, &sql), query_pairs(to, &sql))?;
-    let mut differences = compare_settings(&source, &target, &query_pairs(to, PENDING_RESTART_SQL).await?);
+    let (source, target) = tokio::try_join!(
+        query_map::<String, String>(from, &sql, "parameter", "value"),
+        query_map::<String, String>(to, &sql, "parameter", "value")
+    )?;
+    let pending_restart =
+        query_map::<String, bool>(to, PENDING_RESTART_SQL, "parameter", "pending_restart").await?;
+    let mut differences = compare_settings(&source, &target, &pending_restart);
     for (setting, file) in [("hba_file", "pg_hba.conf"), ("ident_file", "pg_ident.conf")] {
         let sql = entries_query(setting);
         if query_without_timeout(from, &sql).await? != query_without_timeout(to, &sql).await? {
@@ -78,11 +83,9 @@ pub(super) async fn compare(from: &Session, to: &Session) -> Result<Vec<Differen
     }
     // Also report an entry of `pg_hba.conf` that the target's version cannot parse.
     let rejected = "SELECT error FROM pg_hba_file_rules WHERE error IS NOT NULL AND type IS NULL LIMIT 1";
-    for error in query_without_timeout(to, rejected)
+    if let Some(error) = query_without_timeout(to, rejected)
         .await?
-        .into_iter()
-        .flatten()
-        .flatten()
+        .optional_value::<String>()?
     {
         let detail = format!("is rejected by the other version: {error}");
         differences.push(Difference::new("file:pg_hba.conf", detail));
@@ -90,25 +93,25 @@ pub(super) async fn compare(from: &Session, to: &Session) -> Result<Vec<Differen
     Ok(differences)
 }
 
-/// Compares the configured values. `pending_restart` has each parameter that the target knows, with `t` if a change of
-/// it waits for a restart.
+/// Compares the configured values. `pending_restart` has each parameter that the target knows, and whether a change
+/// of it waits for a restart.
 fn compare_settings(
     source: &BTreeMap<String, String>,
     target: &BTreeMap<String, String>,
-    pending_restart: &BTreeMap<String, String>,
+    pending_restart: &BTreeMap<String, bool>,
 ) -> Vec<Difference> {
     let mut differences = Vec::new();
     for (name, source_value) in source
         .iter()
         .filter(|(name, _)| !MANAGED_PARAMETERS.contains(&name.as_str()))
     {
-        let detail = match (target.get(name), pending_restart.get(name).map(String::as_str)) {
+        let detail = match (target.get(name), pending_restart.get(name).copied()) {
             // The target's version lacks this parameter, which `losses::by_new_version` reports.
             // A name with a dot is a custom one, which any version accepts.
             (_, None) if !name.contains('.') => {
                 continue;
             }
-            (Some(target_value), Some("t")) if target_value == source_value => {
+            (Some(target_value), Some(true)) if target_value == source_value => {
                 "needs a restart of the other cluster".to_owned()
             }
             (Some(target_value), _) if target_value == source_value => continue,
@@ -146,15 +149,14 @@ mod tests {
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
                 .collect()
         };
-        // The arguments are the source's values, the target's values, and the target's `pending_restart` flags.
+        let known = "work_mem timezone port shared_buffers io_method archive_mode archive_command".split(' ');
+        let pending_restart = known.map(|name| (name.to_owned(), name == "shared_buffers"));
         let differences = compare_settings(
             &map(
                 "work_mem=7MB timezone=UTC port=1 shared_buffers=1GB removed=1 app.mode=a archive_mode=on archive_command=old",
             ),
             &map("work_mem=4MB timezone=UTC port=2 shared_buffers=1GB io_method=sync archive_command=new"),
-            &map(
-                "work_mem=f timezone=f port=f shared_buffers=t io_method=f archive_mode=f archive_command=f",
-            ),
+            &pending_restart.collect(),
         );
         let names: Vec<_> = differences.iter().map(|it| it.name.as_str()).collect();
         assert_eq!(

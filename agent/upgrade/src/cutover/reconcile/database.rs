@@ -6,7 +6,7 @@ use super::{Difference, Direction, large_objects, query_differences};
 use crate::cutover::database_pair::CATCH_UP_TIMEOUT;
 use crate::cutover::extension_rows::{ExtensionRows, undeclared_tables};
 use crate::error::UpgradeError;
-use crate::primary::{query_value, query_without_timeout};
+use crate::primary::query_without_timeout;
 use crate::replication::marker::{MarkerKind, wait_for_marker};
 use crate::replication::{ReplicationLink, UPGRADE_OBJECT_NAME, unpublished_tables};
 use agent_postgres::{Session, sql_literal};
@@ -16,14 +16,15 @@ pub(super) const OBJECTS: &str = include_str!("objects.sql");
 
 /// Selects the name and detail of each object whose changes a cutover would lose or duplicate.
 pub(super) const NOT_REPLICATED: &str = "SET LOCAL search_path = pg_catalog; \
-    SELECT 'unlogged-table:' || oid::regclass, 'has rows, which are not replicated' FROM pg_class \
+    SELECT 'unlogged-table:' || oid::regclass AS name, 'has rows, which are not replicated' AS detail FROM pg_class \
     WHERE relkind = 'r' AND relpersistence = 'u' AND pg_relation_size(oid) > 0 \
     UNION ALL SELECT 'enabled-subscription:' || subname, 'would keep writing to the cluster that loses the clients; disable it' \
     FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
     WHERE d.datname = current_database() AND subname <> 'pgctl_upgrade' AND subenabled";
 /// Like `NOT_REPLICATED`, for the objects that are checked only before a cutover.
 const ONLY_ON_THE_OLD_CLUSTER: &str = "SET LOCAL search_path = pg_catalog; \
-    SELECT 'subscription:' || subname, 'is not copied' FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
+    SELECT 'subscription:' || subname AS name, 'is not copied' AS detail \
+    FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
     WHERE d.datname = current_database() AND subname <> 'pgctl_upgrade' \
     UNION ALL SELECT format('replica-trigger:%I on %s', tgname, tgrelid::regclass), \
     'has fired again for replicated rows; check the tables that it writes with `pgctl upgrade compare`' \
@@ -63,7 +64,7 @@ pub(super) async fn privileges_version(session: &Session) -> Result<String, Upgr
         "SET LOCAL search_path = pg_catalog; SELECT concat(sum(hashtextextended(list, 0))) FROM ({}) t (list)",
         lists.join(" UNION ALL ")
     );
-    query_value(session, &sql).await
+    Ok(query_without_timeout(session, &sql).await?.value()?)
 }
 
 /// Copies owners, privileges and comments, and returns the objects that still differ.
@@ -140,12 +141,9 @@ async fn refresh_materialized_views(
     from: &Session,
     to: &Session,
 ) -> Result<Vec<Difference>, UpgradeError> {
-    let views: Vec<String> = query_without_timeout(from, MATERIALIZED_VIEWS)
+    let views = query_without_timeout(from, MATERIALIZED_VIEWS)
         .await?
-        .into_iter()
-        .flatten()
-        .flatten()
-        .collect();
+        .values::<String>()?;
     if !views.is_empty() {
         // Catch up first, so that no refreshed view is older than it is on the source.
         wait_for_marker(from, to, link.database, MarkerKind::Cutover, CATCH_UP_TIMEOUT).await?;
@@ -176,20 +174,12 @@ async fn copy_ledger(from: &Session, to: &Session) -> Result<Vec<Difference>, Up
     let tables = "SELECT 'pgctl.' || relname FROM pg_catalog.pg_class WHERE relnamespace = to_regnamespace('pgctl') \
                   AND relkind = 'r' AND relname IN ('rollout_steps', 'versions')";
     let mut differences = Vec::new();
-    for table in query_without_timeout(from, tables)
-        .await?
-        .into_iter()
-        .flatten()
-        .flatten()
-    {
-        let rows = query_value(
-            from,
-            &format!("SELECT coalesce(json_agg(t), '[]') FROM {table} t"),
-        )
-        .await?;
+    for table in query_without_timeout(from, tables).await?.values::<String>()? {
+        let read = format!("SELECT coalesce(json_agg(t), '[]') FROM {table} t");
+        let rows: String = query_without_timeout(from, &read).await?.value()?;
         // A schema change that the upgrade has refused leaves empty tables on one cluster only.
         let exists = format!("SELECT to_regclass('{table}') IS NOT NULL");
-        if rows == "[]" && query_value(to, &exists).await? != "t" {
+        if rows == "[]" && !query_without_timeout(to, &exists).await?.value::<bool>()? {
             continue;
         }
         let write = format!(

@@ -1,19 +1,20 @@
 -- The objects that all databases share. $TARGET is the major version of the server that receives the statements.
+-- The caller also replaces the condition for a valid database.
 -- Columns: rank, name, definition, the statement that establishes the item, and the one that removes it.
 SET LOCAL search_path = pg_catalog; SET LOCAL timezone = 'UTC'; SET LOCAL datestyle = 'ISO, YMD';
 WITH roles AS (
     -- Each cluster's agents have their own passwords.
     SELECT * FROM pg_authid WHERE rolname !~ '^pg_' AND rolname NOT IN ('pgctl_replication', 'pgctl_rewind', 'pgctl_upgrade')
 ), databases AS (
-    SELECT * FROM pg_database WHERE datname <> 'template0'
+    SELECT * FROM pg_database WHERE datname <> 'template0' AND $VALID_DATABASE
 ), acls (object, owner, acl, kind) AS (
     SELECT format('DATABASE %I', datname), datdba, coalesce(datacl, acldefault('d', datdba)), 'd'::"char" FROM databases
     UNION ALL SELECT format('TABLESPACE %I', spcname), spcowner, spcacl, 't' FROM pg_tablespace WHERE spcacl IS NOT NULL
 )
-SELECT 1, 'role:' || rolname, attributes,
+SELECT 1 AS rank, 'role:' || rolname AS name, attributes AS definition,
     format('DO %L; ALTER ROLE %I %s', format('BEGIN CREATE ROLE %I; EXCEPTION WHEN duplicate_object THEN END', rolname),
-        rolname, attributes),
-    format('DROP ROLE %I', rolname)
+        rolname, attributes) AS establish,
+    format('DROP ROLE %I', rolname) AS remove
 FROM roles, format('%sSUPERUSER %sINHERIT %sCREATEROLE %sCREATEDB %sLOGIN %sREPLICATION %sBYPASSRLS CONNECTION LIMIT %s PASSWORD %L',
     CASE WHEN NOT rolsuper THEN 'NO' END, CASE WHEN NOT rolinherit THEN 'NO' END, CASE WHEN NOT rolcreaterole THEN 'NO' END,
     CASE WHEN NOT rolcreatedb THEN 'NO' END, CASE WHEN NOT rolcanlogin THEN 'NO' END,
@@ -82,7 +83,7 @@ FROM pg_db_role_setting s LEFT JOIN pg_database d ON d.oid = s.setdatabase LEFT 
                     quote_literal(''))
                 FROM regexp_matches(value, '"((?:[^"]|"")*)"|([^", ]+)', 'g') WITH ORDINALITY items (item, n))
             ELSE quote_literal(value) END AS literal) parts
-WHERE s.setrole = 0 OR r.oid IS NOT NULL
+WHERE (s.setrole = 0 OR r.oid IS NOT NULL) AND (s.setdatabase = 0 OR $VALID_DATABASE)
 UNION ALL
 SELECT 3, 'comment:' || lower(object), md5(description), format('COMMENT ON %s IS %L', object, description),
     format('COMMENT ON %s IS NULL', object)

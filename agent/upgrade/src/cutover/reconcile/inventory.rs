@@ -7,6 +7,7 @@ use super::Difference;
 use crate::error::UpgradeError;
 use crate::primary::query_without_timeout;
 use agent_postgres::Session;
+use pg_client::{Row, RowError};
 use std::collections::BTreeMap;
 
 const MAX_PASSES: usize = 8;
@@ -15,13 +16,24 @@ const MAX_PASSES: usize = 8;
 #[derive(Clone, Default, PartialEq, Eq)]
 struct Item {
     /// An item can depend on those of lower ranks.
-    rank: u8,
+    rank: i16,
     /// `None` exempts the name from the comparison.
     definition: Option<String>,
     /// The statement that creates the item, or gives it this definition.
     establish: Option<String>,
     /// The statement that removes the item.
     remove: Option<String>,
+}
+
+impl Item {
+    fn from_row(row: &Row) -> Result<Item, RowError> {
+        Ok(Item {
+            rank: row.get("rank")?,
+            definition: row.get("definition")?,
+            establish: row.get("establish")?,
+            remove: row.get("remove")?,
+        })
+    }
 }
 
 /// The items of one server, by name.
@@ -47,8 +59,8 @@ impl Mismatch<'_> {
     /// objects have a new owner.
     fn order(&self) -> (bool, i16) {
         match (self.source, self.target) {
-            (Some(wanted), _) => (false, i16::from(wanted.rank)),
-            (None, surplus) => (true, surplus.map_or(0, |item| -i16::from(item.rank))),
+            (Some(wanted), _) => (false, wanted.rank),
+            (None, surplus) => (true, surplus.map_or(0, |item| -item.rank)),
         }
     }
 
@@ -63,24 +75,11 @@ impl Mismatch<'_> {
 
 impl Inventory {
     pub async fn read(session: &Session, sql: &str) -> Result<Inventory, UpgradeError> {
-        let parsed_item = |row: Vec<Option<String>>| {
-            let [rank, name, definition, establish, remove] = <[_; 5]>::try_from(row).ok()?;
-            let parsed_item = Item {
-                rank: rank?.parse().ok()?,
-                definition,
-                establish,
-                remove,
-            };
-            Some((name?, parsed_item))
-        };
-        let items: Option<_> = query_without_timeout(session, sql)
-            .await?
-            .into_iter()
-            .map(parsed_item)
-            .collect();
-        items
-            .map(Inventory)
-            .ok_or(UpgradeError::UnexpectedRows("read the system catalogs"))
+        let mut items = BTreeMap::new();
+        for row in query_without_timeout(session, sql).await? {
+            items.insert(row.get::<String>("name")?, Item::from_row(&row)?);
+        }
+        Ok(Inventory(items))
     }
 
     /// Keeps the target's items whose names begin with `prefix`, even if this inventory lacks them.
@@ -158,8 +157,8 @@ mod tests {
     use super::*;
 
     /// Builds an inventory from (rank, name, definition). The statements of an item are `+name` and `-name`.
-    fn inventory(items: &[(u8, &str, Option<&str>)]) -> Inventory {
-        let item = |&(rank, name, definition): &(u8, &str, Option<&str>)| {
+    fn inventory(items: &[(i16, &str, Option<&str>)]) -> Inventory {
+        let item = |&(rank, name, definition): &(i16, &str, Option<&str>)| {
             let item = Item {
                 rank,
                 definition: definition.map(str::to_owned),

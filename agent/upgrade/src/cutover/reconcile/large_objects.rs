@@ -3,11 +3,10 @@
 use super::Difference;
 use super::inventory::Inventory;
 use crate::error::UpgradeError;
-use crate::primary::{query_pairs, query_value, query_without_timeout};
+use crate::primary::{query_map, query_without_timeout};
 use agent_postgres::Session;
+use std::collections::BTreeMap;
 
-const CONTENTS: &str =
-    "SELECT oid, pg_catalog.md5(pg_catalog.lo_get(oid)) FROM pg_catalog.pg_largeobject_metadata";
 const PROPERTIES: &str = include_str!("large_objects.sql");
 const CHUNK_BYTES: usize = 1 << 20;
 
@@ -16,13 +15,19 @@ pub(super) async fn version(session: &Session) -> Result<String, UpgradeError> {
     let sql = "SET LOCAL search_path = pg_catalog; \
         SELECT concat(count(*), ' ', sum(hashtextextended(concat(tableoid, xmin, ctid), 0))) FROM \
         (SELECT tableoid, xmin, ctid FROM pg_largeobject UNION ALL SELECT tableoid, xmin, ctid FROM pg_largeobject_metadata) t";
-    query_value(session, sql).await
+    Ok(query_without_timeout(session, sql).await?.value()?)
+}
+
+/// Returns the checksum of each large object's contents, by OID.
+async fn checksums(session: &Session) -> Result<BTreeMap<u32, String>, UpgradeError> {
+    let sql = "SELECT oid, pg_catalog.md5(pg_catalog.lo_get(oid)) AS checksum FROM pg_catalog.pg_largeobject_metadata";
+    query_map(session, sql, "oid", "checksum").await
 }
 
 /// Makes the large objects of `to` equal to those of `from`: first their contents, compared by checksum, and then their
 /// other properties. Returns the differences that remain.
 pub(super) async fn synchronize(from: &Session, to: &Session) -> Result<Vec<Difference>, UpgradeError> {
-    let (wanted, present) = tokio::try_join!(query_pairs(from, CONTENTS), query_pairs(to, CONTENTS))?;
+    let (wanted, present) = tokio::try_join!(checksums(from), checksums(to))?;
     if wanted.is_empty() && present.is_empty() {
         return Ok(Vec::new());
     }
@@ -36,7 +41,7 @@ pub(super) async fn synchronize(from: &Session, to: &Session) -> Result<Vec<Diff
         .iter()
         .filter(|(oid, hash)| present.get(*oid) != Some(hash))
     {
-        copy(from, to, oid).await?;
+        copy(from, to, *oid).await?;
     }
     Inventory::read(from, PROPERTIES)
         .await?
@@ -46,12 +51,12 @@ pub(super) async fn synchronize(from: &Session, to: &Session) -> Result<Vec<Diff
 
 /// Copies one large object. A copy that overlaps a write is repeated while clients are paused, because the [`version`]
 /// has changed.
-async fn copy(from: &Session, to: &Session, oid: &str) -> Result<(), UpgradeError> {
+async fn copy(from: &Session, to: &Session, oid: u32) -> Result<(), UpgradeError> {
     let mut create = format!("SELECT pg_catalog.lo_create({oid});");
     for offset in (0..).step_by(CHUNK_BYTES) {
         let read =
             format!("SELECT pg_catalog.encode(pg_catalog.lo_get({oid}, {offset}, {CHUNK_BYTES}), 'hex')");
-        let hex = query_value(from, &read).await?;
+        let hex: String = query_without_timeout(from, &read).await?.value()?;
         let create = std::mem::take(&mut create);
         let write =
             format!("{create} SELECT pg_catalog.lo_put({oid}, {offset}, pg_catalog.decode('{hex}', 'hex'))");

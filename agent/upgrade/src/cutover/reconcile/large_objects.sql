@@ -1,6 +1,7 @@
 -- The owners, privileges and comments of large objects. The columns are those of globals.sql.
 SET LOCAL search_path = pg_catalog;
-SELECT 1, 'owner:large object ' || oid, lomowner::regrole::text, format('ALTER LARGE OBJECT %s OWNER TO %s', oid, lomowner::regrole), NULL
+SELECT 1 AS rank, 'owner:large object ' || oid AS name, lomowner::regrole::text AS definition,
+    format('ALTER LARGE OBJECT %s OWNER TO %s', oid, lomowner::regrole) AS establish, NULL AS remove
 FROM pg_largeobject_metadata
 UNION ALL
 -- objects.sql explains the owner's and the delegated privileges.

@@ -25,14 +25,14 @@ use crate::error::UpgradeError;
 use crate::executor::UpgradeExecutor;
 use crate::find_bin_dir;
 use crate::plan::login_block;
-use crate::primary::{Primary, query_pairs};
+use crate::primary::{Primary, query_map};
 use crate::replication::ReplicationLink;
-use crate::replication::database::Database;
 use crate::replication::schema::SchemaCopy;
 use agent_core::cluster::{UPGRADE_OPTIONS_LEVEL, Upgrade};
 use agent_postgres::Session;
 use futures::future::try_join_all;
 use inventory::Inventory;
+use pg_client::catalog::{Database, VALID_DATABASE};
 use std::time::{Duration, Instant};
 
 /// How long the agents get to apply a recent change of the configuration.
@@ -49,6 +49,7 @@ pub(crate) const SUBSCRIBER_LIMITS: &str = "SELECT name, coalesce(( \
       FROM pg_catalog.pg_subscription WHERE subslotname IS NOT NULL AND name = 'max_logical_replication_workers' \
         AND setting = '0' AND current_setting('dynamic_library_path') LIKE '%pgctl-restored-copy%' HAVING count(*) > 0), \
       format('is %s, but reverse replication needs %s; run \"pgctl config set postgres.%s=%2$s\"', setting, needed, name)) \
+      AS detail \
     FROM pg_catalog.pg_settings, LATERAL (SELECT $DATABASES + (name = 'max_worker_processes')::int + \
       (SELECT count(*) FROM pg_catalog.pg_subscription WHERE subname <> 'pgctl_upgrade') AS needed) n \
     WHERE CASE WHEN name IN ('max_logical_replication_workers', 'max_worker_processes', 'max_replication_slots', \
@@ -93,9 +94,11 @@ impl std::fmt::Display for Difference {
     }
 }
 
-/// Runs a query that selects the name and detail of each difference.
+/// Runs a query that selects the `name` and `detail` of each difference. Returns them by name, once each.
 pub(crate) async fn query_differences(session: &Session, sql: &str) -> Result<Vec<Difference>, UpgradeError> {
-    let rows = query_pairs(session, sql).await?.into_iter();
+    let rows = query_map::<String, String>(session, sql, "name", "detail")
+        .await?
+        .into_iter();
     Ok(rows.map(|(name, detail)| Difference::new(name, detail)).collect())
 }
 
@@ -200,7 +203,9 @@ impl UpgradeGate<'_> {
         }
         // The source becomes a subscriber once replication is reversed, so check that its limits allow that.
         let limits = SUBSCRIBER_LIMITS.replace("$DATABASES", &self.databases.len().to_string());
-        let too_low = query_pairs(&from, &limits).await?.into_iter();
+        let too_low = query_map::<String, String>(&from, &limits, "name", "detail")
+            .await?
+            .into_iter();
         all_differences.extend(
             too_low.map(|(name, detail)| Difference::new(format!("reverse-replication:{name}"), detail)),
         );
@@ -292,7 +297,9 @@ impl UpgradeGate<'_> {
             // The local server is the old one. Its `server_version_num` is, for example, 160004 for version 16.4.
             Direction::Rollback => self.executor.server.version_num() / 10_000,
         };
-        include_str!("globals.sql").replace("$TARGET", &target_major.to_string())
+        include_str!("globals.sql")
+            .replace("$TARGET", &target_major.to_string())
+            .replace("$VALID_DATABASE", VALID_DATABASE)
     }
 
     async fn read_globals(&self, session: &Session) -> Result<Inventory, UpgradeError> {

@@ -103,4 +103,4 @@ WITH candidates (classid, objid, relid, owner, acl, definition) AS (
     FROM pg_default_acl, aclexplode(defaclacl), coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') role
     WHERE privilege_type <> 'MAINTAIN' AND grantee <> defaclrole
 )
-SELECT rank, name, CASE WHEN NOT exempt THEN definition END, establish, remove FROM items
+SELECT rank, name, CASE WHEN NOT exempt THEN definition END AS definition, establish, remove FROM items

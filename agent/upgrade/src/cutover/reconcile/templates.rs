@@ -6,14 +6,23 @@ use super::inventory::Inventory;
 use super::{Difference, Direction};
 use crate::endpoint::Endpoint;
 use crate::error::UpgradeError;
-use crate::primary::{query_pairs, query_without_timeout};
+use crate::primary::{query_map, query_without_timeout};
 use crate::replication::schema::SchemaCopy;
-use agent_postgres::quote_name;
+use agent_postgres::{Session, quote_name};
+use pg_client::catalog::VALID_DATABASE;
+use std::collections::BTreeMap;
 
 /// The size limit of a template database, because its dump is held in memory.
 pub(crate) const MAX_TEMPLATE_BYTES: u64 = 128 << 20;
-const TEMPLATES: &str = "SELECT datname, pg_catalog.pg_database_size(oid) FROM pg_catalog.pg_database \
-                         WHERE datistemplate AND datallowconn AND datname <> 'template0'";
+
+/// Returns the size of each template database that allows connections, by name.
+async fn templates(session: &Session) -> Result<BTreeMap<String, u64>, UpgradeError> {
+    let sql = format!(
+        "SELECT datname, pg_catalog.pg_database_size(oid) AS bytes FROM pg_catalog.pg_database \
+         WHERE datistemplate AND datallowconn AND datname <> 'template0' AND {VALID_DATABASE}"
+    );
+    query_map(session, &sql, "datname", "bytes").await
+}
 
 /// At a cutover, copies each template database that has tables or sequences, or differs on the target. At a
 /// rollback, only compares them. Returns the differences that remain.
@@ -24,7 +33,7 @@ pub(crate) async fn check_templates(
     programs: &SchemaCopy<'_>,
 ) -> Result<Vec<Difference>, UpgradeError> {
     let mut remaining = Vec::new();
-    for (name, bytes) in query_pairs(&from.open("postgres").await?, TEMPLATES).await? {
+    for (name, bytes) in templates(&from.open("postgres").await?).await? {
         let source = from.open(&name).await?;
         let source_inventory = Inventory::read(&source, OBJECTS).await?;
         // OIDs from 16384 upward belong to user objects.
@@ -45,12 +54,10 @@ pub(crate) async fn check_templates(
                 remaining.extend(differences.into_iter().flatten().map(|it| it.in_database(&name)));
                 continue;
             }
-            _ if bytes.parse().is_ok_and(|bytes: u64| bytes <= MAX_TEMPLATE_BYTES) => {
-                match copy_template(from, to, programs, &name).await {
-                    Ok(()) => continue,
-                    Err(detail) => format!("could not be copied: {detail}"),
-                }
-            }
+            _ if bytes <= MAX_TEMPLATE_BYTES => match copy_template(from, to, programs, &name).await {
+                Ok(()) => continue,
+                Err(detail) => format!("could not be copied: {detail}"),
+            },
             _ => "is too large to copy; set IS_TEMPLATE to false to replicate it".to_owned(),
         };
         remaining.push(Difference::new(format!("template:{name}"), detail));
@@ -69,7 +76,7 @@ async fn copy_template(
     let target = to.open("postgres").await?;
     let quoted = quote_name(name);
     // PostgreSQL refuses to drop a database that is marked as a template.
-    if query_pairs(&target, TEMPLATES).await?.contains_key(name) {
+    if templates(&target).await?.contains_key(name) {
         query_without_timeout(&target, &format!("ALTER DATABASE {quoted} IS_TEMPLATE false")).await?;
     }
     query_without_timeout(&target, &format!("DROP DATABASE IF EXISTS {quoted}")).await?;

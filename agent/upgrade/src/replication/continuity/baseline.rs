@@ -5,9 +5,10 @@ use super::ACTION;
 use super::decide::Kept;
 use crate::error::UpgradeError;
 use crate::primary::Primary;
-use crate::replication::{execute_sql, query_text, wal_marker};
+use crate::replication::{execute_sql, query_optional, query_value, wal_marker};
 use agent_core::time::WallTime;
 use agent_postgres::{Session, sql_literal};
+use pg_formats::Lsn;
 use serde::Deserialize;
 
 #[derive(Deserialize)]
@@ -20,7 +21,7 @@ struct Baseline {
 impl Baseline {
     async fn read(session: &Session) -> Result<Option<Baseline>, UpgradeError> {
         let sql = "SELECT obj_description('pgctl_upgrade.mark'::regclass, 'pg_class')";
-        let comment = query_text(session, ACTION, sql).await?;
+        let comment = query_optional::<String>(session, ACTION, sql).await?;
         Ok(comment.and_then(|it| serde_json::from_str(&it).ok()))
     }
 }
@@ -36,14 +37,13 @@ pub(crate) fn lost_commits_since(publisher: &Primary, since: WallTime) -> bool {
 
 /// Returns the server's current timeline, which is the first eight hexadecimal digits of its WAL file name.
 async fn timeline(session: &Session) -> Result<u32, UpgradeError> {
-    let hex = query_text(
+    let hex: String = query_value(
         session,
         ACTION,
         "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)",
     )
     .await?;
-    hex.and_then(|hex| u32::from_str_radix(&hex, 16).ok())
-        .ok_or(UpgradeError::UnexpectedRows("read the subscriber's timeline"))
+    u32::from_str_radix(&hex, 16).map_err(|_| UpgradeError::UnexpectedRows("read the subscriber's timeline"))
 }
 
 /// Records that the server of `session` has no gap. This always commits synchronously, which also makes all earlier
@@ -54,23 +54,23 @@ pub(crate) async fn record_baseline(session: &Session) -> Result<(), UpgradeErro
 
 /// Like [`record_baseline`], and also records that reverse replication starts at the current end of WAL.
 pub(crate) async fn record_reverse_start(session: &Session) -> Result<(), UpgradeError> {
-    let start = query_text(session, ACTION, "SELECT pg_current_wal_insert_lsn()").await?;
-    record(session, start).await
+    let start: Lsn = query_value(session, ACTION, "SELECT pg_current_wal_insert_lsn()").await?;
+    record(session, Some(start)).await
 }
 
 /// Returns where a new subscription to `slot` starts. After a failover of the publisher, a failover slot can be older
 /// than the cutover, and would send the subscriber's own rows back to it.
-pub(crate) async fn reverse_start(publisher: &Session, slot: &str) -> Result<Option<String>, UpgradeError> {
+pub(crate) async fn reverse_start(publisher: &Session, slot: &str) -> Result<Option<Lsn>, UpgradeError> {
     let recorded = Baseline::read(publisher).await?.and_then(|it| it.start);
     let sql = format!(
         "SELECT greatest(confirmed_flush_lsn, CASE WHEN to_jsonb(s) ->> 'failover' = 'true' THEN {}::pg_lsn END) \
          FROM pg_replication_slots s WHERE slot_name = '{slot}'",
         recorded.map_or_else(|| "NULL".to_owned(), |lsn| sql_literal(&lsn))
     );
-    query_text(publisher, ACTION, &sql).await
+    query_optional(publisher, ACTION, &sql).await
 }
 
-async fn record(session: &Session, start: Option<String>) -> Result<(), UpgradeError> {
+async fn record(session: &Session, start: Option<Lsn>) -> Result<(), UpgradeError> {
     let (timeline, has_wal_marker) = tokio::try_join!(timeline(session), wal_marker::is_used(session))?;
     // pgctl 0.3.0 requires `commits`.
     let json = serde_json::json!({ "timeline": timeline, "commits": "asynchronous", "start": start });

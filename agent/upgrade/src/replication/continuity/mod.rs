@@ -11,14 +11,16 @@ pub(super) mod password_file;
 
 pub(crate) use baseline::{lost_commits_since, record_baseline, record_reverse_start, reverse_start};
 
-use super::database::Database;
+use super::slots::{find_slot, is_failover_slot};
 use super::{
-    ReplicationLink, SQL_TIMEOUT, UPGRADE_OBJECT_NAME, drop_slots_where, execute_sql, query_text, slot_name,
+    ReplicationLink, SQL_TIMEOUT, UPGRADE_OBJECT_NAME, drop_slots_where, execute_sql, query_value, slot_name,
     subscription_column,
 };
 use crate::error::{Gap, UpgradeError};
 use agent_postgres::{Session, UPGRADE_STREAM_SLOT_PREFIX, sql_literal};
 use decide::{Action, Subscription, decide};
+use pg_client::catalog::Database;
+use pg_formats::Lsn;
 use std::time::{Duration, Instant};
 
 /// The feature level from which every agent can continue an anchored subscription.
@@ -44,10 +46,10 @@ pub(super) fn unused_stream_slot_name(database: &Database) -> String {
 /// Returns the options for how a subscription commits. PostgreSQL 18 defaults to parallel apply workers, which the
 /// proof of the WAL marker excludes.
 pub(super) async fn commit_options(subscriber: &Session) -> Result<&'static str, UpgradeError> {
-    let sql = "SELECT 1 WHERE current_setting('server_version_num')::int >= 180000";
-    Ok(match query_text(subscriber, ACTION, sql).await? {
-        Some(_) => "synchronous_commit = off, streaming = off",
-        None => "synchronous_commit = off",
+    let sql = "SELECT current_setting('server_version_num')::int >= 180000";
+    Ok(match query_value::<bool>(subscriber, ACTION, sql).await? {
+        true => "synchronous_commit = off, streaming = off",
+        false => "synchronous_commit = off",
     })
 }
 
@@ -68,12 +70,9 @@ async fn assigned_stream_slot(subscriber: &Session) -> Result<Option<String>, Up
 }
 
 /// Returns the confirmed position of `slot`, or `None` if it is missing or invalidated.
-async fn confirmed_lsn(publisher: &Session, slot: &str) -> Result<Option<String>, UpgradeError> {
-    let sql = format!(
-        "SELECT confirmed_flush_lsn FROM pg_replication_slots \
-         WHERE slot_name = '{slot}' AND wal_status IS DISTINCT FROM 'lost'"
-    );
-    query_text(publisher, ACTION, &sql).await
+async fn confirmed_lsn(publisher: &Session, slot: &str) -> Result<Option<Lsn>, UpgradeError> {
+    let usable = find_slot(publisher, slot).await?.filter(|slot| !slot.is_lost());
+    Ok(usable.and_then(|slot| slot.logical?.confirmed_flush_lsn))
 }
 
 impl ReplicationLink<'_> {
@@ -93,7 +92,7 @@ impl ReplicationLink<'_> {
             Action::AdvanceAnchor => self.advance_anchor(&from, &to).await?,
         }
         // pgctl 0.3.0 makes subscriptions synchronous, which cannot keep up with every load.
-        if subscription_column(&to, "subsynccommit")
+        if subscription_column::<String>(&to, "subsynccommit")
             .await?
             .is_some_and(|mode| mode != "off")
         {
@@ -114,7 +113,7 @@ impl ReplicationLink<'_> {
     /// Makes the subscription, if there is one, stream from the addresses of `self.from`.
     pub async fn route(&self) -> Result<(), UpgradeError> {
         let to = self.to.open(&self.database.name).await?;
-        let Some(current) = subscription_column(&to, "subconninfo").await? else {
+        let Some(current) = subscription_column::<String>(&to, "subconninfo").await? else {
             return Ok(());
         };
         if let Some(gap) = self.maintain().await? {
@@ -137,9 +136,9 @@ impl ReplicationLink<'_> {
                 has_password: password_file::exists(to).await?,
                 has_stream_slot: confirmed_lsn(from, &slot).await?.is_some(),
             },
-            None => match subscription_column(to, synchronized).await? {
+            None => match subscription_column::<bool>(to, synchronized).await? {
                 Some(synchronized) => Subscription::Direct {
-                    can_anchor: synchronized == "t" && self.from.supports_anchors,
+                    can_anchor: synchronized && self.from.supports_anchors,
                 },
                 None => Subscription::Absent,
             },
@@ -164,7 +163,7 @@ impl ReplicationLink<'_> {
     /// If this is interrupted, the subscription may stay disabled until the next `subscribe`.
     async fn restart_from_anchor(&self, from: &Session, to: &Session) -> Result<(), UpgradeError> {
         let slot = self.replace_stream_slot(from).await?;
-        let was_enabled = subscription_column(to, "subenabled").await?.as_deref() == Some("t");
+        let was_enabled = subscription_column::<bool>(to, "subenabled").await? == Some(true);
         self.stop_worker(to).await?;
         execute_sql(to, ACTION, &self.assign_slot_sql(to, &slot).await?).await?;
         password_file::write(to, self.from).await?;
@@ -186,11 +185,12 @@ impl ReplicationLink<'_> {
         drop_slots_where(from, self.database, &stream_slots(self.database)).await?;
         let copy = format!("SELECT pg_copy_logical_replication_slot('{anchor}', '{slot}')");
         execute_sql(from, action, &copy).await?;
-        // A copy does not inherit `failover`. The column exists from version 17 on.
-        let failover = format!(
-            "SELECT to_jsonb(s) ->> 'failover' FROM pg_replication_slots s WHERE slot_name = '{anchor}'"
-        );
-        if query_text(from, action, &failover).await?.as_deref() == Some("true") {
+        // A copy does not inherit `failover`.
+        if find_slot(from, &anchor)
+            .await?
+            .as_ref()
+            .is_some_and(is_failover_slot)
+        {
             let sender = self.from.open_replication(&self.database.name).await?;
             execute_sql(
                 &sender,
@@ -206,7 +206,7 @@ impl ReplicationLink<'_> {
         alter_subscription(to, "DISABLE").await?;
         let terminate = "(SELECT count(pg_terminate_backend(pid)) FROM pg_stat_subscription WHERE subid = pg_subscription.oid)";
         let begun = Instant::now();
-        while subscription_column(to, terminate).await?.as_deref() != Some("0") {
+        while subscription_column::<u64>(to, terminate).await? != Some(0) {
             if begun.elapsed() > SQL_TIMEOUT {
                 return Err(UpgradeError::SlotActive {
                     slot: slot_name(self.database),

@@ -2,8 +2,8 @@
 //! so that no apply worker connects before the agent has replaced the stream slot.
 
 use crate::error::UpgradeError;
-use crate::primary::{Primary, query_value};
-use crate::replication::{execute_sql, query_text};
+use crate::primary::Primary;
+use crate::replication::{execute_sql, has_rows, query_value};
 use agent_postgres::{Session, sql_literal};
 
 const ACTION: &str = "access the subscription's password file";
@@ -12,9 +12,7 @@ const ACTION: &str = "access the subscription's password file";
 pub(super) async fn path(subscriber: &Session) -> Result<String, UpgradeError> {
     let sql =
         "SELECT 'pg_snapshots/pgctl_upgrade_' || oid FROM pg_database WHERE datname = current_database()";
-    query_text(subscriber, ACTION, sql)
-        .await?
-        .ok_or(UpgradeError::NoValue)
+    query_value(subscriber, ACTION, sql).await
 }
 
 pub(super) async fn exists(subscriber: &Session) -> Result<bool, UpgradeError> {
@@ -22,14 +20,14 @@ pub(super) async fn exists(subscriber: &Session) -> Result<bool, UpgradeError> {
         "SELECT 1 FROM pg_stat_file('{}', true) WHERE size > 0",
         path(subscriber).await?
     );
-    Ok(query_text(subscriber, ACTION, &sql).await?.is_some())
+    has_rows(subscriber, ACTION, &sql).await
 }
 
 /// libpq requires mode 0600, which only a program can set. The backend itself writes the password, because a program
 /// could outlive a crash of the server.
 pub(super) async fn write(subscriber: &Session, publisher: &Primary) -> Result<(), UpgradeError> {
     let path = path(subscriber).await?;
-    let data_dir = query_value(subscriber, "SHOW data_directory").await?;
+    let data_dir: String = query_value(subscriber, ACTION, "SHOW data_directory").await?;
     let sql = format!(
         "COPY (SELECT WHERE false) TO PROGRAM 'umask 077 && : > {path}'; COPY (SELECT {}) TO {}",
         sql_literal(&publisher.password_file_entry()),
