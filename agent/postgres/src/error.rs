@@ -283,6 +283,7 @@ impl PgError {
             | PgError::Connect { .. }
             | PgError::NotReady { .. }
             | PgError::Sql { .. }
+            | PgError::Row(_)
             | PgError::Deadline { .. }
             | PgError::SessionsRemain { .. }
             | PgError::Timeline { .. }
@@ -295,6 +296,11 @@ impl PgError {
             | PgError::NoSpaceForCopy { .. }
             | PgError::Busy { .. } => ErrorClass::Retry,
         }
+    }
+
+    /// Returns whether the server has responded to a statement, but with an error or an unusable result.
+    pub(crate) fn is_statement_error(&self) -> bool {
+        matches!(self, PgError::Sql { .. } | PgError::Row(_))
     }
 
     pub(crate) fn has_sqlstate(&self, codes: &[SqlState]) -> bool {
@@ -401,5 +407,12 @@ mod tests {
             assert_eq!(error.is_disk_full(), disk_full);
             assert_eq!(error.is_caused_by_data(), !disk_full);
         }
+    }
+
+    #[test]
+    fn an_unusable_result_is_a_response() {
+        assert!(PgError::from(pg_client::RowError::RowCount(0)).is_statement_error());
+        assert!(rejected("42501", "permission denied").is_statement_error());
+        assert!(!PgError::NotRunning { action: "query" }.is_statement_error());
     }
 }

@@ -4,7 +4,7 @@
 //! primary named n1 on timeline 2. `conf(None)` is a configuration without an upstream server. `write_epoch_row` is the
 //! first commit of a new primary, which records its epoch number in `pgctl.epoch`.
 
-use crate::fixture::{Node, TIMEOUT, conf, credentials, on_each_version};
+use crate::fixture::{Node, TIMEOUT, conf, credentials, first_value, on_each_version};
 use agent_core::ids::Epoch;
 use agent_core::view::{PgObservation, Server};
 use agent_postgres::{Instance, ServerConf, StopMode};
@@ -32,11 +32,6 @@ async fn until_up(pg: &Instance, conf: &ServerConf) -> PgObservation {
         );
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
-}
-
-async fn value(pg: &Instance, sql: &str) -> String {
-    let rows = pg.sessions().run_sql(sql).await.unwrap();
-    rows[0][0].clone().unwrap_or_default()
 }
 
 #[test]
@@ -75,14 +70,14 @@ fn invalid_settings_do_not_block_valid_ones() {
         };
         agent.reloader().reconfigure(&with_sync_standbys).await.unwrap();
         assert_eq!(
-            value(&agent, "SHOW synchronous_standby_names").await,
+            first_value(&agent, "SHOW synchronous_standby_names").await,
             "ANY 1 (a, b)"
         );
-        assert_eq!(value(&agent, "SHOW work_mem").await, "5MB");
+        assert_eq!(first_value(&agent, "SHOW work_mem").await, "5MB");
         let invalid_rules_sql = "SELECT count(*) FROM pg_hba_file_rules WHERE type IS NULL";
         let hostssl_rules_sql = "SELECT count(*) FROM pg_hba_file_rules WHERE type = 'hostssl'";
-        assert_eq!(value(&agent, invalid_rules_sql).await, "0");
-        assert_eq!(value(&agent, hostssl_rules_sql).await, "1");
+        assert_eq!(first_value(&agent, invalid_rules_sql).await, "0");
+        assert_eq!(first_value(&agent, hostssl_rules_sql).await, "1");
         // Each invalid setting is reported with its reason.
         let messages = agent.observer().observe().await.ineffective_settings.join("\n");
         for (what, why) in [
@@ -105,12 +100,12 @@ fn invalid_settings_do_not_block_valid_ones() {
             .await
             .ineffective_settings
             .join("\n");
-        assert_eq!(value(&agent, "SHOW work_mem").await, "5MB");
+        assert_eq!(first_value(&agent, "SHOW work_mem").await, "5MB");
         assert!(
             messages.contains("log_statement") && messages.contains("hots all"),
             "{messages}"
         );
-        assert_eq!(value(&agent, hostssl_rules_sql).await, "1");
+        assert_eq!(first_value(&agent, hostssl_rules_sql).await, "1");
     });
 }
 
@@ -169,8 +164,11 @@ fn role_and_database_settings_do_not_affect_agent() {
             .write_epoch_row(Epoch(4), TIMEOUT)
             .await
             .unwrap();
-        assert_eq!(value(&agent, "SELECT current_database()").await, "prod");
-        assert_eq!(value(&agent, "SELECT last_value FROM pgctl.epoch").await, "4");
+        assert_eq!(first_value(&agent, "SELECT current_database()").await, "prod");
+        assert_eq!(
+            first_value(&agent, "SELECT last_value FROM pgctl.epoch").await,
+            "4"
+        );
     });
 }
 

@@ -185,10 +185,9 @@ impl Node {
         }
     }
 
-    /// Runs a query and returns its single value.
+    /// See [`first_value`].
     pub async fn value(&self, sql: &str) -> String {
-        let rows = self.pg.sessions().run_sql(sql).await.unwrap();
-        rows[0][0].clone().unwrap_or_default()
+        first_value(&self.pg, sql).await
     }
 
     /// Polls the server until `condition` holds. `what` describes it in the message after a timeout.
@@ -252,6 +251,14 @@ impl Node {
     pub async fn until_replayed(&self, position: Position) {
         self.until_standby(|standby| standby.replay >= position.lsn).await;
     }
+}
+
+/// Runs a query and returns the text of the first column of its first row, which is empty for NULL.
+pub async fn first_value(pg: &Instance, sql: &str) -> String {
+    let rows = pg.sessions().run_sql(sql).await.unwrap();
+    let row = rows.iter().next().expect("the query should return a row");
+    let (_, text) = row.cells().next().expect("the query should return a column");
+    text.unwrap_or_default().to_owned()
 }
 
 /// Returns a minimal server configuration that streams from `upstream`, if any.

@@ -52,9 +52,7 @@ fn an_idle_server_that_stops_accepting_logins_fails_the_next_round() {
 
         let sql =
             "SELECT current_setting('unix_socket_directories') || '/.s.PGSQL.' || current_setting('port')";
-        let socket = node.pg.sessions().run_sql(sql).await.unwrap()[0][0]
-            .clone()
-            .unwrap();
+        let socket = node.value(sql).await;
         let moved = format!("{socket}.moved");
         let probe = satisfied_login_probe(&node).await;
         std::fs::rename(&socket, &moved).unwrap();

@@ -4,10 +4,10 @@
 use crate::{NO_TIMEOUT, PgError, Session};
 use agent_ports::{BackupSession, BackupStarted, BackupStopped, PortError};
 use futures::future::BoxFuture;
+use pg_client::{Row, RowError};
 use pg_formats::page::PageCheck;
 use pg_formats::{Lsn, TimelineHistory, TimelineId};
 use std::ops::Range;
-use std::str::FromStr;
 use std::time::Duration;
 
 const START: &str = "start the base backup";
@@ -19,8 +19,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The alias identifies the backup's session in `pg_stat_activity`.
 const CHECK: &str = "SELECT pg_is_in_recovery() AS during_backup";
 /// Whether pages and files have the sizes that pgctl's verification assumes, and whether pages have checksums.
-const PAGES: &str = "(current_setting('block_size') = '8192' AND current_setting('segment_size') = '1GB')::text, \
-                     (current_setting('data_checksums') = 'on')::text";
+const PAGES: &str = "current_setting('block_size') = '8192' AND current_setting('segment_size') = '1GB' \
+    AS has_default_sizes, current_setting('data_checksums') = 'on' AS has_checksums";
 
 #[derive(Debug, thiserror::Error)]
 #[error("the standby was promoted during the backup")]
@@ -35,35 +35,15 @@ pub struct ServerBackup {
     started: BackupStarted,
 }
 
-/// The first row of a result.
-struct Row {
-    action: &'static str,
-    values: Vec<Option<String>>,
-}
-
-impl Row {
-    async fn query(session: &Session, action: &'static str, sql: &str) -> Result<Row, PgError> {
-        let rows = session.rows(action, sql, NO_TIMEOUT).await?;
-        let values = rows.into_iter().next().unwrap_or_default();
-        Ok(Row { action, values })
-    }
-
-    /// Parses the columns of [`PAGES`].
-    fn page_check(&self, column: usize) -> Result<PageCheck, PgError> {
-        Ok(match (self.get(column)?, self.get(column + 1)?) {
-            (false, _) => PageCheck::None,
-            (true, false) => PageCheck::Header,
-            (true, true) => PageCheck::Checksum,
-        })
-    }
-
-    fn get<T: FromStr>(&self, column: usize) -> Result<T, PgError> {
-        let value = self
-            .values
-            .get(column)
-            .and_then(|text| text.as_deref()?.parse().ok());
-        value.ok_or_else(|| PgError::unexpected(self.action, format!("unexpected result {:?}", self.values)))
-    }
+/// Reads the columns of [`PAGES`].
+fn page_check(row: &Row) -> Result<PageCheck, RowError> {
+    let has_default_sizes: bool = row.get("has_default_sizes")?;
+    let has_checksums: bool = row.get("has_checksums")?;
+    Ok(match (has_default_sizes, has_checksums) {
+        (false, _) => PageCheck::None,
+        (true, false) => PageCheck::Header,
+        (true, true) => PageCheck::Checksum,
+    })
 }
 
 impl ServerBackup {
@@ -73,12 +53,13 @@ impl ServerBackup {
     /// Fails if the server refuses the backup or closes the connection.
     pub async fn start(session: Session) -> Result<ServerBackup, PgError> {
         let sql = format!(
-            "SELECT current_setting('server_version_num')::int / 10000, catalog_version_no, \
-             pg_is_in_recovery()::text, {PAGES} FROM pg_control_system()"
+            "SELECT current_setting('server_version_num')::int / 10000 AS major, catalog_version_no, \
+             pg_is_in_recovery() AS is_standby, {PAGES} FROM pg_control_system()"
         );
-        let server = Row::query(&session, START, &sql).await?;
-        let (major, catalog_version, is_standby): (u32, u32, bool) =
-            (server.get(0)?, server.get(1)?, server.get(2)?);
+        let server = session.rows(START, &sql, NO_TIMEOUT).await?.one()?;
+        let major: u32 = server.get("major")?;
+        let catalog_version: u32 = server.get("catalog_version_no")?;
+        let is_standby: bool = server.get("is_standby")?;
         if is_standby {
             // A function call holds a snapshot, which can delay replay. `CHECKPOINT` holds none, so let it do the work.
             session.execute(START, "CHECKPOINT", NO_TIMEOUT).await?;
@@ -89,9 +70,9 @@ impl ServerBackup {
             false => "SELECT pg_start_backup('pgctl', true, false)",
         };
         let started = BackupStarted {
-            lsn: Row::query(&session, START, sql).await?.get(0)?,
+            lsn: session.value(START, sql, NO_TIMEOUT).await?,
             tablespace_dir: format!("PG_{major}_{catalog_version}"),
-            page_check: server.page_check(3)?,
+            page_check: page_check(&server)?,
         };
         Ok(ServerBackup {
             session,
@@ -108,8 +89,9 @@ impl ServerBackup {
             false => "pg_stop_backup(false, false)",
         };
         let sql = format!("SELECT lsn, labelfile, {PAGES} FROM {function}");
-        let stopped = Row::query(&self.session, STOP, &sql).await?;
-        let (wal, label): (Range<Lsn>, String) = (self.started.lsn..stopped.get(0)?, stopped.get(1)?);
+        let stopped = self.session.rows(STOP, &sql, NO_TIMEOUT).await?.one()?;
+        let wal = self.started.lsn..stopped.get::<Lsn>("lsn")?;
+        let label: String = stopped.get("labelfile")?;
         let first = label
             .lines()
             .find_map(|line| line.strip_prefix("START TIMELINE: ")?.parse().ok());
@@ -119,7 +101,7 @@ impl ServerBackup {
         let mut history = TimelineHistory::new(first, Vec::new());
         if self.is_standby {
             let sql = "SELECT min_recovery_end_timeline FROM pg_control_recovery()";
-            match TimelineId(Row::query(&self.session, STOP, sql).await?.get(0)?) {
+            match self.session.value::<TimelineId>(STOP, sql, NO_TIMEOUT).await? {
                 last if last == first => {}
                 // The end of recovery clears the field.
                 TimelineId(0) => return Err(PgError::unexpected(STOP, Promoted)),
@@ -135,15 +117,14 @@ impl ServerBackup {
         Ok(BackupStopped {
             wal: split_by_timeline(first, wal, &history).ok_or_else(unrelated)?,
             label,
-            page_check: stopped.page_check(2)?,
+            page_check: page_check(&stopped)?,
         })
     }
 
     async fn history(&self, timeline: TimelineId) -> Result<TimelineHistory, PgError> {
         let path = format!("pg_wal/{:08X}.history", timeline.0);
-        let content: String = Row::query(&self.session, STOP, &format!("SELECT pg_read_file('{path}')"))
-            .await?
-            .get(0)?;
+        let sql = format!("SELECT pg_read_file('{path}')");
+        let content: String = self.session.value(STOP, &sql, NO_TIMEOUT).await?;
         TimelineHistory::parse(timeline, &content)
             .ok_or_else(|| PgError::unexpected(STOP, format!("invalid file \"{path}\"")))
     }
@@ -187,8 +168,8 @@ impl BackupSession for ServerBackup {
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 let action = "check the server during the base backup";
-                match self.session.text(action, CHECK, NO_TIMEOUT).await {
-                    Ok(answer) if self.is_standby && answer.as_deref() == Some("f") => {
+                match self.session.value::<bool>(action, CHECK, NO_TIMEOUT).await {
+                    Ok(false) if self.is_standby => {
                         return PortError::retry(Promoted);
                     }
                     Err(error) if self.session.is_closed() => return PortError::retry(error),

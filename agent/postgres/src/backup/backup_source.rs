@@ -6,6 +6,7 @@ use crate::processes::postmaster::set_oom_score;
 use crate::{Backups, Instance, PgError};
 use agent_ports::{BackupSession, BackupSource, PortError, RequiredFiles, SourceFacts};
 use futures::future::BoxFuture;
+use pg_client::FromText;
 use pg_formats::{ControlState, Lsn, SystemId, TimelineHistory, TimelineId};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -20,38 +21,36 @@ impl Backups<'_> {
         let control = self.instance.data_directory().existing_control()?;
         let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
         let action = "read the server's WAL position";
-        let position = "SELECT pg_is_in_recovery(), current_setting('recovery_min_apply_delay'), \
-                        CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END";
-        let row = session.rows(action, position, SQL_TIMEOUT).await?.concat();
-        let [Some(standby), Some(delay), Some(position)] = row.as_slice() else {
-            return Err(PgError::unexpected(action, "the server returned no position"));
-        };
+        let sql = "SELECT pg_is_in_recovery() AS is_standby, \
+                   current_setting('recovery_min_apply_delay') <> '0' AS is_delayed, \
+                   CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() \
+                   END AS wal_end";
+        let row = session.rows(action, sql, SQL_TIMEOUT).await?.one()?;
         // Detect a tablespace that was created since the last checkpoint. `pg_tblspc` is modified whenever a link is
         // added. The two timestamps may come from different clocks, hence the margin of one minute.
         let new_tablespaces = "SELECT EXISTS (SELECT FROM pg_tablespace WHERE pg_tablespace_location(oid) <> '') \
                      AND (pg_stat_file('pg_tblspc')).modification > checkpoint_time - interval '1 minute' \
                      FROM pg_control_checkpoint()";
         let new_tablespaces = session
-            .text("check for new tablespaces", new_tablespaces, SQL_TIMEOUT)
+            .value("check for new tablespaces", new_tablespaces, SQL_TIMEOUT)
             .await?;
         Ok(SourceFacts {
-            new_tablespaces: new_tablespaces.as_deref() == Some("t"),
+            new_tablespaces,
             system_id: control.file.system_id,
             segment_bytes: control.segment_size,
             checksums: control.file.checksums,
             min_recovery: control.file.min_recovery,
             server_version: self.instance.version_num(),
-            standby: standby != "f",
-            position: position
-                .parse()
-                .map_err(|_| PgError::unexpected(action, "invalid position"))?,
-            is_delayed: delay != "0",
+            standby: row.get("is_standby")?,
+            position: row.get("wal_end")?,
+            is_delayed: row.get("is_delayed")?,
         })
     }
 
-    async fn query(self, action: &'static str, sql: &str) -> Result<Option<String>, PgError> {
+    /// Returns the single value of `sql`, from a new session.
+    async fn query<T: FromText>(self, action: &'static str, sql: &str) -> Result<T, PgError> {
         let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
-        session.text(action, sql, SQL_TIMEOUT).await
+        session.value(action, sql, SQL_TIMEOUT).await
     }
 
     /// Checks the values in effect, which differ from the agent's until a restart, or after `ALTER SYSTEM`.
@@ -69,11 +68,7 @@ impl Backups<'_> {
              AND coalesce(current_setting('archive_library', true), '') = ''",
             sql_literal(push)
         );
-        Ok(self
-            .query("check whether WAL is archived", &sql)
-            .await?
-            .as_deref()
-            == Some("t"))
+        self.query("check whether WAL is archived", &sql).await
     }
 
     /// Names the relation and database of a data file such as `base/5/16384.1`, for a message about damaged pages.
@@ -90,7 +85,10 @@ impl Backups<'_> {
         let action = "identify a damaged relation";
         let name = format!("SELECT datname FROM pg_database WHERE oid = {database}");
         let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await.ok()?;
-        let database = session.text(action, &name, SQL_TIMEOUT).await.ok()??;
+        let database = session
+            .optional_value::<String>(action, &name, SQL_TIMEOUT)
+            .await
+            .ok()??;
         let relation = format!("SELECT pg_filenode_relation({tablespace}, {filenode})");
         let session = self
             .instance
@@ -98,7 +96,10 @@ impl Backups<'_> {
             .session_in(&database, SQL_TIMEOUT)
             .await
             .ok()?;
-        let relation = session.text(action, &relation, SQL_TIMEOUT).await.ok()??;
+        let relation = session
+            .optional_value::<String>(action, &relation, SQL_TIMEOUT)
+            .await
+            .ok()??;
         Some(format!("relation \"{relation}\" in database \"{database}\""))
     }
 
@@ -123,7 +124,10 @@ impl Backups<'_> {
         );
         // A backlog may take any time, as long as its oldest file keeps changing.
         let (mut oldest, mut since) = (String::new(), Instant::now());
-        while let Some(name) = session.text(action, &waiting, SQL_TIMEOUT).await? {
+        while let Some(name) = session
+            .optional_value::<String>(action, &waiting, SQL_TIMEOUT)
+            .await?
+        {
             if name != oldest {
                 (oldest, since) = (name, Instant::now());
             } else if since.elapsed() > TIMEOUT {
@@ -146,15 +150,8 @@ impl Backups<'_> {
                                      WHERE last_failed_time > coalesce(last_archived_time, '-infinity'))";
         let action = "switch to a new WAL segment";
         let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
-        session.text(action, WAKE_ARCHIVER, SQL_TIMEOUT).await?;
-        let lsn = session
-            .text(action, "SELECT pg_switch_wal()", SQL_TIMEOUT)
-            .await?;
-        lsn.and_then(|lsn| lsn.parse().ok()).ok_or(PgError::Deadline {
-            action,
-            after: SQL_TIMEOUT,
-            why: "the server returned no WAL position".to_owned(),
-        })
+        session.execute(action, WAKE_ARCHIVER, SQL_TIMEOUT).await?;
+        session.value(action, "SELECT pg_switch_wal()", SQL_TIMEOUT).await
     }
 }
 
@@ -175,7 +172,10 @@ impl BackupSource for Instance {
         const SQL: &str = "SELECT CASE WHEN pg_is_in_recovery() AND checkpoint_time <= pg_postmaster_start_time() \
                            THEN redo_wal_file END FROM pg_control_checkpoint()";
         Box::pin(async move {
-            let segment = self.backups().query("find the last restartpoint", SQL).await;
+            let segment = self
+                .backups()
+                .query::<Option<String>>("find the last restartpoint", SQL)
+                .await;
             segment.map_err(PortError::retry)
         })
     }

@@ -257,10 +257,11 @@ impl RemoteServers<'_> {
 /// Returns whether `error` is likely to recur on a retry, unlike an outage. That includes a connection that the server
 /// `answered` but refused.
 fn is_likely_to_recur(error: &PgError) -> bool {
-    matches!(
-        error,
-        PgError::Sql { .. } | PgError::File { .. } | PgError::Connect { answered: true, .. }
-    )
+    error.is_statement_error()
+        || matches!(
+            error,
+            PgError::File { .. } | PgError::Connect { answered: true, .. }
+        )
 }
 
 /// Parses a line such as `  23456/78901 kB (29%), 0/1 tablespace (...)` into the bytes done and the total.

@@ -3,6 +3,7 @@
 //! The WAL record has the primary's path, and its replay ignores `tablespace_map`. On a shared machine, the standby would
 //! write to another server's files. If the directory is missing, the standby would not start.
 
+use crate::replication::source::SourceTablespace;
 use crate::{PgError, RemoteServers};
 use agent_core::view::Upstream;
 use std::path::Path;
@@ -18,35 +19,30 @@ const IS_RECENT: &str = "age(xmin) BETWEEN 0 AND \
      FROM pg_control_checkpoint())";
 
 impl RemoteServers<'_> {
-    /// Returns the OID and location of the source's external tablespaces that meet the SQL `condition`. If the source
+    /// Returns the source's external tablespaces that meet the SQL `condition`. If the source
     /// rejects the login, none are assumed: a base backup uses another role, and fails if a location is occupied.
     async fn tablespaces_where(
         self,
         from: &Upstream,
         condition: &str,
-    ) -> Result<Vec<(u32, String)>, PgError> {
+    ) -> Result<Vec<SourceTablespace>, PgError> {
         let session = match self.open_source(from).await {
             Ok(session) => session,
             Err(PgError::Connect { answered: true, .. }) => return Ok(Vec::new()),
             Err(error) => return Err(error),
         };
-        let sql = format!(
-            "SELECT oid, pg_tablespace_location(oid) FROM pg_tablespace \
-             WHERE pg_tablespace_location(oid) LIKE '/%' AND {condition}"
-        );
-        let parse = |row: Vec<Option<String>>| {
-            let [oid, location] = <[_; 2]>::try_from(row).ok()?;
-            Some((oid?.parse().ok()?, location?))
-        };
-        let rows = session.rows(ACTION, &sql, SQL_TIMEOUT).await?.into_iter();
-        let parsed: Option<_> = rows.map(parse).collect();
-        parsed.ok_or_else(|| PgError::unexpected(ACTION, "unexpected result"))
+        let sql = format!("{} AND {condition}", SourceTablespace::QUERY);
+        let rows = session.rows(ACTION, &sql, SQL_TIMEOUT).await?;
+        Ok(rows.read(SourceTablespace::from_row)?)
     }
 
     /// Returns the locations of the source's external tablespaces.
     pub(crate) async fn source_tablespaces(self, from: &Upstream) -> Result<Vec<String>, PgError> {
         let tablespaces = self.tablespaces_where(from, "true").await?;
-        Ok(tablespaces.into_iter().map(|(_, location)| location).collect())
+        Ok(tablespaces
+            .into_iter()
+            .map(|tablespace| tablespace.location)
+            .collect())
     }
 
     /// Returns whether this node keeps any tablespace at another path than the primary.
@@ -61,7 +57,9 @@ impl RemoteServers<'_> {
             return Ok(false);
         }
         let recent = self.tablespaces_where(from, IS_RECENT).await?;
-        Ok(recent.iter().any(|(_, location)| self.is_mapped(location)))
+        Ok(recent
+            .iter()
+            .any(|tablespace| self.is_mapped(&tablespace.location)))
     }
 
     /// Checks that a copy of `standby` would begin after the creation of each tablespace that this node maps. It may
@@ -80,7 +78,7 @@ impl RemoteServers<'_> {
         let established = self
             .tablespaces_where(standby, &format!("NOT ({IS_RECENT})"))
             .await?;
-        let oids = Vec::from_iter(established.iter().map(|(oid, _)| *oid));
+        let oids = Vec::from_iter(established.iter().map(|tablespace| tablespace.oid));
         let origin = format!("the restartpoint of {}:{}", standby.host, standby.port);
         self.check_newer(primary, &oids, &established, origin, |location| {
             !self.is_mapped(location)
@@ -115,23 +113,23 @@ impl RemoteServers<'_> {
         self,
         primary: &Upstream,
         oids: &[u32],
-        established: &[(u32, String)],
+        established: &[SourceTablespace],
         origin: String,
         is_usable: impl Fn(&str) -> bool,
     ) -> Result<(), PgError> {
         let current = self.tablespaces_where(primary, "true").await?;
-        if let Some((_, location)) = current
+        if let Some(newer) = current
             .iter()
-            .find(|(oid, location)| !oids.contains(oid) && !is_usable(location))
+            .find(|tablespace| !oids.contains(&tablespace.oid) && !is_usable(&tablespace.location))
         {
-            let location = location.clone();
+            let location = newer.location.clone();
             return Err(PgError::SourceLacksTablespace { origin, location });
         }
         let is_in_use = |path: &Path| {
             current
                 .iter()
                 .chain(established)
-                .any(|(_, it)| Path::new(it) == path)
+                .any(|tablespace| Path::new(&tablespace.location) == path)
         };
         let has_server_files = |path: &Path| match std::fs::read_dir(path) {
             Ok(entries) => entries

@@ -1,25 +1,27 @@
 //! Lists the files that a backup must contain, according to the system catalogs.
 
-use crate::{Backups, PgError};
+use crate::{Backups, PgError, Session};
 use agent_ports::RequiredFiles;
+use pg_client::{Row, RowError, Rows};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 const ACTION: &str = "list the files of a database";
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// An interrupted `DROP DATABASE` leaves a connection limit of -2.
-const DATABASES: &str = "FROM pg_database WHERE datconnlimit <> -2";
+const DATABASES: &str = concat!("FROM pg_database WHERE ", pg_client::valid_database!());
 /// The directory of a row of `pg_database`, with `pg_control_system()`.
 const DIRECTORY: &str = "CASE dattablespace WHEN 1663 THEN 'base' ELSE format('pg_tblspc/%s/PG_%s_%s', dattablespace, \
     current_setting('server_version_num')::int / 10000, catalog_version_no) END || '/' || oid";
 /// Every valid index has at least one page.
-const RELATION_FILES: &str = "SELECT pg_relation_filepath(oid), coalesce(indisvalid AND relam < 16384, false)::int \
+const RELATION_FILES: &str = "SELECT pg_relation_filepath(oid) AS path, \
+    coalesce(indisvalid AND relam < 16384, false)::int AS min_bytes \
     FROM pg_class LEFT JOIN pg_index ON indexrelid = oid WHERE relpersistence = 'p' AND relkind IN ('r', 'i', 'S', 't', 'm')";
 
 /// Selects the files of each database that are no relations, and those with the status of the unfrozen transactions and
 /// multixacts up to the last checkpoint. Only the newest file of multixact members is known. PostgreSQL 19 has other sizes.
 fn other_files() -> String {
     format!(
-        "SELECT {DIRECTORY} || name, 1 \
+        "SELECT {DIRECTORY} || name AS path, 1 AS min_bytes \
          FROM (SELECT * {DATABASES}) d, pg_control_system(), unnest('{{/PG_VERSION,/pg_filenode.map}}'::text[]) name \
          UNION ALL SELECT directory || upper(lpad(to_hex(number % modulus), greatest(4, length(to_hex(number % modulus))), '0')), 1 \
          FROM pg_control_checkpoint(), \
@@ -40,8 +42,9 @@ fn other_files() -> String {
 /// `pg_class`, and then its file number.
 fn databases() -> String {
     format!(
-        "SELECT datname, (pg_stat_file(directory || '/pg_internal.init', true)).size IS NULL \
-           AND (length(pages) < 65536 OR position(decode(repeat('00', 8192), 'hex') IN pages) > 0) \
+        "SELECT datname, ((pg_stat_file(directory || '/pg_internal.init', true)).size IS NULL \
+           AND (length(pages) < 65536 OR position(decode(repeat('00', 8192), 'hex') IN pages) > 0)) \
+           IS TRUE AS lacks_pages \
          FROM (SELECT * {DATABASES} AND datname <> 'template0') d, pg_control_system(), concat({DIRECTORY}) directory, \
            pg_read_binary_file(directory || '/pg_filenode.map', 0, 512, true) map, \
            LATERAL (SELECT sum(get_byte(map, at + 3 + n)::bigint << 8 * n) AS number FROM generate_series(0, 3) n, \
@@ -50,59 +53,88 @@ fn databases() -> String {
     )
 }
 
+/// A row of [`databases`].
+struct DatabaseToCheck {
+    name: String,
+    lacks_pages: bool,
+}
+
+impl DatabaseToCheck {
+    fn from_row(row: &Row) -> Result<DatabaseToCheck, RowError> {
+        Ok(DatabaseToCheck {
+            name: row.get("datname")?,
+            lacks_pages: row.get("lacks_pages")?,
+        })
+    }
+}
+
+async fn list_databases(session: &Session) -> Result<Vec<DatabaseToCheck>, PgError> {
+    let rows = session.rows(ACTION, &databases(), TIMEOUT).await?;
+    Ok(rows.read(DatabaseToCheck::from_row)?)
+}
+
+/// Returns the least size of each file in `rows`, by its path.
+fn min_sizes(rows: &Rows) -> Result<BTreeMap<String, u64>, RowError> {
+    let mut sizes = BTreeMap::new();
+    for row in rows {
+        // The path is NULL for a relation that was dropped meanwhile.
+        if let Some(path) = row.get::<Option<String>>("path")? {
+            sizes.insert(path, row.get::<u64>("min_bytes")?);
+        }
+    }
+    Ok(sizes)
+}
+
 impl Backups<'_> {
+    /// Includes the invalid databases, whose directories would otherwise look as if they were being created.
     pub(super) async fn database_oids(self) -> Result<Vec<u32>, PgError> {
         let session = self.instance.sessions().session(&[], TIMEOUT).await?;
         let rows = session
             .rows("list the databases", "SELECT oid FROM pg_database", TIMEOUT)
             .await?;
-        let oids = rows.into_iter().flatten().flatten();
-        Ok(oids.filter_map(|oid| oid.parse().ok()).collect())
+        Ok(rows.values()?)
     }
 
     pub(super) async fn required_files(self) -> Result<RequiredFiles, PgError> {
-        let sessions = self.instance.sessions();
-        let session = sessions.session(&[], TIMEOUT).await?;
-        let databases = async || session.rows(ACTION, &databases(), TIMEOUT).await;
-        let mut rows = session.rows(ACTION, &other_files(), TIMEOUT).await?;
-        let mut required = RequiredFiles::default();
-        for row in databases().await? {
-            let [Some(name), lacks_pages] = &row[..] else {
-                continue;
-            };
+        let session = self.instance.sessions().session(&[], TIMEOUT).await?;
+        let rows = session.rows(ACTION, &other_files(), TIMEOUT).await?;
+        let mut required = RequiredFiles {
+            min_bytes: min_sizes(&rows)?,
+            ..RequiredFiles::default()
+        };
+        for DatabaseToCheck { name, lacks_pages } in list_databases(&session).await? {
             let failed = format!("could not check the files of database \"{name}\"");
-            if lacks_pages.as_deref() == Some("t") {
+            if lacks_pages {
                 required
                     .unchecked
                     .push(format!("{failed}: pg_class has empty pages on disk"));
                 continue;
             }
-            let read = async {
-                sessions
-                    .session_in(name, TIMEOUT)
-                    .await?
-                    .rows(ACTION, RELATION_FILES, TIMEOUT)
-                    .await
-            };
-            match read.await {
-                Ok(files) => rows.extend(files),
-                Err(_) if !databases().await?.iter().any(|it| it.first() == row.first()) => {}
-                Err(error) => {
-                    // A missing file, or one of the codes for corruption.
-                    let is_damage = matches!(error.sqlstate(), Some("58P01" | "XX001" | "XX002"));
-                    let list = if is_damage {
-                        &mut required.damaged
-                    } else {
-                        &mut required.unchecked
-                    };
-                    list.push(format!("{failed}: {error}"));
+            let error = match self.relation_files(&name).await {
+                Ok(files) => {
+                    required.min_bytes.extend(files);
+                    continue;
                 }
+                Err(error) => error,
+            };
+            let current = list_databases(&session).await?;
+            if !current.iter().any(|database| database.name == name) {
+                // The database was dropped meanwhile.
+                continue;
             }
+            // A missing file, or one of the codes for corruption.
+            let list = match error.sqlstate() {
+                Some("58P01" | "XX001" | "XX002") => &mut required.damaged,
+                _ => &mut required.unchecked,
+            };
+            list.push(format!("{failed}: {error}"));
         }
-        // The path is NULL for a relation that was dropped meanwhile.
-        let file =
-            |row: Vec<Option<String>>| Some((row.first()?.clone()?, row.get(1)?.as_deref()?.parse().ok()?));
-        required.min_bytes = rows.into_iter().filter_map(file).collect();
         Ok(required)
+    }
+
+    async fn relation_files(self, database: &str) -> Result<BTreeMap<String, u64>, PgError> {
+        let session = self.instance.sessions().session_in(database, TIMEOUT).await?;
+        let rows = session.rows(ACTION, RELATION_FILES, TIMEOUT).await?;
+        Ok(min_sizes(&rows)?)
     }
 }

@@ -19,6 +19,7 @@ use agent_core::cluster::SyncRule;
 use agent_core::readiness::Problem;
 use agent_ports::trace::Traced;
 use nix::sys::signal::Signal;
+use pg_client::{Row, RowError};
 use pg_formats::Lsn;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -173,7 +174,7 @@ impl Reloader<'_> {
         // No configuration counts as confirmed until every step below has succeeded.
         self.instance.conf_state().set_confirmed(None);
         postmaster.signal(Signal::SIGHUP)?;
-        let priority_pids = self
+        let priority_pids: Vec<i32> = self
             .instance
             .control_queries()
             .control_values("reload the configuration", RELOAD_FIRST, SQL_TIMEOUT)
@@ -323,30 +324,35 @@ impl Reloader<'_> {
     /// Returns the settings in `wanted` for which the control session still sees another value.
     async fn find_differences(self, wanted: &[ManagedSetting]) -> Result<Vec<Difference>, PgError> {
         const ACTION: &str = "read the current settings";
-        let column =
-            |setting: &ManagedSetting| format!("current_setting({}, true)", sql_literal(setting.name));
+        let column = |setting: &ManagedSetting| {
+            format!(
+                "current_setting({}, true) AS {}",
+                sql_literal(setting.name),
+                quote_name(setting.name)
+            )
+        };
         let sql = format!("SELECT {}", Vec::from_iter(wanted.iter().map(column)).join(", "));
-        let mut rows = self
-            .instance
-            .control_queries()
-            .control_rows(ACTION, &sql, SQL_TIMEOUT)
-            .await?;
-        let values = rows.pop().filter(|values| values.len() == wanted.len());
-        let values = values.ok_or_else(|| PgError::unexpected(ACTION, "the response is incomplete"))?;
-        let differing = wanted.iter().zip(values).filter_map(|(setting, value)| {
+        let queries = self.instance.control_queries();
+        let row = queries.control_rows(ACTION, &sql, SQL_TIMEOUT).await?.one()?;
+        let mut differing = Vec::new();
+        for setting in wanted {
             // The placeholder is NULL until a file sets it.
-            let (name, value) = (setting.name, value.unwrap_or_default());
-            (value != setting.value && !same_value(&setting.value, &value))
-                .then_some(Difference { name, value })
-        });
-        Ok(differing.collect())
+            let value = row.get::<Option<String>>(setting.name)?.unwrap_or_default();
+            if value != setting.value && !same_value(&setting.value, &value) {
+                differing.push(Difference {
+                    name: setting.name,
+                    value,
+                });
+            }
+        }
+        Ok(differing)
     }
 
     /// Returns the differences that `ALTER SYSTEM` has caused.
     async fn find_altered(self, differing: &[Difference]) -> Result<Vec<&Difference>, PgError> {
         let sql = "SELECT name FROM pg_settings WHERE sourcefile LIKE '%/postgresql.auto.conf'";
         let queries = self.instance.control_queries();
-        let names = queries
+        let names: Vec<String> = queries
             .control_values("read the sources of the settings", sql, SQL_TIMEOUT)
             .await?;
         let is_altered = |difference: &&Difference| names.iter().any(|name| name == difference.name);
@@ -416,12 +422,11 @@ impl Reloader<'_> {
              AND f.error NOT LIKE '%cannot be changed without restarting the server' \
              UNION ALL SELECT format('pg_hba.conf, line %s: %s', line_number, error) FROM pg_hba_file_rules \
              WHERE error IS NOT NULL AND type IS NULL";
-        let rejected = self
+        let rejected: Vec<String> = self
             .instance
             .control_queries()
-            .control_rows(ACTION, sql, SQL_TIMEOUT)
+            .control_values(ACTION, sql, SQL_TIMEOUT)
             .await?;
-        let rejected: Vec<String> = rejected.into_iter().flatten().flatten().collect();
         if !rejected.is_empty() {
             return Err(PgError::unexpected(ACTION, rejected.join("; ")));
         }
@@ -451,30 +456,25 @@ impl Reloader<'_> {
             "NULL"
         };
         let sql = format!(
-            "SELECT {file}, line_number, error FROM pg_hba_file_rules WHERE error IS NOT NULL AND type IS NULL \
-             ORDER BY line_number"
+            "SELECT {file} AS file_name, line_number, error FROM pg_hba_file_rules \
+             WHERE error IS NOT NULL AND type IS NULL ORDER BY line_number"
         );
         let rejected = self
             .instance
             .control_queries()
             .control_rows("read the pg_hba.conf entries", &sql, SQL_TIMEOUT)
-            .await?;
+            .await?
+            .read(InvalidHbaEntry::from_row)?;
         if rejected.is_empty() {
             return Ok(());
         }
         let (instance, conf) = (self.instance.clone(), conf.clone());
         let task = tokio::task::spawn_blocking(move || {
-            for row in rejected {
-                if let [file, Some(line), error_text] = row.as_slice()
-                    && let Ok(line) = line.parse()
-                {
-                    let file = file.as_deref().map(Path::new);
-                    instance.user_settings().disable_hba_entry(
-                        file,
-                        line,
-                        error_text.as_deref().unwrap_or_default(),
-                    )?;
-                }
+            for entry in rejected {
+                let file = entry.file.as_deref().map(Path::new);
+                instance
+                    .user_settings()
+                    .disable_hba_entry(file, entry.line, &entry.error)?;
             }
             instance.config_files().write_configuration(&conf)
         });
@@ -489,6 +489,24 @@ impl Reloader<'_> {
 /// Returns whether a server with `conf` can neither confirm another server's commits nor acknowledge its own.
 fn is_detached(conf: &ServerConf) -> bool {
     conf.upstream.is_none() && conf.synchronous_standby_names == SyncRule::unsatisfiable()
+}
+
+/// An entry of `pg_hba.conf` that the server rejects.
+struct InvalidHbaEntry {
+    /// `None` before version 16, which has no includes.
+    file: Option<String>,
+    line: usize,
+    error: String,
+}
+
+impl InvalidHbaEntry {
+    fn from_row(row: &Row) -> Result<InvalidHbaEntry, RowError> {
+        Ok(InvalidHbaEntry {
+            file: row.get("file_name")?,
+            line: row.get("line_number")?,
+            error: row.get("error")?,
+        })
+    }
 }
 
 /// A managed setting whose current `value` in the server is not the wanted one.
@@ -518,7 +536,7 @@ async fn confirm_wal_senders(instance: &Instance) -> Result<(), PgError> {
          AND (sync_priority > 0 OR EXISTS (SELECT FROM pg_get_replication_slots() \
          WHERE active_pid = sender.pid AND slot_type = 'physical' AND starts_with(slot_name, '{SLOT_PREFIX}')))"
     );
-    let pids = instance
+    let pids: Vec<i32> = instance
         .control_queries()
         .control_values(action, &senders_sql, SQL_TIMEOUT)
         .await?;
@@ -529,12 +547,12 @@ async fn confirm_wal_senders(instance: &Instance) -> Result<(), PgError> {
     let marker_lsn = instance.checkpoints().current_wal_flush().await?;
     let unconfirmed_senders_sql = format!(
         "SELECT pid FROM pg_stat_get_wal_senders() WHERE pid IN ({}) AND (flush_lsn IS NULL OR flush_lsn < '{marker_lsn}')",
-        pids.join(", ")
+        comma_separated(&pids)
     );
     let begun = Instant::now();
     let mut terminated = false;
     loop {
-        let remaining = instance
+        let remaining: Vec<i32> = instance
             .control_queries()
             .control_values(action, &unconfirmed_senders_sql, SQL_TIMEOUT)
             .await?;
@@ -546,7 +564,10 @@ async fn confirm_wal_senders(instance: &Instance) -> Result<(), PgError> {
             instance.process().signal_children(&remaining, Signal::SIGTERM);
         }
         if begun.elapsed() >= RELOAD_TIMEOUT {
-            let why = format!("WAL senders {} neither respond nor exit", remaining.join(", "));
+            let why = format!(
+                "WAL senders {} neither respond nor exit",
+                comma_separated(&remaining)
+            );
             return Err(PgError::Deadline {
                 action,
                 after: RELOAD_TIMEOUT,
@@ -557,11 +578,13 @@ async fn confirm_wal_senders(instance: &Instance) -> Result<(), PgError> {
     }
 }
 
+fn comma_separated(pids: &[i32]) -> String {
+    Vec::from_iter(pids.iter().map(ToString::to_string)).join(", ")
+}
+
 /// Returns a primary's WAL flush position.
 pub(crate) async fn current_flush(session: &Session, action: &'static str) -> Result<Lsn, PgError> {
-    let text = session
-        .text(action, "SELECT pg_current_wal_flush_lsn()", SQL_TIMEOUT)
-        .await?
-        .unwrap_or_default();
-    text.parse().map_err(|error| PgError::unexpected(action, error))
+    session
+        .value(action, "SELECT pg_current_wal_flush_lsn()", SQL_TIMEOUT)
+        .await
 }

@@ -6,16 +6,12 @@
 use crate::data_directory::initdb::STAGING_SUFFIX;
 use crate::{DataDirectory, PgError};
 use agent_ports::{PortError, RestoreDestination, TablespaceDirFactory};
+use pg_formats::lock_file::LOCK_FILE;
 use std::future::Future;
 use std::path::PathBuf;
 
 /// Files of the backed-up server that a restored copy must not keep.
-const REMOVED_FILES: [&str; 4] = [
-    "standby.signal",
-    "recovery.signal",
-    "postmaster.pid",
-    "pgctl.pass",
-];
+const REMOVED_FILES: [&str; 4] = ["standby.signal", "recovery.signal", LOCK_FILE, "pgctl.pass"];
 
 /// The `repository` crate keeps this file in the directory until the restore is complete.
 const RESTORING_FILE: &str = "pgctl.restoring";

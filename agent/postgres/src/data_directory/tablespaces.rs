@@ -14,6 +14,7 @@
 
 use crate::data_directory::data_dir::inaccessible_ancestor;
 use crate::data_directory::directories::remove_tree;
+use crate::replication::source::SourceTablespace;
 use crate::{PgError, Tablespaces, data_directory::durable_file};
 use mounts::resolve_links;
 use std::fs;
@@ -285,16 +286,16 @@ impl Tablespaces<'_> {
         Ok(staged_dir)
     }
 
-    /// Links the unfinished copy `staging_dir` to its own copies of the source's `tablespaces`, given as OID and
-    /// location. Removes all other links and staged tablespaces.
+    /// Links the unfinished copy `staging_dir` to its own copies of the source's `tablespaces`. Removes all other
+    /// links and staged tablespaces.
     pub(crate) fn link_tablespaces(
         self,
         staging_dir: &Path,
-        tablespaces: &[(u32, String)],
+        tablespaces: &[SourceTablespace],
     ) -> Result<(), PgError> {
         // Stage each tablespace with `resume` set, to keep the files of an earlier attempt.
         let mut new_links = Vec::new();
-        for (oid, location) in tablespaces {
+        for SourceTablespace { oid, location } in tablespaces {
             let link = staging_dir.join(LINKS_DIR).join(oid.to_string());
             new_links.push((link, self.stage_tablespace(Path::new(location), true)?));
         }

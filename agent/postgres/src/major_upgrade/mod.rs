@@ -8,6 +8,7 @@ pub(crate) mod copy_at_lsn;
 pub(crate) mod extensions;
 mod failure_report;
 pub(crate) mod inherit_config;
+mod initdb_options;
 pub(crate) mod local_server;
 pub(crate) mod pg_upgrade;
 pub(crate) mod rehearsal;

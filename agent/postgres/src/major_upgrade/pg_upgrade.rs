@@ -25,18 +25,14 @@ use crate::processes::program::Program;
 use crate::{LocalServer, PgError, PgUpgrade, TreeKiller, data_directory::durable_file};
 use agent_core::cluster::TransferMode;
 use pg_formats::ControlState;
+use pg_formats::lock_file::LOCK_FILE;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Describes the query of `matching_initdb_options` in error messages.
-const READ_LOCALE_ACTION: &str = "read the locales and encodings of the databases";
-const SQL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the processes of a failed `pg_upgrade` may take to exit once they are killed.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a server that has shut down may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The first major version whose `initdb` has `--locale-provider`.
-const LOCALE_PROVIDER_VERSION: u32 = 15;
-/// The first major version whose `initdb` enables data checksums by default.
-const DEFAULT_CHECKSUMS_VERSION: u32 = 18;
 /// `pg_upgrade` renames the old control file to this before the two versions share files.
 const RENAMED_CONTROL_FILE: &str = "global/pg_control.old";
 /// The permanent name of the old control file once the new version uses the shared files. It keeps the old server from
@@ -173,58 +169,6 @@ impl PgUpgrade<'_> {
         Ok(initdb)
     }
 
-    /// Returns the `initdb` options that match this server's encoding, locale, checksums and segment size, as
-    /// `pg_upgrade` requires. `major` is the new version.
-    pub async fn matching_initdb_options(self, major: u32) -> Result<Vec<String>, PgError> {
-        // The empty list means that the session needs no additional settings.
-        let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
-        // The name of the locale column differs between versions.
-        let sql = "SELECT pg_encoding_to_char(encoding), datcollate, datctype, to_jsonb(d) ->> 'datlocprovider', \
-                   coalesce(to_jsonb(d) ->> 'datlocale', to_jsonb(d) ->> 'daticulocale') \
-                   FROM pg_database d WHERE datname = 'template0'";
-        let rows = session.rows(READ_LOCALE_ACTION, sql, SQL_TIMEOUT).await?;
-        let mut row = rows.into_iter().next().unwrap_or_default().into_iter();
-        let mut next_column = || row.next().flatten();
-        let (encoding, collate, ctype, provider, locale) = (
-            next_column(),
-            next_column(),
-            next_column(),
-            next_column(),
-            next_column(),
-        );
-        let mut options: Vec<String> = [
-            ("encoding", encoding),
-            ("lc-collate", collate),
-            ("lc-ctype", ctype),
-        ]
-        .into_iter()
-        .filter_map(|(name, value)| Some(format!("--{name}={}", value?)))
-        .collect();
-        if major >= LOCALE_PROVIDER_VERSION {
-            // `datlocprovider` is a single letter. The libc provider has no locale option of its own.
-            let (provider, locale_option) = match provider.as_deref() {
-                Some("i") => ("icu", "icu-locale"),
-                Some("b") => ("builtin", "builtin-locale"),
-                _ => ("libc", ""),
-            };
-            options.push(format!("--locale-provider={provider}"));
-            options.extend(
-                locale
-                    .filter(|_| !locale_option.is_empty())
-                    .map(|locale| format!("--{locale_option}={locale}")),
-            );
-        }
-        let control = self.instance.data_directory().existing_control()?;
-        match control.file.checksums {
-            true => options.push("--data-checksums".to_owned()),
-            false if major >= DEFAULT_CHECKSUMS_VERSION => options.push("--no-data-checksums".to_owned()),
-            false => {}
-        }
-        // `initdb` takes the size in megabytes.
-        options.push(format!("--wal-segsize={}", control.segment_size >> 20));
-        Ok(options)
-    }
-
     /// Runs `pg_upgrade --check` while this server keeps running.
     ///
     /// # Errors
@@ -282,7 +226,7 @@ impl PgUpgrade<'_> {
         let data_dir = &self.config.data_dir;
         // A postmaster that is killed after its shutdown checkpoint leaves this file. pg_upgrade would then test the
         // server through libpq's default socket directory, and fail.
-        durable_file::remove(&data_dir.join("postmaster.pid"))?;
+        durable_file::remove(&data_dir.join(LOCK_FILE))?;
         let dir = successor.converting_dir();
         rename(&successor.empty_dir(), &dir)?;
         if successor.transfer == TransferMode::Swap {
@@ -333,7 +277,7 @@ impl PgUpgrade<'_> {
                 // `dir` is passed as both the data directory and the state directory, so that the processes are
                 // identified by this directory, not by the new agent's record of its server.
                 let killer = TreeKiller::for_server("pg_upgrade", &instance.config().node_name, dir, dir);
-                killer.kill(SQL_TIMEOUT).map_err(|failed| PgError::Unusable {
+                killer.kill(KILL_TIMEOUT).map_err(|failed| PgError::Unusable {
                     path: dir.clone(),
                     why: failed.to_string(),
                 })?;

@@ -23,14 +23,15 @@ impl PgUpgrade<'_> {
     /// Fails if the server does not respond.
     pub async fn is_unprivileged(self, role: &str) -> Result<bool, PgError> {
         let sql = format!(
-            "SELECT count(*) FROM pg_roles r WHERE rolname = {} AND rolcanlogin AND NOT EXISTS (SELECT FROM pg_roles p \
+            "SELECT count(*) = 1 FROM pg_roles r WHERE rolname = {} AND rolcanlogin \
+             AND NOT EXISTS (SELECT FROM pg_roles p \
              WHERE (p.rolsuper OR p.rolreplication OR p.rolname ~ '^pg_(execute_server_program|.*_server_files)$') \
              AND pg_has_role(r.oid, p.oid, 'MEMBER'))",
             sql_literal(role)
         );
         let timeout = std::time::Duration::from_secs(10);
         let session = self.instance.sessions().session(&[], timeout).await?;
-        Ok(session.text("check a role", &sql, timeout).await?.as_deref() == Some("1"))
+        session.value("check a role", &sql, timeout).await
     }
 
     /// Creates the temporary server, with the `minimums` that the upgrade raises. With `checks_compatibility`, also runs

@@ -6,6 +6,7 @@
 //! in the parent group, where systemd starts it.
 
 use agent_ports::service_manager;
+use pg_formats::lock_file::{LOCK_FILE, LockFile};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::ffi::CString;
@@ -99,8 +100,8 @@ impl Cgroup {
 /// agent has not created its group, which may then contain other programs.
 #[must_use]
 pub fn server_cgroup_id(data_dir: &Path) -> Option<u64> {
-    let pid_file = os_account::read_to_string(data_dir.join("postmaster.pid")).ok()?;
-    let postmaster: u32 = pid_file.lines().next()?.parse().ok()?;
+    let content = os_account::read_to_string(data_dir.join(LOCK_FILE)).ok()?;
+    let postmaster = LockFile::parse(&content).filter(|file| !file.single_user)?.pid;
     // After a crash, the process ID may have been reused by another server.
     let identity = |path: &Path| std::fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
     let is_this_server = identity(format!("/proc/{postmaster}/cwd").as_ref())? == identity(data_dir)?;

@@ -10,6 +10,7 @@ use crate::{Lifecycle, PgError, ServerConf, ServerLogs, processes::pidfd};
 use nix::sys::signal::Signal;
 use nix::sys::wait::WaitStatus;
 use parking_lot::Mutex;
+use pg_formats::lock_file::{LOCK_FILE, LockFile};
 use pg_formats::{PostmasterExit, relevant_lines};
 use std::ffi::CStr;
 use std::fs::OpenOptions;
@@ -116,8 +117,8 @@ impl ServerProcess {
     }
 
     /// Signals those of `pids` that are children of the postmaster.
-    pub(crate) fn signal_children(&self, pids: &[String], signal: Signal) {
-        let processes = pids.iter().filter_map(|pid| Process::read(pid.parse().ok()?));
+    pub(crate) fn signal_children(&self, pids: &[i32], signal: Signal) {
+        let processes = pids.iter().filter_map(|pid| Process::read(*pid));
         for child in processes.filter(|process| Some(process.parent) == self.pid()) {
             child.signal(signal);
         }
@@ -232,8 +233,8 @@ impl Lifecycle<'_> {
         if self.instance.config_files().foreign_server_reason().is_some() {
             return None;
         }
-        let from_pid_file = pid_file(&self.config.data_dir.join("postmaster.pid"))
-            .and_then(|file| Process::read(file.pid))
+        let from_pid_file = recorded_postmaster(&self.config.data_dir)
+            .and_then(Process::read)
             .filter(|process| is_postmaster(process, dir_id));
         let process = from_pid_file.or_else(|| find_postmaster(dir_id))?;
         // The start time is `None`, because this agent did not start the server.
@@ -386,14 +387,14 @@ impl Lifecycle<'_> {
             .config
             .socket_dir
             .join(format!(".s.PGSQL.{}.lock", self.config.port));
-        for path in [data_dir.join("postmaster.pid"), socket_lock] {
+        for path in [data_dir.join(LOCK_FILE), socket_lock] {
             let Ok(content) = os_account::managed::read_to_string(&path) else {
                 continue;
             };
             // A crash while the file was written leaves it without a process ID. Keep a file whose process is dead: it
             // does not block the start, and identifies the old shared memory segment.
-            let is_stale = parse_pid_file(&content).is_none_or(|file| {
-                let pid_is_in_use = Process::read(file.pid).is_some();
+            let is_stale = LockFile::parse(&content).is_none_or(|file| {
+                let pid_is_in_use = !file.single_user && Process::read(file.pid).is_some();
                 pid_is_in_use && file.data_dir.as_deref().and_then(DirId::of) == DirId::of(data_dir)
             });
             if is_stale {
@@ -405,23 +406,12 @@ impl Lifecycle<'_> {
     }
 }
 
-/// The process ID and data directory in a PostgreSQL lock file.
-pub(crate) struct PidFile {
-    pub pid: i32,
-    data_dir: Option<PathBuf>,
-}
-
-pub(crate) fn pid_file(path: &Path) -> Option<PidFile> {
-    parse_pid_file(&os_account::managed::read_to_string(path).ok()?)
-}
-
-fn parse_pid_file(content: &str) -> Option<PidFile> {
-    let mut lines = content.lines();
-    let pid = lines.next()?.trim().parse().ok()?;
-    Some(PidFile {
-        pid,
-        data_dir: lines.next().map(PathBuf::from),
-    })
+/// Returns the process ID in `postmaster.pid`, unless it is that of a backend in single-user mode.
+pub(crate) fn recorded_postmaster(data_dir: &Path) -> Option<i32> {
+    let content = os_account::managed::read_to_string(data_dir.join(LOCK_FILE)).ok()?;
+    LockFile::parse(&content)
+        .filter(|file| !file.single_user)
+        .map(|file| file.pid)
 }
 
 /// Sets this process's `oom_score_adj`, so that a child does not inherit the agent's protection from the OOM killer.

@@ -8,10 +8,10 @@
 
 use super::libraries::{Library, Loader};
 use super::{RECHECK_INTERVAL, locales, wait_for};
-use crate::sql::control::Rows;
 use crate::{Instance, PgError};
 use agent_core::readiness::{Problem, Verdict};
-
+use pg_client::catalog::VALID_DATABASE;
+use pg_client::{RowError, Rows};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -31,7 +31,8 @@ const HALF_MINUTES: &str = "extract(epoch FROM now())::bigint / 30";
 /// Selects a library or a locale in each row. Objects that `initdb` has not created have an OID of at least 16384. The
 /// lock timeout ends a wait that the client has abandoned.
 const REQUIREMENTS_SQL: &str = "SET lock_timeout = '1s'; \
-    SELECT probin, NULL::text, NULL::text FROM pg_proc WHERE oid >= 16384 AND probin IS NOT NULL \
+    SELECT probin AS library, NULL::text AS locale, NULL::text AS refresh_command \
+    FROM pg_proc WHERE oid >= 16384 AND probin IS NOT NULL \
     UNION SELECT plugin::text, NULL, NULL FROM pg_get_replication_slots() WHERE plugin IS NOT NULL \
     UNION SELECT NULL, unnest(ARRAY[datcollate, datctype])::text, NULL FROM pg_database WHERE datname = current_database() \
     UNION SELECT NULL, unnest(ARRAY[collcollate, collctype])::text, NULL FROM pg_collation WHERE collprovider = 'c' \
@@ -55,31 +56,54 @@ const ROLE_SETTINGS_SQL: &str = "SELECT DISTINCT setting FROM pg_db_role_setting
 
 /// Returns the libraries without which some role could not log in to some database.
 pub(super) fn role_libraries(instance: &Instance, runtime: &Handle) -> Result<Vec<Library>, Problem> {
-    let rows = control_rows(
-        instance,
-        runtime,
-        "read the settings of roles",
-        ROLE_SETTINGS_SQL.to_owned(),
-    )?;
-    let settings = rows.iter().flatten().flatten();
-    let lists = settings.filter_map(|setting| setting.split_once('='));
+    let action = "read the settings of roles";
+    let settings = control_query(instance, runtime, action, ROLE_SETTINGS_SQL, |rows| {
+        rows.values::<String>()
+    })?;
+    let lists = settings.iter().filter_map(|setting| setting.split_once('='));
     Ok(lists
         .flat_map(|(parameter, list)| Library::listed(parameter, list))
         .collect())
 }
 
-pub(super) fn control_rows(
+/// Runs `sql` on the control session, and converts its result with `read`.
+pub(super) fn control_query<T>(
     instance: &Instance,
     runtime: &Handle,
     action: &'static str,
-    sql: String,
-) -> Result<Rows, Problem> {
-    let instance = instance.clone();
+    sql: &str,
+    read: impl FnOnce(Rows) -> Result<T, RowError>,
+) -> Result<T, Problem> {
+    let (instance, sql) = (instance.clone(), sql.to_owned());
     let rows = wait_for(runtime, async move {
         let queries = instance.control_queries();
         queries.control_rows(action, &sql, SQL_TIMEOUT).await
     })?;
-    rows.map_err(|error| Problem::unknown(error.to_string()))
+    let rows = rows.map_err(|error| Problem::unknown(error.to_string()))?;
+    read(rows).map_err(|error| Problem::unknown(format!("could not {action}: {error}")))
+}
+
+/// What the catalogs of one database require.
+#[derive(Default)]
+struct Requirements {
+    libraries: Vec<String>,
+    locales: Vec<String>,
+    /// The commands that would record the new versions of collations.
+    refreshes: Vec<String>,
+}
+
+impl Requirements {
+    fn from_rows(rows: &Rows) -> Result<Requirements, RowError> {
+        let mut found = Requirements::default();
+        for row in rows {
+            found.libraries.extend(row.get::<Option<String>>("library")?);
+            found.locales.extend(row.get::<Option<String>>("locale")?);
+            found
+                .refreshes
+                .extend(row.get::<Option<String>>("refresh_command")?);
+        }
+        Ok(found)
+    }
 }
 
 /// What a scan has found in one database.
@@ -192,8 +216,8 @@ impl CatalogScan {
         marker: String,
     ) {
         let query = requirements(loader.instance.clone(), database.clone());
-        let rows = match wait_for(runtime, query) {
-            Ok(Ok(rows)) => rows,
+        let required = match wait_for(runtime, query) {
+            Ok(Ok(required)) => required,
             Ok(Err(error)) => {
                 let databases = self.databases.get_or_insert_default();
                 databases.insert(database, Some(error.to_string()));
@@ -201,7 +225,6 @@ impl CatalogScan {
             }
             Err(_) => return,
         };
-        let column = |at: usize| rows.iter().filter_map(move |row| row.get(at)?.clone());
         let (known_libraries, known_locales) = (self.libraries(), self.locales());
         let has_library = |name: &String| {
             let library = Library::in_use(preloaded, std::slice::from_ref(name));
@@ -213,9 +236,9 @@ impl CatalogScan {
         let visit = Visit {
             marker,
             at: Instant::now(),
-            libraries: column(0).filter(has_library).collect(),
-            locales: column(1).filter(has_locale).collect(),
-            refreshes: column(2).collect(),
+            libraries: required.libraries.into_iter().filter(has_library).collect(),
+            locales: required.locales.into_iter().filter(has_locale).collect(),
+            refreshes: required.refreshes,
         };
         self.visits.insert(database, visit);
     }
@@ -229,15 +252,15 @@ impl CatalogScan {
             false => HALF_MINUTES,
         };
         let sql = format!(
-            "SELECT datname, {marker} FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2"
+            "SELECT datname, {marker} AS marker FROM pg_database \
+             WHERE datallowconn AND NOT datistemplate AND {VALID_DATABASE}"
         );
-        let Ok(rows) = control_rows(instance, runtime, "list the databases", sql) else {
+        let read =
+            |rows: Rows| rows.read(|row| Ok((row.get::<String>("datname")?, row.get::<String>("marker")?)));
+        let Ok(markers) = control_query(instance, runtime, "list the databases", &sql, read) else {
             return;
         };
-        let databases: BTreeMap<String, String> = rows
-            .into_iter()
-            .filter_map(|mut row| Some((row.get_mut(0)?.take()?, row.get_mut(1)?.take()?)))
-            .collect();
+        let databases: BTreeMap<String, String> = markers.into_iter().collect();
         self.visits.retain(|name, _| databases.contains_key(name));
         self.databases = Some(databases.keys().map(|name| (name.clone(), None)).collect());
         let is_due = |(name, marker): &(String, String)| {
@@ -254,7 +277,7 @@ fn is_not_missing(verdict: Result<(), Problem>) -> bool {
     !matches!(verdict, Err(Problem::Failed { .. }))
 }
 
-async fn requirements(instance: Instance, database: String) -> Result<Rows, PgError> {
+async fn requirements(instance: Instance, database: String) -> Result<Requirements, PgError> {
     let session = instance
         .sessions()
         .agent_session(&database, &[], SQL_TIMEOUT)
@@ -263,7 +286,8 @@ async fn requirements(instance: Instance, database: String) -> Result<Rows, PgEr
     if instance.major() >= DEFAULT_COLLATION_VERSION {
         sql += CHANGED_DEFAULT_COLLATION_SQL;
     }
-    session
+    let rows = session
         .rows("list the libraries and locales in use", &sql, SQL_TIMEOUT)
-        .await
+        .await?;
+    Ok(Requirements::from_rows(&rows)?)
 }

@@ -1,29 +1,87 @@
 //! Reads the facts from which [`agent_core::outage_risks`] judges a primary.
 
-use super::catalogs::control_rows;
+use super::catalogs::control_query;
 use super::wait_for;
 use crate::Instance;
 use crate::wal::{wal_backlog, wal_files};
 use agent_core::outage_risks::{ArchiverQueue, ConsumerSlot, FAILING_ARCHIVER_DELAY, PrimaryFacts};
 use agent_core::readiness::Problem;
 use agent_core::server_checks::SERVER_CHECKS;
+use pg_client::{Row, RowError, Rows};
 use std::time::Duration;
 use tokio::runtime::Handle;
 
 const SQL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many findings of one check are reported.
 const MAX_FINDINGS: usize = 5;
-const SERVER_SQL: &str = "SELECT datname, greatest(age(datfrozenxid), mxid_age(datminmxid)), \
-    current_setting('autovacuum_freeze_max_age'), current_setting('archive_mode') <> 'off' \
-    FROM pg_database WHERE datconnlimit <> -2 ORDER BY 2 DESC LIMIT 1";
-const SLOTS_SQL: &str = "SELECT slot_name, active, wal_status = 'lost', \
-    greatest(pg_current_wal_lsn() - restart_lsn, 0) FROM pg_get_replication_slots() \
+const SERVER_SQL: &str = concat!(
+    "SELECT datname, greatest(age(datfrozenxid), mxid_age(datminmxid)) AS age, \
+     current_setting('autovacuum_freeze_max_age') AS freeze_max_age, \
+     current_setting('archive_mode') <> 'off' AS archives FROM pg_database WHERE ",
+    pg_client::valid_database!(),
+    " ORDER BY 2 DESC LIMIT 1"
+);
+const SLOTS_SQL: &str = "SELECT slot_name, active, (wal_status = 'lost') IS TRUE AS is_lost, \
+    greatest(pg_current_wal_lsn() - restart_lsn, 0) AS retained_bytes FROM pg_get_replication_slots() \
     WHERE NOT temporary AND slot_name !~ '^(pgctl_|upgrade_|pg_)' ORDER BY 1";
-const SUBSCRIPTIONS_SQL: &str = "SELECT datname, quote_ident(subname) FROM pg_subscription JOIN pg_database d ON d.oid = subdbid \
+const SUBSCRIPTIONS_SQL: &str = "SELECT datname, quote_ident(subname) AS quoted_name \
+    FROM pg_subscription JOIN pg_database d ON d.oid = subdbid \
     WHERE subenabled AND subsynccommit ~* '^(off|false|no|0|local)$' AND subname !~ '^pgctl_' \
     AND current_setting('synchronous_standby_names') <> '' ORDER BY 1";
 const FAILURE_SQL: &str = "SELECT last_failed_wal FROM pg_stat_archiver \
     WHERE last_failed_time > coalesce(last_archived_time, '-infinity')";
+
+/// The result of [`SERVER_SQL`].
+struct ServerRow {
+    oldest_database: String,
+    age: u64,
+    freeze_max_age: u64,
+    archives: bool,
+}
+
+impl ServerRow {
+    fn from_row(row: &Row) -> Result<ServerRow, RowError> {
+        Ok(ServerRow {
+            oldest_database: row.get("datname")?,
+            age: row.get("age")?,
+            freeze_max_age: row.get("freeze_max_age")?,
+            archives: row.get("archives")?,
+        })
+    }
+}
+
+/// A row of one of the [`SERVER_CHECKS`].
+struct Finding {
+    subject: String,
+    hint: String,
+    is_expected: bool,
+}
+
+impl Finding {
+    fn from_row(row: &Row) -> Result<Finding, RowError> {
+        Ok(Finding {
+            subject: row.get("subject")?,
+            hint: row.get("hint")?,
+            is_expected: row.get("expected")?,
+        })
+    }
+}
+
+fn read_slots(rows: Rows) -> Result<Vec<ConsumerSlot>, RowError> {
+    rows.read(|row| {
+        Ok(ConsumerSlot {
+            name: row.get("slot_name")?,
+            is_active: row.get("active")?,
+            is_lost: row.get("is_lost")?,
+            retained_bytes: row.get("retained_bytes")?,
+        })
+    })
+}
+
+/// Returns the quoted name and the database of each subscription.
+fn read_subscriptions(rows: Rows) -> Result<Vec<(String, String)>, RowError> {
+    rows.read(|row| Ok((row.get("quoted_name")?, row.get("datname")?)))
+}
 
 /// Queries the primary on `runtime`, and blocks meanwhile. The archiver's queue is left out if the node
 /// `has_repository`, because the agent then reports on archiving itself.
@@ -35,50 +93,39 @@ pub fn primary_facts(
     runtime: &Handle,
     has_repository: bool,
 ) -> Result<PrimaryFacts, Problem> {
-    let unexpected = || Problem::unknown("unexpected result of a query");
-    let number = |text: &String| text.parse::<u64>().map_err(|_| unexpected());
-    let query = |action, sql: &str| control_rows(instance, runtime, action, sql.to_owned());
-    let rows = query("read the age of the databases", SERVER_SQL)?;
-    let Some([Some(database), Some(age), Some(freeze_max_age), Some(archives)]) =
-        rows.first().map(Vec::as_slice)
-    else {
-        return Err(unexpected());
-    };
-    let slots = query("list the replication slots", SLOTS_SQL)?;
-    let slots = slots.iter().map(|row| match row.as_slice() {
-        [Some(name), Some(active), lost, Some(retained)] => Ok(ConsumerSlot {
-            name: name.clone(),
-            is_active: active == "t",
-            is_lost: lost.as_deref() == Some("t"),
-            retained_bytes: number(retained)?,
-        }),
-        _ => Err(unexpected()),
-    });
-    let subscriptions = query("list the subscriptions", SUBSCRIPTIONS_SQL)?;
-    let subscriptions = subscriptions
-        .into_iter()
-        .filter_map(|mut row| Some((row.pop()??, row.pop()??)));
+    let action = "read the age of the databases";
+    let server = control_query(instance, runtime, action, SERVER_SQL, |rows| {
+        ServerRow::from_row(&rows.one()?)
+    })?;
+    let slots = control_query(
+        instance,
+        runtime,
+        "list the replication slots",
+        SLOTS_SQL,
+        read_slots,
+    )?;
+    let action = "list the subscriptions";
+    let subscriptions = control_query(instance, runtime, action, SUBSCRIPTIONS_SQL, read_subscriptions)?;
     let mut findings = Vec::new();
     for (entry, sql) in SERVER_CHECKS {
-        let mut rows = query("check the server", sql)?;
-        rows.retain(|row| row.get(2).is_none_or(|it| it.as_deref() != Some("t")));
-        for row in rows.iter().take(MAX_FINDINGS) {
-            let [Some(found), Some(hint), ..] = row.as_slice() else {
-                return Err(unexpected());
-            };
-            findings.push(entry.blocked(found, hint));
+        let found = control_query(instance, runtime, "check the server", sql, |rows| {
+            rows.read(Finding::from_row)
+        })?;
+        let unexpected = found.into_iter().filter(|finding| !finding.is_expected);
+        for finding in unexpected.take(MAX_FINDINGS) {
+            findings.push(entry.blocked(finding.subject, finding.hint));
         }
     }
     Ok(PrimaryFacts {
         findings,
-        asynchronous_subscriptions: subscriptions.collect(),
-        oldest_database: Some((database.clone(), number(age)?)),
-        autovacuum_freeze_max_age: number(freeze_max_age)?,
-        archiver_queue: match archives == "t" && !has_repository {
+        asynchronous_subscriptions: subscriptions,
+        oldest_database: Some((server.oldest_database, server.age)),
+        autovacuum_freeze_max_age: server.freeze_max_age,
+        archiver_queue: match server.archives && !has_repository {
             true => archiver_queue(instance, runtime)?,
             false => None,
         },
-        slots: slots.collect::<Result<_, _>>()?,
+        slots,
         ..PrimaryFacts::default()
     })
 }
@@ -106,7 +153,7 @@ fn archiver_queue(instance: &Instance, runtime: &Handle) -> Result<Option<Archiv
     let last_failure = async move {
         let session = instance.sessions().session(&[], SQL_TIMEOUT).await?;
         session
-            .text("read the archiver's statistics", FAILURE_SQL, SQL_TIMEOUT)
+            .optional_value::<String>("read the archiver's statistics", FAILURE_SQL, SQL_TIMEOUT)
             .await
     };
     let failed_file = match oldest_age > FAILING_ARCHIVER_DELAY {

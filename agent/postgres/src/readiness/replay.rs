@@ -6,6 +6,7 @@ use crate::Instance;
 use crate::processes::write_progress::WriteProgress;
 use agent_core::readiness::{Problem, ReplayWait, Verdict, check_stalled_replay};
 use agent_core::view::StandbyView;
+use pg_client::{RowError, Rows};
 use pg_formats::Lsn;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -13,7 +14,7 @@ use tokio::runtime::Handle;
 const QUERY_AFTER: Duration = Duration::from_secs(2);
 const SQL_TIMEOUT: Duration = Duration::from_secs(1);
 const WAIT_SQL: &str = "SELECT wait_event_type, wait_event, \
-    (SELECT setting FROM pg_settings WHERE name = 'max_standby_streaming_delay') \
+    (SELECT setting FROM pg_settings WHERE name = 'max_standby_streaming_delay') AS delay_ms \
     FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup'";
 
 /// Watches the replay position from one check to the next.
@@ -69,17 +70,25 @@ fn query_wait(instance: &Instance, runtime: &Handle) -> Result<ReplayWait, Probl
             .await
     })?;
     let rows = rows.map_err(|error| Problem::unknown(error.to_string()))?;
-    let column = |at: usize| rows.first()?.get(at)?.as_deref();
-    Ok(match (column(0), column(1)) {
+    read_wait(rows).map_err(|error| Problem::unknown(error.to_string()))
+}
+
+fn read_wait(rows: Rows) -> Result<ReplayWait, RowError> {
+    // The startup process exits at a promotion.
+    let Some(row) = rows.optional()? else {
+        return Ok(ReplayWait::Other(None));
+    };
+    let event_type: Option<String> = row.get("wait_event_type")?;
+    let event: Option<String> = row.get("wait_event")?;
+    Ok(match (event_type.as_deref(), event.as_deref()) {
         (_, Some("RecoveryApplyDelay")) => ReplayWait::Expected,
         (_, Some("RecoveryWalStream" | "RecoveryRetrieveRetryInterval")) => ReplayWait::Wal,
         (Some("Lock"), _)
         | (_, Some("BufferPin" | "BufferCleanup"))
         | (_, Some("RecoveryConflictSnapshot" | "RecoveryConflictTablespace")) => {
             // The setting is -1 for no limit.
-            let limit = column(2)
-                .and_then(|ms| ms.parse().ok())
-                .map(Duration::from_millis);
+            let delay_ms: i64 = row.get("delay_ms")?;
+            let limit = u64::try_from(delay_ms).ok().map(Duration::from_millis);
             ReplayWait::Query { limit }
         }
         (_, event) => ReplayWait::Other(event.map(str::to_owned)),

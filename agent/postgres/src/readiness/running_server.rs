@@ -204,7 +204,7 @@ impl Queries {
                     .await?
             }
         };
-        Ok(rows.into_iter().flatten().flatten().next().unwrap_or_default())
+        Ok(rows.value()?)
     }
 }
 

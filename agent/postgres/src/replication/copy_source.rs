@@ -1,5 +1,6 @@
 //! Checks that a remote server can be copied, and determines what the copy would contain. Changes nothing.
 
+use crate::replication::source::SourceTablespace;
 use crate::replication::walsender::{self, WalSenderError, Walsender};
 use crate::sql::session::Session;
 use crate::{PgError, RemoteServers, sql_literal};
@@ -72,15 +73,14 @@ impl InspectedSource {
         let Some((session, _)) = &self.session else {
             return Ok(None);
         };
-        let sql = "SELECT oid, pg_tablespace_location(oid) FROM pg_tablespace \
-                   WHERE pg_tablespace_location(oid) LIKE '/%' ORDER BY 1";
-        let rows = session.rows(ACTION, sql, SQL_TIMEOUT).await?;
+        let sql = format!("{} ORDER BY oid", SourceTablespace::QUERY);
+        let listed = session
+            .rows(ACTION, &sql, SQL_TIMEOUT)
+            .await?
+            .read(SourceTablespace::from_row)?;
         let base_bytes = relation_bytes(session, "SELECT 'base'").await;
         let (mut tablespaces, mut is_measurable) = (Vec::new(), base_bytes.is_some());
-        for row in rows {
-            let [Some(oid), Some(location)] = row.as_slice() else {
-                return Err(PgError::unexpected(ACTION, format!("unexpected result {row:?}")));
-            };
+        for SourceTablespace { oid, location } in listed {
             let version_dirs = format!(
                 "SELECT {link} || name FROM pg_ls_dir({link}, true, false) AS name WHERE name ~ '^PG_{}_[0-9]+$'",
                 self.major,
@@ -110,30 +110,27 @@ async fn relation_bytes(session: &Session, roots: &str) -> Option<u64> {
          pg_ls_dir(dir, true, false) AS file, pg_stat_file(dir || '/' || file, true) WHERE file ~ '^[0-9]' \
          GROUP BY dir, substring(file FROM '^[0-9]+') HAVING NOT bool_or(file ~ '_init$')) AS relations"
     );
-    let measured = session.text(ACTION, &sql, SQL_TIMEOUT).await;
+    let measured = session.value::<u64>(ACTION, &sql, SQL_TIMEOUT).await;
     let log =
         |error: &PgError| tracing::info!(%error, "assuming that the source has the size of this node's data");
-    measured.inspect_err(log).ok()??.parse().ok()
+    measured.inspect_err(log).ok()
 }
 
 /// Reads the major version and the free capacity. `standby` is the `application_name` of this node's standby.
 async fn read_settings(session: &Session, standby: &str) -> Result<(u32, Capacity), PgError> {
     let sql = format!(
-        "SELECT current_setting('server_version_num')::int / 10000, current_setting('max_wal_senders')::int - \
-         (SELECT count(*) FROM pg_stat_replication WHERE application_name NOT IN ({}, {})), \
-         current_setting('max_replication_slots')::int - (SELECT count(*) FROM pg_replication_slots)",
+        "SELECT current_setting('server_version_num')::int / 10000 AS major, current_setting('max_wal_senders')::int - \
+         (SELECT count(*) FROM pg_stat_replication WHERE application_name NOT IN ({}, {})) AS free_senders, \
+         current_setting('max_replication_slots')::int - (SELECT count(*) FROM pg_replication_slots) AS free_slots",
         sql_literal(standby),
         sql_literal(walsender::APPLICATION_NAME)
     );
-    let rows = session.rows(ACTION, &sql, SQL_TIMEOUT).await?;
-    let parse = || {
-        let [Some(major), Some(senders), Some(slots)] = rows.first()?.as_slice() else {
-            return None;
-        };
-        let (senders, slots) = (senders.parse().ok()?, slots.parse().ok()?);
-        Some((major.parse().ok()?, Capacity { senders, slots }))
+    let row = session.rows(ACTION, &sql, SQL_TIMEOUT).await?.one()?;
+    let capacity = Capacity {
+        senders: row.get("free_senders")?,
+        slots: row.get("free_slots")?,
     };
-    parse().ok_or_else(|| PgError::unexpected(ACTION, format!("unexpected result {rows:?}")))
+    Ok((row.get("major")?, capacity))
 }
 
 impl RemoteServers<'_> {

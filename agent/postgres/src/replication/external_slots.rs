@@ -141,10 +141,12 @@ impl Slots<'_> {
              ELSE lsn END FROM pg_create_physical_replication_slot({}, true)",
             sql_literal(name)
         );
-        let start = session.text("copy a replication slot", &sql, SQL_TIMEOUT).await;
+        let start = session
+            .optional_value::<Lsn>("copy a replication slot", &sql, SQL_TIMEOUT)
+            .await;
         let created = start.and_then(|start| {
             if let Some((copy, _)) = self.external.copies.lock().get_mut(name) {
-                *copy = start.and_then(|text| text.parse().ok());
+                *copy = start;
             }
             self.ensure_marked_as_copy(name)
         });

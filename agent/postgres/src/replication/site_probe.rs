@@ -6,11 +6,12 @@
 
 use crate::RemoteServers;
 use crate::configuration::owned_settings::STANDBY_CLUSTER_PARAMETER;
+use crate::replication::walsender::ServerIdentity;
 use agent_core::cluster::SourceSite;
 use agent_core::site_handover::{RemoteServer, RemoteState};
 use futures::future::join_all;
 use pg_client::{Error, Target};
-use pg_formats::{Position, SystemId, TimelineId};
+use pg_formats::Position;
 use std::io;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -62,37 +63,30 @@ impl RemoteServers<'_> {
 
 async fn identify(target: &Target) -> Result<RemoteState, Error> {
     let mut server = target.connect().await.map_err(|error| error.last)?;
-    let identity = server.command("IDENTIFY_SYSTEM").await?.concat();
-    let read_only = server.value("SHOW transaction_read_only").await?;
+    let row = server.command("IDENTIFY_SYSTEM").await?.one()?;
+    let identity = ServerIdentity::from_row(&row)?;
+    let is_standby: bool = server.value("SHOW transaction_read_only").await?;
     // A server that pgctl manages can be promoted automatically, unless its own cluster is a standby cluster.
-    let may_fail_over = match server.value(&format!("SHOW {STANDBY_CLUSTER_PARAMETER}")).await {
+    let may_fail_over = match server
+        .value::<String>(&format!("SHOW {STANDBY_CLUSTER_PARAMETER}"))
+        .await
+    {
         Ok(value) => value == "off",
         // pgctl does not manage this server.
         Err(error) if error.sqlstate() == Some(SqlState::UNDEFINED_OBJECT.code()) => false,
         Err(error) => return Err(error),
     };
     server.close().await;
-    parse(&identity, &read_only, may_fail_over)
-        .ok_or_else(|| io::Error::other("invalid response from the server").into())
-}
-
-/// Interprets the row of `IDENTIFY_SYSTEM` and the value of `transaction_read_only`.
-fn parse(identity: &[Option<String>], read_only: &str, may_fail_over: bool) -> Option<RemoteState> {
-    let [Some(system_id), Some(timeline), Some(lsn), ..] = identity else {
-        return None;
-    };
-    let system_id = SystemId(system_id.parse().ok()?);
-    let position = Position {
-        timeline: TimelineId(timeline.parse().ok()?),
-        lsn: lsn.parse().ok()?,
-    };
-    match read_only {
-        "off" => Some(RemoteState::Primary { system_id }),
-        "on" => Some(RemoteState::Standby {
+    let system_id = identity.system_id;
+    Ok(match is_standby {
+        false => RemoteState::Primary { system_id },
+        true => RemoteState::Standby {
             system_id,
-            position,
+            position: Position {
+                timeline: identity.timeline,
+                lsn: identity.wal_end,
+            },
             may_fail_over,
-        }),
-        _ => None,
-    }
+        },
+    })
 }

@@ -8,6 +8,7 @@ use crate::replication::logical_slots::is_copy;
 use crate::replication::walsender::{WalSenderError, Walsender};
 use crate::sql::session::Session;
 use crate::{PgError, SlotView, Slots};
+use pg_client::catalog::{SLOTS, Slot};
 use pg_formats::Lsn;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -59,14 +60,11 @@ impl Slots<'_> {
             .slot_session(postmaster, SQL_TIMEOUT)
             .await?;
         // Read the end of this server's WAL: `replayed` is set on a standby, and `flushed` on a primary.
-        let positions = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() END, \
-                    CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn() END";
-        let positions = session.rows(ACTION, positions, SQL_TIMEOUT).await?;
-        let mut positions = positions
-            .into_iter()
-            .flatten()
-            .map(|end| end?.parse::<Lsn>().ok());
-        let (replayed, flushed) = (positions.next().flatten(), positions.next().flatten());
+        let sql = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() END AS replayed, \
+                   CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn() END AS flushed";
+        let row = session.rows(ACTION, sql, SQL_TIMEOUT).await?.one()?;
+        let replayed: Option<Lsn> = row.get("replayed")?;
+        let flushed: Option<Lsn> = row.get("flushed")?;
         // Drop the agent's unused slots that are invalidated or no longer wanted, and invalidated copies.
         let mut local_slots = read_physical_slots(&session).await?;
         // Only a primary passes its slots.
@@ -181,20 +179,17 @@ pub(crate) async fn call_function(
 }
 
 async fn read_physical_slots(session: &Session) -> Result<Vec<SlotView>, PgError> {
-    let sql = "SELECT slot_name, active, restart_lsn, coalesce(wal_status = 'lost', false), \
-               xmin IS NOT NULL FROM pg_replication_slots WHERE slot_type = 'physical' AND NOT temporary ORDER BY slot_name";
     let rows = session
-        .rows("read the replication slots", sql, SQL_TIMEOUT)
+        .rows("read the replication slots", SLOTS, SQL_TIMEOUT)
         .await?;
-    let views = rows.into_iter().filter_map(|row| {
-        let [name, active, restart_lsn, lost, holds_xmin] = <[Option<String>; 5]>::try_from(row).ok()?;
-        Some(SlotView {
-            name: name?,
-            active: active.as_deref() == Some("t"),
-            restart_lsn: restart_lsn.and_then(|text| text.parse().ok()),
-            lost: lost.as_deref() == Some("t"),
-            holds_xmin: holds_xmin.as_deref() == Some("t"),
-        })
+    let mut slots = rows.read(Slot::from_row)?;
+    slots.retain(|slot| slot.logical.is_none() && !slot.temporary);
+    let views = slots.into_iter().map(|slot| SlotView {
+        active: slot.active,
+        restart_lsn: slot.restart_lsn,
+        lost: slot.is_lost(),
+        holds_xmin: slot.xmin.is_some(),
+        name: slot.name,
     });
     Ok(views.collect())
 }

@@ -2,9 +2,11 @@
 //! from. The checks run before any local data is changed.
 
 use crate::sql::session::Session;
-use crate::{PgError, RemoteServers, sql::status_query, sql_literal};
+use crate::{PgError, RemoteServers, sql::status_query};
 use agent_core::view::Upstream;
-use pg_formats::{SystemId, TimelineHistory, TimelineId};
+use pg_client::catalog::{SLOTS, Slot};
+use pg_client::{Row, RowError};
+use pg_formats::{Lsn, SystemId, TimelineHistory, TimelineId};
 use std::time::{Duration, Instant};
 
 const SQL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,31 +50,27 @@ impl RemoteServers<'_> {
     ) -> Result<bool, PgError> {
         let action = "check the standbys of the source server";
         let session = self.open_source(from).await?;
-        let sql = "SELECT pg_current_wal_flush_lsn(), pg_walfile_name(pg_current_wal_flush_lsn()) \
-                   WHERE NOT pg_is_in_recovery()";
-        let rows = session.rows(action, sql, SQL_TIMEOUT).await?;
-        let Some([Some(flushed), Some(segment)]) = rows.first().map(Vec::as_slice) else {
+        let sql = "SELECT pg_current_wal_flush_lsn() AS flushed, \
+                   pg_walfile_name(pg_current_wal_flush_lsn()) AS segment WHERE NOT pg_is_in_recovery()";
+        let Some(row) = session.rows(action, sql, SQL_TIMEOUT).await?.optional()? else {
             return Ok(false);
         };
-        if status_query::timeline_of_walfile(segment) != Some(timeline) {
+        let flushed: Lsn = row.get("flushed")?;
+        if status_query::timeline_of_walfile(&row.get::<String>("segment")?) != Some(timeline) {
             return Ok(false);
         }
         if slots.is_empty() {
             return Ok(true);
         }
-        let sql = format!(
-            "SELECT slot_name FROM pg_replication_slots WHERE active AND restart_lsn >= {}",
-            sql_literal(flushed)
-        );
+        let confirms =
+            |slot: &Slot| slots.contains(&slot.name) && slot.active && slot.restart_lsn >= Some(flushed);
         let begun = Instant::now();
         while begun.elapsed() < SQL_TIMEOUT {
-            let confirmed = session.rows(action, &sql, SQL_TIMEOUT).await?;
-            if confirmed
-                .iter()
-                .flatten()
-                .flatten()
-                .any(|slot| slots.contains(slot))
-            {
+            let listed = session
+                .rows(action, SLOTS, SQL_TIMEOUT)
+                .await?
+                .read(Slot::from_row)?;
+            if listed.iter().any(confirms) {
                 return Ok(true);
             }
             tokio::time::sleep(POLL).await;
@@ -100,14 +98,14 @@ impl RemoteServers<'_> {
                 timeline.0
             );
             let action = "read the history of the source's timeline";
-            let content = session.text(action, &sql, SQL_TIMEOUT).await?.unwrap_or_default();
+            let content: String = session.value(action, &sql, SQL_TIMEOUT).await?;
             TimelineHistory::parse(timeline, &content)
                 .ok_or_else(|| PgError::unexpected(action, "the timeline history file is corrupt"))?
         };
         let action = "check whether the source has data checksums";
         // From version 19 on, `pg_control_init` has the state at `initdb`.
-        let sql = "SELECT 1 WHERE current_setting('data_checksums') = 'on'";
-        let has_checksums = !session.rows(action, sql, SQL_TIMEOUT).await?.is_empty();
+        let sql = "SELECT current_setting('data_checksums') = 'on'";
+        let has_checksums = session.value(action, sql, SQL_TIMEOUT).await?;
         Ok(RewindSource {
             history,
             has_checksums,
@@ -139,28 +137,17 @@ impl RemoteServers<'_> {
         ours: SystemId,
     ) -> Result<(), PgError> {
         let sql = "SELECT system_identifier FROM pg_control_system()";
-        let text = session
-            .text(
-                "read the system identifier of the source server",
-                sql,
-                SQL_TIMEOUT,
-            )
-            .await?;
-        let theirs = text
-            .and_then(|text| text.parse::<i64>().ok())
-            .unwrap_or_default()
-            .cast_unsigned();
-        if SystemId(theirs) == ours {
+        let action = "read the system identifier of the source server";
+        let theirs: SystemId = session.value(action, sql, SQL_TIMEOUT).await?;
+        if theirs == ours {
             return Ok(());
         }
         Err(PgError::Unusable {
             path: self.config.data_dir.clone(),
             why: format!(
                 "the directory belongs to a different database cluster: its system identifier is \
-                 {ours}, but the server at {}:{} has {}; check the addresses of the members",
-                from.host,
-                from.port,
-                SystemId(theirs)
+                 {ours}, but the server at {}:{} has {theirs}; check the addresses of the members",
+                from.host, from.port
             ),
         })
     }
@@ -172,24 +159,44 @@ pub(crate) struct RewindSource {
     pub(crate) has_checksums: bool,
 }
 
+/// A tablespace that the source has outside its data directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct SourceTablespace {
+    pub(crate) oid: u32,
+    pub(crate) location: String,
+}
+
+impl SourceTablespace {
+    /// Lists them. A caller can append further conditions, and an order.
+    pub(crate) const QUERY: &str = "SELECT oid, pg_tablespace_location(oid) AS location FROM pg_tablespace \
+        WHERE pg_tablespace_location(oid) LIKE '/%'";
+
+    pub(crate) fn from_row(row: &Row) -> Result<SourceTablespace, RowError> {
+        Ok(SourceTablespace {
+            oid: row.get("oid")?,
+            location: row.get("location")?,
+        })
+    }
+}
+
 /// Returns the source's timeline, once its control file records the timeline that it is writing.
 async fn checkpointed_timeline(session: &Session) -> Result<TimelineId, PgError> {
     let action = "wait for the source's first checkpoint on its timeline";
-    let sql = "SELECT timeline_id, CASE WHEN NOT pg_is_in_recovery() THEN pg_walfile_name(pg_current_wal_lsn()) END, \
-               current_setting('server_version_num')::int >= 150000 FROM pg_control_checkpoint()";
+    let sql = "SELECT timeline_id, \
+               CASE WHEN NOT pg_is_in_recovery() THEN pg_walfile_name(pg_current_wal_lsn()) END AS segment, \
+               current_setting('server_version_num')::int >= 150000 AS may_checkpoint FROM pg_control_checkpoint()";
     let begun = Instant::now();
     let mut checkpoint_requested = false;
     loop {
-        let rows = session.rows(action, sql, SQL_TIMEOUT).await?;
-        let row = rows.first().map(Vec::as_slice).unwrap_or_default();
-        let column = |index: usize| row.get(index).and_then(Option::as_deref);
-        let recorded = TimelineId(column(0).and_then(|text| text.parse().ok()).unwrap_or_default());
-        let written = column(1).and_then(status_query::timeline_of_walfile);
+        let row = session.rows(action, sql, SQL_TIMEOUT).await?.one()?;
+        let recorded: TimelineId = row.get("timeline_id")?;
+        let segment: Option<String> = row.get("segment")?;
+        let written = segment.as_deref().and_then(status_query::timeline_of_walfile);
         if written.is_none_or(|written| written == recorded) {
             return Ok(recorded);
         }
         // From version 15 on, the rewind role can request the checkpoint. On older versions, wait for the server's own.
-        if column(2) == Some("t") && !checkpoint_requested {
+        if row.get::<bool>("may_checkpoint")? && !checkpoint_requested {
             checkpoint_requested = true;
             session.execute(action, "CHECKPOINT", CHECKPOINT_TIMEOUT).await?;
             continue;

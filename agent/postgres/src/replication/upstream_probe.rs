@@ -2,14 +2,14 @@
 //! it replicates from) and classifying the response. No system view shows the cause, and the server log cannot be
 //! parsed because it may be translated.
 
-use crate::configuration::conf_text::sql_literal;
 use crate::configuration::owned_settings::RESTORE_COMMAND_RELOAD_VERSION;
 use crate::processes::binaries::Binaries;
 use crate::replication::walsender::{WalSenderError, Walsender};
 use crate::{StreamInspector, wal::wal_files};
 use agent_core::streaming_diagnosis::{OutdatedBinaries, UpstreamAnswer, UpstreamSlotState};
 use agent_core::view::Upstream;
-use pg_formats::{Lsn, Position, SystemId, TimelineHistory, TimelineId};
+use pg_client::catalog::{SLOTS, Slot};
+use pg_formats::{Lsn, Position, TimelineHistory, TimelineId};
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -77,19 +77,7 @@ impl StreamInspector<'_> {
         let mut upstream = Walsender::connect(target, credentials.replication_password.expose())
             .await
             .map_err(login_failure)?;
-        // The columns are the system identifier, the current timeline, and the end of the flushed WAL.
-        let identity = upstream.row("IDENTIFY_SYSTEM").await.map_err(login_failure)?;
-        let column = |at: usize| identity.get(at).cloned().flatten().unwrap_or_default();
-        let invalid_response = || UpstreamAnswer::Unreachable {
-            why: format!(
-                "invalid response to IDENTIFY_SYSTEM: system identifier \"{}\", timeline \"{}\"",
-                column(0),
-                column(1)
-            ),
-        };
-        let system_id = SystemId(column(0).parse().map_err(|_| invalid_response())?);
-        let upstream_timeline = TimelineId(column(1).parse().map_err(|_| invalid_response())?);
-        let end: Lsn = column(2).parse().map_err(|_| invalid_response())?;
+        let identity = upstream.identify().await.map_err(login_failure)?;
         // Without the standby's control file and WAL position, there is nothing to compare.
         let Some((control, standby_position)) = self
             .instance
@@ -101,23 +89,14 @@ impl StreamInspector<'_> {
         else {
             return Ok(UpstreamAnswer::Other);
         };
-        if control.file.system_id != system_id {
-            return Ok(UpstreamAnswer::OtherCluster { system_id });
+        if control.file.system_id != identity.system_id {
+            return Ok(UpstreamAnswer::OtherCluster {
+                system_id: identity.system_id,
+            });
         }
-        // Fetch the upstream's timeline history. Timeline 1 has no history file.
-        let history = if upstream_timeline.0 > 1 {
-            let row = upstream
-                .row(&format!("TIMELINE_HISTORY {upstream_timeline}"))
-                .await;
-            let content = row.map_err(streaming_failure)?.into_iter().nth(1).flatten();
-            TimelineHistory::parse(upstream_timeline, &content.unwrap_or_default())
-                .ok_or_else(invalid_response)?
-        } else {
-            TimelineHistory {
-                timeline: upstream_timeline,
-                switches: Vec::new(),
-            }
-        };
+        let history = fetch_history(&mut upstream, identity.timeline)
+            .await
+            .map_err(streaming_failure)?;
         // The standby has diverged unless its position is part of that history.
         match history.end_of(standby_position.timeline) {
             Some(end) if standby_position.lsn <= end => {}
@@ -131,7 +110,11 @@ impl StreamInspector<'_> {
         // `try_streaming` says whether the upstream has any WAL to send from there.
         let start = Lsn(standby_position.lsn.0 - standby_position.lsn.0 % control.segment_size);
         let streamed = upstream
-            .try_streaming(start, timeline_at(&history, standby_position.lsn), start < end)
+            .try_streaming(
+                start,
+                timeline_at(&history, standby_position.lsn),
+                start < identity.wal_end,
+            )
             .await;
         match streamed {
             Ok(()) => Ok(UpstreamAnswer::Streams),
@@ -192,20 +175,17 @@ impl StreamInspector<'_> {
         available
     }
 
+    /// Returns `None` if the upstream cannot be queried.
     async fn upstream_slot_state(self, upstream: &Upstream, slot: &str) -> Option<UpstreamSlotState> {
         let session = self.instance.remote_servers().open_source(upstream).await.ok()?;
-        let sql = format!(
-            "SELECT active, coalesce(wal_status = 'lost', false) FROM pg_replication_slots WHERE slot_name = {}",
-            sql_literal(slot)
-        );
         let rows = session
-            .rows("read the replication slot", &sql, SQL_TIMEOUT)
+            .rows("read the replication slot", SLOTS, SQL_TIMEOUT)
             .await
             .ok()?;
-        let flag = |column: &Option<String>| column.as_deref() == Some("t");
-        Some(match rows.first().map(Vec::as_slice) {
-            Some([_, lost]) if flag(lost) => UpstreamSlotState::Lost,
-            Some([active, _]) if flag(active) => UpstreamSlotState::Active,
+        let slots = rows.read(Slot::from_row).ok()?;
+        Some(match slots.iter().find(|listed| listed.name == slot) {
+            Some(found) if found.is_lost() => UpstreamSlotState::Lost,
+            Some(found) if found.active => UpstreamSlotState::Active,
             Some(_) => UpstreamSlotState::Free,
             None => UpstreamSlotState::Missing,
         })
@@ -224,6 +204,20 @@ impl StreamInspector<'_> {
             installed,
         })
     }
+}
+
+async fn fetch_history(
+    upstream: &mut Walsender,
+    timeline: TimelineId,
+) -> Result<TimelineHistory, WalSenderError> {
+    // Timeline 1 has no history file.
+    if timeline.0 <= 1 {
+        return Ok(TimelineHistory::new(timeline, Vec::new()));
+    }
+    let row = upstream.row(&format!("TIMELINE_HISTORY {timeline}")).await?;
+    let content: String = row.get("content")?;
+    TimelineHistory::parse(timeline, &content)
+        .ok_or_else(|| WalSenderError::NoResponse(format!("invalid history file of timeline {timeline}")))
 }
 
 fn login_failure(error: WalSenderError) -> UpstreamAnswer {

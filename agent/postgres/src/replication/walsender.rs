@@ -7,8 +7,8 @@
 
 use crate::ServerCause;
 use bytes::BytesMut;
-use pg_client::{Connection, Error, Target};
-use pg_formats::{Lsn, TimelineId};
+use pg_client::{Connection, Error, Row, RowError, Target};
+use pg_formats::{Lsn, SystemId, TimelineId};
 use postgres_protocol::message::frontend;
 use std::io;
 use std::time::Duration;
@@ -57,6 +57,30 @@ impl From<Error> for WalSenderError {
     }
 }
 
+impl From<RowError> for WalSenderError {
+    fn from(error: RowError) -> WalSenderError {
+        WalSenderError::NoResponse(format!("invalid response from the server: {error}"))
+    }
+}
+
+/// The result of `IDENTIFY_SYSTEM`.
+pub(crate) struct ServerIdentity {
+    pub system_id: SystemId,
+    pub timeline: TimelineId,
+    /// The end of the flushed WAL.
+    pub wal_end: Lsn,
+}
+
+impl ServerIdentity {
+    pub(crate) fn from_row(row: &Row) -> Result<ServerIdentity, RowError> {
+        Ok(ServerIdentity {
+            system_id: row.get("systemid")?,
+            timeline: row.get("timeline")?,
+            wal_end: row.get("xlogpos")?,
+        })
+    }
+}
+
 /// A physical replication connection to a WAL sender.
 pub struct Walsender(Connection);
 
@@ -74,12 +98,15 @@ impl Walsender {
         Ok(Walsender(connection.map_err(|error| error.last)?))
     }
 
-    /// Runs a command and returns the first row of its result.
-    pub async fn row(&mut self, command: &str) -> Result<Vec<Option<String>>, WalSenderError> {
+    /// Runs a command whose result has one row.
+    pub async fn row(&mut self, command: &str) -> Result<Row, WalSenderError> {
         let rows = with_timeout("the server did not respond", self.0.command(command)).await??;
-        rows.into_iter()
-            .next()
-            .ok_or_else(|| WalSenderError::NoResponse(format!("no response to {command}")))
+        Ok(rows.one()?)
+    }
+
+    pub(crate) async fn identify(&mut self) -> Result<ServerIdentity, WalSenderError> {
+        let row = self.row("IDENTIFY_SYSTEM").await?;
+        Ok(ServerIdentity::from_row(&row)?)
     }
 
     /// Checks that the server can stream from `start`. `has_wal` means that it has WAL after that position.
@@ -130,11 +157,7 @@ impl Walsender {
         catalog_xmin: u64,
         restart_lsn: Option<Lsn>,
     ) -> Result<(), WalSenderError> {
-        // The third column is the end of the flushed WAL.
-        let identity = self.row("IDENTIFY_SYSTEM").await?;
-        let end = identity.get(2).and_then(|end| end.as_deref()?.parse().ok());
-        let end =
-            end.ok_or_else(|| WalSenderError::NoResponse("invalid response to IDENTIFY_SYSTEM".to_owned()))?;
+        let end = self.identify().await?.wal_end;
         // The server never lowers the value, so clear it first.
         self.send_feedback(slot, end, &[0, catalog_xmin], restart_lsn)
             .await

@@ -12,6 +12,7 @@ use crate::sql::schema_server::ROLLOUT_APPLICATION;
 use crate::{Clients, PgError};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use pg_client::{Row, RowError};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -19,6 +20,22 @@ const ACTION: &str = "terminate client sessions";
 /// How long the sessions may take to exit.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(1);
+
+/// A process in `pg_stat_activity`.
+struct ListedProcess {
+    pid: i32,
+    /// Whether it is a client, a job, or a scheduler that may still start one.
+    must_be_awaited: bool,
+}
+
+impl ListedProcess {
+    fn from_row(row: &Row) -> Result<ListedProcess, RowError> {
+        Ok(ListedProcess {
+            pid: row.get("pid")?,
+            must_be_awaited: row.get("must_be_awaited")?,
+        })
+    }
+}
 
 impl Clients<'_> {
     /// Returns whether the running server is confirmed to accept clients. `Some(false)` also means that none remain.
@@ -54,12 +71,9 @@ impl Clients<'_> {
                 .control_queries()
                 .control_rows(ACTION, &sql, TERMINATION_TIMEOUT)
                 .await?;
-            let clients = rows.iter().filter(|row| row.get(1).is_some_and(Option::is_some));
-            let clients = clients.count();
-            let listed: BTreeSet<i32> = rows
-                .iter()
-                .filter_map(|row| row.first()?.as_deref()?.parse().ok())
-                .collect();
+            let processes = rows.read(ListedProcess::from_row)?;
+            let clients = processes.iter().filter(|process| process.must_be_awaited).count();
+            let listed: BTreeSet<i32> = processes.iter().map(|process| process.pid).collect();
             let unidentified: Vec<&Process> = existing_children
                 .iter()
                 .filter(|process| !listed.contains(&process.pid) && !process.is_auxiliary())
@@ -81,8 +95,8 @@ impl Clients<'_> {
         }
     }
 
-    /// Returns a query that lists all server processes and terminates the clients. The second column is not NULL for a
-    /// client. A rollout's session counts as one, because it runs the user's statements.
+    /// Returns a query that selects each [`ListedProcess`] and terminates the clients. A rollout's session counts as
+    /// one, because it runs the user's statements.
     ///
     /// The query also terminates logical replication consumers, which must continue on the other cluster of a major
     /// upgrade. They write nothing, so their exit is not awaited.
@@ -100,10 +114,11 @@ impl Clients<'_> {
              AND NOT (usename IN ({agent}, {upgrade}) AND application_name LIKE 'pgctl-%' \
              AND application_name <> '{ROLLOUT_APPLICATION}') \
              AND coalesce(usename, '') NOT IN ({replication}, {rewind}) \
-             OR {IS_JOB} THEN pg_terminate_backend(pid) WHEN {ran_jobs} AND {IS_LAUNCHING} THEN true END, \
+             OR {IS_JOB} THEN pg_terminate_backend(pid) WHEN {ran_jobs} AND {IS_LAUNCHING} THEN true \
+             END IS NOT NULL AS must_be_awaited, \
              CASE WHEN pid IN (SELECT active_pid FROM pg_replication_slots \
              WHERE slot_type = 'logical' AND slot_name NOT LIKE '{UPGRADE_SLOT_PREFIX}%') \
-             THEN pg_terminate_backend(pid) END FROM pg_stat_activity"
+             THEN pg_terminate_backend(pid) END AS consumer_terminated FROM pg_stat_activity"
         )
     }
 }

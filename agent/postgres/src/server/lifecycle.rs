@@ -233,9 +233,8 @@ impl Lifecycle<'_> {
     /// Waits until the new postmaster `pid` has written `postmaster.pid`. Fails if it exits first.
     async fn wait_for_lock_file(self, pid: i32) -> Result<(), PgError> {
         let begun = Instant::now();
-        let path = self.config.data_dir.join("postmaster.pid");
         loop {
-            if postmaster::pid_file(&path).is_some_and(|file| file.pid == pid) {
+            if postmaster::recorded_postmaster(&self.config.data_dir) == Some(pid) {
                 return Ok(());
             }
             if self.instance.process().pid() != Some(pid) {

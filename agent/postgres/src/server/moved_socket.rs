@@ -7,24 +7,22 @@ use crate::configuration::conf::INCLUDE_FILE;
 use crate::{Lifecycle, PgError};
 use nix::sys::signal::Signal;
 use pg_conf_files::setting_lines;
-use std::path::Path;
-
-/// The index of the line in `postmaster.pid` that has the port. The first socket directory follows it.
-const PORT_LINE: usize = 3;
+use pg_formats::lock_file::{LOCK_FILE, LockFile};
 
 impl Lifecycle<'_> {
     /// Begins a fast shutdown if the running server has the socket that an agent gave it, and `node.toml` names another.
     /// A server that was started with other settings than the agent's is left alone.
     pub fn stop_if_socket_has_moved(self) -> Result<(), PgError> {
         let data_dir = &self.config.data_dir;
-        let (Some(postmaster), Ok(pid_file)) = (
+        let (Some(postmaster), Ok(content)) = (
             self.instance.process().current(),
-            os_account::managed::read_to_string(data_dir.join("postmaster.pid")),
+            os_account::managed::read_to_string(data_dir.join(LOCK_FILE)),
         ) else {
             return Ok(());
         };
-        let mut lines = pid_file.lines().skip(PORT_LINE);
-        let (Some(port), Some(directory)) = (lines.next(), lines.next()) else {
+        let Some((port, directory)) =
+            LockFile::parse(&content).and_then(|file| file.port.zip(file.socket_dir))
+        else {
             return Ok(());
         };
         let settings = setting_lines(&data_dir.join(INCLUDE_FILE));
@@ -34,16 +32,17 @@ impl Lifecycle<'_> {
             .config
             .socket_dir
             .join(format!(".s.PGSQL.{}", self.config.port));
-        let is_unchanged =
-            port == self.config.port.to_string() && Path::new(directory) == self.config.socket_dir;
         // The new directory can be another name of the old one.
-        let is_reachable = is_unchanged || (port == self.config.port.to_string() && socket.exists());
-        if is_reachable || !was_set("port", port) || !was_set("unix_socket_directories", directory) {
+        let is_reachable =
+            port == self.config.port && (directory == self.config.socket_dir || socket.exists());
+        let is_from_agent = was_set("port", &port.to_string())
+            && was_set("unix_socket_directories", &directory.to_string_lossy());
+        if is_reachable || !is_from_agent {
             return Ok(());
         }
         tracing::warn!(
             old_port = port,
-            old_socket_dir = directory,
+            old_socket_dir = %directory.display(),
             "restarting PostgreSQL because node.toml has a new port or socket directory"
         );
         postmaster.set_stopping();

@@ -186,21 +186,22 @@ impl Standby<'_> {
         if self.instance.observer().query_status(SQL_TIMEOUT).await?.replay != status.replay {
             return Ok(Vec::new());
         }
-        let terminated = self
+        let terminated: Vec<i32> = self
             .instance
             .control_queries()
             .control_values(ACTION, TERMINATE_BLOCKING_SESSIONS, SQL_TIMEOUT)
             .await?;
-        let waiting_startup_pid_sql = "SELECT pid FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup' AND wait_event LIKE 'RecoveryConflict%'";
+        let sql = "SELECT pid FROM pg_stat_get_activity(NULL) \
+                   WHERE backend_type = 'startup' AND wait_event LIKE 'RecoveryConflict%'";
+        let waiting_startup: Vec<i32> = self
+            .instance
+            .control_queries()
+            .control_values(ACTION, sql, SQL_TIMEOUT)
+            .await?;
         // The startup process sleeps for up to a second between its checks, unless a signal wakes it.
-        self.instance.process().signal_children(
-            &self
-                .instance
-                .control_queries()
-                .control_values(ACTION, waiting_startup_pid_sql, SQL_TIMEOUT)
-                .await?,
-            Signal::SIGUSR1,
-        );
-        Ok(terminated)
+        self.instance
+            .process()
+            .signal_children(&waiting_startup, Signal::SIGUSR1);
+        Ok(terminated.iter().map(ToString::to_string).collect())
     }
 }

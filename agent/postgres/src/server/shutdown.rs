@@ -19,8 +19,8 @@ const SLOW_POLL: Duration = Duration::from_millis(50);
 /// shutdown checkpoint only after each of them has confirmed all changes. A disconnected consumer resumes from its
 /// slot.
 const CONSUMER_GRACE: Duration = Duration::from_millis(150);
-const CONSUMER_PIDS_SQL: &str =
-    "SELECT active_pid FROM pg_get_replication_slots() WHERE slot_type = 'logical'";
+const CONSUMER_PIDS_SQL: &str = "SELECT active_pid FROM pg_get_replication_slots() \
+    WHERE slot_type = 'logical' AND active_pid IS NOT NULL";
 /// How long a shutdown may stall before the remaining sessions are assumed to be the cause.
 const SESSION_GRACE: Duration = Duration::from_secs(2);
 /// How long the processes may take to exit after each of SIGQUIT and SIGKILL.
@@ -49,7 +49,7 @@ impl Lifecycle<'_> {
         let consumers = self
             .instance
             .control_queries()
-            .control_values(ACTION, CONSUMER_PIDS_SQL, CONSUMER_GRACE)
+            .control_values::<i32>(ACTION, CONSUMER_PIDS_SQL, CONSUMER_GRACE)
             .await;
         self.stop_with(StopMode::Fast, stall, Some(consumers.unwrap_or_default()))
             .await
@@ -61,7 +61,7 @@ impl Lifecycle<'_> {
         self,
         mode: StopMode,
         stall: Duration,
-        mut consumers: Option<Vec<String>>,
+        mut consumers: Option<Vec<i32>>,
     ) -> Result<Stopped, PgError> {
         let (begun, is_switchover) = (Instant::now(), consumers.is_some());
         let Some(postmaster) = self.instance.process().current() else {

@@ -11,6 +11,7 @@ use crate::data_directory::{data_id, durable_file};
 use crate::replication::logical_slots::is_copy;
 use crate::sql::session::Session;
 use crate::{Instance, Lifecycle, PgError, SLOT_PREFIX, ServerConf, StopMode, quote_name, sql_literal};
+use pg_client::catalog::{SLOTS, Slot};
 use pg_formats::TimelineId;
 use pg_quote::shell_word;
 use std::time::Duration;
@@ -52,10 +53,9 @@ impl Lifecycle<'_> {
         }
         let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
         let holds = async |condition: &str| {
-            let value = session
-                .text(ACTION, &format!("SELECT {condition}"), SQL_TIMEOUT)
-                .await?;
-            Ok::<_, PgError>(value.as_deref() == Some("t"))
+            session
+                .value::<bool>(ACTION, &format!("SELECT {condition}"), SQL_TIMEOUT)
+                .await
         };
         match (plain.is_primary, holds("pg_is_in_recovery()").await?) {
             (true, true) if may_start => {
@@ -93,15 +93,12 @@ impl Lifecycle<'_> {
     }
 
     async fn drop_unmaintained_slots(self, session: &Session, plain: &PlainServer) -> Result<(), PgError> {
-        let sql = "SELECT slot_name FROM pg_replication_slots s \
-                   WHERE NOT temporary AND to_jsonb(s) ->> 'synced' IS DISTINCT FROM 'true'";
-        for name in session
-            .rows(ACTION, sql, SQL_TIMEOUT)
+        let mut slots = session
+            .rows(ACTION, SLOTS, SQL_TIMEOUT)
             .await?
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
+            .read(Slot::from_row)?;
+        slots.retain(|slot| !slot.temporary && !slot.logical.as_ref().is_some_and(|logical| logical.synced));
+        for Slot { name, .. } in slots {
             let is_agents =
                 name.starts_with(SLOT_PREFIX) || (!plain.is_primary && is_copy(&self.config.data_dir, &name));
             if is_agents && !plain.slots.contains(&name) {
@@ -197,7 +194,7 @@ impl Lifecycle<'_> {
                    AND NOT EXISTS (SELECT FROM pg_class WHERE oid >= 16384 \
                                    AND relnamespace::regnamespace::text NOT IN ('pgctl', 'pg_toast'))";
         let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
-        Ok(session.text(ACTION, sql, SQL_TIMEOUT).await?.as_deref() == Some("t"))
+        session.value(ACTION, sql, SQL_TIMEOUT).await
     }
 
     /// Returns a systemd unit that starts the server at boot. It accepts a server that is already running.

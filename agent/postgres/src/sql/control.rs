@@ -12,6 +12,7 @@ use crate::{ControlQueries, Instance, PgError};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use pg_client::{FromText, Rows};
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
@@ -35,9 +36,6 @@ pub(crate) const FALLBACK_AFTER: Duration = Duration::from_millis(300);
 /// DATABASE` waits five seconds for other sessions to leave its template, and checks every 100 ms.
 const MAX_TEMPLATE_USE: Duration = Duration::from_secs(2);
 const TEMPLATE_PAUSE: Duration = Duration::from_millis(250);
-
-/// Rows as text.
-pub(crate) type Rows = Vec<Vec<Option<String>>>;
 
 /// An open session and the postmaster that it belongs to.
 pub(crate) struct Connected {
@@ -334,14 +332,14 @@ impl ControlQueries<'_> {
             })?
     }
 
-    /// Runs `sql` through [`ControlQueries::with_control`] and returns its non-null values.
-    pub(crate) async fn control_values(
+    /// Runs `sql`, which must have one column, through [`ControlQueries::with_control`] and returns its values.
+    pub(crate) async fn control_values<T: FromText>(
         self,
         action: &'static str,
         sql: &str,
         timeout: Duration,
-    ) -> Result<Vec<String>, PgError> {
-        let rows = self.control_rows(action, sql, timeout).await?;
-        Ok(rows.into_iter().flatten().flatten().collect())
+    ) -> Result<Vec<T>, PgError> {
+        let values = self.control_rows(action, sql, timeout).await?.values();
+        values.map_err(|error| PgError::unexpected(action, error))
     }
 }

@@ -9,36 +9,29 @@ use crate::sql::session::{Session, is_too_many_connections};
 use crate::{HealthProbes, Instance, PgError};
 use agent_core::probe_results::Connections;
 use agent_core::service::CommitProgress;
+use pg_client::{Row, RowError};
+use pg_formats::Lsn;
 use std::time::{Duration, Instant};
 use tokio_postgres::error::SqlState;
 
 /// Describes the probes in error messages.
 const ACTION: &str = "check whether the server responds";
-/// Selects these values:
-///
-/// * The number of client sessions.
-/// * Their limit, without the reserved connections.
-/// * Whether an application is being served: its session changed state in the last 1.5 s, or its query is running and
-///   waits for nothing but a timer or the client.
-/// * The snapshot's `xmax`, and the end of the WAL that is flushed or replayed.
-/// * How many of the first 100 finished transaction IDs from `{from}` on are committed.
-/// * Whether a base backup is running.
-/// * Whether at least four queries of applications are running without a wait event.
-/// * The start of the oldest statement of an application that is waiting for a synchronous standby, or an empty string.
-///
-/// An application is any session that is not one of pgctl's own.
-const CLIENTS_SQL: &str = "SELECT count(*), \
+/// Selects an [`Activity`]. Commits are counted from the transaction ID `{from}` on.
+const ACTIVITY_SQL: &str = "SELECT count(*) AS connections, \
     current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int \
-    - coalesce(current_setting('reserved_connections', true)::int, 0), \
-    bool_or(application_name NOT LIKE 'pgctl-%' AND (state_change BETWEEN now() - interval '1.5 s' AND clock_timestamp() \
-      OR state = 'active' AND coalesce(wait_event_type IN ('Timeout', 'Client'), true))) IS TRUE, \
-    pg_snapshot_xmax(pg_current_snapshot()), \
-    concat(CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END), \
-    (SELECT count(*) FROM generate_series({from}, least({from} + 100, pg_snapshot_xmax(pg_current_snapshot())::text::int8) - 1) x \
-      WHERE pg_xact_status(x::text::xid8) = 'committed'), \
-    EXISTS (SELECT FROM pg_stat_get_progress_info('BASEBACKUP')), \
-    count(*) FILTER (WHERE application_name NOT LIKE 'pgctl-%' AND state = 'active' AND wait_event IS NULL) >= 4, \
-    concat(min(query_start) FILTER (WHERE application_name NOT LIKE 'pgctl-%' AND wait_event = 'SyncRep')) \
+      - coalesce(current_setting('reserved_connections', true)::int, 0) AS connection_limit, \
+    bool_or(application_name NOT LIKE 'pgctl-%' \
+      AND (state_change BETWEEN now() - interval '1.5 s' AND clock_timestamp() \
+        OR state = 'active' AND coalesce(wait_event_type IN ('Timeout', 'Client'), true))) IS TRUE AS serves_clients, \
+    pg_snapshot_xmax(pg_current_snapshot()) AS snapshot_xmax, \
+    CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END AS wal_end, \
+    (SELECT count(*) \
+      FROM generate_series({from}, least({from} + 100, pg_snapshot_xmax(pg_current_snapshot())::text::int8) - 1) x \
+      WHERE pg_xact_status(x::text::xid8) = 'committed') AS commits, \
+    EXISTS (SELECT FROM pg_stat_get_progress_info('BASEBACKUP')) AS sends_backup, \
+    count(*) FILTER (WHERE application_name NOT LIKE 'pgctl-%' AND state = 'active' AND wait_event IS NULL) >= 4 \
+      AS is_cpu_bound, \
+    min(query_start) FILTER (WHERE application_name NOT LIKE 'pgctl-%' AND wait_event = 'SyncRep') AS waiting_commit \
     FROM pg_stat_get_activity(NULL) WHERE backend_type = 'client backend'";
 /// The commit probe waits for no standby, and only briefly for locks.
 const COMMIT_SETTINGS: [&str; 3] = [
@@ -58,6 +51,59 @@ pub enum ProbeOutcome {
     NotApplicable,
     /// The server did not respond.
     NoResponse(String),
+}
+
+/// What the server is doing. An application is any session that is not one of pgctl's own.
+struct Activity {
+    connections: Connections,
+    /// An application's session changed state in the last 1.5 s, or its query is running and waits for nothing but a
+    /// timer or the client.
+    serves_clients: bool,
+    /// `None` if the server reports no WAL position.
+    progress: Option<CommitProgress>,
+    /// How many of the first 100 finished transaction IDs that were asked for are committed.
+    commits: u64,
+    sends_backup: bool,
+    /// At least four queries of applications are running without a wait event.
+    is_cpu_bound: bool,
+    /// The start of the oldest statement of an application that is waiting for a synchronous standby.
+    waiting_commit: Option<String>,
+}
+
+impl Activity {
+    fn from_row(row: &Row) -> Result<Activity, RowError> {
+        let xmax = row.get("snapshot_xmax")?;
+        let wal_end: Option<Lsn> = row.get("wal_end")?;
+        Ok(Activity {
+            connections: Connections {
+                used: row.get("connections")?,
+                limit: row.get("connection_limit")?,
+            },
+            serves_clients: row.get("serves_clients")?,
+            progress: wal_end.map(|wal| CommitProgress { xmax, wal }),
+            commits: row.get("commits")?,
+            sends_backup: row.get("sends_backup")?,
+            is_cpu_bound: row.get("is_cpu_bound")?,
+            waiting_commit: row.get("waiting_commit")?,
+        })
+    }
+
+    async fn query(
+        instance: &Instance,
+        since: Option<CommitProgress>,
+        deadline: Duration,
+    ) -> Result<Activity, PgError> {
+        let from = since.map_or_else(
+            || "NULL::int8".to_owned(),
+            |since| format!("{}::int8", since.xmax),
+        );
+        let sql = ACTIVITY_SQL.replace("{from}", &from);
+        let rows = instance
+            .control_queries()
+            .control_rows(ACTION, &sql, deadline)
+            .await?;
+        Ok(Activity::from_row(&rows.one()?)?)
+    }
 }
 
 /// Probes the server with a query on the persistent control session.
@@ -102,43 +148,29 @@ impl SessionProbe {
         let Some(pid) = instance.process().pid() else {
             return ProbeOutcome::NotApplicable;
         };
-        let from = since.map_or_else(
-            || "NULL::int8".to_owned(),
-            |since| format!("{}::int8", since.xmax),
-        );
-        let result = instance
-            .control_queries()
-            .control_values(ACTION, &CLIENTS_SQL.replace("{from}", &from), deadline)
-            .await;
-        if let Ok(
-            [
-                used,
-                limit,
-                serves,
-                xmax,
-                wal,
-                committed,
-                backup,
-                cpu_bound,
-                commit,
-            ],
-        ) = result.as_deref()
-        {
-            let is_new = || (!commit.is_empty()).then(|| (commit.clone(), Instant::now()));
-            self.waiting_commit = previous.filter(|(known, _)| known == commit).or_else(is_new);
-            let numbers = used.parse().ok().zip(limit.parse().ok());
-            self.connections = numbers.map(|(used, limit)| Connections { used, limit });
-            self.serves_clients = serves == "t";
-            let progress = xmax.parse().ok().zip(wal.parse().ok());
-            self.progress = progress
-                .map(|(xmax, wal)| CommitProgress { xmax, wal })
-                .zip(committed.parse().ok());
-            (self.sends_backup, self.is_cpu_bound) = (backup == "t", cpu_bound == "t");
-        } else if !instance.control().is_open_to(pid) {
+        let result = match Activity::query(instance, since, deadline).await {
+            Ok(activity) => {
+                self.record(activity, previous);
+                Ok(())
+            }
             // A failed login does not show whether open sessions still work.
-            return ProbeOutcome::NotApplicable;
-        }
-        instance.health_probes().classify_probe(pid, result.map(drop))
+            Err(_) if !instance.control().is_open_to(pid) => return ProbeOutcome::NotApplicable,
+            Err(error) => Err(error),
+        };
+        instance.health_probes().classify_probe(pid, result)
+    }
+
+    /// Stores `activity`. A commit that is still the `previous` waiting one keeps the time when it was first seen.
+    fn record(&mut self, activity: Activity, previous: Option<(String, Instant)>) {
+        self.connections = Some(activity.connections);
+        self.serves_clients = activity.serves_clients;
+        self.progress = activity.progress.map(|progress| (progress, activity.commits));
+        self.sends_backup = activity.sends_backup;
+        self.is_cpu_bound = activity.is_cpu_bound;
+        self.waiting_commit = activity.waiting_commit.map(|commit| {
+            let unchanged = previous.filter(|(known, _)| *known == commit);
+            unchanged.unwrap_or_else(|| (commit, Instant::now()))
+        });
     }
 }
 
@@ -153,7 +185,7 @@ impl CommitProbe {
         self.stopped_for_wraparound =
             matches!(&result, Err(error) if error.has_sqlstate(&[SqlState::PROGRAM_LIMIT_EXCEEDED]));
         // Keep the session only if the server has responded.
-        if !matches!(result, Ok(_) | Err(PgError::Sql { .. })) {
+        if result.as_ref().is_err_and(|error| !error.is_statement_error()) {
             self.session = None;
         }
         match result {
@@ -167,8 +199,10 @@ impl CommitProbe {
     /// Commits a write on the postmaster `pid`, and returns true. On a standby, returns false without committing.
     async fn commit(&mut self, instance: &Instance, pid: i32, deadline: Duration) -> Result<bool, PgError> {
         let session = cached_session(&mut self.session, instance, pid, &COMMIT_SETTINGS, deadline).await?;
-        let in_recovery_sql = "SELECT pg_is_in_recovery()";
-        if session.text(ACTION, in_recovery_sql, deadline).await?.as_deref() != Some("f") {
+        let is_standby: bool = session
+            .value(ACTION, "SELECT pg_is_in_recovery()", deadline)
+            .await?;
+        if is_standby {
             return Ok(false);
         }
         if self
@@ -183,7 +217,7 @@ impl CommitProbe {
                 heartbeat::replace_tables(session).await
             };
             match setup.await {
-                Err(error @ PgError::Sql { .. }) => {
+                Err(error) if error.is_statement_error() => {
                     tracing::warn!(%error, "could not set up the commit probe")
                 }
                 other => other?,
@@ -195,12 +229,11 @@ impl CommitProbe {
             .previous
             .take()
             .map_or_else(|| NOW_MICROS_SQL.to_owned(), |time| time.to_string());
-        let commit_sql =
-            format!("SELECT {NOW_MICROS_SQL}, setval(to_regclass('pgctl.pulse_unix_us'), {time})");
-        self.previous = session
-            .text(ACTION, &commit_sql, deadline)
-            .await?
-            .and_then(|now| now.parse().ok());
+        let commit_sql = format!(
+            "SELECT {NOW_MICROS_SQL} AS now_micros, setval(to_regclass('pgctl.pulse_unix_us'), {time}) AS stored_micros"
+        );
+        let row = session.rows(ACTION, &commit_sql, deadline).await?.one()?;
+        self.previous = Some(row.get("now_micros")?);
         Ok(true)
     }
 }
@@ -213,7 +246,7 @@ impl HealthProbes<'_> {
         };
         let query = async {
             let session = self.instance.sessions().session(&[], deadline).await?;
-            session.text(ACTION, "SELECT 1", deadline).await.map(drop)
+            session.execute(ACTION, "SELECT 1", deadline).await
         };
         let result = match tokio::time::timeout(deadline, query).await {
             Ok(result) => result,
@@ -253,7 +286,8 @@ impl HealthProbes<'_> {
             return ProbeOutcome::NotApplicable;
         }
         match result {
-            Ok(()) | Err(PgError::Sql { .. }) => ProbeOutcome::Answered,
+            Ok(()) => ProbeOutcome::Answered,
+            Err(error) if error.is_statement_error() => ProbeOutcome::Answered,
             Err(PgError::NotReady { .. }) => ProbeOutcome::NotApplicable,
             Err(error) if is_too_many_connections(&error) => ProbeOutcome::Answered,
             // The connection failed without any reply. A server that has not served its first session may still be

@@ -9,6 +9,7 @@
 
 use crate::PgError;
 use crate::sql::session::{NO_TIMEOUT, Session};
+use pg_client::{Row, RowError};
 
 const ACTION: &str = "create the agent's sequences";
 /// Takes an advisory lock, because `IF NOT EXISTS` does not see what another session is about to commit.
@@ -21,24 +22,39 @@ const VIEW_SQL: &str = "CREATE OR REPLACE VIEW pgctl.pulse AS \
 /// The current time, as the sequences store it.
 pub(crate) const NOW_MICROS_SQL: &str = "(extract(epoch FROM clock_timestamp()) * 1e6)::bigint";
 
-/// Returns the `relkind` and name of each of the agent's relations, such as `S epoch`. `S` is a sequence, `r` a table
-/// and `v` a view.
-async fn relations(session: &Session) -> Result<Vec<String>, PgError> {
-    let sql = "SELECT concat(relkind, ' ', relname) FROM pg_class WHERE relnamespace = to_regnamespace('pgctl') \
+/// The values of `pg_class.relkind`.
+const SEQUENCE: char = 'S';
+const TABLE: char = 'r';
+const VIEW: char = 'v';
+
+/// One of the agent's relations.
+struct Relation {
+    kind: char,
+    name: String,
+}
+
+impl Relation {
+    fn from_row(row: &Row) -> Result<Relation, RowError> {
+        Ok(Relation {
+            kind: row.get("relkind")?,
+            name: row.get("relname")?,
+        })
+    }
+}
+
+async fn relations(session: &Session) -> Result<Vec<Relation>, PgError> {
+    let sql = "SELECT relkind, relname FROM pg_class WHERE relnamespace = to_regnamespace('pgctl') \
         AND relname IN ('epoch', 'epoch_unix_us', 'pulse_unix_us', 'epochs', 'pulse')";
-    Ok(session
-        .rows(ACTION, sql, NO_TIMEOUT)
-        .await?
-        .into_iter()
-        .flatten()
-        .flatten()
-        .collect())
+    let rows = session.rows(ACTION, sql, NO_TIMEOUT).await?;
+    Ok(rows.read(Relation::from_row)?)
 }
 
 /// Runs `ddl` under the advisory lock. Refuses if the schema `pgctl` belongs to a role that is not a superuser.
 async fn run_ddl(session: &Session, ddl: &str) -> Result<(), PgError> {
-    let untrusted_owner_sql = "SELECT rolname FROM pg_namespace JOIN pg_roles r ON r.oid = nspowner WHERE nspname = 'pgctl' AND NOT rolsuper";
-    if let Some(owner) = session.text(ACTION, untrusted_owner_sql, NO_TIMEOUT).await? {
+    let sql = "SELECT rolname FROM pg_namespace JOIN pg_roles r ON r.oid = nspowner \
+        WHERE nspname = 'pgctl' AND NOT rolsuper";
+    let untrusted_owner: Option<String> = session.optional_value(ACTION, sql, NO_TIMEOUT).await?;
+    if let Some(owner) = untrusted_owner {
         let why = format!(
             "schema \"pgctl\" is owned by role \"{owner}\", which is not a superuser; rename that schema"
         );
@@ -54,7 +70,7 @@ pub(crate) async fn create_sequences(session: &Session) -> Result<(), PgError> {
     let existing = relations(session).await?;
     if existing
         .iter()
-        .filter(|relation| relation.starts_with('S'))
+        .filter(|relation| relation.kind == SEQUENCE)
         .count()
         < 3
     {
@@ -68,11 +84,15 @@ pub(crate) async fn create_sequences(session: &Session) -> Result<(), PgError> {
 /// name.
 pub(crate) async fn replace_tables(session: &Session) -> Result<(), PgError> {
     let existing = relations(session).await?;
-    let tables = existing.iter().filter_map(|relation| relation.strip_prefix("r "));
-    let drops: Vec<String> = tables
-        .map(|table| format!("DROP TABLE IF EXISTS pgctl.{table}; "))
+    let drops: Vec<String> = existing
+        .iter()
+        .filter(|relation| relation.kind == TABLE)
+        .map(|table| format!("DROP TABLE IF EXISTS pgctl.{}; ", table.name))
         .collect();
-    if !drops.is_empty() || !existing.iter().any(|relation| relation == "v pulse") {
+    let has_view = existing
+        .iter()
+        .any(|relation| relation.kind == VIEW && relation.name == "pulse");
+    if !drops.is_empty() || !has_view {
         run_ddl(session, &(drops.concat() + VIEW_SQL)).await?;
     }
     Ok(())

@@ -3,8 +3,8 @@
 //! A login costs the server a process and up to four log lines. On an idle server, most rounds therefore only confirm
 //! that the preconditions of the last login are unchanged. Any change or doubt leads to a login in the same round.
 
-use crate::sql::control::Rows;
 use crate::{Instance, NO_TIMEOUT, ProbeOutcome};
+use pg_client::Rows;
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
@@ -15,8 +15,8 @@ const PRECONDITIONS_TIMEOUT: Duration = Duration::from_millis(200);
 /// the agent's role and database.
 const PRECONDITIONS_SQL: &str = "\
     LOCK pg_class, pg_attribute, pg_index, pg_namespace, pg_db_role_setting IN ACCESS SHARE MODE; \
-    SELECT pg_conf_load_time(), (SELECT xmin FROM pg_authid WHERE rolname = session_user), \
-    (SELECT xmin FROM pg_database WHERE datname = current_database())";
+    SELECT pg_conf_load_time() AS loaded, (SELECT xmin FROM pg_authid WHERE rolname = session_user) AS role_version, \
+    (SELECT xmin FROM pg_database WHERE datname = current_database()) AS database_version";
 
 /// What a login depends on, as far as that is visible without one.
 #[derive(PartialEq, Eq)]

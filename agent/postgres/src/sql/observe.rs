@@ -30,8 +30,9 @@ use agent_core::view::{MissingSlots, PgObservation, Server, ServerPhase};
 use disk::DiskObservation;
 use futures::FutureExt;
 use parking_lot::Mutex;
+use pg_formats::lock_file::PostmasterStatus;
 use pg_formats::{Position, TimelineId};
-use phase::{PostmasterStatus, Unanswered};
+use phase::Unanswered;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
@@ -425,7 +426,10 @@ impl Observer<'_> {
                 .boxed()
             })
             .await?;
-        let status: StatusRow = serde_json::from_str(row.get(0))
+        let json: &str = row
+            .try_get("status")
+            .map_err(|error| PgError::unexpected(action, error))?;
+        let status: StatusRow = serde_json::from_str(json)
             .map_err(|error| PgError::unexpected(action, format!("could not parse the response: {error}")))?;
         self.memory.connected.store(postmaster, Ordering::SeqCst);
         self.instance.user_settings().record_successful_start();

@@ -5,9 +5,9 @@
 
 use crate::configuration::conf_text::{quote_name, sql_literal};
 use crate::configuration::hba::UPGRADE_ROLE;
-use crate::sql::control::Rows;
 use crate::sql::session::Session;
 use crate::{PgError, Roles};
+use pg_client::Rows;
 use pg_client::settings::{Group, overrides};
 use pg_formats::{RoleFault, RoleState};
 use redact::Secret;
@@ -223,14 +223,7 @@ impl Roles<'_> {
             tests.join(", "),
             sql_literal(name)
         );
-        let Some(json) = self
-            .query(session, &sql)
-            .await?
-            .into_iter()
-            .flatten()
-            .flatten()
-            .next()
-        else {
+        let Some(json) = self.query(session, &sql).await?.optional_value::<String>()? else {
             return Ok((None, privileges.iter().collect()));
         };
         // The parser's message could quote the password hash.
@@ -268,12 +261,12 @@ impl Roles<'_> {
             self.instance.reloader().reconfigure(&conf).await?;
         }
         let session = self.instance.sessions().session(&[], SQL_TIMEOUT).await?;
-        let standby = session
-            .text(ACTION, "SELECT pg_is_in_recovery()", SQL_TIMEOUT)
+        let is_standby: bool = session
+            .value(ACTION, "SELECT pg_is_in_recovery()", SQL_TIMEOUT)
             .await?;
-        match standby.as_deref() {
-            Some("f") => self.ensure_roles().await,
-            _ => Ok(()),
+        match is_standby {
+            true => Ok(()),
+            false => self.ensure_roles().await,
         }
     }
 }

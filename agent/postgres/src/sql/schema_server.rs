@@ -5,8 +5,9 @@
 
 use crate::sql::session::{Session, error_message};
 use crate::{ClientPrograms, Instance, PgError, TrialServer};
-use agent_ports::{PortError, SchemaServer, ScratchServer, SqlError, SqlRole, SqlRows, SqlSession};
+use agent_ports::{PortError, SchemaServer, ScratchServer, SqlError, SqlRole, SqlSession};
 use futures::future::BoxFuture;
+use pg_client::Rows;
 use pg_client::settings::{Group, OF_USER};
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
@@ -24,7 +25,7 @@ pub(super) const DUMP_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 struct LoadError(String);
 
 impl SqlSession for Session {
-    fn rows<'a>(&'a self, sql: &'a str) -> BoxFuture<'a, Result<SqlRows, SqlError>> {
+    fn rows<'a>(&'a self, sql: &'a str) -> BoxFuture<'a, Result<Rows, SqlError>> {
         Box::pin(async move {
             self.query_without_timeout(sql)
                 .await

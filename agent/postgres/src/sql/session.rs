@@ -5,6 +5,7 @@
 
 use crate::{PgError, ServerCause, Sessions};
 use parking_lot::Mutex;
+use pg_client::catalog::{DATABASES, ordinary_databases};
 use pg_client::settings::Group;
 use pg_client::{FromText, Rows, Target, text_rows};
 use std::collections::BTreeMap;
@@ -213,11 +214,8 @@ impl Session {
             .await
     }
 
-    /// Returns all rows as text, without a timeout and with the driver's error type.
-    pub async fn query_without_timeout(
-        &self,
-        sql: &str,
-    ) -> Result<Rows, tokio_postgres::Error> {
+    /// Returns all rows, without a timeout and with the driver's error type.
+    pub async fn query_without_timeout(&self, sql: &str) -> Result<Rows, tokio_postgres::Error> {
         let messages = self.client.simple_query(sql).await?;
         Ok(text_rows(messages))
     }
@@ -330,7 +328,7 @@ impl LoginState {
 }
 
 impl Sessions<'_> {
-    /// Runs statements on a new connection and returns the rows as text, for diagnostics. Times out after one minute.
+    /// Runs statements on a new connection and returns their rows, for diagnostics. Times out after one minute.
     pub async fn run_sql(self, sql: &str) -> Result<Rows, PgError> {
         let session = self.session(&[], Duration::from_secs(2)).await?;
         session
@@ -447,9 +445,9 @@ impl Sessions<'_> {
         let session = self
             .session_as(superuser, TEMPLATE_DATABASE, APPLICATION_NAME, startup, deadline)
             .await?;
-        let oldest =
-            "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate ORDER BY oid LIMIT 1";
-        let found = session.text(action, oldest, deadline).await?.ok_or_else(|| {
+        let databases = ordinary_databases(&session.rows(action, DATABASES, deadline).await?)?;
+        let oldest = databases.into_iter().next();
+        let found = oldest.map(|database| database.name).ok_or_else(|| {
             PgError::unexpected(
                 action,
                 "only template databases exist; run CREATE DATABASE postgres",

@@ -64,7 +64,7 @@ SELECT json_build_object(
     'pid', pid, 'application_name', application_name, 'state', sender.state, 'sync_state', sync_state,
     'flush', flush_lsn, 'replay', replay_lsn) ORDER BY application_name, pid)
     FROM pg_stat_get_wal_senders() sender JOIN pg_stat_get_activity(NULL) activity USING (pid)) END
-)::text FROM me";
+)::text AS status FROM me";
 
 /// The result of [`STATUS_SQL`].
 #[derive(Debug, Clone, Deserialize)]

@@ -123,14 +123,13 @@ impl TrialServer {
         let mut server = create(instance, dir).await?;
         // From version 16 on, a dump can name the first superuser as the grantor of any role.
         let session = instance.sessions().session(&[], SQL_TIMEOUT).await?;
-        let first = session
-            .text(
+        let first: String = session
+            .value(
                 "read the first superuser",
                 "SELECT pg_get_userbyid(10)",
                 SQL_TIMEOUT,
             )
             .await?;
-        let first = first.unwrap_or_else(|| instance.superuser().to_owned());
         let initdb = [
             "--no-sync",
             "--encoding=UTF8",

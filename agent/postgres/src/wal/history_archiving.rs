@@ -17,6 +17,7 @@ use crate::wal::history_files::{is_placeholder, status_path};
 use crate::{PgError, WalArchiver, data_directory::durable_file, wal::timeline_marks, wal::wal_files};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use pg_client::{Row, RowError};
 use pg_formats::TimelineId;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -40,6 +41,20 @@ struct ArchiverStats {
     failed: u64,
     /// The timeline whose history file failed last, if the last failure was of a history file.
     last_failed: Option<TimelineId>,
+}
+
+impl ArchiverStats {
+    fn from_row(row: &Row) -> Result<ArchiverStats, RowError> {
+        let last_failed: Option<String> = row.get("last_failed_wal")?;
+        let history = last_failed
+            .as_deref()
+            .and_then(|name| name.strip_suffix(".history"));
+        Ok(ArchiverStats {
+            archived: row.get("archived_count")?,
+            failed: row.get("failed_count")?,
+            last_failed: history.and_then(crate::sql::status_query::timeline_of_walfile),
+        })
+    }
 }
 
 /// The progress of one history file.
@@ -125,12 +140,8 @@ impl WalArchiver<'_> {
             .sessions()
             .session(&["synchronous_commit=local"], SQL_TIMEOUT)
             .await?;
-        if session
-            .text(ACTION, "SHOW archive_mode", SQL_TIMEOUT)
-            .await?
-            .as_deref()
-            == Some("off")
-        {
+        let archive_mode: String = session.value(ACTION, "SHOW archive_mode", SQL_TIMEOUT).await?;
+        if archive_mode == "off" {
             return Ok(());
         }
         let system_id = self
@@ -139,15 +150,16 @@ impl WalArchiver<'_> {
             .await?
             .file
             .system_id;
-        // Read the highest timeline that an earlier primary has recorded as completed.
+        // Read the highest timeline that an earlier primary has recorded as completed. A record that an operator has
+        // spoiled counts as none, and is replaced below.
         let role = self.instance.credentials().replication_user;
         let sql = format!(
             "SELECT split_part(setting, '/', 2) FROM pg_roles, unnest(rolconfig) setting \
-             WHERE rolname = {} AND starts_with(setting, '{RECORD_PARAMETER}={system_id}/')",
+             WHERE rolname = {} AND starts_with(setting, '{RECORD_PARAMETER}={system_id}/') \
+             AND split_part(setting, '/', 2) ~ '^[0-9]{{1,9}}$'",
             sql_literal(&role)
         );
-        let recorded = session.text(ACTION, &sql, SQL_TIMEOUT).await?;
-        let recorded = recorded.and_then(|id| id.parse().ok()).map(TimelineId);
+        let recorded: Option<TimelineId> = session.optional_value(ACTION, &sql, SQL_TIMEOUT).await?;
         // Queue the files that the archive may lack, and poll until each one is done.
         let mut pending_files = self
             .instance
@@ -276,17 +288,8 @@ impl WalArchiver<'_> {
 
 async fn read_archiver(session: &Session) -> Result<ArchiverStats, PgError> {
     let sql = "SELECT archived_count, failed_count, last_failed_wal FROM pg_stat_archiver";
-    let rows = session.rows(ACTION, sql, SQL_TIMEOUT).await?;
-    let column = |at: usize| rows.first()?.get(at)?.as_deref();
-    let parse = || {
-        let history = column(2).and_then(|name| name.strip_suffix(".history"));
-        Some(ArchiverStats {
-            archived: column(0)?.parse().ok()?,
-            failed: column(1)?.parse().ok()?,
-            last_failed: history.and_then(crate::sql::status_query::timeline_of_walfile),
-        })
-    };
-    parse().ok_or_else(|| PgError::unexpected(ACTION, "unexpected content of pg_stat_archiver"))
+    let row = session.rows(ACTION, sql, SQL_TIMEOUT).await?.one()?;
+    Ok(ArchiverStats::from_row(&row)?)
 }
 
 #[cfg(test)]

@@ -29,7 +29,12 @@ const WAIT_EVENTS: &str = "SELECT 'wait-event ' || unnest(ARRAY[type, name]) FRO
 
 async fn query_names(node: &Node, sql: &str) -> BTreeSet<String> {
     let rows = node.pg.sessions().run_sql(sql).await.unwrap();
-    rows.into_iter().flatten().flatten().collect()
+    // A function's argument can have no name, which yields NULL.
+    rows.values::<Option<String>>()
+        .unwrap()
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 /// Returns the server's names as `KIND NAME`.

@@ -35,7 +35,7 @@ fn every_parameter_that_users_can_set_is_classified() {
             .filter_map(|it| it.split('=').next());
         let known = Vec::from_iter(names.chain(LEFT_ALONE.iter().flat_map(|it| it.split(' '))));
         let settable = node.pg.sessions().run_sql(SETTABLE).await.unwrap();
-        let mut settable = Vec::from_iter(settable.into_iter().flatten().flatten());
+        let mut settable: Vec<String> = settable.values().unwrap();
         assert!(settable.len() > 40);
         settable.retain(|name| !known.contains(&name.as_str()) && !name.starts_with("vacuum_"));
         assert!(settable.is_empty(), "{settable:?}");

@@ -197,7 +197,7 @@ impl Transfer {
         let tablespaces = self.source.tablespaces().await?;
         let links: Vec<String> = tablespaces
             .iter()
-            .map(|(oid, _)| format!("pg_tblspc/{oid}"))
+            .map(|tablespace| format!("pg_tblspc/{}", tablespace.oid))
             .collect();
         let (dir, linked) = (dir.to_owned(), tablespaces.clone());
         instance

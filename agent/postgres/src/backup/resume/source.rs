@@ -2,11 +2,12 @@
 
 use super::CHUNK;
 use crate::data_directory::control_file;
+use crate::replication::source::SourceTablespace;
 use crate::sql::session::Session;
 use crate::sql::status_query::timeline_of_walfile;
 use crate::{PgError, sql_literal};
+use pg_client::Row;
 use pg_formats::{Lsn, Position, TimelineId};
-use std::str::FromStr;
 use std::time::Duration;
 use tokio_postgres::Statement;
 
@@ -66,15 +67,8 @@ pub(super) struct Source {
     read: Statement,
 }
 
-type Row = Vec<Option<String>>;
-
 fn failure(why: impl ToString) -> PgError {
     PgError::unexpected(ACTION, why)
-}
-
-fn column<T: FromStr>(row: &Row, index: usize) -> Result<T, PgError> {
-    let value = row.get(index).and_then(|text| text.as_deref()?.parse().ok());
-    value.ok_or_else(|| failure(format!("unexpected result {row:?}")))
 }
 
 impl Source {
@@ -82,17 +76,17 @@ impl Source {
         // The parameters are the path, offset, length and local digest. The query returns the chunk's length, and its
         // content unless that matches the digest. `OFFSET 0` keeps the subquery from being inlined, so that the chunk
         // is read only once. The argument `true` makes a missing file yield NULL instead of an error.
-        let sql = "SELECT length(chunk), \
-                   CASE WHEN $4::bytea IS NULL THEN chunk WHEN sha256(chunk) <> $4::bytea THEN chunk END \
+        let sql = "SELECT length(chunk) AS length, \
+                   CASE WHEN $4::bytea IS NULL THEN chunk WHEN sha256(chunk) <> $4::bytea THEN chunk END AS content \
                    FROM (SELECT pg_read_binary_file($1::text, $2::int8, $3::int8, true) AS chunk OFFSET 0) AS file";
         let read = session.prepare(ACTION, sql, SQL_TIMEOUT).await?;
         Ok(Source { session, read })
     }
 
-    /// Returns the first row of the result, or an empty row if there is none.
+    /// Runs a query whose result has one row.
     async fn row(&self, sql: &str) -> Result<Row, PgError> {
         let rows = self.session.rows(ACTION, sql, SQL_TIMEOUT).await?;
-        Ok(rows.into_iter().next().unwrap_or_default())
+        Ok(rows.one()?)
     }
 
     /// Requests a checkpoint, which reduces the WAL that the copy needs. A permission error is ignored, because not
@@ -112,19 +106,23 @@ impl Source {
     /// full-page writes to repair pages that change while they are read.
     pub async fn checkpoint(&self) -> Result<Checkpoint, PgError> {
         let sql = "SELECT checkpoint_lsn, redo_lsn, timeline_id, bytes_per_wal_segment, \
-                   (full_page_writes AND current_setting('full_page_writes')::bool)::text, \
-                   (current_setting('data_checksums') = 'on' AND database_block_size = 8192)::text \
+                   (full_page_writes AND current_setting('full_page_writes')::bool) AS has_full_pages, \
+                   (current_setting('data_checksums') = 'on' AND database_block_size = 8192) AS has_checksums \
                    FROM pg_control_checkpoint(), pg_control_init()";
         let row = self.row(sql).await?;
-        if !column::<bool>(&row, 4)? {
+        if !row.get::<bool>("has_full_pages")? {
             return Err(failure("\"full_page_writes\" is off"));
         }
+        let segment_size: u64 = row.get("bytes_per_wal_segment")?;
+        if segment_size == 0 {
+            return Err(failure("invalid WAL segment size"));
+        }
         Ok(Checkpoint {
-            location: column(&row, 0)?,
-            redo: column(&row, 1)?,
-            timeline: TimelineId(column(&row, 2)?),
-            segment_size: column::<std::num::NonZeroU64>(&row, 3)?.get(),
-            has_checksums: column(&row, 5)?,
+            location: row.get("checkpoint_lsn")?,
+            redo: row.get("redo_lsn")?,
+            timeline: row.get("timeline_id")?,
+            segment_size,
+            has_checksums: row.get("has_checksums")?,
         })
     }
 
@@ -133,19 +131,17 @@ impl Source {
     pub async fn position(&self) -> Result<Position, PgError> {
         // A primary reports its flush position, with the timeline in that WAL file's name. On a standby `flushed` is
         // NULL, so its minimum recovery point and that point's timeline are used.
-        let sql = "SELECT coalesce(flushed, min_recovery_end_lsn), pg_walfile_name(flushed), min_recovery_end_timeline \
+        let sql = "SELECT coalesce(flushed, min_recovery_end_lsn) AS lsn, pg_walfile_name(flushed) AS segment, \
+                   min_recovery_end_timeline \
                    FROM (SELECT CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn() END AS flushed \
                    OFFSET 0) AS own, pg_control_recovery()";
         let row = self.row(sql).await?;
-        let timeline = match row
-            .get(1)
-            .and_then(Option::as_deref)
-            .and_then(timeline_of_walfile)
-        {
+        let segment: Option<String> = row.get("segment")?;
+        let timeline = match segment.as_deref().and_then(timeline_of_walfile) {
             Some(timeline) => timeline,
-            None => TimelineId(column(&row, 2)?),
+            None => row.get("min_recovery_end_timeline")?,
         };
-        let lsn = column(&row, 0)?;
+        let lsn = row.get("lsn")?;
         Ok(Position { timeline, lsn })
     }
 
@@ -163,17 +159,16 @@ impl Source {
         Err(failure("the control file is invalid"))
     }
 
-    /// The OID and the location of each tablespace outside the data directory.
-    pub async fn tablespaces(&self) -> Result<Vec<(u32, String)>, PgError> {
+    /// The tablespaces that `pg_tblspc` links to outside the data directory.
+    pub async fn tablespaces(&self) -> Result<Vec<SourceTablespace>, PgError> {
         // The two flags of `pg_ls_dir` are `missing_ok` and `include_dot_dirs`. `OFFSET 0` makes the server filter the
         // names before it casts them to OIDs.
-        let sql = "SELECT name, location FROM (SELECT name FROM pg_ls_dir('pg_tblspc', false, false) AS name \
+        let sql = "SELECT name AS oid, location \
+                   FROM (SELECT name FROM pg_ls_dir('pg_tblspc', false, false) AS name \
                    WHERE name ~ '^[0-9]+$' OFFSET 0) AS links, pg_tablespace_location(name::oid) AS location \
                    WHERE location LIKE '/%' ORDER BY 1";
         let rows = self.session.rows(ACTION, sql, SQL_TIMEOUT).await?;
-        rows.iter()
-            .map(|row| Ok((column(row, 0)?, column(row, 1)?)))
-            .collect()
+        Ok(rows.read(SourceTablespace::from_row)?)
     }
 
     /// Lists a directory. An empty `directory` means the data directory.
@@ -197,20 +192,20 @@ impl Source {
         };
         // Each `true` is `missing_ok`, so a vanished file has a NULL size. `false` omits `.` and `..`.
         let sql = format!(
-            "SELECT name, size, isdir::text FROM pg_ls_dir({}, true, false) AS name, pg_stat_file({} || name, true) \
+            "SELECT name, size, isdir FROM pg_ls_dir({}, true, false) AS name, pg_stat_file({} || name, true) \
              WHERE {condition} AND size IS NOT NULL",
             sql_literal(if directory.is_empty() { "." } else { directory }),
             sql_literal(&prefix)
         );
-        let entry = |row: &Row| {
-            let name: String = column(row, 0)?;
+        let entry = |row: &Row| -> Result<Entry, PgError> {
+            let name: String = row.get("name")?;
             if name.contains('/') || matches!(name.as_str(), "" | "." | "..") {
                 return Err(failure(format!("invalid file name {name:?}")));
             }
             Ok(Entry {
                 path: format!("{prefix}{name}"),
-                size: column(row, 1)?,
-                is_directory: column(row, 2)?,
+                size: row.get("size")?,
+                is_directory: row.get("isdir")?,
             })
         };
         self.session
@@ -239,8 +234,8 @@ impl Source {
                 SQL_TIMEOUT,
             )
             .await?;
-        let length: Option<i32> = row.try_get(0).map_err(failure)?;
-        let content = row.try_get(1).map_err(failure)?;
+        let length: Option<i32> = row.try_get("length").map_err(failure)?;
+        let content = row.try_get("content").map_err(failure)?;
         Ok(length.map(|length| Chunk {
             length: length.unsigned_abs().into(),
             content,

@@ -15,15 +15,22 @@ pub(super) async fn oldest(
 ) -> Result<Option<u64>, PgError> {
     let literals: Vec<String> = names.iter().map(|name| sql_literal(name)).collect();
     let sql = format!(
-        "SELECT pg_snapshot_xmax(pg_current_snapshot()), catalog_xmin FROM pg_replication_slots \
+        "SELECT pg_snapshot_xmax(pg_current_snapshot()) AS recent_xid, catalog_xmin FROM pg_replication_slots \
          WHERE slot_name IN ({}) AND catalog_xmin IS NOT NULL AND wal_status IS DISTINCT FROM 'lost'",
         literals.join(", ")
     );
     let rows = primary.rows(ACTION, &sql, SQL_TIMEOUT).await?;
-    let number = |row: &Vec<Option<String>>, at: usize| row.get(at)?.as_deref()?.parse::<u64>().ok();
-    let recent = rows.first().and_then(|row| number(row, 0));
-    let xids = rows.iter().filter_map(|row| u32::try_from(number(row, 1)?).ok());
-    Ok(recent.and_then(|recent| xids.chain(others).map(|xid| with_epoch(xid, recent)).min()))
+    // Every row has the same `recent_xid`.
+    let Some(first) = rows.iter().next() else {
+        return Ok(None);
+    };
+    let recent: u64 = first.get("recent_xid")?;
+    let xids = rows.read(|row| row.get::<u32>("catalog_xmin"))?;
+    Ok(xids
+        .into_iter()
+        .chain(others)
+        .map(|xid| with_epoch(xid, recent))
+        .min())
 }
 
 pub(super) fn failure(slot: &str, error: &WalSenderError) -> PgError {
@@ -40,9 +47,10 @@ pub(super) fn failure(slot: &str, error: &WalSenderError) -> PgError {
 /// removes those that none of its slots needs.
 pub(super) async fn was_rewritten_since(primary: &Session, lsn: Lsn) -> Result<bool, PgError> {
     let sql = "SELECT pg_ls_dir('pg_logical/mappings', false, false)";
-    let rows = primary.rows(ACTION, sql, SQL_TIMEOUT).await?;
-    let mut names = rows.into_iter().flatten().flatten();
-    Ok(names.any(|name| mapping_position(&name).is_none_or(|position| position >= lsn)))
+    let names: Vec<String> = primary.rows(ACTION, sql, SQL_TIMEOUT).await?.values()?;
+    Ok(names
+        .iter()
+        .any(|name| mapping_position(name).is_none_or(|position| position >= lsn)))
 }
 
 /// Returns the position at which a rewrite began, from a name such as `map-DATABASE-RELATION-HIGH_LOW-XID-XID`.

@@ -64,7 +64,10 @@ impl LogicalSlots<'_> {
             "SELECT format('ALTER_REPLICATION_SLOT \"%s\" (FAILOVER true)', slot_name) FROM {slot} \
              AND (NOT active OR {RECONNECTS})"
         );
-        let Some(command) = session.text(ACTION, &command_sql, SQL_TIMEOUT).await? else {
+        let Some(command) = session
+            .optional_value::<String>(ACTION, &command_sql, SQL_TIMEOUT)
+            .await?
+        else {
             return Ok(());
         };
         let sender = self.open_wal_sender().await?;

@@ -7,6 +7,7 @@
 mod catalog_horizon;
 mod failover_option;
 mod file_copy;
+mod listing;
 mod native;
 mod ownership;
 mod plan;
@@ -18,14 +19,12 @@ pub(crate) use ownership::{consumer_slots, is_copy, mark_as_copy};
 pub(crate) use state_file::{is_unusable_table_slot, remove_damaged_own_slots, restart_lsn, slot_names};
 
 use crate::configuration::conf_text::sql_literal;
-use crate::sql::session::Session;
 use crate::{LogicalSlots, PgError, ServerConf};
 use agent_core::view::{MissingSlots, SlotObstacle, Upstream};
 use nix::sys::signal::Signal;
 use parking_lot::Mutex;
-use pg_formats::layout::slot::TWO_PHASE_AT;
-use pg_formats::{Lsn, Position, TimelineId, allows_logical_slots};
-use plan::{LogicalSlot, Method, Origin, Standby, plan};
+use pg_formats::{Position, TimelineId};
+use plan::{LogicalSlot, Method, Origin, plan};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -247,13 +246,12 @@ impl LogicalSlots<'_> {
         let plan = plan(&standby, &local, &originals, recorded);
         // Where the operator has turned the synchronization on, the copies would return after each restart. A delayed
         // standby would receive no WAL after one, for as long as its delay.
-        let is_synchronizing = "SELECT 1 WHERE current_setting('sync_replication_slots')::bool";
+        let is_synchronizing = "SHOW sync_replication_slots";
         let has_obsolete_copies = standby.exclusion == Some(SlotObstacle::Cascading)
             && local.iter().any(|slot| slot.synced && !slot.temporary)
-            && session
-                .rows(ACTION, is_synchronizing, SQL_TIMEOUT)
-                .await?
-                .is_empty();
+            && !session
+                .value::<bool>(ACTION, is_synchronizing, SQL_TIMEOUT)
+                .await?;
         {
             let mut state = self.state();
             if state.resets != resets {
@@ -327,67 +325,6 @@ impl LogicalSlots<'_> {
         result
     }
 
-    /// Returns `None` on a primary, and on a server that cannot have logical slots.
-    ///
-    /// That does not depend on `effective_wal_level`, which lags behind the primary's first slot.
-    async fn describe_standby(
-        self,
-        session: &Session,
-        is_cascading: bool,
-    ) -> Result<Option<Standby>, PgError> {
-        let sql = format!(
-            "SELECT current_setting('wal_level'), current_setting('max_replication_slots')::int \
-             - (SELECT count(*) FROM pg_replication_slots WHERE NOT starts_with(slot_name, '{}')), \
-             current_setting('recovery_min_apply_delay') NOT IN ('0', '1ms'), \
-             current_setting('effective_wal_level', true) WHERE pg_is_in_recovery()",
-            native::HORIZON_PREFIX
-        );
-        let rows = session.rows(ACTION, &sql, SQL_TIMEOUT).await?;
-        let Some(
-            [
-                Some(wal_level),
-                Some(free_slots),
-                Some(is_delayed),
-                effective_level,
-            ],
-        ) = rows.first().map(Vec::as_slice)
-        else {
-            return Ok(None);
-        };
-        let method = self.method();
-        let exclusion = match is_delayed == "t" {
-            true => Some(SlotObstacle::Delayed),
-            false => (is_cascading && method == Method::Native).then_some(SlotObstacle::Cascading),
-        };
-        let standby = Standby {
-            method,
-            exclusion,
-            can_decode: effective_level.as_deref() != Some("replica"),
-            free_slots: free_slots
-                .parse()
-                .map_err(|_| PgError::unexpected(ACTION, "invalid number of slots"))?,
-            has_fixes: plan::has_fixes(self.instance.version_num()),
-        };
-        Ok(allows_logical_slots(self.instance.major(), wal_level).then_some(standby))
-    }
-
-    /// Returns the logical slots of the server that `session` is connected to.
-    async fn list(self, session: &Session) -> Result<Vec<LogicalSlot>, PgError> {
-        // Older versions lack some of the columns that are read by name.
-        let sql = format!(
-            "SELECT slot_name, database, plugin, restart_lsn, confirmed_flush_lsn, active, temporary, \
-             wal_status = 'lost' OR j ->> 'conflicting' = 'true' OR j ->> 'invalidation_reason' IS NOT NULL, \
-             j ->> 'two_phase' = 'true', j ->> 'failover' = 'true', j ->> 'synced' = 'true', \
-             CASE WHEN j ->> 'two_phase' = 'true' AND NOT j ? 'two_phase_at' THEN coalesce(encode(pg_read_binary_file(\
-             'pg_replslot/' || slot_name || '/state', {}, {}, true), 'hex'), '') END \
-             FROM pg_replication_slots s, to_jsonb(s) j WHERE slot_type = 'logical'",
-            TWO_PHASE_AT.start,
-            TWO_PHASE_AT.len()
-        );
-        let rows = session.rows(ACTION, &sql, SQL_TIMEOUT).await?;
-        Ok(rows.into_iter().filter_map(parse_slot).collect())
-    }
-
     /// Advances a copy to the position that the consumer has confirmed on the primary.
     async fn advance(self, slot: &LogicalSlot) -> Result<(), PgError> {
         // Up to version 15, this works only from the slot's own database.
@@ -397,12 +334,15 @@ impl LogicalSlots<'_> {
             .session_in(&slot.database, SQL_TIMEOUT)
             .await?;
         let sql = format!(
-            "SELECT '{0}' <= pg_last_wal_replay_lsn(), pg_replication_slot_advance(slot_name, least('{0}', pg_last_wal_replay_lsn())) \
+            "SELECT '{0}' <= pg_last_wal_replay_lsn() AS is_replayed, \
+             pg_replication_slot_advance(slot_name, least('{0}', pg_last_wal_replay_lsn())) AS advanced \
              FROM pg_replication_slots WHERE slot_name = {1} AND confirmed_flush_lsn < pg_last_wal_replay_lsn()",
             slot.confirmed_lsn.unwrap_or_default(),
             sql_literal(&slot.name)
         );
-        if session.text(ACTION, &sql, ADVANCE_TIMEOUT).await?.as_deref() == Some("t") {
+        if let Some(row) = session.rows(ACTION, &sql, ADVANCE_TIMEOUT).await?.optional()?
+            && row.get::<bool>("is_replayed")?
+        {
             self.state().awaiting_replay.remove(&slot.name);
         }
         Ok(())
@@ -412,27 +352,4 @@ impl LogicalSlots<'_> {
 /// A delay of 1 ms only overrides the operator's.
 fn is_delayed(conf: &ServerConf) -> bool {
     conf.apply_delay_ms > 1
-}
-
-/// Parses a row of the query in `list`.
-fn parse_slot(row: Vec<Option<String>>) -> Option<LogicalSlot> {
-    let text = |at: usize| row.get(at)?.clone();
-    let lsn = |at: usize| text(at)?.parse::<Lsn>().ok();
-    let flag = |at: usize| text(at).as_deref() == Some("t");
-    Some(LogicalSlot {
-        name: text(0)?,
-        database: text(1)?,
-        plugin: text(2).unwrap_or_default(),
-        // An invalidated slot has no `restart_lsn`.
-        restart_lsn: lsn(3).unwrap_or_default(),
-        confirmed_lsn: lsn(4),
-        active: flag(5),
-        temporary: flag(6),
-        lost: flag(7),
-        two_phase: flag(8),
-        two_phase_at: text(11).map(|hex| Lsn(u64::from_str_radix(&hex, 16).map_or(u64::MAX, u64::from_be))),
-        failover: flag(9),
-        synced: flag(10),
-        origin: Origin::Own,
-    })
 }

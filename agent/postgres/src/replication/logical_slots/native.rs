@@ -106,7 +106,7 @@ impl LogicalSlots<'_> {
              FROM pg_replication_slots WHERE slot_name = '{}' AND catalog_xmin IS NOT NULL",
             horizon.name
         );
-        let is_set = session.text(ACTION, &sql, SQL_TIMEOUT).await?.is_some();
+        let is_set = !session.rows(ACTION, &sql, SQL_TIMEOUT).await?.is_empty();
         let mut state = self.state();
         state.horizon = Some(horizon).filter(|_| is_set && state.resets == resets);
         Ok(())

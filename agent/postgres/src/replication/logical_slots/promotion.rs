@@ -10,6 +10,7 @@ use crate::configuration::conf_text::sql_literal;
 use crate::{LogicalSlots, PgError};
 use agent_core::cluster::{LocalSlot, LocalSlotKind, SlotPlan};
 use nix::sys::signal::Signal;
+use pg_client::Rows;
 use pg_formats::Lsn;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -23,7 +24,7 @@ const OUTDATED_AFTER: Duration = Duration::from_secs(8);
 const ADVANCE_LIMIT: Duration = Duration::from_secs(10);
 
 impl LogicalSlots<'_> {
-    async fn run(self, sql: &str) -> Result<Vec<Vec<Option<String>>>, PgError> {
+    async fn run(self, sql: &str) -> Result<Rows, PgError> {
         self.instance
             .control_queries()
             .control_rows(ACTION, sql, SQL_TIMEOUT)
@@ -55,7 +56,8 @@ impl LogicalSlots<'_> {
             "SELECT pg_drop_replication_slot(slot_name) FROM {slots}"
         ))
         .await?;
-        if self.run("SELECT 1 WHERE pg_is_in_recovery()").await?.is_empty() {
+        let is_standby: bool = self.run("SELECT pg_is_in_recovery()").await?.value()?;
+        if !is_standby {
             let clear =
                 |instance: &crate::Instance| ownership::set_incomplete(instance.data_dir(), &BTreeSet::new());
             self.instance.run_blocking(clear).await?;
@@ -139,7 +141,7 @@ impl LogicalSlots<'_> {
         let sql = format!(
             "SELECT database FROM pg_replication_slots WHERE slot_name = {slot} AND confirmed_flush_lsn < '{to}'"
         );
-        let Some(database) = self.run(&sql).await?.concat().pop().flatten() else {
+        let Some(database) = self.run(&sql).await?.optional_value::<String>()? else {
             return Ok(());
         };
         let session = self
@@ -164,7 +166,7 @@ impl LogicalSlots<'_> {
              WHERE slot_type = 'logical' AND NOT active AND (restart_lsn > '{fork}' OR confirmed_flush_lsn > '{end}')"
         );
         for row in self.run(&sql).await? {
-            let slot = row.into_iter().next().flatten();
+            let slot: String = row.get("slot_name")?;
             tracing::warn!(
                 slot,
                 "dropped a logical replication slot that needs WAL beyond this server's"

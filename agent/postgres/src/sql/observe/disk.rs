@@ -1,7 +1,6 @@
 //! Reads the part of an observation that comes from the data directory.
 
-use super::phase::{self, PostmasterStatus};
-use super::unchanged;
+use super::{phase, unchanged};
 use crate::Observer;
 use crate::data_directory::control_file::ControlData;
 use crate::data_directory::data_dir::DataDirCondition;
@@ -10,6 +9,7 @@ use crate::replication::logical_slots::{consumer_slots, is_unusable_table_slot};
 use crate::wal::timeline_marks;
 use agent_core::timeline_mark::TimelineMarks;
 use agent_core::view::WalReset;
+use pg_formats::lock_file::PostmasterStatus;
 use std::path::Path;
 use std::time::Instant;
 
@@ -57,7 +57,7 @@ impl Observer<'_> {
                 let data_dir = &instance.config().data_dir;
                 let stamps = postmaster.map(|_| unchanged::file_stamps(data_dir));
                 // Read the status first, so that the control file is at least as new.
-                let postmaster_status = postmaster.and_then(|pid| PostmasterStatus::read(data_dir, pid));
+                let postmaster_status = postmaster.and_then(|pid| phase::read_status(data_dir, pid));
                 let control = instance.data_directory().control_data().ok().flatten();
                 let timeline_marks = control.and_then(|it| {
                     timeline_marks::read(data_dir, it.file.timeline, it.file.newest_timeline()).ok()

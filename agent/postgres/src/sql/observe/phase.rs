@@ -8,42 +8,27 @@ use crate::processes::write_progress::WriteProgress;
 use crate::sql::session::is_too_many_connections;
 use crate::{Observer, PgError};
 use agent_core::view::{Server, ServerPhase};
+use pg_formats::lock_file::{LOCK_FILE, LockFile, PostmasterStatus};
 use std::path::Path;
 use std::time::Duration;
 
 /// A sleeping startup process counts as waiting for WAL once it has done no work for this long.
 const WAITING_AFTER: Duration = Duration::from_secs(2);
-/// The index of the line in `postmaster.pid` that has the postmaster's status.
-const STATUS_LINE: usize = 7;
+/// The number of lines in `postmaster.pid` once it has a status.
+const COMPLETE_LINES: usize = 8;
 
-/// The status that a postmaster publishes in `postmaster.pid`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PostmasterStatus {
-    Starting,
-    Ready,
-    /// A shutdown was requested, in any mode.
-    Stopping,
+/// Returns the status of the postmaster `pid`; `None` if the file is unreadable or belongs to another process.
+pub(super) fn read_status(data_dir: &Path, pid: i32) -> Option<PostmasterStatus> {
+    let content = os_account::managed::read_to_string(data_dir.join(LOCK_FILE)).ok()?;
+    status_in(&content, pid)
 }
 
-impl PostmasterStatus {
-    /// Returns the status of the postmaster `pid`; `None` if the file is unreadable or belongs to another process.
-    pub(super) fn read(data_dir: &Path, pid: i32) -> Option<PostmasterStatus> {
-        let content = os_account::managed::read_to_string(data_dir.join("postmaster.pid")).ok()?;
-        PostmasterStatus::parse(&content, pid)
-    }
-
-    fn parse(content: &str, pid: i32) -> Option<PostmasterStatus> {
-        if content.lines().next()?.trim().parse() != Ok(pid) {
-            return None;
-        }
-        // The line is added during startup. "standby" means recovery without hot standby.
-        match content.lines().nth(STATUS_LINE).map(str::trim) {
-            None | Some("" | "starting" | "standby") => Some(PostmasterStatus::Starting),
-            Some("ready") => Some(PostmasterStatus::Ready),
-            Some("stopping") => Some(PostmasterStatus::Stopping),
-            Some(_) => None,
-        }
-    }
+fn status_in(content: &str, pid: i32) -> Option<PostmasterStatus> {
+    let file = LockFile::parse(content).filter(|file| file.pid == pid && !file.single_user)?;
+    // The status is added during startup. An unknown one is no evidence of a start.
+    let is_incomplete = content.trim_end().lines().count() < COMPLETE_LINES;
+    file.status
+        .or(is_incomplete.then_some(PostmasterStatus::Starting))
 }
 
 /// Returns whether the files of the running postmaster `pid` were deleted. This looks through its working directory, so
@@ -95,7 +80,8 @@ impl Observer<'_> {
                 });
                 // A starting server has no socket yet, but a serving one may have lost its socket.
                 let is_starting = match status {
-                    Some(status) => status == PostmasterStatus::Starting,
+                    Some(PostmasterStatus::Starting | PostmasterStatus::Standby) => true,
+                    Some(PostmasterStatus::Ready | PostmasterStatus::Stopping) => false,
                     None => self
                         .instance
                         .process()
@@ -143,10 +129,11 @@ mod tests {
             (file("starting"), Some(PostmasterStatus::Starting)),
             ("42\n/data\n".to_owned(), Some(PostmasterStatus::Starting)),
             (file("garbage"), None),
+            ("-42\n/data\n".to_owned(), None),
             (String::new(), None),
         ] {
-            assert_eq!(PostmasterStatus::parse(&content, 42), expected, "{content:?}");
-            assert_eq!(PostmasterStatus::parse(&content, 43), None);
+            assert_eq!(status_in(&content, 42), expected, "{content:?}");
+            assert_eq!(status_in(&content, 43), None);
         }
     }
 }

@@ -12,9 +12,11 @@ use crate::sql::status_query::StatusRow;
 use agent_core::view::Server;
 use futures::FutureExt;
 use pg_formats::Lsn;
+use pg_formats::lock_file::LOCK_FILE;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio_postgres::Row;
+use tokio_postgres::types::PgLsn;
 
 /// With a round every 240 ms, every fourth observation is complete.
 const MAX_AGE: Duration = Duration::from_millis(900);
@@ -23,23 +25,24 @@ pub(super) const TIMEOUT: Duration = Duration::from_millis(50);
 /// The files whose change needs a complete observation. A directory changes when a file in it is added or replaced.
 const WATCHED: [&str; 5] = [
     ".",
-    "postmaster.pid",
+    LOCK_FILE,
     "global/pg_control",
     "pg_replslot",
     "postgresql.auto.conf",
 ];
 
-/// The first column of both queries has the state that must not have changed. The others have positions.
+/// In both queries, `fixed_state` is what must not have changed. The other columns have positions.
 const STANDBY_SQL: &str = "SELECT concat_ws(' ', pg_conf_load_time(), pid, status, received_tli, \
-      CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() END), \
-    greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn())::text, pg_last_wal_replay_lsn()::text, \
-    latest_end_lsn::text, \
+      CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() END) AS fixed_state, \
+    greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) AS wal_end, pg_last_wal_replay_lsn() AS replay_lsn, \
+    latest_end_lsn, \
     CASE WHEN pg_last_xact_replay_timestamp() IS NOT NULL \
-      THEN greatest(0, 1000 * extract(epoch FROM clock_timestamp() - pg_last_xact_replay_timestamp()))::bigint END \
+      THEN greatest(0, 1000 * extract(epoch FROM clock_timestamp() - pg_last_xact_replay_timestamp()))::bigint \
+      END AS replay_age_ms \
     FROM pg_stat_get_wal_receiver()";
 /// Returns a row for each WAL sender, or one row if there is none.
-const PRIMARY_SQL: &str = "SELECT concat_ws(' ', pg_conf_load_time(), pid, state, sync_state), \
-    pg_current_wal_flush_lsn()::text, flush_lsn::text, replay_lsn::text \
+const PRIMARY_SQL: &str = "SELECT concat_ws(' ', pg_conf_load_time(), pid, state, sync_state) AS fixed_state, \
+    pg_current_wal_flush_lsn() AS wal_end, flush_lsn, replay_lsn \
     FROM (SELECT) AS one LEFT JOIN pg_stat_get_wal_senders() ON true";
 
 /// What a complete observation of a responsive server has found.
@@ -55,6 +58,12 @@ pub(super) struct Baseline {
 /// Hashes the metadata of the files that an observation depends on most. Blocks.
 pub(super) fn file_stamps(data_dir: &Path) -> u64 {
     fingerprint(&(), &WATCHED.map(|name| data_dir.join(name)))
+}
+
+/// Reads a column of the type `pg_lsn` that can be NULL.
+fn lsn(row: &Row, column: &str) -> Result<Option<Lsn>, tokio_postgres::Error> {
+    let value: Option<PgLsn> = row.try_get(column)?;
+    Ok(value.map(|value| Lsn(u64::from(value))))
 }
 
 impl Observer<'_> {
@@ -94,10 +103,14 @@ impl Observer<'_> {
         rows.await.ok()
     }
 
-    /// Returns `None` if `rows` show another state than that of `baseline`.
+    /// Returns `None` if `rows` show another state than that of `baseline`, or lack a position.
     fn update_positions(self, baseline: &mut Baseline, rows: &[Row]) -> Option<()> {
-        let lsn = |row: &Row, column: usize| row.get::<_, Option<&str>>(column)?.parse::<Lsn>().ok();
-        let find = |state: String| rows.iter().find(|row| row.get::<_, &str>(0) == state);
+        let find = |state: String| {
+            rows.iter().find(|row| {
+                row.try_get::<_, &str>("fixed_state")
+                    .is_ok_and(|found| found == state)
+            })
+        };
         let (status, loaded) = (&baseline.status, &baseline.status.loaded);
         match &mut baseline.server {
             // The position of a standby that is to be promoted depends on its WAL files.
@@ -106,10 +119,11 @@ impl Observer<'_> {
                 let (pid, timeline) = (status.receiver.as_ref()?.pid, standby.position.timeline);
                 let row = find(format!("{loaded} {pid} streaming {} f", timeline.0))?;
                 let receiver = standby.receiver.as_mut().filter(|it| it.streaming)?;
-                receiver.latest_end = lsn(row, 3)?;
-                standby.position.lsn = lsn(row, 1)?;
-                standby.replay = lsn(row, 2)?;
-                standby.replay_age_ms = row.get::<_, Option<i64>>(4).and_then(|ms| ms.try_into().ok());
+                receiver.latest_end = lsn(row, "latest_end_lsn").ok()??;
+                standby.position.lsn = lsn(row, "wal_end").ok()??;
+                standby.replay = lsn(row, "replay_lsn").ok()??;
+                let age_ms: Option<i64> = row.try_get("replay_age_ms").ok()?;
+                standby.replay_age_ms = age_ms.map(u64::try_from).transpose().ok()?;
             }
             Server::Primary(primary) if rows.len() == primary.standbys.len().max(1) => {
                 let senders = status.standbys.as_deref().unwrap_or_default();
@@ -123,10 +137,12 @@ impl Observer<'_> {
                         sender.state.as_ref()?,
                         standby.sync_state
                     ))?;
-                    (standby.flush, standby.replay) =
-                        (lsn(row, 2).unwrap_or_default(), lsn(row, 3).unwrap_or_default());
+                    // As in a complete observation, a standby that has reported nothing yet is at position 0.
+                    standby.flush = lsn(row, "flush_lsn").ok()?.unwrap_or_default();
+                    standby.replay = lsn(row, "replay_lsn").ok()?.unwrap_or_default();
                 }
-                primary.position.lsn = rows.iter().map(|row| lsn(row, 1)).max()??;
+                let wal_ends = rows.iter().map(|row| lsn(row, "wal_end").ok().flatten());
+                primary.position.lsn = wal_ends.max()??;
             }
             _ => return None,
         }

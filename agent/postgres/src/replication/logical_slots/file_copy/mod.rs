@@ -134,16 +134,8 @@ impl LogicalSlots<'_> {
             return Ok(());
         }
         // The standby's redo position can still move, but only as far as the primary's.
-        let redo = primary
-            .text(
-                ACTION,
-                "SELECT redo_lsn FROM pg_control_checkpoint()",
-                SQL_TIMEOUT,
-            )
-            .await?;
-        let redo = redo.and_then(|text| text.parse().ok());
-        let redo =
-            redo.ok_or_else(|| PgError::unexpected(ACTION, "the primary did not return its redo position"))?;
+        let sql = "SELECT redo_lsn FROM pg_control_checkpoint()";
+        let redo: Lsn = primary.value(ACTION, sql, SQL_TIMEOUT).await?;
         self.stage(primary, &missing, redo).await
     }
 

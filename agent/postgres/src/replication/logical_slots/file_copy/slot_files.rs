@@ -59,7 +59,7 @@ impl SlotFiles {
             "SELECT 1 FROM pg_replication_slots WHERE slot_name = {} AND restart_lsn = '{restart_lsn}'",
             sql_literal(name)
         );
-        if primary.text(ACTION, &unmoved, SQL_TIMEOUT).await?.is_none() {
+        if primary.rows(ACTION, &unmoved, SQL_TIMEOUT).await?.is_empty() {
             return Ok(None);
         }
         let contents = read_files(primary, &paths).await?;
@@ -101,20 +101,16 @@ fn first_snapshot(names: impl Iterator<Item = String>, range: RangeInclusive<Lsn
 /// Lists the files in `dir`. A name with a slash, which no file has, is omitted.
 async fn list(server: &Session, dir: &str) -> Result<impl Iterator<Item = String>, PgError> {
     let sql = format!("SELECT pg_ls_dir('{dir}', false, false)");
-    let rows = server.rows(ACTION, &sql, SQL_TIMEOUT).await?;
-    Ok(rows
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter(|name| !name.contains('/')))
+    let names: Vec<String> = server.rows(ACTION, &sql, SQL_TIMEOUT).await?.values()?;
+    Ok(names.into_iter().filter(|name| !name.contains('/')))
 }
 
 async fn read_files(server: &Session, paths: &[String]) -> Result<Vec<Vec<u8>>, PgError> {
     let sql = "SELECT ARRAY(SELECT pg_read_binary_file(path) FROM unnest($1::text[]) WITH ORDINALITY file (path, number) \
-        ORDER BY number)";
+        ORDER BY number) AS contents";
     let read = server.prepare(ACTION, sql, SQL_TIMEOUT).await?;
     let row = server.query_one(ACTION, &read, &[&paths], READ_TIMEOUT).await?;
-    let contents = row.try_get::<_, Vec<Vec<u8>>>(0).ok();
+    let contents = row.try_get::<_, Vec<Vec<u8>>>("contents").ok();
     contents
         .filter(|contents| contents.len() == paths.len())
         .ok_or_else(|| PgError::unexpected(ACTION, "the primary did not return the files of a slot"))
