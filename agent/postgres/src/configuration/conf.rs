@@ -194,13 +194,8 @@ impl ConfigFiles<'_> {
     /// Returns the operator's settings. In ascending precedence, they come from the server's own files, the
     /// cluster-wide settings and `node.toml`. From the files, only `RESPECTED_PARAMETERS` are taken.
     pub(crate) fn settings(self, conf: &ServerConf) -> BTreeMap<String, String> {
-        let data_dir = &self.config.data_dir;
-        let agent_files = [data_dir.join(INCLUDE_FILE), data_dir.join(CLIENTS_FILE)];
-        let lines = setting_lines(&data_dir.join("postgresql.conf")).into_iter();
-        let user_lines = lines.filter(|line| {
-            RESPECTED_PARAMETERS.contains(&line.name.as_str()) && !agent_files.contains(&line.file)
-        });
-        let mut settings: BTreeMap<String, String> = user_lines.map(|line| (line.name, line.value)).collect();
+        let mut settings = settings_in(&self.config.data_dir.join("postgresql.conf"));
+        settings.retain(|name, _| RESPECTED_PARAMETERS.contains(&name.as_str()));
         // Ignore TLS settings that refer to Debian's default "snakeoil" certificate, which the operator did not choose.
         remove_snakeoil(&mut settings);
         let configured = self
@@ -283,10 +278,8 @@ impl ConfigFiles<'_> {
     pub(crate) fn owned_settings(self, conf: &ServerConf) -> Vec<ManagedSetting> {
         let mut control = self.instance.data_directory().control_data().ok().flatten();
         if let Some(control) = control.as_mut().filter(|_| conf.recovery.is_some()) {
-            super::limits::keep_raised_limits(
-                control,
-                &settings_in(&self.config.data_dir.join(INCLUDE_FILE)),
-            );
+            let written = os_account::read(self.config.data_dir.join(INCLUDE_FILE)).unwrap_or_default();
+            super::limits::keep_raised_limits(control, &parse_settings(&String::from_utf8_lossy(&written)));
         }
         let credentials = self.instance.credentials();
         let user_settings = self.settings(conf);
@@ -313,7 +306,7 @@ impl ConfigFiles<'_> {
     /// Returns the contents of `pgctl.conf`. The managed settings follow the operator's, so that they win.
     fn render(self, conf: &ServerConf) -> String {
         let parameters = &self.instance.user_settings().operator_settings(conf).parameters;
-        let main_file_settings = settings_in(&self.config.data_dir.join("postgresql.conf"));
+        let in_files = settings_in(&self.config.data_dir.join("postgresql.conf"));
         let mut text = String::from(
             "# Written by pgctl-agent. Do not edit: changes are overwritten. Use pgctl config set \
              postgres.NAME=VALUE, or `parameters` in node.toml.\n",
@@ -326,11 +319,11 @@ impl ConfigFiles<'_> {
                 .filter(|(name, value)| !self.rejected.has_parameter(name, value))
                 .map(|(name, value)| (name.as_str(), value)),
         );
-        // A logging default applies only if neither pgctl's configuration nor `postgresql.conf` sets the parameter.
+        // A logging default applies only if neither pgctl's configuration nor the server's files set the parameter.
         let defaults = log_defaults(self.config);
         let unset_defaults = defaults
             .iter()
-            .filter(|(name, _)| !parameters.contains_key(**name) && !main_file_settings.contains_key(**name))
+            .filter(|(name, _)| !parameters.contains_key(**name) && !in_files.contains_key(**name))
             .map(|(name, value)| (*name, value));
         append_section(&mut text, "logging defaults", unset_defaults);
         if let Some(command) = self.instance.wal_files().standby_restore_command(conf) {
@@ -455,9 +448,18 @@ fn append_section<'a>(text: &mut String, title: &str, settings: impl Iterator<It
     let _ = write!(text, "\n# {title}\n{lines}");
 }
 
+/// Returns the settings of a configuration file and its includes, except those in the agent's files.
 pub(crate) fn settings_in(path: &Path) -> BTreeMap<String, String> {
-    let content = os_account::read(path).unwrap_or_default();
-    parse_settings(&String::from_utf8_lossy(&content))
+    let is_agents = |file: &Path| {
+        [INCLUDE_FILE, CLIENTS_FILE, LOGIN_BLOCK_FILE]
+            .iter()
+            .any(|name| file.ends_with(name))
+    };
+    let lines = setting_lines(path).into_iter();
+    lines
+        .filter(|line| !is_agents(&line.file))
+        .map(|line| (line.name, line.value))
+        .collect()
 }
 
 /// Returns the lines for which `keep` is true. Their bytes are preserved, because comments may be in any encoding.
@@ -500,5 +502,22 @@ mod tests {
         ];
         assert_eq!(once, expected.concat());
         assert_eq!(with_include_last(&once), once, "writing it again changes nothing");
+    }
+
+    #[test]
+    fn the_operators_settings_include_other_files_but_not_the_agents() {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, text) in [
+            (
+                "postgresql.conf",
+                "include 'logging.conf'\ninclude 'pgctl.conf'\n",
+            ),
+            ("logging.conf", "log_directory = '/logs'\n"),
+            (INCLUDE_FILE, "log_directory = '/default'\nport = 5433\n"),
+        ] {
+            std::fs::write(dir.path().join(name), text).unwrap();
+        }
+        let expected = BTreeMap::from([("log_directory".to_owned(), "/logs".to_owned())]);
+        assert_eq!(settings_in(&dir.path().join("postgresql.conf")), expected);
     }
 }

@@ -3,12 +3,11 @@
 //! Debian's packages keep `postgresql.conf`, `pg_hba.conf` and `pg_ident.conf` in `/etc/postgresql/VERSION/NAME`. The
 //! agent needs them in the data directory, which is copied as a whole to other nodes.
 
-use crate::configuration::conf::{CLIENTS_FILE, INCLUDE_FILE};
+use crate::configuration::conf::settings_in;
 use crate::configuration::conf_text::quote_setting;
 use crate::configuration::operator_files::{operator_files, write_operator_file};
 use crate::processes::proc_table::find_postmaster;
 use crate::{ConfigFiles, PgError, data_directory::durable_file};
-use pg_conf_files::{SettingLine, setting_lines};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -125,19 +124,6 @@ pub(crate) fn render_imported(from: &Path, settings: &BTreeMap<String, String>) 
         "# Imported from {}, which is no longer read.\n{lines}",
         from.display()
     )
-}
-
-/// Returns the settings of a configuration file and its includes, except those in the agent's files.
-fn settings_in(main_conf: &Path) -> BTreeMap<String, String> {
-    let lines = setting_lines(main_conf).into_iter();
-    lines
-        .filter(|line| {
-            line.file.file_name().is_none_or(|name| {
-                name != INCLUDE_FILE && name != CLIENTS_FILE && name != crate::LOGIN_BLOCK_FILE
-            })
-        })
-        .map(|SettingLine { name, value, .. }| (name, value))
-        .collect()
 }
 
 /// Like [`settings_in`], for a file in a data directory. Paths into that directory are made relative, so that a copy

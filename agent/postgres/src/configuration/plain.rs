@@ -5,7 +5,7 @@
 
 use super::certificates::is_derived;
 use super::conf::{CLIENTS_FILE, FILE_MODE, INCLUDE_FILE, filter_lines, settings_in};
-use super::conf_text::{parse_conninfo, parse_setting, quote_setting, write_conninfo};
+use super::conf_text::{parse_conninfo, parse_setting, parse_settings, quote_setting, write_conninfo};
 use super::hba;
 use super::owned_settings::{log_defaults, passfile};
 use crate::data_directory::durable_file;
@@ -173,7 +173,8 @@ impl ConfigFiles<'_> {
             return Ok(());
         };
         let (before, section) = content.split_at(start);
-        let has_derived_certificate = settings_in(&path)
+        // Only this file's own lines are edited, so its includes do not count.
+        let has_derived_certificate = parse_settings(&String::from_utf8_lossy(&content))
             .get("ssl_cert_file")
             .is_some_and(|it| is_derived(it));
         let defaults = log_defaults(self.config);
