@@ -9,6 +9,7 @@
 use crate::configuration::certificates::conninfo_pairs;
 use crate::configuration::conf_text::write_conninfo;
 use crate::data_directory::control_file;
+use crate::data_directory::tablespaces::StagedFiles;
 use crate::processes::program::Program;
 use crate::{DataCopy, PgError, RemoteServers, data_directory::durable_file};
 use agent_core::view::Upstream;
@@ -202,12 +203,11 @@ impl DataCopy<'_> {
     /// Empties the directories for the source's `tablespaces`, and returns the options of `pg_basebackup` for them.
     fn prepare_tablespace_mappings(self, tablespaces: &[String]) -> Result<Vec<String>, PgError> {
         let mut mapping_options = Vec::new();
-        // The `false` below means that no earlier copy is resumed.
         for location in tablespaces {
             let dir = self
                 .instance
                 .tablespaces()
-                .stage_tablespace(Path::new(location), false)?;
+                .stage_tablespace(Path::new(location), StagedFiles::Discard)?;
             let escaped = |path: &str| path.replace('=', r"\=");
             mapping_options.push(format!(
                 "--tablespace-mapping={}={}",

@@ -8,13 +8,15 @@
 //! *confirmed* for that postmaster's PID, so that a repeated call needs no reload. See also "Reload confirmation" in
 //! `docs/safety.md`.
 
+mod wal_senders;
+
 use crate::configuration::ManagedSetting;
 use crate::configuration::conf_state::ConfirmedConf;
 use crate::configuration::conf_text::{quote_name, sql_literal};
 use crate::configuration::owned_settings::{CLIENTS_PARAMETER, same_value};
 use crate::processes::postmaster::Postmaster;
 use crate::sql::session::Session;
-use crate::{Instance, PgError, Reloader, SLOT_PREFIX, ServerChecks, ServerConf};
+use crate::{Instance, PgError, Reloader, ServerChecks, ServerConf};
 use agent_core::cluster::SyncRule;
 use agent_core::readiness::Problem;
 use agent_ports::trace::Traced;
@@ -27,8 +29,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// How long a server may take to apply a reload.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a WAL sender has to prove that it has reloaded. After that it is terminated, and its standby reconnects.
-const WAL_SENDER_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long to wait before checking the configuration for errors. Most reloads finish long before.
 const CHECK_CONFIG_AFTER: Duration = Duration::from_millis(500);
 /// How long to wait before looking for an `ALTER SYSTEM` value. Reading `pg_settings` takes milliseconds.
@@ -179,14 +179,9 @@ impl Reloader<'_> {
             .control_queries()
             .control_values("reload the configuration", RELOAD_FIRST, SQL_TIMEOUT)
             .await?;
-        // A server that has rejected clients without the login block may still have admitted a superuser.
-        let adds_block = |before: &ServerConf| {
-            before.active_login_block().is_none() && conf.active_login_block().is_some()
-        };
         let admitted_clients = confirmed
             .as_ref()
-            .filter(|it| !(it.conf.refuse_clients && adds_block(&it.conf)))
-            .map(|it| !it.conf.refuse_clients);
+            .and_then(|before| admitted_clients(&before.conf, conf));
         let previous_standby_names = confirmed.map(|confirmed| confirmed.conf.synchronous_standby_names);
         // Determine whether a process with the old settings could acknowledge a commit. A single PID means that there
         // is no startup process, so the server is a primary. On a standby or during a promotion, no process could. Nor
@@ -218,7 +213,7 @@ impl Reloader<'_> {
         // If the synchronous set has changed, the WAL senders must have applied it too, because they release commits.
         if may_acknowledge_commits && previous_standby_names.as_ref() != Some(&conf.synchronous_standby_names)
         {
-            confirm_wal_senders(self.instance).await?;
+            wal_senders::confirm(self.instance).await?;
         }
         self.instance.conf_state().set_confirmed(Some(ConfirmedConf {
             postmaster: postmaster.pid,
@@ -252,14 +247,12 @@ impl Reloader<'_> {
             })
     }
 
-    /// Waits until the control session sees the wanted values of all dynamic settings.
-    async fn wait_until_in_effect(self, conf: &ServerConf) -> Result<(), PgError> {
-        let begun = Instant::now();
+    /// Returns the settings whose values show that `conf` is in effect.
+    fn settings_to_confirm(self, conf: &ServerConf) -> Vec<ManagedSetting> {
         // Some minor versions reject the name of a missing slot, which must not keep a primary from changing its rule.
         let precedes_promotion =
             !conf.synchronous_slots.is_empty() && conf.synchronous_standby_names == SyncRule::unsatisfiable();
-        let wanted: Vec<ManagedSetting> = self
-            .instance
+        self.instance
             .config_files()
             .owned_settings(conf)
             .into_iter()
@@ -267,7 +260,13 @@ impl Reloader<'_> {
                 DYNAMIC_PARAMETERS.contains(&setting.name)
                     || (precedes_promotion && setting.name == "synchronized_standby_slots")
             })
-            .collect();
+            .collect()
+    }
+
+    /// Waits until the control session sees the wanted values of all dynamic settings.
+    async fn wait_until_in_effect(self, conf: &ServerConf) -> Result<(), PgError> {
+        let begun = Instant::now();
+        let wanted = self.settings_to_confirm(conf);
         // Two remedies are each tried once: reverting `ALTER SYSTEM` values, and disabling settings that PostgreSQL
         // rejects. Each signals another reload if it changes something.
         let (mut reverted_alter_system, mut config_checked, mut disabled_rejected) = (false, false, false);
@@ -491,6 +490,17 @@ fn is_detached(conf: &ServerConf) -> bool {
     conf.upstream.is_none() && conf.synchronous_standby_names == SyncRule::unsatisfiable()
 }
 
+/// Returns whether the server admitted clients under `before`, as far as `conf` is concerned, or `None` if that is
+/// unknown. A server that has rejected clients without the login block may still have admitted a superuser.
+fn admitted_clients(before: &ServerConf, conf: &ServerConf) -> Option<bool> {
+    let adds_block = before.active_login_block().is_none() && conf.active_login_block().is_some();
+    match before.refuse_clients {
+        true if adds_block => None,
+        true => Some(false),
+        false => Some(true),
+    }
+}
+
 /// An entry of `pg_hba.conf` that the server rejects.
 struct InvalidHbaEntry {
     /// `None` before version 16, which has no includes.
@@ -519,67 +529,6 @@ impl std::fmt::Display for Difference {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} is still '{}'", self.name, self.value)
     }
-}
-
-/// Waits until no WAL sender uses an older synchronous set.
-///
-/// The postmaster has signaled every sender, but a busy one reloads only at the top of its loop. Until then it could
-/// release a commit that the new set does not cover. A sender whose standby has confirmed WAL written after the reload
-/// has passed that point. Any other sender is terminated, and its standby reconnects.
-async fn confirm_wal_senders(instance: &Instance) -> Result<(), PgError> {
-    let action = "apply the synchronous set to the WAL senders";
-    // Select the senders that `synchronous_standby_names` lists, and those that use one of the agent's physical slots
-    // (`SLOT_PREFIX`). The others, such as logical replication consumers and base backups, cannot release a commit, and
-    // may confirm WAL slowly.
-    let senders_sql = format!(
-        "SELECT pid FROM pg_stat_get_wal_senders() sender WHERE state IN ('streaming', 'catchup') AND NOT pg_is_in_recovery() \
-         AND (sync_priority > 0 OR EXISTS (SELECT FROM pg_get_replication_slots() \
-         WHERE active_pid = sender.pid AND slot_type = 'physical' AND starts_with(slot_name, '{SLOT_PREFIX}')))"
-    );
-    let pids: Vec<i32> = instance
-        .control_queries()
-        .control_values(action, &senders_sql, SQL_TIMEOUT)
-        .await?;
-    if pids.is_empty() {
-        return Ok(());
-    }
-    // A sender is confirmed once its standby has flushed up to this position, which is read after the reload.
-    let marker_lsn = instance.checkpoints().current_wal_flush().await?;
-    let unconfirmed_senders_sql = format!(
-        "SELECT pid FROM pg_stat_get_wal_senders() WHERE pid IN ({}) AND (flush_lsn IS NULL OR flush_lsn < '{marker_lsn}')",
-        comma_separated(&pids)
-    );
-    let begun = Instant::now();
-    let mut terminated = false;
-    loop {
-        let remaining: Vec<i32> = instance
-            .control_queries()
-            .control_values(action, &unconfirmed_senders_sql, SQL_TIMEOUT)
-            .await?;
-        if remaining.is_empty() {
-            return Ok(());
-        }
-        if begun.elapsed() >= WAL_SENDER_TIMEOUT && !terminated {
-            terminated = true;
-            instance.process().signal_children(&remaining, Signal::SIGTERM);
-        }
-        if begun.elapsed() >= RELOAD_TIMEOUT {
-            let why = format!(
-                "WAL senders {} neither respond nor exit",
-                comma_separated(&remaining)
-            );
-            return Err(PgError::Deadline {
-                action,
-                after: RELOAD_TIMEOUT,
-                why,
-            });
-        }
-        tokio::time::sleep(POLL).await;
-    }
-}
-
-fn comma_separated(pids: &[i32]) -> String {
-    Vec::from_iter(pids.iter().map(ToString::to_string)).join(", ")
 }
 
 /// Returns a primary's WAL flush position.

@@ -4,6 +4,7 @@
 //! directory, and renames it into place when the restore is complete.
 
 use crate::data_directory::initdb::STAGING_SUFFIX;
+use crate::data_directory::tablespaces::StagedFiles;
 use crate::{DataDirectory, PgError};
 use agent_ports::{PortError, RestoreDestination, TablespaceDirFactory};
 use pg_formats::lock_file::LOCK_FILE;
@@ -64,7 +65,10 @@ impl DataDirectory<'_> {
         let _claim = self.claim("restore a backup", "restore")?;
         self.require_absent()?;
         let interrupted = self.interrupted_restore();
-        let resumes = interrupted.is_some();
+        let existing = match interrupted {
+            Some(_) => StagedFiles::Keep,
+            None => StagedFiles::Discard,
+        };
         let staging_dir = match interrupted {
             Some(staging_dir) => staging_dir,
             None => self.create_staging_dir()?,
@@ -73,7 +77,7 @@ impl DataDirectory<'_> {
         let place_tablespace: TablespaceDirFactory = Box::new(move |location| {
             instance
                 .tablespaces()
-                .stage_tablespace(location, resumes)
+                .stage_tablespace(location, existing)
                 .map_err(PortError::retry)
         });
         fill(RestoreDestination {

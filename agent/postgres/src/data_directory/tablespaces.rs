@@ -26,6 +26,13 @@ const INSTALLING_MARKER: &str = "takes-its-place";
 /// A marker in the agent's state directory that names the data directory being set aside.
 const SET_ASIDE_MARKER: &str = "set-aside.unfinished";
 
+/// What happens to the files that an earlier attempt has staged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StagedFiles {
+    Keep,
+    Discard,
+}
+
 /// A link in `pg_tblspc`, and its target.
 pub(crate) struct Tablespace {
     pub link: PathBuf,
@@ -254,14 +261,13 @@ impl Tablespaces<'_> {
         }
     }
 
-    /// Creates an empty staging directory for the tablespace that the source has at `location`, and returns it. The
-    /// location is mapped by `tablespace_map`, and created if necessary. With `resume`, an existing staging directory
-    /// keeps its files.
+    /// Provides the staging directory for the tablespace that the source has at `location`, and returns it. The
+    /// location is mapped by `tablespace_map`, and created if necessary.
     ///
     /// # Errors
     ///
     /// Fails if the location already contains a server's data, or the directory cannot be created.
-    pub(crate) fn stage_tablespace(self, location: &Path, resume: bool) -> Result<PathBuf, PgError> {
+    pub(crate) fn stage_tablespace(self, location: &Path, existing: StagedFiles) -> Result<PathBuf, PgError> {
         let (location_dir, is_mapped) = &self.local_location(location)?;
         if let Some(dir) = version_dir(location_dir, self.binaries.major())? {
             return Err(occupied_error(&dir));
@@ -277,7 +283,7 @@ impl Tablespaces<'_> {
         };
         provide(&ensure_location_exists).map_err(PgError::file("create", location_dir))?;
         let staged_dir = location_dir.join(self.staging_name());
-        if resume && staged_dir.is_dir() && !staged_dir.is_symlink() {
+        if existing == StagedFiles::Keep && staged_dir.is_dir() && !staged_dir.is_symlink() {
             return Ok(staged_dir);
         }
         remove_tree(&staged_dir)?;
@@ -293,11 +299,13 @@ impl Tablespaces<'_> {
         staging_dir: &Path,
         tablespaces: &[SourceTablespace],
     ) -> Result<(), PgError> {
-        // Stage each tablespace with `resume` set, to keep the files of an earlier attempt.
         let mut new_links = Vec::new();
         for SourceTablespace { oid, location } in tablespaces {
             let link = staging_dir.join(LINKS_DIR).join(oid.to_string());
-            new_links.push((link, self.stage_tablespace(Path::new(location), true)?));
+            new_links.push((
+                link,
+                self.stage_tablespace(Path::new(location), StagedFiles::Keep)?,
+            ));
         }
         for tablespace in list_tablespaces(staging_dir)? {
             // Remove every old link, and each staging directory whose tablespace is no longer wanted.

@@ -116,6 +116,12 @@ struct Visit {
     refreshes: Vec<String>,
 }
 
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct ScannedServer {
+    postmaster: Option<i32>,
+    is_primary: bool,
+}
+
 #[derive(Default)]
 pub(super) struct CatalogScan {
     /// The databases that the current scan has yet to visit, each with its change marker.
@@ -124,8 +130,7 @@ pub(super) struct CatalogScan {
     databases: Option<BTreeMap<String, Option<String>>>,
     visits: BTreeMap<String, Visit>,
     last_step: Option<Instant>,
-    /// The postmaster that was scanned last, and whether it was a primary.
-    server: (Option<i32>, bool),
+    server: ScannedServer,
 }
 
 impl CatalogScan {
@@ -187,7 +192,10 @@ impl CatalogScan {
         preloaded: &[String],
         is_primary: bool,
     ) {
-        let server = (loader.instance.process().pid(), is_primary);
+        let server = ScannedServer {
+            postmaster: loader.instance.process().pid(),
+            is_primary,
+        };
         if std::mem::replace(&mut self.server, server) != server {
             self.restart();
         }
@@ -246,8 +254,8 @@ impl CatalogScan {
     fn list_databases(&mut self, instance: &Instance, runtime: &Handle) {
         let marker = match instance.major() >= SHARED_STATISTICS_VERSION {
             // A standby is scanned only for its collations, which rarely change while it runs.
-            true if !self.server.1 => "coalesce(datcollversion, '0')",
-            false if !self.server.1 => "0",
+            true if !self.server.is_primary => "coalesce(datcollversion, '0')",
+            false if !self.server.is_primary => "0",
             true => INSERTED_ROWS,
             false => HALF_MINUTES,
         };

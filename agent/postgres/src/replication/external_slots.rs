@@ -3,7 +3,7 @@
 
 use crate::configuration::conf_text::sql_literal;
 use crate::replication::logical_slots::{is_copy, mark_as_copy};
-use crate::replication::slots::{SLOT_PREFIX, SQL_TIMEOUT, call_function};
+use crate::replication::slots::{SLOT_PREFIX, SQL_TIMEOUT, advance_slot, drop_slot};
 use crate::sql::session::Session;
 use crate::{PgError, SlotView, Slots};
 use parking_lot::Mutex;
@@ -114,8 +114,7 @@ impl Slots<'_> {
             self.ensure_marked_as_copy(name)?;
             let target = replayed.min(*restart_lsn);
             if local.restart_lsn.is_some_and(|at| at < target) {
-                let to = target.to_string();
-                call_function(session, "pg_replication_slot_advance", &[name, &to], "").await?;
+                advance_slot(session, name, target).await?;
             }
         }
         let inactive = local_slots
@@ -128,7 +127,7 @@ impl Slots<'_> {
                 slot = slot.name,
                 "the replication slot no longer exists on the primary"
             );
-            call_function(session, "pg_drop_replication_slot", &[&slot.name], "").await?;
+            drop_slot(session, &slot.name).await?;
         }
         Ok(())
     }

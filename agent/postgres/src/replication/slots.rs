@@ -23,6 +23,49 @@ const NAME_MAX: usize = 63;
 const ACTION: &str = "synchronize the replication slots";
 pub(super) const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The server's role, with the end of its WAL.
+#[derive(Debug, Clone, Copy)]
+enum Role {
+    /// The position is unknown if recovery has ended during the query.
+    Primary {
+        flushed: Option<Lsn>,
+    },
+    Standby {
+        replayed: Lsn,
+    },
+}
+
+impl Role {
+    async fn query(session: &Session) -> Result<Role, PgError> {
+        let sql = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() END AS replayed, \
+                   CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn() END AS flushed";
+        let row = session.rows(ACTION, sql, SQL_TIMEOUT).await?.one()?;
+        Ok(match row.get::<Option<Lsn>>("replayed")? {
+            Some(replayed) => Role::Standby { replayed },
+            None => Role::Primary {
+                flushed: row.get("flushed")?,
+            },
+        })
+    }
+
+    fn wal_end(self) -> Option<Lsn> {
+        match self {
+            Role::Primary { flushed } => flushed,
+            Role::Standby { replayed } => Some(replayed),
+        }
+    }
+}
+
+/// Which server has the originals of a standby's copies of external slots.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Originals {
+    /// No other primary is known. A former primary may be promoted again, so its receivers' slots stay as they are.
+    Unknown,
+    OnPrimary,
+    /// This node belongs to a standby cluster.
+    InSourceCluster,
+}
+
 impl Slots<'_> {
     /// Returns all persistent physical slots of the server.
     pub async fn list(self) -> Result<Vec<SlotView>, PgError> {
@@ -59,82 +102,93 @@ impl Slots<'_> {
             .sessions()
             .slot_session(postmaster, SQL_TIMEOUT)
             .await?;
-        // Read the end of this server's WAL: `replayed` is set on a standby, and `flushed` on a primary.
-        let sql = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() END AS replayed, \
-                   CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn() END AS flushed";
-        let row = session.rows(ACTION, sql, SQL_TIMEOUT).await?.one()?;
-        let replayed: Option<Lsn> = row.get("replayed")?;
-        let flushed: Option<Lsn> = row.get("flushed")?;
-        // Drop the agent's unused slots that are invalidated or no longer wanted, and invalidated copies.
+        let role = Role::query(&session).await?;
         let mut local_slots = read_physical_slots(&session).await?;
-        // Only a primary passes its slots.
-        self.record_external_slots(replayed.is_none().then_some(&local_slots))?;
-        let in_standby_cluster = self
-            .instance
-            .conf_state()
-            .last_conf()
-            .is_some_and(|it| it.standby_cluster);
-        // A former primary that may be promoted again leaves the slots of its receivers as they are.
-        let has_successor = external.is_some() || in_standby_cluster;
-        for slot in local_slots.iter().filter(|slot| !slot.active) {
-            let is_obsolete = match slot.name.starts_with(SLOT_PREFIX) {
-                true => slot.lost || !wanted.contains_key(&slot.name),
-                false => {
-                    slot.lost
-                        && has_successor
-                        && replayed.is_some()
-                        && is_copy(&self.config.data_dir, &slot.name)
-                }
-            };
-            if is_obsolete {
-                call_function(&session, "pg_drop_replication_slot", &[&slot.name], "").await?;
-                // The other site needs its slot after a switch back, and cannot use an invalidated one from version 18 on.
-                if let Some(replayed) =
-                    replayed.filter(|_| in_standby_cluster && !slot.name.starts_with(SLOT_PREFIX))
-                {
-                    self.create_external_slot_copy(&session, &slot.name, replayed)
-                        .await;
-                }
-            }
-        }
+        let is_primary = matches!(role, Role::Primary { .. });
+        self.record_external_slots(is_primary.then_some(local_slots.as_slice()))?;
+        let originals = self.locate_originals(external);
+        self.drop_obsolete_slots(&session, &local_slots, wanted, role, originals)
+            .await?;
         local_slots.retain(|slot| slot.active || !slot.lost);
-        // Create the missing slots, reserving WAL immediately, and advance the unused ones.
-        for (name, position) in wanted {
-            match local_slots.iter().find(|slot| slot.name == *name) {
-                None => {
-                    call_function(&session, "pg_create_physical_replication_slot", &[name], ", true").await?
-                }
-                Some(slot) => {
-                    // Advance at most to the end of this server's WAL, and only forward. `None` compares as less than
-                    // any LSN, so an unknown position yields no target.
-                    let target = (*position)
-                        .min(replayed.or(flushed))
-                        .filter(|target| slot.restart_lsn < Some(*target));
-                    // PostgreSQL cannot advance a slot that is in use, or that has never reserved WAL.
-                    if let Some(target) = target.filter(|_| !slot.active && slot.restart_lsn.is_some()) {
-                        call_function(
-                            &session,
-                            "pg_replication_slot_advance",
-                            &[name, &target.to_string()],
-                            "",
-                        )
-                        .await?;
-                    }
-                }
-            }
-        }
-        // The rest applies only to a standby.
-        if let Some(replayed) = replayed {
-            for slot in local_slots.iter().filter(|slot| slot.holds_xmin && !slot.active) {
-                if slot.name.starts_with(SLOT_PREFIX)
-                    || (has_successor && is_copy(&self.config.data_dir, &slot.name))
-                {
-                    self.clear_slot_xmin(&slot.name, replayed).await?;
-                }
-            }
+        create_and_advance(&session, &local_slots, wanted, role.wal_end()).await?;
+        if let Role::Standby { replayed } = role {
+            self.clear_unused_xmins(&local_slots, originals, replayed).await?;
             if let Some(external) = external {
                 self.copy_external_slots(&session, &local_slots, external, replayed)
                     .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// `external` is the primary's list of external slots, if it is known.
+    fn locate_originals(self, external: Option<&BTreeMap<String, Lsn>>) -> Originals {
+        let conf = self.instance.conf_state().last_conf();
+        if conf.is_some_and(|conf| conf.standby_cluster) {
+            Originals::InSourceCluster
+        } else if external.is_some() {
+            Originals::OnPrimary
+        } else {
+            Originals::Unknown
+        }
+    }
+
+    /// Returns whether the agent may change `slot`, because it is the copy of a slot on another server.
+    fn is_changeable_copy(self, slot: &SlotView, originals: Originals) -> bool {
+        originals != Originals::Unknown && is_copy(&self.config.data_dir, &slot.name)
+    }
+
+    /// Drops the agent's inactive slots that are invalidated or not `wanted`, and a standby's invalidated copies.
+    async fn drop_obsolete_slots(
+        self,
+        session: &Session,
+        local_slots: &[SlotView],
+        wanted: &BTreeMap<String, Option<Lsn>>,
+        role: Role,
+        originals: Originals,
+    ) -> Result<(), PgError> {
+        for slot in local_slots.iter().filter(|slot| !slot.active) {
+            if slot.name.starts_with(SLOT_PREFIX) {
+                if slot.lost || !wanted.contains_key(&slot.name) {
+                    drop_slot(session, &slot.name).await?;
+                }
+            } else if let Role::Standby { replayed } = role {
+                self.discard_lost_copy(session, slot, originals, replayed).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// On a standby, drops the inactive `slot` if it is an invalidated copy.
+    async fn discard_lost_copy(
+        self,
+        session: &Session,
+        slot: &SlotView,
+        originals: Originals,
+        replayed: Lsn,
+    ) -> Result<(), PgError> {
+        if !slot.lost || !self.is_changeable_copy(slot, originals) {
+            return Ok(());
+        }
+        drop_slot(session, &slot.name).await?;
+        // The other site needs its slot after a switch back, and cannot use an invalidated one from version 18 on.
+        if originals == Originals::InSourceCluster {
+            self.create_external_slot_copy(session, &slot.name, replayed)
+                .await;
+        }
+        Ok(())
+    }
+
+    /// On a standby, clears the `xmin` of the agent's slots and copies that are inactive.
+    async fn clear_unused_xmins(
+        self,
+        local_slots: &[SlotView],
+        originals: Originals,
+        replayed: Lsn,
+    ) -> Result<(), PgError> {
+        for slot in local_slots.iter().filter(|slot| slot.holds_xmin && !slot.active) {
+            if slot.name.starts_with(SLOT_PREFIX) || self.is_changeable_copy(slot, originals) {
+                self.clear_slot_xmin(&slot.name, replayed).await?;
             }
         }
         Ok(())
@@ -165,16 +219,52 @@ impl Slots<'_> {
     }
 }
 
-/// Runs `SELECT function(...)`. `arguments` are quoted as literals, and `extra_arguments` is raw SQL that is appended
-/// to them, such as `", true"`.
-pub(crate) async fn call_function(
+/// Creates the `wanted` slots that are missing from `local_slots`, and advances the others.
+async fn create_and_advance(
     session: &Session,
-    function: &str,
-    arguments: &[&str],
-    extra_arguments: &str,
+    local_slots: &[SlotView],
+    wanted: &BTreeMap<String, Option<Lsn>>,
+    wal_end: Option<Lsn>,
 ) -> Result<(), PgError> {
-    let literals: Vec<String> = arguments.iter().map(|argument| sql_literal(argument)).collect();
-    let sql = format!("SELECT {function}({}{extra_arguments})", literals.join(", "));
+    for (name, position) in wanted {
+        let Some(slot) = local_slots.iter().find(|slot| slot.name == *name) else {
+            create_slot(session, name).await?;
+            continue;
+        };
+        if let Some(target) = advance_target(slot, *position, wal_end) {
+            advance_slot(session, name, target).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns where to advance `slot` on its way to `position`: only forward, and at most to the end of this server's WAL.
+fn advance_target(slot: &SlotView, position: Option<Lsn>, wal_end: Option<Lsn>) -> Option<Lsn> {
+    // PostgreSQL cannot advance a slot that is in use, or that has never reserved WAL.
+    let current = slot.restart_lsn.filter(|_| !slot.active)?;
+    let target = position?.min(wal_end?);
+    (current < target).then_some(target)
+}
+
+/// Creates a slot that reserves WAL immediately.
+async fn create_slot(session: &Session, name: &str) -> Result<(), PgError> {
+    let sql = format!(
+        "SELECT pg_create_physical_replication_slot({}, true)",
+        sql_literal(name)
+    );
+    session.execute(ACTION, &sql, SQL_TIMEOUT).await
+}
+
+pub(super) async fn advance_slot(session: &Session, name: &str, target: Lsn) -> Result<(), PgError> {
+    let sql = format!(
+        "SELECT pg_replication_slot_advance({}, '{target}')",
+        sql_literal(name)
+    );
+    session.execute(ACTION, &sql, SQL_TIMEOUT).await
+}
+
+pub(super) async fn drop_slot(session: &Session, name: &str) -> Result<(), PgError> {
+    let sql = format!("SELECT pg_drop_replication_slot({})", sql_literal(name));
     session.execute(ACTION, &sql, SQL_TIMEOUT).await
 }
 
@@ -209,7 +299,7 @@ fn check_name(name: &str) -> Result<(), PgError> {
 
 #[cfg(test)]
 mod tests {
-    use super::check_name;
+    use super::*;
 
     #[test]
     fn accepts_only_valid_names_with_the_prefix() {
@@ -223,5 +313,32 @@ mod tests {
         ] {
             assert!(check_name(invalid).is_err(), "{invalid}");
         }
+    }
+
+    #[test]
+    fn only_an_idle_slot_advances_and_only_within_the_local_wal() {
+        let idle = SlotView {
+            name: "pgctl_n2".to_owned(),
+            active: false,
+            restart_lsn: Some(Lsn(10)),
+            lost: false,
+            holds_xmin: false,
+        };
+        let (position, wal_end) = (Some(Lsn(20)), Some(Lsn(30)));
+        assert_eq!(advance_target(&idle, position, wal_end), position);
+        assert_eq!(advance_target(&idle, Some(Lsn(40)), wal_end), wal_end);
+        assert_eq!(advance_target(&idle, Some(Lsn(10)), wal_end), None);
+        assert_eq!(advance_target(&idle, None, wal_end), None);
+        assert_eq!(advance_target(&idle, position, None), None);
+        let active = SlotView {
+            active: true,
+            ..idle.clone()
+        };
+        assert_eq!(advance_target(&active, position, wal_end), None);
+        let unreserved = SlotView {
+            restart_lsn: None,
+            ..idle
+        };
+        assert_eq!(advance_target(&unreserved, position, wal_end), None);
     }
 }

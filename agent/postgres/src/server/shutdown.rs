@@ -4,6 +4,7 @@
 //! for a given time (`stall`). Logical replication consumers, clients and the archiver are not allowed to delay the
 //! shutdown.
 
+use crate::processes::postmaster::Postmaster;
 use crate::processes::proc_table::Process;
 use crate::processes::write_progress::WriteProgress;
 use crate::server::lifecycle::records_shutdown;
@@ -26,6 +27,15 @@ const SESSION_GRACE: Duration = Duration::from_secs(2);
 /// How long the processes may take to exit after each of SIGQUIT and SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Why the server is stopped.
+enum Purpose {
+    Ordinary,
+    /// Applications are waiting. `consumers` has the process IDs of the logical WAL senders to disconnect.
+    Switchover {
+        consumers: Vec<i32>,
+    },
+}
+
 impl Lifecycle<'_> {
     /// Stops the server, and succeeds if none is running.
     ///
@@ -36,7 +46,7 @@ impl Lifecycle<'_> {
     ///
     /// Fails after `stall` without progress, and names the remaining processes. The shutdown continues.
     pub async fn stop(self, mode: StopMode, stall: Duration) -> Result<Stopped, PgError> {
-        self.stop_with(mode, stall, None).await
+        self.stop_with(mode, stall, Purpose::Ordinary).await
     }
 
     /// Performs a fast shutdown while applications wait for the next primary.
@@ -51,65 +61,42 @@ impl Lifecycle<'_> {
             .control_queries()
             .control_values::<i32>(ACTION, CONSUMER_PIDS_SQL, CONSUMER_GRACE)
             .await;
-        self.stop_with(StopMode::Fast, stall, Some(consumers.unwrap_or_default()))
+        let consumers = consumers.unwrap_or_default();
+        self.stop_with(StopMode::Fast, stall, Purpose::Switchover { consumers })
             .await
     }
 
-    /// Stops the server. In a switchover, `consumers` has the process IDs of the logical WAL senders to disconnect. It
-    /// is `None` for any other stop.
-    async fn stop_with(
-        self,
-        mode: StopMode,
-        stall: Duration,
-        mut consumers: Option<Vec<i32>>,
-    ) -> Result<Stopped, PgError> {
-        let (begun, is_switchover) = (Instant::now(), consumers.is_some());
+    async fn stop_with(self, mode: StopMode, stall: Duration, purpose: Purpose) -> Result<Stopped, PgError> {
+        let begun = Instant::now();
+        let (is_switchover, mut consumers) = match purpose {
+            Purpose::Ordinary => (false, Vec::new()),
+            Purpose::Switchover { consumers } => (true, consumers),
+        };
         let Some(postmaster) = self.instance.process().current() else {
             return self.stop_result();
         };
-        let shutdown_is_recorded = || {
-            Ok::<bool, PgError>(
-                self.instance
-                    .data_directory()
-                    .control_data()?
-                    .is_some_and(|control| records_shutdown(&control)),
-            )
-        };
         // A fast shutdown is done once the control file records it. That proves nothing if the file already does so,
         // as for a server that is still starting up and has not yet marked it as in use.
-        let can_return_early = !shutdown_is_recorded()? && mode == StopMode::Fast;
-        postmaster.set_stopping();
-        let signal = match mode {
-            StopMode::Fast => Signal::SIGINT,
-            StopMode::Immediate => Signal::SIGQUIT,
-        };
-        // `ESRCH` means that the postmaster has already exited.
-        match postmaster.signal(signal) {
-            Err(PgError::Process { source, .. }) if source.raw_os_error() == Some(libc::ESRCH) => {}
-            other => other?,
-        }
+        let can_return_early = !self.shutdown_is_recorded()? && mode == StopMode::Fast;
+        request_shutdown(&postmaster, mode)?;
         // Wait until the postmaster exits or the shutdown is recorded. Both writes by the named processes and a falling
         // number of client backends count as progress.
         let mut progress = WriteProgress::of(&["checkpointer", "startup"]);
         // The lowest count of client backends so far. `usize::MAX` means that they have not been counted yet.
         let mut fewest_clients = usize::MAX;
         while self.instance.process().pid() == Some(postmaster.pid)
-            && !(can_return_early && shutdown_is_recorded()?)
+            && !(can_return_early && self.shutdown_is_recorded()?)
         {
             // Disconnect the logical replication consumers once, when their grace period is over.
-            if let Some(pids) = consumers.take_if(|_| begun.elapsed() >= CONSUMER_GRACE) {
-                self.instance.process().signal_children(&pids, Signal::SIGTERM);
+            if begun.elapsed() >= CONSUMER_GRACE {
+                self.instance
+                    .process()
+                    .signal_children(&std::mem::take(&mut consumers), Signal::SIGTERM);
             }
             // Once the shutdown is slow, start counting the client backends, and poll less often.
             let is_slow = begun.elapsed() >= SESSION_GRACE / 2;
             if is_slow {
-                let client_count = self
-                    .instance
-                    .process()
-                    .children()
-                    .into_iter()
-                    .filter(Process::answers_clients)
-                    .count();
+                let client_count = self.count_clients();
                 if client_count < fewest_clients {
                     fewest_clients = client_count;
                     progress.advance();
@@ -118,11 +105,7 @@ impl Lifecycle<'_> {
             let stalled = progress.stalled_for(self.instance);
             // Applications are waiting during a switchover, so give up sooner while client backends may remain.
             // A postmaster that is stopped by a signal cannot even begin the shutdown.
-            let is_frozen = || {
-                let process = self.instance.process().postmaster_process();
-                process.is_some_and(|process| process.is_stopped())
-            };
-            let limit = if (is_switchover && fewest_clients > 0) || (is_slow && is_frozen()) {
+            let limit = if (is_switchover && fewest_clients > 0) || (is_slow && self.postmaster_is_frozen()) {
                 stall.min(SESSION_GRACE)
             } else {
                 stall
@@ -141,6 +124,21 @@ impl Lifecycle<'_> {
             tokio::time::sleep(if is_slow { SLOW_POLL } else { POLL }).await;
         }
         self.stop_result()
+    }
+
+    fn shutdown_is_recorded(self) -> Result<bool, PgError> {
+        let control = self.instance.data_directory().control_data()?;
+        Ok(control.is_some_and(|control| records_shutdown(&control)))
+    }
+
+    fn count_clients(self) -> usize {
+        let children = self.instance.process().children();
+        children.into_iter().filter(Process::answers_clients).count()
+    }
+
+    fn postmaster_is_frozen(self) -> bool {
+        let process = self.instance.process().postmaster_process();
+        process.is_some_and(|process| process.is_stopped())
     }
 
     /// Terminates the WAL senders of external receivers, which are those that do not log in as the cluster's
@@ -272,5 +270,18 @@ impl Lifecycle<'_> {
              in immediate mode",
             titles.join(", ")
         )
+    }
+}
+
+fn request_shutdown(postmaster: &Postmaster, mode: StopMode) -> Result<(), PgError> {
+    postmaster.set_stopping();
+    let signal = match mode {
+        StopMode::Fast => Signal::SIGINT,
+        StopMode::Immediate => Signal::SIGQUIT,
+    };
+    // `ESRCH` means that the postmaster has already exited.
+    match postmaster.signal(signal) {
+        Err(PgError::Process { source, .. }) if source.raw_os_error() == Some(libc::ESRCH) => Ok(()),
+        other => other,
     }
 }

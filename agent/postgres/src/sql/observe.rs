@@ -47,9 +47,31 @@ const DISK_TIMEOUT: Duration = Duration::from_millis(300);
 /// position with its *pledge* to stop following the old primary, so the answer is needed however busy the standby is.
 pub(crate) const PLEDGE_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// `None` if no server is running. The error is `None` if the postmaster is stopped by a signal, and was therefore not
-/// asked.
-type QueryResult = Option<Result<StatusRow, Option<Unanswered>>>;
+/// The outcome of the status query.
+enum Response {
+    NoServer,
+    /// The postmaster is stopped by a signal, and was therefore not asked.
+    Frozen,
+    Failed(Unanswered),
+    Status(Box<StatusRow>),
+}
+
+impl Response {
+    fn status(&self) -> Option<&StatusRow> {
+        match self {
+            Response::Status(status) => Some(status.as_ref()),
+            Response::NoServer | Response::Frozen | Response::Failed(_) => None,
+        }
+    }
+}
+
+/// What was read from the disk and the server.
+struct Readings {
+    disk: DiskObservation,
+    response: Response,
+    /// What the server's status means. `None` without a status, or if the disk does not respond.
+    interpreted: Option<Server>,
+}
 
 /// State that is kept between observations. Where a field stores a process ID, its fact holds only for that postmaster.
 #[derive(Default)]
@@ -167,62 +189,28 @@ impl Observer<'_> {
         if self.instance.data_directory().job().is_none() && self.instance.process().pid().is_none() {
             self.instance.lifecycle().adopt().await;
         }
-        let (disk, server, interpreted) = match confirmed {
-            Some(baseline) => (baseline.disk, Some(Ok(baseline.status)), Some(baseline.server)),
+        let Readings {
+            disk,
+            response,
+            interpreted,
+        } = match confirmed {
+            Some(baseline) => Readings {
+                disk: baseline.disk,
+                response: Response::Status(Box::new(baseline.status)),
+                interpreted: Some(baseline.server),
+            },
             None => Box::pin(self.read_all(timeout)).await,
         };
-        let DiskObservation {
-            age_ms: disk_age_ms,
-            stamps: _,
-            control,
-            condition,
-            unexpected_exit,
-            data_identity,
-            unrecovered,
-            wal_reset,
-            has_outside_writes,
-            external_standby,
-            mut slot_names,
-            consumer_slots,
-            postmaster_status,
-            files_deleted,
-            alter_system,
-            timeline_marks,
-        } = disk;
-        let standby_status = match &server {
-            Some(Ok(status)) => StandbyStatus::from_row(status, control.as_ref()),
-            _ => None,
-        };
+        let status = response.status();
+        let standby_status = status.and_then(|status| StandbyStatus::from_row(status, disk.control.as_ref()));
         // Whether the server presents the TLS certificate that the agent manages.
-        let certified = match &server {
-            Some(Ok(status)) => Some(
-                self.instance
-                    .certificate_files()
-                    .is_certified(status.certificate.as_deref()),
-            ),
-            _ => None,
-        };
-        let socket_only = matches!(&server, Some(Ok(status)) if status.socket_only);
-        // Determine the server's state: from a job such as a rewind, else from the status query or its failure, else
-        // (if no server is running) from the data directory.
-        let server = match (self.instance.data_directory().job(), server) {
-            (Some(job), _) => Server::Busy { job: job.to_owned() },
-            // Open sessions still answer during a smart shutdown.
-            (None, Some(_)) if postmaster_status == Some(PostmasterStatus::Stopping) => Server::Starting {
-                phase: ServerPhase::Stopping,
-            },
-            (None, Some(Ok(_))) => interpreted.unwrap_or_else(disk_is_silent),
-            (None, Some(Err(Some(failure)))) => self.classify_failure(&failure, postmaster_status),
-            (None, Some(Err(None))) => Server::Unresponsive {
-                why: "the postmaster is stopped by a signal and accepts no connections".to_owned(),
-            },
-            (None, None) => match condition {
-                Some(DataDirCondition::Absent) => Server::NoData,
-                Some(DataDirCondition::Usable | DataDirCondition::HalfRewound(_)) => Server::Down,
-                Some(DataDirCondition::Unusable(why)) => Server::Unusable { why },
-                None => disk_is_silent(),
-            },
-        };
+        let certified = status.map(|status| {
+            self.instance
+                .certificate_files()
+                .is_certified(status.certificate.as_deref())
+        });
+        let socket_only = status.is_some_and(|status| status.socket_only);
+        let server = self.determine_state(&response, interpreted, &disk);
         // Add what depends on the role: why a standby is not streaming, which of the primary's logical slots it lacks,
         // and which limits the operator has lowered on a primary.
         let not_streaming = self
@@ -234,8 +222,9 @@ impl Observer<'_> {
             Server::Standby(_) => self.instance.slot_copies().missing(self.instance.process().pid()),
             _ => MissingSlots::default(),
         };
+        let mut slot_names = disk.slot_names;
         if !matches!(server, Server::Primary(_))
-            && let Some((names, control)) = slot_names.as_mut().zip(control.as_ref())
+            && let Some((names, control)) = slot_names.as_mut().zip(disk.control.as_ref())
         {
             self.instance
                 .slots()
@@ -246,7 +235,79 @@ impl Observer<'_> {
             _ => Vec::new(),
         };
         let (pending_restart, pending_restart_age_ms) = self.pending_restart(&lowered);
-        let last_error = match &server {
+        let last_error = self.last_error(&server, disk.unexpected_exit);
+        PgObservation {
+            socket_only: socket_only && matches!(server, Server::Standby(_)),
+            server,
+            control: disk.control.map(|control| control.file),
+            version_num: self.instance.version_num(),
+            postmaster_pid: self.instance.process().pid(),
+            last_error,
+            pending_restart,
+            pending_restart_age_ms,
+            ineffective_settings: self
+                .memory
+                .pending
+                .with_node_file_edits(self.memory.ineffective_settings.lock().clone()),
+            // The caller fills in the results of the health probes, and `wal_scan` below.
+            probes: Default::default(),
+            data: disk.data_identity.id,
+            diverged: disk.data_identity.diverged,
+            unrecovered: disk.unrecovered,
+            wal_reset: disk.wal_reset,
+            has_outside_writes: disk.has_outside_writes,
+            external_standby: disk.external_standby,
+            slot_names,
+            disk_age_ms: disk.age_ms,
+            consumer_slots: disk.consumer_slots,
+            not_streaming,
+            missing_slots,
+            overridden_settings: self
+                .instance
+                .user_settings()
+                .overridden_locally(&disk.alter_system),
+            external_slots: self.instance.slots().external_slots(),
+            lowered,
+            certified,
+            wal_scan: None,
+            timeline_marks: disk.timeline_marks,
+            files_deleted: disk.files_deleted,
+        }
+    }
+
+    /// Determines the server's state: from a job such as a rewind, else from the status query or its failure, else from
+    /// the data directory.
+    fn determine_state(
+        self,
+        response: &Response,
+        interpreted: Option<Server>,
+        disk: &DiskObservation,
+    ) -> Server {
+        if let Some(job) = self.instance.data_directory().job() {
+            return Server::Busy { job: job.to_owned() };
+        }
+        match response {
+            Response::NoServer => match &disk.condition {
+                Some(DataDirCondition::Absent) => Server::NoData,
+                Some(DataDirCondition::Usable | DataDirCondition::HalfRewound(_)) => Server::Down,
+                Some(DataDirCondition::Unusable(why)) => Server::Unusable { why: why.clone() },
+                None => disk_is_silent(),
+            },
+            // Open sessions still answer during a smart shutdown.
+            _ if disk.postmaster_status == Some(PostmasterStatus::Stopping) => Server::Starting {
+                phase: ServerPhase::Stopping,
+            },
+            Response::Status(_) => interpreted.unwrap_or_else(disk_is_silent),
+            Response::Failed(failure) => self.classify_failure(failure, disk.postmaster_status),
+            Response::Frozen => Server::Unresponsive {
+                why: "the postmaster is stopped by a signal and accepts no connections".to_owned(),
+            },
+        }
+    }
+
+    /// Returns the error that best explains the state `server`.
+    fn last_error(self, server: &Server, unexpected_exit: Option<String>) -> Option<String> {
+        match server {
             // What prevents the next start matters more than how the last server ended.
             Server::Unusable { why } => Some(why.clone()),
             Server::Starting {
@@ -260,48 +321,14 @@ impl Observer<'_> {
                 .last_error()
                 .or(unexpected_exit)
                 .or_else(|| self.login_error()),
-        };
-        PgObservation {
-            socket_only: socket_only && matches!(server, Server::Standby(_)),
-            server,
-            control: control.map(|control| control.file),
-            version_num: self.instance.version_num(),
-            postmaster_pid: self.instance.process().pid(),
-            last_error,
-            pending_restart,
-            pending_restart_age_ms,
-            ineffective_settings: self
-                .memory
-                .pending
-                .with_node_file_edits(self.memory.ineffective_settings.lock().clone()),
-            // The caller fills in the results of the health probes, and `wal_scan` below.
-            probes: Default::default(),
-            data: data_identity.id,
-            diverged: data_identity.diverged,
-            unrecovered,
-            wal_reset,
-            has_outside_writes,
-            external_standby,
-            slot_names,
-            disk_age_ms,
-            consumer_slots,
-            not_streaming,
-            missing_slots,
-            overridden_settings: self.instance.user_settings().overridden_locally(&alter_system),
-            external_slots: self.instance.slots().external_slots(),
-            lowered,
-            certified,
-            wal_scan: None,
-            timeline_marks,
-            files_deleted,
         }
     }
 
-    /// Reads the disk and queries the server. Also returns what the server's response means, if the disk responds.
-    async fn read_all(self, timeout: Duration) -> (DiskObservation, QueryResult, Option<Server>) {
+    /// Reads the disk and queries the server, and stores the baseline for the next observation.
+    async fn read_all(self, timeout: Duration) -> Readings {
         let (begun, postmaster) = (Instant::now(), self.instance.process().pid());
         let (disk, response) = tokio::join!(self.observe_disk(), self.observe_server(timeout));
-        let status = response.as_ref().and_then(|result| result.as_ref().ok());
+        let status = response.status();
         let server = match status {
             Some(status) => self.interpret(status.clone()).await,
             None => None,
@@ -317,7 +344,11 @@ impl Observer<'_> {
                 status,
                 server,
             });
-        (disk, response, server)
+        Readings {
+            disk,
+            response,
+            interpreted: server,
+        }
     }
 
     /// Returns the data directory's ID. `None` if it is missing, has no ID or has diverged, or if the disk does not
@@ -468,17 +499,21 @@ impl Observer<'_> {
         Ok(status)
     }
 
-    async fn observe_server(self, timeout: Duration) -> QueryResult {
-        let pid = self.instance.process().pid()?;
+    async fn observe_server(self, timeout: Duration) -> Response {
+        let Some(pid) = self.instance.process().pid() else {
+            return Response::NoServer;
+        };
         let postmaster = self.instance.process().postmaster_process();
         if postmaster.as_ref().is_some_and(Process::is_stopped) {
-            return Some(Err(None));
+            return Response::Frozen;
         }
         let had_served = self.has_served(pid);
-        let status = self.query_status(timeout).await;
-        // Discard the result if the server died during the query.
-        self.instance.process().pid()?;
-        Some(status.map_err(|error| Some(Unanswered { error, had_served })))
+        match self.query_status(timeout).await {
+            // Discard the result if the server died during the query.
+            _ if self.instance.process().pid().is_none() => Response::NoServer,
+            Ok(status) => Response::Status(Box::new(status)),
+            Err(error) => Response::Failed(Unanswered { error, had_served }),
+        }
     }
 
     /// Returns the running server's login error, if it has never accepted the agent.

@@ -16,7 +16,7 @@ use crate::data_directory::control_file;
 use crate::data_directory::copy_space::Usage;
 use crate::data_directory::durable_file;
 use crate::data_directory::initdb::STAGING_SUFFIX;
-use crate::data_directory::tablespaces::{list_tablespaces, set_aside_version_dir};
+use crate::data_directory::tablespaces::{StagedFiles, list_tablespaces, set_aside_version_dir};
 use crate::wal::wal_files::{parse_segment_name, segment_name};
 use crate::{DataCopy, Instance, PgError};
 use agent_core::view::Upstream;
@@ -71,12 +71,11 @@ impl DataCopy<'_> {
                 return Ok(None);
             }
             let mut directories = vec![dir.join("base")];
-            // Add each tablespace's staging directory. `true` resumes it, which keeps the files that it already has.
             for location in &tablespaces {
                 directories.push(
                     instance
                         .tablespaces()
-                        .stage_tablespace(Path::new(location), true)?,
+                        .stage_tablespace(Path::new(location), StagedFiles::Keep)?,
                 );
             }
             let bytes: u64 = directories

@@ -19,12 +19,13 @@ pub(crate) use ownership::{consumer_slots, is_copy, mark_as_copy};
 pub(crate) use state_file::{is_unusable_table_slot, remove_damaged_own_slots, restart_lsn, slot_names};
 
 use crate::configuration::conf_text::sql_literal;
+use crate::sql::session::Session;
 use crate::{LogicalSlots, PgError, ServerConf};
 use agent_core::view::{MissingSlots, SlotObstacle, Upstream};
 use nix::sys::signal::Signal;
 use parking_lot::Mutex;
 use pg_formats::{Position, TimelineId};
-use plan::{LogicalSlot, Method, Origin, plan};
+use plan::{LogicalSlot, Method, Origin, SlotSyncPlan, Standby, plan};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -69,6 +70,51 @@ struct CopyState {
     horizon: Option<native::Horizon>,
     creations: tokio::task::JoinSet<Result<(), PgError>>,
     files: file_copy::FileCopies,
+}
+
+/// One comparison of a standby's slots with the primary's.
+struct Comparison {
+    postmaster: Option<i32>,
+    /// The value of `CopyState::resets` when it began.
+    resets: u64,
+    standby: Standby,
+    local: Vec<LogicalSlot>,
+    originals: Vec<LogicalSlot>,
+    plan: SlotSyncPlan,
+    /// Whether the standby has synchronized copies although it gets no more.
+    has_obsolete_copies: bool,
+}
+
+impl CopyState {
+    /// Stores the results of `comparison` with a primary on `timeline`.
+    fn record(&mut self, comparison: &Comparison, timeline: TimelineId) {
+        let Comparison {
+            standby,
+            local,
+            originals,
+            plan,
+            ..
+        } = comparison;
+        self.last_seen = originals
+            .iter()
+            .map(|slot| (slot.name.clone(), Instant::now()))
+            .collect();
+        let confirmed = |slot: &LogicalSlot| {
+            let lsn = slot.confirmed_lsn?;
+            Some((slot.name.clone(), Position { timeline, lsn }))
+        };
+        self.confirmed = originals.iter().filter_map(confirmed).collect();
+        self.awaiting_replay = plan.advance.iter().map(|slot| slot.name.clone()).collect();
+        let missing = self.files.explain(plan.missing.clone());
+        self.is_changing = self.missing != missing;
+        self.missing = missing;
+        self.is_copying = (!plan.create.is_empty() && standby.method != Method::Files)
+            || local
+                .iter()
+                .any(|slot| slot.origin == Origin::Incomplete || (slot.synced && standby.can_decode));
+        self.is_excluded = standby.exclusion.is_some();
+        self.with_obsolete_copies = comparison.postmaster.filter(|_| comparison.has_obsolete_copies);
+    }
 }
 
 /// Whether a standby is meant to stream from another standby.
@@ -243,45 +289,42 @@ impl LogicalSlots<'_> {
         let local = self.list(&session).await?;
         let originals = self.list(&source).await?;
         let local = self.with_origins(local, originals.clone()).await?;
-        let plan = plan(&standby, &local, &originals, recorded);
-        // Where the operator has turned the synchronization on, the copies would return after each restart. A delayed
-        // standby would receive no WAL after one, for as long as its delay.
-        let is_synchronizing = "SHOW sync_replication_slots";
-        let has_obsolete_copies = standby.exclusion == Some(SlotObstacle::Cascading)
-            && local.iter().any(|slot| slot.synced && !slot.temporary)
-            && !session
-                .value::<bool>(ACTION, is_synchronizing, SQL_TIMEOUT)
-                .await?;
+        let has_obsolete_copies = has_obsolete_copies(&session, &standby, &local).await?;
+        let comparison = Comparison {
+            plan: plan(&standby, &local, &originals, recorded),
+            postmaster,
+            resets,
+            standby,
+            local,
+            originals,
+            has_obsolete_copies,
+        };
         {
             let mut state = self.state();
             if state.resets != resets {
                 return Ok(());
             }
-            state.last_seen = originals
-                .iter()
-                .map(|slot| (slot.name.clone(), Instant::now()))
-                .collect();
-            let confirmed = |slot: &LogicalSlot| {
-                Some((
-                    slot.name.clone(),
-                    Position {
-                        timeline,
-                        lsn: slot.confirmed_lsn?,
-                    },
-                ))
-            };
-            state.confirmed = originals.iter().filter_map(confirmed).collect();
-            state.awaiting_replay = plan.advance.iter().map(|slot| slot.name.clone()).collect();
-            let missing = state.files.explain(plan.missing);
-            state.is_changing = state.missing != missing;
-            state.missing = missing;
-            state.is_copying = (!plan.create.is_empty() && standby.method != Method::Files)
-                || local
-                    .iter()
-                    .any(|slot| slot.origin == Origin::Incomplete || (slot.synced && standby.can_decode));
-            state.is_excluded = standby.exclusion.is_some();
-            state.with_obsolete_copies = postmaster.filter(|_| has_obsolete_copies);
+            state.record(&comparison, timeline);
         }
+        self.execute_plan(comparison, &session, &source, primary).await
+    }
+
+    /// Changes the copies as `comparison` has planned. `session` is local, and `source` is connected to `primary`.
+    async fn execute_plan(
+        self,
+        comparison: Comparison,
+        session: &Session,
+        source: &Session,
+        primary: &Upstream,
+    ) -> Result<(), PgError> {
+        let Comparison {
+            postmaster,
+            resets,
+            standby,
+            originals,
+            plan,
+            ..
+        } = comparison;
         let mut result = Ok(());
         if standby.method == Method::Native {
             // This precedes the drops, so that the catalog rows are retained throughout.
@@ -290,7 +333,7 @@ impl LogicalSlots<'_> {
             } else {
                 &[]
             };
-            result = self.provide_horizon(&session, &source, &originals, waiting).await;
+            result = self.provide_horizon(session, source, &originals, waiting).await;
             for copy in &plan.ahead {
                 result = result.and(self.advance_original(primary, copy).await);
             }
@@ -313,7 +356,7 @@ impl LogicalSlots<'_> {
                 Ok(())
             }
             Method::Sql => self.create_copies(plan.create, plan.complete, resets).await,
-            Method::Files => self.stage_due_slots(&source, plan.create).await,
+            Method::Files => self.stage_due_slots(source, plan.create).await,
         });
         for slot in &plan.advance {
             result = result.and(self.advance(slot).await);
@@ -347,6 +390,25 @@ impl LogicalSlots<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns whether a cascading `standby` has synchronized copies that a restart would remove for good.
+///
+/// Where the operator has turned the synchronization on, the copies would return after each restart. A delayed standby
+/// would receive no WAL after one, for as long as its delay.
+async fn has_obsolete_copies(
+    session: &Session,
+    standby: &Standby,
+    local: &[LogicalSlot],
+) -> Result<bool, PgError> {
+    let has_copies = local.iter().any(|slot| slot.synced && !slot.temporary);
+    if standby.exclusion != Some(SlotObstacle::Cascading) || !has_copies {
+        return Ok(false);
+    }
+    let is_synchronizing: bool = session
+        .value(ACTION, "SHOW sync_replication_slots", SQL_TIMEOUT)
+        .await?;
+    Ok(!is_synchronizing)
 }
 
 /// A delay of 1 ms only overrides the operator's.

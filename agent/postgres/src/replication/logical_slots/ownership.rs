@@ -4,7 +4,7 @@
 //! cannot get that marker atomically, so its name is first written to `pgctl.slots`, the list of incomplete copies.
 
 use super::plan::{LogicalSlot, Method, Origin, has_consumer};
-use super::state_file::{self, slots_dir};
+use super::state_file::{self, Flags, slots_dir};
 use crate::data_directory::control_file::ControlData;
 use crate::data_directory::durable_file;
 use crate::{LogicalSlots, PgError, ServerConf};
@@ -74,18 +74,20 @@ fn origin(
 /// Lists the usable logical slots in a data directory. If the incomplete copies are unknown, any slot may be one.
 pub(super) fn on_disk(data_dir: &Path, method: Method) -> Vec<StoredSlot> {
     let names = state_file::slot_names(data_dir).unwrap_or_default();
-    let flags = names
-        .into_iter()
-        .filter_map(|name| Some((state_file::flags(data_dir, &name)?, name)));
-    let slots = flags.map(|((failover, synced), name)| StoredSlot {
-        origin: incomplete(data_dir).map_or(Origin::Incomplete, |listed| {
-            origin(data_dir, method, &name, failover, &listed.unwrap_or_default())
-        }),
-        name,
-        failover,
-        synced,
-    });
-    slots.collect()
+    let read = |name: String| {
+        let Flags { failover, synced } = state_file::flags(data_dir, &name)?;
+        let origin = match incomplete(data_dir) {
+            Ok(listed) => origin(data_dir, method, &name, failover, &listed.unwrap_or_default()),
+            Err(_) => Origin::Incomplete,
+        };
+        Some(StoredSlot {
+            name,
+            origin,
+            failover,
+            synced,
+        })
+    };
+    names.into_iter().filter_map(read).collect()
 }
 
 fn is_primary(control: &ControlData) -> bool {

@@ -31,8 +31,14 @@ pub fn catalog_xmins(data_dir: &Path) -> Vec<u32> {
     slot_names(data_dir).iter().flatten().filter_map(read).collect()
 }
 
-/// Returns a slot's `failover` and `synced` flags, or `None` unless it is logical, persistent and valid.
-pub fn flags(data_dir: &Path, name: &str) -> Option<(bool, bool)> {
+/// The flags of a logical slot, as in `pg_replication_slots`.
+pub struct Flags {
+    pub failover: bool,
+    pub synced: bool,
+}
+
+/// Returns a slot's flags, or `None` unless it is logical, persistent and valid.
+pub fn flags(data_dir: &Path, name: &str) -> Option<Flags> {
     usable_flags(&os_account::read(slots_dir(data_dir).join(name).join("state")).ok()?)
 }
 
@@ -58,10 +64,13 @@ fn has_flag(state: &[u8], at: usize) -> bool {
     state.get(VERSION) == Some(&FAILOVER_FORMAT_VERSION.to_ne_bytes()) && state.get(at) == Some(&1)
 }
 
-fn usable_flags(state: &[u8]) -> Option<(bool, bool)> {
+fn usable_flags(state: &[u8]) -> Option<Flags> {
     let is_zero = |range: std::ops::Range<usize>| Some(state.get(range)? == [0; 4]);
     let is_usable = !is_zero(DATABASE)? && is_zero(PERSISTENCY)? && is_zero(INVALIDATED)?;
-    is_usable.then(|| (has_flag(state, FAILOVER), has_flag(state, SYNCED)))
+    is_usable.then(|| Flags {
+        failover: has_flag(state, FAILOVER),
+        synced: has_flag(state, SYNCED),
+    })
 }
 
 /// Removes the agent's own slots whose state file is damaged, because the server would not start. The agent creates

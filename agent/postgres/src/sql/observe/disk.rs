@@ -1,12 +1,12 @@
 //! Reads the part of an observation that comes from the data directory.
 
 use super::{phase, unchanged};
-use crate::Observer;
 use crate::data_directory::control_file::ControlData;
 use crate::data_directory::data_dir::DataDirCondition;
 use crate::data_directory::data_id::{self, DataIdentity};
 use crate::replication::logical_slots::{consumer_slots, is_unusable_table_slot};
 use crate::wal::timeline_marks;
+use crate::{Instance, Observer};
 use agent_core::timeline_mark::TimelineMarks;
 use agent_core::view::WalReset;
 use pg_formats::lock_file::PostmasterStatus;
@@ -52,66 +52,7 @@ impl Observer<'_> {
         let started = Instant::now();
         let instance = self.instance.clone();
         let postmaster = self.instance.process().pid();
-        let observed = self
-            .with_disk_timeout(move || {
-                let data_dir = &instance.config().data_dir;
-                let stamps = postmaster.map(|_| unchanged::file_stamps(data_dir));
-                // Read the status first, so that the control file is at least as new.
-                let postmaster_status = postmaster.and_then(|pid| phase::read_status(data_dir, pid));
-                let control = instance.data_directory().control_data().ok().flatten();
-                let timeline_marks = control.and_then(|it| {
-                    timeline_marks::read(data_dir, it.file.timeline, it.file.newest_timeline()).ok()
-                });
-                let external_standby = crate::server::adopt::is_external_standby(data_dir);
-                let mut slot_names = crate::replication::logical_slots::slot_names(data_dir);
-                if let Some(names) = &mut slot_names {
-                    names.retain(|name| !crate::replication::external_slots::is_builtin(name));
-                    names.retain(|name| !is_unusable_table_slot(data_dir, name));
-                }
-                let consumer_slots = consumer_slots(data_dir, instance.major(), control.as_ref());
-                let wal_reset = control.and_then(|it| instance.memory().resets.observe(data_dir, &it));
-                let stopped = control.as_ref().filter(|_| postmaster.is_none());
-                let has_outside_writes = instance.data_directory().has_outside_writes(stopped);
-                // A running server's data directory gets an ID if it has none. The remaining fields describe a stopped
-                // one.
-                if let Some(pid) = postmaster {
-                    let data_identity = identity_of_running_server(data_dir, control.is_some());
-                    return DiskObservation {
-                        stamps,
-                        has_outside_writes,
-                        wal_reset,
-                        control,
-                        data_identity,
-                        external_standby,
-                        consumer_slots,
-                        slot_names,
-                        postmaster_status,
-                        timeline_marks,
-                        alter_system: instance.user_settings().alter_system_values(),
-                        files_deleted: control.is_none() && phase::files_are_deleted(pid),
-                        ..DiskObservation::default()
-                    };
-                }
-                let unexpected_exit = instance.process().last_unexpected_exit().map(|how| {
-                    let (output, log) = instance.server_logs().log_tail();
-                    format!("{how}; the last lines of {}: {output}", log.display())
-                });
-                DiskObservation {
-                    control,
-                    condition: Some(instance.observer().condition()),
-                    unexpected_exit,
-                    data_identity: data_id::read(data_dir),
-                    unrecovered: data_id::is_unrecovered(data_dir),
-                    has_outside_writes,
-                    wal_reset,
-                    external_standby,
-                    slot_names,
-                    consumer_slots,
-                    timeline_marks,
-                    ..DiskObservation::default()
-                }
-            })
-            .await;
+        let observed = self.with_disk_timeout(move || read(&instance, postmaster)).await;
         let mut last = self.memory.last_disk.lock();
         if let Some(observed) = observed {
             *last = Some((started, observed.clone()));
@@ -134,6 +75,65 @@ impl Observer<'_> {
             external_standby: true,
             ..DiskObservation::default()
         }
+    }
+}
+
+/// Reads the data directory of `instance`, in which `postmaster` is running. Blocks.
+fn read(instance: &Instance, postmaster: Option<i32>) -> DiskObservation {
+    let data_dir = &instance.config().data_dir;
+    let stamps = postmaster.map(|_| unchanged::file_stamps(data_dir));
+    // Read the status first, so that the control file is at least as new.
+    let postmaster_status = postmaster.and_then(|pid| phase::read_status(data_dir, pid));
+    let control = instance.data_directory().control_data().ok().flatten();
+    let timeline_marks = control
+        .and_then(|it| timeline_marks::read(data_dir, it.file.timeline, it.file.newest_timeline()).ok());
+    let external_standby = crate::server::adopt::is_external_standby(data_dir);
+    let mut slot_names = crate::replication::logical_slots::slot_names(data_dir);
+    if let Some(names) = &mut slot_names {
+        names.retain(|name| !crate::replication::external_slots::is_builtin(name));
+        names.retain(|name| !is_unusable_table_slot(data_dir, name));
+    }
+    let consumer_slots = consumer_slots(data_dir, instance.major(), control.as_ref());
+    let wal_reset = control.and_then(|it| instance.memory().resets.observe(data_dir, &it));
+    let stopped = control.as_ref().filter(|_| postmaster.is_none());
+    let has_outside_writes = instance.data_directory().has_outside_writes(stopped);
+    // A running server's data directory gets an ID if it has none. The remaining fields describe a stopped
+    // one.
+    if let Some(pid) = postmaster {
+        let data_identity = identity_of_running_server(data_dir, control.is_some());
+        return DiskObservation {
+            stamps,
+            has_outside_writes,
+            wal_reset,
+            control,
+            data_identity,
+            external_standby,
+            consumer_slots,
+            slot_names,
+            postmaster_status,
+            timeline_marks,
+            alter_system: instance.user_settings().alter_system_values(),
+            files_deleted: control.is_none() && phase::files_are_deleted(pid),
+            ..DiskObservation::default()
+        };
+    }
+    let unexpected_exit = instance.process().last_unexpected_exit().map(|how| {
+        let (output, log) = instance.server_logs().log_tail();
+        format!("{how}; the last lines of {}: {output}", log.display())
+    });
+    DiskObservation {
+        control,
+        condition: Some(instance.observer().condition()),
+        unexpected_exit,
+        data_identity: data_id::read(data_dir),
+        unrecovered: data_id::is_unrecovered(data_dir),
+        has_outside_writes,
+        wal_reset,
+        external_standby,
+        slot_names,
+        consumer_slots,
+        timeline_marks,
+        ..DiskObservation::default()
     }
 }
 
